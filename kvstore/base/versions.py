@@ -31,12 +31,16 @@ class Feature(StrEnum):
     RESTORE = "restoring a backup"
     MERGE = "merging shards"
     KEYSPACES = "creating a keyspace"
+    CONSISTENCY_CHECK = "checking the consistency of replicas"
+    REQUEST_FINGERPRINT = "detecting a reused idempotency key"
 
 
 SINCE: Mapping[Feature, str] = {
     Feature.RESTORE: "0.2.0",
     Feature.MERGE: "0.2.0",
     Feature.KEYSPACES: "0.2.0",
+    Feature.CONSISTENCY_CHECK: "0.3.0",
+    Feature.REQUEST_FINGERPRINT: "0.3.0",
 }
 assert set(SINCE) == set(Feature)
 
