@@ -427,11 +427,14 @@ class PlacementDriver:
             raise Unavailable(JUST_BEGUN)
         self._has_done(operator)
         running = self._running_at(shard, lambda plan: node not in plan.placement.nodes)
-        if running:
-            return running, None
         known = self.view.shards.get(shard)
+        # Every operator ends without a replica on a node that never had one; that does not count as removing it.
+        if running and (running == operator or (known is not None and node in known.nodes)):
+            return running, None
         if known is None:
             return 0, None
+        if node not in known.nodes:
+            return 0, known.conf
         plan = take_off(self.view, known, node)
         if plan is None:
             return 0, known.conf

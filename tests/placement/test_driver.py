@@ -482,6 +482,13 @@ async def test_a_replica_is_taken_off_on_request(offices: list[Office]) -> None:
     assert "b" not in {place.node for place in places}
 
 
+async def test_an_unrelated_operator_does_not_count_as_removing_a_replica(offices: list[Office]) -> None:
+    office = office_of(offices, ["abc"], "abcd")
+    await office.second()
+    assert office.driver.take_off(2, "b", 0)[0] > 0
+    assert office.driver.take_off(2, "unknown", 0)[0] == 0
+
+
 async def test_a_replica_can_just_go(offices: list[Office]) -> None:
     """Where more are there than are wanted, and where no other node could take it."""
     office = office_of(offices, ["abc"], "abc")
