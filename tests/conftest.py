@@ -7,6 +7,7 @@ Invariant: of what waits for real clocks, sockets or processes, two tests run at
 
 from __future__ import annotations
 
+import signal
 from collections.abc import Generator
 from pathlib import Path
 
@@ -22,6 +23,13 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--rewrite", action="store_true", help="record anew what the Raft transcripts print; read the diff"
     )
+
+
+def pytest_configure() -> None:
+    """A background job inherits ignored signals (SIGHUP under nohup), and so would the processes that tests signal."""
+    for number in (signal.SIGINT, signal.SIGQUIT, signal.SIGHUP):
+        if signal.getsignal(number) == signal.SIG_IGN:
+            signal.signal(number, lambda *_: None)  # still ignored here, but exec resets a handler to the default
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
