@@ -1,5 +1,5 @@
 """Goal: a cluster of an older program is upgraded node by node, under load, without a failed request, and what the
-older program does not understand begins when the last node is done. Method: real processes of an older commit's wheel,
+older program does not understand begins when the last node is done. Method: real processes of an older commit,
 which are stopped and started one by one as this program; and once back, as long as that is allowed.
 """
 
@@ -17,16 +17,19 @@ from kvstore import __version__
 from kvstore.base.versions import OLDEST, SINCE, Feature
 from tests.crash.load import Load
 from tests.crash.processes import POLL_SECONDS, START_SECONDS_MAX, ProcessCluster, until
-from tests.upgrade.programs import BEFORE_VERSIONS, COMMIT_BEFORE, program_of
+from tests.upgrade.programs import FORMAT_2, RELEASE_0_1, RELEASE_0_2, program_of
 
 CLIENT_SECONDS = 5.0  # a client's default deadline: whatever takes longer would have failed
 
 NodeRow = dict[str, Any]
 
 
-async def replace_program(cluster: ProcessCluster, name: str, program: dict[str, str]) -> None:
+async def replace_program(cluster: ProcessCluster, name: str, program: dict[str, str], *, kill=False) -> None:
     """As an operator does it: stop, start, wait for /readyz."""
-    assert await cluster[name].stop() == 0, cluster[name].output()[-5:]
+    if kill:
+        await cluster.kill(name)
+    else:
+        assert await cluster[name].stop() == 0, cluster[name].output()[-5:]
     cluster[name].surroundings = program
     await cluster.start(name)
     await cluster.wait_ready(name)
@@ -45,10 +48,10 @@ async def create_keyspace(cluster: ProcessCluster, through: str) -> tuple[int, s
         return response.status, await response.text()
 
 
-async def restore(cluster: ProcessCluster, through: str) -> tuple[int, str]:
+async def restore(cluster: ProcessCluster, through: str, timeout_ms=2_000) -> tuple[int, str]:
     """Of nothing, which leaves an entry in the log that 0.1 cannot read. A shard that has just been split or merged
     answers 409, STALE_ROUTE: nothing was done, and whoever restores asks again by the new route, as `kvctl` does."""
-    url = f"http://{cluster[through].address}/v1/restore/default?timeout_ms=2000"
+    url = f"http://{cluster[through].address}/v1/restore/default?timeout_ms={timeout_ms}"
     body = msgspec.msgpack.encode((b"", 1, []))
     async with aiohttp.ClientSession() as http, asyncio.timeout(START_SECONDS_MAX):
         while True:
@@ -68,15 +71,15 @@ async def led_by(cluster: ProcessCluster, name: str, shard: int) -> None:
     await until(moved)
 
 
-async def risen(cluster: ProcessCluster) -> bool:
+async def risen(cluster: ProcessCluster, version=__version__) -> bool:
     """Whether all nodes know that all of them can do everything."""
     rows = [await cluster.get(name, "/v1/status") for name in cluster.nodes]
-    return all(row is not None and row["cluster_version"] == __version__ for row in rows)
+    return all(row is not None and row["cluster_version"] == version for row in rows)
 
 
 @pytest.mark.slow
 async def test_a_cluster_is_upgraded_node_by_node_under_load(tmp_path: Path) -> None:
-    old = program_of(BEFORE_VERSIONS, tmp_path)
+    old = program_of(RELEASE_0_1, tmp_path)
     cluster = ProcessCluster(tmp_path)
     for node in cluster.nodes.values():
         node.surroundings = old
@@ -119,24 +122,45 @@ async def test_a_cluster_is_upgraded_node_by_node_under_load(tmp_path: Path) -> 
 
 
 @pytest.mark.slow
-async def test_the_commit_before_this_one_is_replaced_node_by_node_under_load(tmp_path: Path) -> None:
-    """Whatever was changed last. Nodes of both programs split, merge, create a keyspace and restore: all of it was
-    allowed before the first one is replaced, so what is new without a version of its own shows here."""
-    old = program_of(COMMIT_BEFORE, tmp_path)
+@pytest.mark.parametrize("kill", [False, True], ids=["stopped", "killed"])
+async def test_the_last_release_is_upgraded_node_by_node_under_load(tmp_path: Path, kill: bool) -> None:
+    """Everything that the last release offers keeps working while the cluster runs both versions."""
+    old = program_of(RELEASE_0_2, tmp_path)
     cluster = ProcessCluster(tmp_path)
     for node in cluster.nodes.values():
         node.surroundings = old
     async with cluster, cluster.client() as kv, Load(kv, pause=0.01) as load:
-        await until(lambda: risen(cluster))
+        await until(lambda: risen(cluster, "0.2.0"))
         await cluster.keep_leaders()
         for number, name in enumerate(cluster.nodes):
             await cluster.ask(name, "POST", "/v1/shards/2/split", {"at": f"increments-{number}"})
-            await replace_program(cluster, name, {})
+            await replace_program(cluster, name, {}, kill=kill)
+            if number == 0:  # a node can be downgraded until the last one is upgraded
+                await replace_program(cluster, name, old, kill=kill)
+                await replace_program(cluster, name, {}, kill=kill)
             await cluster.ask(name, "POST", "/v1/shards/2/merge", {})
             assert (await create_keyspace(cluster, name))[0] in (200, 201)
-            assert (await restore(cluster, name))[0] == 200
+            assert (await restore(cluster, name, timeout_ms=20_000))[0] == 200
+        await until(lambda: risen(cluster))
         await load.stop()
         await load.check()
         assert load.writes
     assert not load.told.errors, load.told.errors[:3]
     assert max(ended - begun for begun, ended in load.writes) < CLIENT_SECONDS
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("commit", [RELEASE_0_1, FORMAT_2, RELEASE_0_2], ids=["format 1", "format 2", "format 3"])
+async def test_every_directory_format_opens_whole(tmp_path: Path, commit: str) -> None:
+    """A single node has no peer to repair it, so every key must come from the old files."""
+    old = program_of(commit, tmp_path)
+    expected = {b"key-%d" % number: b"v" * number for number in range(300)}
+    for kill in (False, True):
+        (folder := tmp_path / f"kill-{kill}").mkdir()
+        cluster = ProcessCluster(folder, nodes=1)
+        cluster["n1"].surroundings = old
+        async with cluster, cluster.client() as kv:
+            await kv.put_many(expected)
+            await replace_program(cluster, "n1", {}, kill=kill)
+            assert (await status(cluster, "n1"))["version"] == __version__
+            assert {item.key: item.value async for item in kv.scan()} == expected
