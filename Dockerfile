@@ -4,17 +4,16 @@
 # Another base with Python 3.11 or newer: --build-arg PYTHON_IMAGE=...
 ARG PYTHON_IMAGE=python:3.11-slim
 
-# What pyproject.toml asks for, and nothing else: a change of the code leaves this layer as it is.
+# The locked dependencies (make lock). A change to the code does not rebuild this layer.
 FROM ${PYTHON_IMAGE} AS dependencies
 WORKDIR /build
 RUN python3 -m venv --without-pip /opt/kvstore
-COPY pyproject.toml .
-RUN python3 -c 'import tomllib; print(*tomllib.load(open("pyproject.toml", "rb"))["project"]["dependencies"], sep="\n")' > requirements.txt \
- && pip --python /opt/kvstore/bin/python install --no-cache-dir --only-binary :all: -r requirements.txt
+COPY deploy/docker/requirements.lock .
+RUN pip --python /opt/kvstore/bin/python install --no-cache-dir --only-binary :all: -r requirements.lock
 
 # The store itself, beside its dependencies and not among them, so that it becomes a small layer of its own.
 FROM dependencies AS package
-COPY README.md LICENSE* ./
+COPY pyproject.toml README.md LICENSE* ./
 COPY raft raft
 COPY kvstore kvstore
 RUN pip --python /opt/kvstore/bin/python install --no-cache-dir --no-deps --prefix /package .

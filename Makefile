@@ -24,7 +24,7 @@ export PIP_DISABLE_PIP_VERSION_CHECK := 1
 # Where nothing may be kept, each of the hundreds of processes of the tests compiles all modules anew: half a second.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: run test lint sim bench scale load docs secret compose-test jepsen jepsen-long bugs clean
+.PHONY: run test lint sim bench scale load docs secret compose-test jepsen jepsen-long bugs lock clean
 .DEFAULT_GOAL := help
 .PHONY: help
 help:
@@ -106,6 +106,12 @@ jepsen-long: $(VENV)/installed-bench
 
 bugs: $(VENV)/installed-test
 	$(BIN)/python -m jepsen bugs --save
+
+# Pins the image's dependencies to the newest versions that pyproject.toml allows.
+lock: $(VENV)/installed
+	$(BIN)/python -m pip install --quiet --editable '.[dev]'
+	$(BIN)/uv pip compile --quiet --upgrade --python-version 3.11 --python-platform linux --custom-compile-command 'make lock' \
+	  --output-file deploy/docker/requirements.lock pyproject.toml
 
 clean:
 	rm -rf $(VENV) build dist site *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis

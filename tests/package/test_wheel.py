@@ -20,10 +20,17 @@ from kvstore import __version__
 from tests.cli.test_dev import dev
 from tests.cli.test_readme import matches, take, tour
 from tests.manual.test_samples import samples
+from tests.package.test_lock_file import declared
 
 ROOT = Path(__file__).parents[2]
-INSTALL_SECONDS_MAX = 120
+INSTALL_SECONDS_MAX = 170
 SOURCES = ("pyproject.toml", "README.md", "LICENSE", "raft", "kvstore", "jepsen")
+IMPORT_EVERYTHING = """
+import importlib, pkgutil, kvstore
+for module in pkgutil.walk_packages(kvstore.__path__, "kvstore."):
+    if not module.name.endswith(("__main__", "pytest_plugin")):
+        importlib.import_module(module.name)
+"""
 
 
 @dataclass(frozen=True)
@@ -44,16 +51,22 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Installed:
     (step,) = [one for one in samples("installing.md") if one.language == "sh"]
     code = step.code.replace("/opt/kvstore", str(environment)).replace("python3 ", f"{sys.executable} ")
     command = ["bash", "-e", "-c", code]
-    try:
-        ended = subprocess.run(command, cwd=source, capture_output=True, text=True, timeout=INSTALL_SECONDS_MAX)
-    except subprocess.TimeoutExpired:
-        pytest.skip(f"it was not installed within {INSTALL_SECONDS_MAX} s")
-    if ended.returncode:
-        pytest.skip(f"it can't be installed here (is PyPI out of reach?): {ended.stderr.strip()[-200:]}")
+    ended = subprocess.run(command, cwd=source, capture_output=True, text=True, timeout=INSTALL_SECONDS_MAX)
+    assert ended.returncode == 0, ended.stderr
     assert step.output is not None
     assert matches(step.output, ended.stdout)
     (wheel,) = (source / "dist").glob("*.whl")
     return Installed(wheel, environment / "bin")
+
+
+def install_lowest(wheel: Path, folder: Path) -> Path:
+    """Install the wheel with the lowest declared version of every dependency. Returns bin/."""
+    pins = [f"{one.name}=={bound.version}" for one in declared() for bound in one.specifier if bound.operator == ">="]
+    assert len(pins) == len(declared())
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", folder], check=True)
+    pip = [sys.executable, "-m", "pip", "--python", folder / "bin/python", "install", "--quiet", "--no-compile"]
+    subprocess.run([*pip, wheel, *pins], check=True, timeout=INSTALL_SECONDS_MAX)
+    return folder / "bin"
 
 
 @pytest.mark.slow
@@ -69,8 +82,9 @@ def test_the_wheel_holds_what_is_no_code_too(installed: Installed) -> None:
 
 @pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("curl") or not shutil.which("pgrep"), reason="the tour uses curl and pgrep")
-def test_the_tour_works_with_what_pip_installs(installed: Installed, tmp_path: Path) -> None:
-    bins = installed.bins
+@pytest.mark.parametrize("versions", ["newest", "lowest"])
+def test_the_tour_works_with_what_pip_installs(installed: Installed, tmp_path: Path, versions: str) -> None:
+    bins = installed.bins if versions == "newest" else install_lowest(installed.wheel, tmp_path / "lowest")
     kept = {name: value for name, value in os.environ.items() if not name.startswith(("KVCTL_", "KVSTORE_", "PYTHON"))}
     environment = kept | {"PATH": f"{bins}:{kept['PATH']}", "PYTHONSAFEPATH": "1"}
     said = subprocess.check_output(
@@ -78,6 +92,7 @@ def test_the_tour_works_with_what_pip_installs(installed: Installed, tmp_path: P
         env=environment,
         text=True,
     )
+    subprocess.run([bins / "python", "-c", IMPORT_EVERYTHING], env=environment, check=True)
     assert str(bins.parent) in said, said
     assert said.split()[-1] == __version__
     temporary = tmp_path / "data"
