@@ -22,6 +22,7 @@ class ReadMode(StrEnum):
     LEASE = "lease"
 
 
+_SECRETS_MAX = 8  # the new and the old one, each as stored and as decoded text, with and without a byte order mark
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 
 
@@ -61,7 +62,7 @@ class NodeConfig:
             split_address(address)
         if self.initial_cluster and self.join:
             raise StartRefused("--initial-cluster and --join exclude each other: found a cluster, or join one")
-        if self.initial_cluster and self.initial_cluster.get(self.name) != self.advertise_address:
+        if self.initial_cluster and self.name not in self.initial_cluster:  # the address only matters at bootstrap
             raise StartRefused(
                 f"--initial-cluster must contain {self.name}={self.advertise_address}, this node's own name and address"
             )
@@ -69,8 +70,10 @@ class NodeConfig:
             raise StartRefused("--initial-cluster names one address twice")
         if not 0 < self.tick_ms <= self.heartbeat_ms <= self.election_ms // 4:
             raise StartRefused("times must satisfy 0 < tick <= heartbeat <= election / 4")
-        if len(self.cluster_secrets) > 2:
-            raise StartRefused("two cluster secrets at most: the new one and the old one")
+        if len(self.cluster_secrets) > _SECRETS_MAX:
+            raise StartRefused(f"at most {_SECRETS_MAX} cluster secrets can be accepted")
+        if not 0 <= self.map_bytes < 2**63:
+            raise StartRefused("--map-bytes must be 0 to 2^63 - 1")
         if self.slow_request_ms < 0:
             raise StartRefused("--slow-request-ms must be 0 (off) or more")
         if not 200 <= self.gossip_ms <= 60_000:
@@ -92,6 +95,6 @@ class NodeConfig:
 def split_address(address: str) -> tuple[str, int]:
     """HOST:PORT -> (host, port). Raises StartRefused."""
     host, colon, port = address.rpartition(":")
-    if not colon or not host or not port.isdecimal() or not 0 <= int(port) <= 65_535:
+    if not colon or not host or not re.fullmatch(r"\d{1,10}", port) or not 0 <= int(port) <= 65_535:
         raise StartRefused(f"{address!r} is not HOST:PORT")
     return host.strip("[]"), int(port)

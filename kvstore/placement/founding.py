@@ -93,6 +93,11 @@ class Founding:
         config = self._config
         if not config.initial_cluster and not config.join:
             return self._founded(((config.name, self._identity.node, config.advertise_address),), random_id(self._rng))
+        if config.initial_cluster and config.initial_cluster[config.name] != config.advertise_address:
+            raise StartRefused(
+                f"--initial-cluster must contain {config.name}={config.advertise_address}, "
+                "this node's own name and address"
+            )
         missing = "no answer from the cluster"
         try:
             async with asyncio.timeout(config.start_timeout_ms / 1_000):

@@ -198,3 +198,14 @@ def test_a_fatal_error_and_a_second_signal_end_at_once(how: str, exit_code: int,
     )
     assert ended.returncode == exit_code, ended.stderr
     assert says in ended.stderr
+
+
+def test_the_address_in_initial_cluster_only_matters_at_bootstrap(tmp_path: Path) -> None:
+    node = ("--name", "n1", "--data", str(tmp_path))
+    stale = ("--initial-cluster", f"n1=127.0.0.1:{free_port()}")
+    process = serve(*node, *stale, "--listen", f"127.0.0.1:{free_port()}", "--log-level", "error")
+    assert "--initial-cluster must contain n1=" in refusal(process)
+    with running(*node) as (_, url):
+        urllib.request.urlopen(urllib.request.Request(f"{url}/v1/kv/default/a", b"1", method="PUT")).close()
+    with running(*node, *stale) as (_, url), urllib.request.urlopen(f"{url}/v1/kv/default/a") as answer:
+        assert answer.read() == b"1"

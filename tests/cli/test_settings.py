@@ -156,6 +156,7 @@ def test_the_file_may_be_named_by_a_variable(tmp_path: Path) -> None:
         (BASE | {"listen": "0.0.0.0:7001", "insecure": True}, {}, "", r"--advertise is missing"),
         (BASE | {"listen": "10.0.0.1:7001"}, {}, "", r"open to the network: give --cluster-secret-file"),
         (BASE | {"listen": "[::]:7001", "advertise": "h:1"}, {}, "", r"open to the network"),
+        (BASE | {"map-bytes": "-1"}, {}, "", r"--map-bytes must be"),
         (BASE | {"listen": "node1:7001"}, {}, "", r"open to the network"),
         (BASE | {"initial-cluster": "n2=127.0.0.1:7002"}, {}, "", r"must contain n1=127.0.0.1:7001"),
         (BASE | {"initial-cluster": "n1=127.0.0.1:7001", "join": "h:1"}, {}, "", r"exclude each other"),
