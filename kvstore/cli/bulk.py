@@ -1,4 +1,4 @@
-"""kvctl import and export: ndjson files in and out of a keyspace.
+"""kvctl import and export: files in and out of a keyspace. See import_formats.py and output_file.py for the files.
 
 Import puts line by line, in frames of many keys, several frames under way. Lines of one key take effect in no
 particular order, so a file should name a key once, as an export does.
@@ -6,7 +6,6 @@ particular order, so a file should name a key once, as an export does.
 Invariant: what is in memory is bounded: FRAMES_MAX frames of CHUNK_LINES lines or CHUNK_BYTES bytes.
 Invariant: when an import stops early, every line before the line that it names is in the store; going on with
            `--from-line` there loses nothing and, puts being what they are, does no harm where it repeats.
-Invariant: FILE of an export is either complete or not there: it is written beside and renamed at the end.
 """
 
 from __future__ import annotations
@@ -18,127 +17,143 @@ import os
 import sys
 import threading
 import time
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
-from typing import IO, TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import click
 
-from kvstore.base.errors import KVError, Overloaded
+from kvstore.base.errors import KVError, Overloaded, TooLarge
 from kvstore.base.limits import KEY_BYTES_MAX, KIB
 from kvstore.base.operations import Item
 from kvstore.cli import failure
 from kvstore.cli.data import check_range, range_options
 from kvstore.cli.failure import CommandFailed
+from kvstore.cli.import_formats import FORMATS, ImportOptions, RecordParser
+from kvstore.cli.output_file import is_stdout, open_in_place, writing
 from kvstore.cli.progress import Progress
-from kvstore.cli.records import BadLine, decode_line, encode_line, readable
+from kvstore.cli.records import BadLine, encode_line, readable
 from kvstore.cli.render import counted, note, print_json
 from kvstore.cli.target import OPERATION_SECONDS, Target, kvctl_command
+from kvstore.cli.text_input import TextInput, UnreadableInput
 
 if TYPE_CHECKING:
     from kvstore.client import Client
 
 CHUNK_LINES = 1_000  # a frame that a node takes in a few milliseconds
-CHUNK_BYTES = 512 * KIB  # of lines: large values make small frames
+CHUNK_BYTES = 512 * KIB  # of keys and values: large values make small frames
 PATIENCE_SECONDS = 60.0  # while the store refuses more: a slow disk can take some seconds for what it has taken in
 FRAMES_MAX = 8  # under way: covers the time of a commit several times, holds at most a few MiB
-LINE_BYTES_MAX = 8 * 1024 * KIB  # above the largest value, escaped or in base64
+
+T = TypeVar("T")
 
 
 @dataclass(slots=True)
 class Chunk:
-    """Consecutive lines; `first` and `last` are line numbers, `end` is the byte behind the last line."""
+    """Consecutive records. Storing them completes the lines `first` to `last`; `end` is the position in the file."""
 
     first: int
     last: int = 0
     end: int = 0
     pairs: list[tuple[bytes, bytes]] = field(default_factory=list)
+    lines: list[int] = field(default_factory=list)  # of each pair
 
 
 @dataclass(slots=True)
 class Reader:
-    """Lines to chunks. With `skip_bad`, bad lines are told and counted; else the first one raises CommandFailed."""
+    """Groups records into chunks. A bad record raises CommandFailed, or with `skip_bad` is reported and counted."""
 
-    source: IO[bytes]
+    source: io.BufferedIOBase
     name: str
     from_line: int
     skip_bad: bool
+    options: ImportOptions = field(default_factory=ImportOptions)
     bad: int = 0
+    _lock: threading.Lock = field(default_factory=threading.Lock)  # both the reading thread and the loop reject records
 
     def chunks(self) -> Iterator[Chunk]:
-        chunk = Chunk(first=self.from_line)
-        position = size = number = 0
-        while line := self.source.readline(LINE_BYTES_MAX):
-            number += 1
-            position += len(line)
-            if number < self.from_line or line.isspace():
-                continue
-            try:
-                pair = self._pair(line)
-            except BadLine as error:
-                if not self.skip_bad:
-                    if chunk.pairs:
-                        yield chunk
-                    raise self._refusal(number, error) from None
-                self.bad += 1
-                note(f"{self.name}:{number}: skipped: {error}")
-                continue
-            chunk.pairs.append(pair)
-            chunk.last, chunk.end = number, position
-            size += len(line)
-            if len(chunk.pairs) >= CHUNK_LINES or size >= CHUNK_BYTES:
-                yield chunk
-                chunk, size = Chunk(first=number + 1), 0
+        text = TextInput(self.source, self.options.encoding)
+        chunk, size = Chunk(first=self.from_line), 0
+        failed = None
+        try:
+            for line, content, ordinal in RecordParser(text, self.options, self._warn).records():
+                if line < self.from_line:
+                    continue
+                if not isinstance(content, BadLine) and not 0 < len(content[0]) <= KEY_BYTES_MAX:
+                    content = BadLine(f"the key has {len(content[0])} bytes; a key has 1 to {KEY_BYTES_MAX}")
+                if isinstance(content, BadLine):
+                    self.reject(line, f"record {ordinal}: {content}" if ordinal else str(content))
+                    continue
+                chunk.pairs.append(content)
+                chunk.lines.append(line)
+                chunk.last = line - 1 if ordinal else line  # in a document, more records may follow on the same line
+                size += len(content[0]) + len(content[1])
+                if len(chunk.pairs) >= CHUNK_LINES or size >= CHUNK_BYTES:
+                    chunk.end = text.position
+                    yield chunk
+                    chunk, size = Chunk(first=chunk.last + 1), 0
+        except UnreadableInput as error:
+            failed = CommandFailed("BAD_INPUT", f"{self.name}:{error.line}: {error}", fields={"line": error.line})
+        except CommandFailed as rejected:
+            failed = rejected
         if chunk.pairs:
+            chunk.end = text.position
             yield chunk
+        if failed:
+            raise failed
 
-    def _pair(self, line: bytes) -> tuple[bytes, bytes]:
-        if len(line) >= LINE_BYTES_MAX:
-            raise BadLine(f"longer than {LINE_BYTES_MAX} bytes")
-        key, value = decode_line(line)
-        if not 0 < len(key) <= KEY_BYTES_MAX:
-            raise BadLine(f"the key has {len(key)} bytes; a key has 1 to {KEY_BYTES_MAX}")
-        return key, value
+    def reject(self, line: int, cause: str, code: str = "BAD_INPUT") -> None:
+        if not self.skip_bad:
+            hint = "correct the line, or use --skip-bad"
+            raise CommandFailed(code, f"{self.name}:{line}: {cause}", hint=hint, fields={"line": line})
+        with self._lock:
+            self.bad += 1
+        note(f"{self.name}:{line}: skipped: {cause}")
 
-    def _refusal(self, number: int, error: BadLine) -> CommandFailed:
-        return CommandFailed(
-            "BAD_INPUT",
-            f"{self.name}:{number}: {error}",
-            hint="correct the line, or use --skip-bad",
-            fields={"line": number},
-        )
+    def _warn(self, line: int, message: str) -> None:
+        note(f"{self.name}:{line}: warning: {message}")
 
 
-async def read_next(chunks: Iterator[Chunk]) -> Chunk | None:
-    """None at the end. Read by a thread: a pipe may be quiet for long while the loop has answers to take. By a daemon:
-    nobody waits for the next line to end the command."""
-    read: Future[Chunk | None] = Future()
-    read.set_running_or_notify_cancel()  # after Ctrl-C nobody asks for it, and that harms nobody
+async def _in_daemon_thread(call: Callable[[], T]) -> T:
+    """Runs a call that may wait on a pipe indefinitely, without blocking the loop, Ctrl-C or the process's exit."""
+    result: Future[T] = Future()
+    result.set_running_or_notify_cancel()
 
     def run() -> None:
         try:
-            read.set_result(next(chunks, None))
+            result.set_result(call())
         except Exception as error:
-            read.set_exception(error)
+            result.set_exception(error)
 
-    threading.Thread(target=run, name="import", daemon=True).start()
-    return await asyncio.wrap_future(read)
+    threading.Thread(target=run, name="file", daemon=True).start()
+    return await asyncio.wrap_future(result)
 
 
 async def put_all(client: Client, pairs: Sequence[tuple[bytes, bytes]]) -> None:
-    """Raises the first error; the others have been tried then. A store that is behind with its work is waited for: who
-    loads much is who has to."""
-    patient_until = time.monotonic() + PATIENCE_SECONDS
-    while True:
-        results = await client.put_many(pairs)
-        errors = [result for result in results if isinstance(result, KVError)]
-        if not errors:
-            return
-        others = [error for error in errors if not isinstance(error, Overloaded)]
-        if others or time.monotonic() > patient_until:
-            raise (others or errors)[0]
-        pairs = [pair for pair, result in zip(pairs, results, strict=True) if isinstance(result, Overloaded)]
+    """Tries every pair, then raises the first error."""
+    for error in (await _put_fitting(client, pairs)).values():
+        raise error
+
+
+async def _put_fitting(client: Client, pairs: Sequence[tuple[bytes, bytes]]) -> dict[int, TooLarge]:
+    """Returns the errors of oversized pairs by index, and raises any other. Waits for an overloaded store."""
+    deadline = time.monotonic() + PATIENCE_SECONDS
+    too_large: dict[int, TooLarge] = {}
+    pending: Sequence[int] = range(len(pairs))
+    while pending:
+        results = await client.put_many([pairs[index] for index in pending])
+        errors = [(index, one) for index, one in zip(pending, results, strict=True) if isinstance(one, KVError)]
+        for index, error in errors:
+            if isinstance(error, TooLarge):
+                too_large[index] = error
+            elif not isinstance(error, Overloaded):
+                raise error
+        overloaded = {index: error for index, error in errors if index not in too_large}
+        pending = list(overloaded)
+        if pending and time.monotonic() > deadline:
+            raise overloaded[pending[0]]
+    return too_large
 
 
 class Import:
@@ -160,8 +175,8 @@ class Import:
         """Raises CommandFailed that names the line to go on from."""
         try:
             chunks = reader.chunks()
-            while (chunk := await read_next(chunks)) is not None:
-                self._unfinished[asyncio.create_task(put_all(self._client, chunk.pairs))] = chunk
+            while (chunk := await _in_daemon_thread(lambda: next(chunks, None))) is not None:
+                self._unfinished[asyncio.create_task(self._store(chunk, reader))] = chunk
                 self._last = chunk.last
                 if len(self._unfinished) >= FRAMES_MAX:
                     self._collect(await self._some())
@@ -175,17 +190,24 @@ class Import:
             stopped = CommandFailed("INTERRUPTED", "stopped by Ctrl-C", exit_code=failure.INTERRUPTED)
             raise await self._stopped(stopped) from None
 
+    async def _store(self, chunk: Chunk, reader: Reader) -> None:
+        too_large = await _put_fitting(self._client, chunk.pairs)  # the value limit is a setting of the cluster
+        stored = len(chunk.pairs) - len(too_large)
+        self.keys += stored
+        self._progress.advance(keys=stored, position=chunk.end)
+        for index, error in sorted(too_large.items()):
+            chunk.first = chunk.lines[index]
+            reader.reject(chunk.first, f"key {readable(chunk.pairs[index][0])}: {error.message}", error.code.name)
+
     async def _some(self) -> set[asyncio.Task[None]]:
         done, _ = await asyncio.wait(self._unfinished, return_when=asyncio.FIRST_COMPLETED)
         return done
 
     def _collect(self, done: set[asyncio.Task[None]]) -> None:
-        """Raises what the first failed one raised, after the others have been counted."""
+        """Raises what the first failed one raised, after the others have been removed."""
         failed = [task for task in self._unfinished if task in done and task.exception() is not None]
         for task in done.difference(failed):
-            chunk = self._unfinished.pop(task)
-            self.keys += len(chunk.pairs)
-            self._progress.advance(keys=len(chunk.pairs), position=chunk.end)
+            del self._unfinished[task]
         if failed:
             failed[0].result()
 
@@ -195,7 +217,7 @@ class Import:
             done, waiting = await asyncio.wait(self._unfinished, timeout=OPERATION_SECONDS)
             for task in waiting:
                 task.cancel()
-            with contextlib.suppress(KVError):
+            with contextlib.suppress(KVError, CommandFailed):
                 self._collect(done)
         standing = f"{self.keys:,} keys are in, with all lines before {self.next_line}"
         failed.message = f"{failed.message.rstrip('.')}; {standing}"
@@ -205,47 +227,68 @@ class Import:
         return failed
 
 
-@contextlib.contextmanager
-def _opened(file: str, mode: str) -> Iterator[IO[bytes]]:
-    """FILE, or standard input / output for `-`. Raises CommandFailed.
+@contextlib.asynccontextmanager
+async def _opened(file: str) -> AsyncIterator[io.BufferedReader]:
+    """FILE, or standard input for `-`. Raises CommandFailed.
 
-    A thread may still wait for a line when all else has ended, and hold the buffer. To close that would wait for the
-    thread; Python does so with its standard input at the exit, and aborts.
+    The buffer is never closed: the reading thread may still hold its lock. Standard input is detached because Python
+    would close it at exit, and abort.
     """
     if file == "-":
-        yield cast("io.TextIOWrapper[io.BufferedReader]", sys.stdin).detach() if "r" in mode else sys.stdout.buffer
+        yield cast("io.TextIOWrapper[io.BufferedReader]", sys.stdin).detach()
         return
     try:
-        raw = io.FileIO(file, mode)
+        raw = await _in_daemon_thread(lambda: io.FileIO(file))
     except OSError as error:
         raise CommandFailed("BAD_INPUT", f"{file}: {error.strerror}") from None
     with raw:
-        if "r" in mode:
-            yield io.BufferedReader(raw, 1024 * KIB)
-        else:
-            with io.BufferedWriter(raw, 1024 * KIB) as sink:
-                yield sink
+        yield io.BufferedReader(raw, 1024 * KIB)
+
+
+def _encoding(_context: click.Context, _parameter: click.Parameter, name: str | None) -> str | None:
+    try:
+        "a".encode(name or "utf-8")
+    except (LookupError, ValueError):
+        raise click.BadParameter(f"{name!r} is not a text encoding; examples are cp1252 and shift_jis") from None
+    return name
+
+
+def _delimiter(_context: click.Context, _parameter: click.Parameter, text: str | None) -> str | None:
+    if text in ("tab", "\\t"):
+        return "\t"
+    if text is not None and (len(text) != 1 or text in '"\r\n'):
+        raise click.BadParameter("give 'tab', or one character other than a quote or a line break")
+    return text
 
 
 @click.command(
     "import",
-    epilog='One JSON object a line: {"key": "a", "value": "1"}, or key_base64 / value_base64 for what is not UTF-8.\n\n'
-    "\b\nExamples:\n  kvctl import users.ndjson\n  zcat users.ndjson.gz | kvctl import -\n"
+    epilog='A record is {"key": "a", "value": "1"}, with key_base64 / value_base64 for what is not UTF-8. '
+    "CSV columns have the same names.\n\n"
+    "\b\nExamples:\n  kvctl import users.ndjson.gz\n  kvctl import users.csv --encoding cp1252\n"
+    "  etcdctl get '' --prefix -w json | kvctl import -\n  consul kv export | kvctl import -\n"
     "  kvctl import users.ndjson --from-line 120001     go on after an import that stopped",
 )
 @click.argument("file", metavar="FILE")
 @click.option("--from-line", type=click.IntRange(min=1), default=1, metavar="N", help="Begin with line N. [1]")
 @click.option("--skip-bad", is_flag=True, help="Tell bad lines and go on; exit code 1 if there was one.")
+@click.option("--format", type=click.Choice(FORMATS), default="auto", help="The format of the records. [auto]")
+@click.option("--encoding", metavar="NAME", callback=_encoding, help="The text encoding. [UTF-8, UTF-16 or UTF-32]")
+@click.option("--delimiter", metavar="CHAR", callback=_delimiter, help="The CSV separator. [detected]")
+@click.option("--no-header", is_flag=True, help="FILE is CSV with two columns, key and value, and no header row.")
 @kvctl_command
-async def import_command(target: Target, file: str, from_line: int, skip_bad: bool) -> None:
-    """Put every line of a file into the store.
+async def import_command(target: Target, file: str, from_line: int, skip_bad: bool, **flags: Any) -> None:
+    """Put every record of a file into the store.
 
-    FILE is ndjson; - is standard input.
+    FILE is JSON Lines, JSON, CSV, or a dump from etcd or Consul, and may be compressed; - is standard input.
     """
+    options = ImportOptions(**flags)
+    if (options.delimiter or options.no_header) and options.format not in ("auto", "csv"):
+        raise click.UsageError("--delimiter and --no-header only apply to CSV")
     begun = time.monotonic()
-    with _opened(file, "rb") as source:
-        reader = Reader(source, "stdin" if file == "-" else file, from_line, skip_bad)
-        total = None if file == "-" else os.fstat(source.fileno()).st_size
+    async with _opened(file) as source:
+        reader = Reader(source, "stdin" if file == "-" else file, from_line, skip_bad, options)
+        total = None if file == "-" else os.fstat(source.fileno()).st_size or None
         async with target.client() as client:
             with Progress("importing", total_bytes=total) as progress:
                 run = Import(client, progress, from_line=from_line)
@@ -265,7 +308,7 @@ async def import_command(target: Target, file: str, from_line: int, skip_bad: bo
     "export",
     epilog="The lines are in key order and as kvctl import reads them. Pages are read one after the other: "
     "the whole is not one snapshot.\n\n"
-    "\b\nExamples:\n  kvctl export all.ndjson\n  kvctl export --prefix user/ - | gzip > users.ndjson.gz",
+    "\b\nExamples:\n  kvctl export all.ndjson\n  kvctl export --prefix user/ users.ndjson.gz",
 )
 @click.argument("file", metavar="FILE")
 @range_options
@@ -275,39 +318,34 @@ async def export_command(
 ) -> None:
     """Write the store, or a range, to a file.
 
-    FILE becomes ndjson; - is standard output.
+    FILE becomes JSON Lines, compressed if its name ends in .gz, .bz2 or .xz; - is standard output.
     """
     begun = time.monotonic()
     check_range(prefix=prefix, start=start, end=end)
-    part = file if file == "-" else f"{file}.part"
+    code = "BAD_INPUT"  # until the file is open
     try:
-        with _opened(part, "wb") as sink:
+        with writing(file, await _in_daemon_thread(lambda: open_in_place(file))) as write:
+            code = "IO_ERROR"
             async with target.client() as client:
-                keys = await _export(client.scan(prefix=prefix, start=start, end=end), sink)
-            sink.flush()
-            if file != "-":
-                os.fsync(sink.fileno())
-    except BaseException:
-        if file != "-":
-            with contextlib.suppress(FileNotFoundError):
-                os.unlink(part)
-        raise
+                keys = await _export(client.scan(prefix=prefix, start=start, end=end), write)
+    except OSError as error:
+        if isinstance(error, BrokenPipeError) and is_stdout(file):
+            raise
+        raise CommandFailed(code, f"{'stdout' if file == '-' else file}: {error.strerror}") from None
     seconds = time.monotonic() - begun
-    if file != "-":
-        os.replace(part, file)
-        if target.json:
-            print_json({"exported": keys, "file": file, "seconds": round(seconds, 3)})
-            return
+    if target.json and not is_stdout(file):
+        print_json({"exported": keys, "file": file, "seconds": round(seconds, 3)})
+        return
     note(f"exported {counted(keys, 'key')} in {seconds:.1f} s")
 
 
-async def _export(items: AsyncIterator[Item], sink: IO[bytes]) -> int:
+async def _export(items: AsyncIterator[Item], write: Callable[[bytes], object]) -> int:
     keys = 0
     last = b""
     with Progress("exporting", total_bytes=None) as progress:
         try:
             async for item in items:
-                sink.write(encode_line(item.key, item.value))
+                write(encode_line(item.key, item.value))
                 keys += 1
                 last = item.key
                 if keys % CHUNK_LINES == 0:

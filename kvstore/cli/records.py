@@ -10,7 +10,7 @@ Invariant: what `typed` gives can be given to a command as a key, and is the sam
 from __future__ import annotations
 
 import base64
-import binascii
+import json
 from typing import Any
 
 import msgspec
@@ -23,42 +23,72 @@ class BadLine(ValueError):
     """A line of an import that is no key with a value; the text says what is wrong with it."""
 
 
-class _Line(msgspec.Struct, forbid_unknown_fields=False):
-    """Further fields (a revision, say) are let pass, so that a richer export can be read back."""
-
-    key: str | None = None
-    value: str | None = None
-    key_base64: str | None = None
-    value_base64: str | None = None
-
-
-_decode = msgspec.json.Decoder(_Line).decode
+_decode = msgspec.json.Decoder().decode
+_NOT_UNICODE = (
+    "is not valid UTF-8 or Unicode; give the file's encoding (such as --encoding cp1252), "
+    "or use key_base64 and value_base64 for binary data"
+)
+_JSON_TYPES = {dict: "an object", list: "an array", bool: "a boolean", int: "a number", float: "a number"}
 
 
-def decode_line(line: bytes) -> tuple[bytes, bytes]:
-    """One line of an import. Raises BadLine."""
+def parse_line(line: bytes | str) -> dict[str, Any]:
+    """The JSON object on one line. Raises BadLine."""
     try:
-        fields = _decode(line)
-    except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise BadLine(str(error)) from None
-    key, value = fields.key, fields.value
-    if key is not None and value is not None and fields.key_base64 is None and fields.value_base64 is None:
         try:
-            return key.encode(), value.encode()
-        except UnicodeEncodeError:
-            raise BadLine("a lone surrogate is not UTF-8; use key_base64 / value_base64") from None
-    return _bytes_of("key", key, fields.key_base64), _bytes_of("value", value, fields.value_base64)
+            fields = _decode(line)
+        except (msgspec.ValidationError, UnicodeEncodeError):
+            fields = json.loads(line)  # a huge number or an undecodable byte is harmless in a field that is ignored
+    except UnicodeError:
+        raise BadLine(f"the line {_NOT_UNICODE}") from None
+    except RecursionError:
+        raise BadLine("JSON is nested too deeply") from None
+    except json.JSONDecodeError as error:
+        raise BadLine(f"JSON is malformed, or the line {_NOT_UNICODE} (column {error.colno})") from None
+    except (msgspec.DecodeError, ValueError) as error:
+        raise BadLine(str(error)) from None
+    if not isinstance(fields, dict):
+        raise BadLine('expected an object with "key" and "value"')
+    return fields
 
 
-def _bytes_of(name: str, text: str | None, encoded: str | None) -> bytes:
-    if (text is None) == (encoded is None):
-        raise BadLine(f"exactly one of {name!r} and '{name}_base64' must be there")
+def decode_line(line: bytes | str) -> tuple[bytes, bytes]:
+    """One line of an import. Raises BadLine."""
+    return decode_fields(parse_line(line))
+
+
+def decode_fields(fields: dict[str, Any]) -> tuple[bytes, bytes]:
+    """The key and value of a record. Other fields, such as a revision, are ignored. Raises BadLine."""
+    return _bytes_of(fields, "key", "key_base64"), _bytes_of(fields, "value", "value_base64")
+
+
+def _bytes_of(fields: dict[str, Any], name: str, encoded_name: str) -> bytes:
+    text, encoded = fields.get(name), fields.get(encoded_name)
+    if text is None and encoded is not None:
+        return from_base64(encoded_name, encoded)
+    if encoded is not None or name not in fields:
+        raise BadLine(f"exactly one of {name!r} and {encoded_name!r} must be there")
+    if not isinstance(text, str):
+        raise _not_a_string(name, text)
     try:
-        return text.encode() if text is not None else base64.b64decode(encoded or "", validate=True)
-    except binascii.Error as error:
-        raise BadLine(f"{name}_base64: {error}") from None
+        return text.encode()
     except UnicodeEncodeError:
-        raise BadLine(f"{name}: a lone surrogate is not UTF-8; use {name}_base64") from None
+        raise BadLine(f"{name} {_NOT_UNICODE}") from None
+
+
+def from_base64(name: str, encoded: object) -> bytes:
+    """Decodes the field `name`. Raises BadLine."""
+    if not isinstance(encoded, str):
+        raise _not_a_string(name, encoded)
+    try:
+        return base64.b64decode(encoded, validate=True)
+    except ValueError as error:
+        raise BadLine(f"{name} is not base64: {error}") from None
+
+
+def _not_a_string(name: str, value: object) -> BadLine:
+    if value is None:
+        return BadLine(f"{name} is null; it must be a string")
+    return BadLine(f"{name} must be a string, not {_JSON_TYPES[type(value)]}")
 
 
 def field(name: str, data: bytes) -> dict[str, str]:

@@ -163,8 +163,8 @@ class QuietPipe(io.BytesIO):
         super().__init__(content)
         self.goes_on = threading.Event()
 
-    def readline(self, size: int | None = -1, /) -> bytes:
-        line = super().readline(size)
+    def read1(self, size: int | None = -1, /) -> bytes:
+        line = super().read1(size)
         assert line or self.goes_on.wait(10), "answers are taken only when the next line comes"
         return line
 
@@ -215,10 +215,9 @@ def test_chunks_are_bounded_by_lines_and_by_bytes() -> None:
     assert chunks[-1].end == len(large)
 
 
-def test_a_line_without_an_end_does_not_fill_the_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bulk, "LINE_BYTES_MAX", 1_000)
-    endless = io.BytesIO(b'{"key": "a", "value": "' + b"x" * 5_000)
-    with pytest.raises(CommandFailed, match="longer than 1000 bytes"):
+def test_a_line_without_an_end_does_not_fill_the_memory() -> None:
+    endless = io.BytesIO(b'{"key": "a", "value": "' + b"x" * 9_000_000)
+    with pytest.raises(CommandFailed, match="longer than 8388608 bytes"):
         list(Reader(endless, "f", 1, False).chunks())
 
 

@@ -1,0 +1,101 @@
+"""Reads the rows of a CSV file for `kvctl import`.
+
+Invariant: the header row decides the separator, and a row with another number of fields is an error. A value that
+           contains an unquoted separator is therefore never silently cut short.
+"""
+
+from __future__ import annotations
+
+import csv
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+
+from kvstore.cli.records import BadLine
+from kvstore.cli.text_input import BOM, RECORD_CHARS_MAX, TextInput, UnreadableInput
+
+_DELIMITERS = ",;\t|"
+_FIELDS = ("key", "value", "key_base64", "value_base64")
+
+
+@dataclass(frozen=True, slots=True)
+class Layout:
+    delimiter: str
+    columns: tuple[str, ...] = ("key", "value")
+    header_line: int = 0  # 0 = no header
+    padded: bool = False  # as in "key, value": spaces after a separator are not data
+
+
+def _cells(line: str, delimiter: str) -> list[str]:
+    csv.field_size_limit(RECORD_CHARS_MAX)
+    try:
+        return next(csv.reader([line.lstrip(BOM)], delimiter=delimiter, skipinitialspace=True), [])
+    except csv.Error:
+        return []
+
+
+def find_header(head: Sequence[str], delimiter: str | None) -> Layout | None:
+    """Looks for a row that names a key column and a value column."""
+    for number, line in enumerate(head, 1):
+        for candidate in delimiter or _DELIMITERS:
+            columns = tuple(cell.strip().lower() for cell in _cells(line, candidate))
+            names = sorted(name.removesuffix("_base64") for name in columns if name in _FIELDS)
+            if names == ["key", "value"]:
+                return Layout(candidate, columns, number, padded=f"{candidate} " in line)
+            if set(names) == {"key", "value"}:
+                raise UnreadableInput(number, "the CSV header has more than one key or value column")
+    return None
+
+
+def headerless(head: Sequence[str], delimiter: str | None) -> Layout:
+    first = next((line for line in head if line.strip()), ",")
+    candidates = delimiter or [candidate for candidate in _DELIMITERS if len(_cells(first, candidate)) > 1]
+    if len(candidates) != 1:
+        raise UnreadableInput(1, "the CSV separator is not evident from the first row; give --delimiter")
+    return Layout(candidates[0])
+
+
+def rows(
+    text: TextInput, layout: Layout, warn: Callable[[int, str], None]
+) -> Iterator[tuple[int, dict[str, str] | BadLine]]:
+    """Yields each row with the line that it starts on. Raises UnreadableInput."""
+    for number in range(1, layout.header_line + 1):
+        if text.readline().strip() and number < layout.header_line:
+            warn(number, f"ignoring the text above the CSV header on line {layout.header_line}")
+    start, size = layout.header_line + 1, 0
+
+    def lines() -> Iterator[str]:
+        nonlocal size
+        while line := text.readline():
+            starts_row = size == 0
+            size += len(line)
+            if size >= RECORD_CHARS_MAX:
+                raise UnreadableInput(start, f"the row is longer than {RECORD_CHARS_MAX} bytes; is a quote missing?")
+            yield line.lstrip(BOM) if starts_row else line
+
+    csv.field_size_limit(RECORD_CHARS_MAX)
+    reader = csv.reader(lines(), delimiter=layout.delimiter, skipinitialspace=layout.padded, strict=True)
+    try:
+        for cells in reader:
+            if any(cell.strip(" \t\x1a") for cell in cells):
+                yield start, _fields(cells, layout, start, warn)
+            start, size = layout.header_line + reader.line_num + 1, 0
+    except csv.Error as error:
+        raise UnreadableInput(start, f"CSV is malformed: {error}; check the quotes") from None
+
+
+def _fields(cells: list[str], layout: Layout, line: int, warn: Callable[[int, str], None]) -> dict[str, str] | BadLine:
+    if len(cells) != len(layout.columns):
+        if cells[0].startswith("```"):
+            return BadLine("this line is a Markdown code fence; remove it")
+        advice = "; put quotes around a value that contains it" if len(cells) > len(layout.columns) else ""
+        return BadLine(
+            f"expected {len(layout.columns)} fields separated by {layout.delimiter!r}, found {len(cells)}{advice}"
+        )
+    if layout.header_line and all(
+        cell.strip().lower() == name for cell, name in zip(cells, layout.columns, strict=True)
+    ):
+        return BadLine("the CSV header is repeated")
+    fields = {name: cell for name, cell in zip(layout.columns, cells, strict=True) if name in _FIELDS}
+    if any(cell != cell.strip(" \t\xa0") for cell in fields.values()):
+        warn(line, "a key or value starts or ends with a space, which is stored too")
+    return fields

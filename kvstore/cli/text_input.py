@@ -1,0 +1,150 @@
+"""Turns input files into text: decompression, character encodings and line ends.
+
+Invariant: an encoding is never guessed from letter frequencies. It is given, marked by a byte order mark (BOM), evident
+           from the zero bytes of UTF-16 and UTF-32, or UTF-8.
+Invariant: undecodable bytes become UNDECODABLE, which has no UTF-8 form and therefore cannot be stored by accident.
+"""
+
+from __future__ import annotations
+
+import codecs
+import importlib
+import io
+import re
+from collections import deque
+from pathlib import Path
+from typing import Any
+
+from kvstore.base.limits import KIB, MIB
+
+BOM = "\ufeff"
+UNDECODABLE = "\udcff"
+RECORD_CHARS_MAX = 8 * MIB  # a value of 1 MiB takes 6 MiB when every byte is escaped
+_SIGNATURE_BYTES = 8
+_ERROR_HANDLER = "kvstore.undecodable"
+_ENCODINGS = (
+    (rb"\xff\xfe\0\0|[^\0]\0\0\0", "utf-32-le"),
+    (rb"\0\0\xfe\xff|\0\0\0[^\0]", "utf-32-be"),
+    (rb"\xff\xfe|[^\0]\0[^\0]\0", "utf-16-le"),
+    (rb"\xfe\xff|\0[^\0]\0[^\0]", "utf-16-be"),
+)
+_DECOMPRESSORS = ((rb"\x1f\x8b", "gzip"), (rb"BZh[1-9](1AY&|\x17rE8)", "bz2"), (rb"\xfd7zXZ\0", "lzma"))
+_UNSUPPORTED = (
+    (rb"PK\x03\x04", "this is a ZIP archive or a spreadsheet; unpack it, or save it as CSV"),
+    (rb"\xd0\xcf\x11\xe0", "this is an Excel or other Office file; save it as CSV"),
+    (rb"\x28\xb5\x2f\xfd", "this is Zstandard data; use zstd -dc FILE | kvctl import -"),
+    (rb"\x04\x22\x4d\x18", "this is LZ4 data; use lz4 -dc FILE | kvctl import -"),
+    (rb"piece-0", "this is a backup; use kvctl restore"),
+)
+
+
+class UnreadableInput(ValueError):
+    """Reading cannot continue past `line`."""
+
+    def __init__(self, line: int, message: str) -> None:
+        super().__init__(message)
+        self.line = line
+
+
+def _mark_undecodable(error: UnicodeError) -> tuple[str, int]:
+    assert isinstance(error, UnicodeDecodeError)
+    return UNDECODABLE, error.end
+
+
+codecs.register_error(_ERROR_HANDLER, _mark_undecodable)
+
+
+def _match(signatures: tuple[tuple[bytes, str], ...], data: bytes) -> str | None:
+    return next((result for pattern, result in signatures if re.match(pattern, data)), None)
+
+
+def detect_encoding(data: bytes) -> str:
+    return _match(_ENCODINGS, data) or "utf-8"
+
+
+def read_bounded(path: Path, limit: int) -> bytes:
+    """Raises OSError, or ValueError if the file is larger than `limit`."""
+    with path.open("rb") as file:
+        data = file.read(limit + 1)
+    if len(data) > limit:
+        raise ValueError(f"the file is larger than {limit:,} bytes")
+    return data
+
+
+def decode_text(data: bytes) -> str:
+    """A whole file as text, without a BOM and with LF line ends. Raises ValueError."""
+    encoding = detect_encoding(data)
+    text = re.sub(r"\r\r\n|\r\n?", "\n", data.decode(encoding, _ERROR_HANDLER).lstrip(BOM))
+    if UNDECODABLE in text:
+        line = text.count("\n", 0, text.index(UNDECODABLE)) + 1
+        raise ValueError(f"line {line} is not valid {encoding.upper()}; save the file as UTF-8")
+    return text
+
+
+class _Peeked(io.RawIOBase):
+    """A stream whose first bytes can be inspected, even if a pipe delivers them singly. Never closes its source."""
+
+    def __init__(self, source: io.BufferedIOBase) -> None:
+        self._source = source
+        self.head = source.read(_SIGNATURE_BYTES)
+        self.position = 0
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        data = self.head[self.position : self.position + len(buffer)] or self._source.read1(len(buffer))
+        buffer[: len(data)] = data
+        self.position += len(data)
+        return len(data)
+
+
+class TextInput:
+    """The text of a possibly compressed stream, with line ends preserved. Reading raises UnreadableInput."""
+
+    def __init__(self, source: io.BufferedIOBase, encoding: str | None = None) -> None:
+        self._source = source
+        self._encoding = encoding
+        self._raw: _Peeked | None = None
+        self._text: io.TextIOWrapper[Any] | None = None
+        self._compression: str | None = None
+        self._peeked: deque[str] = deque()
+        self._line = 1
+
+    @property
+    def position(self) -> int:
+        """Bytes taken from the source, for the progress bar."""
+        return self._raw.position if self._raw else 0
+
+    def readline(self, limit: int | None = None) -> str:
+        """The next line, or the next part of a very long one; empty at the end."""
+        return self._peeked.popleft() if self._peeked else self._read(limit or RECORD_CHARS_MAX)
+
+    def peek_line(self) -> str:
+        """Looks one more line ahead; `readline` returns it later."""
+        self._peeked.append(self._read(RECORD_CHARS_MAX))
+        return self._peeked[-1]
+
+    def _read(self, limit: int) -> str:
+        try:
+            if self._text is None:
+                self._text = self._open()
+            line = self._text.readline(limit)
+        except UnreadableInput:
+            raise
+        except Exception as error:  # each decompressor and codec has its own exception classes
+            cause = f"the {self._compression} data is truncated or corrupt" if self._compression else "cannot read"
+            raise UnreadableInput(self._line, f"{cause}: {error}") from None
+        self._line += line.endswith(("\n", "\r"))
+        return line
+
+    def _open(self) -> io.TextIOWrapper[Any]:
+        stream = self._raw = _Peeked(self._source)
+        if compression := _match(_DECOMPRESSORS, stream.head):
+            module = importlib.import_module(compression)  # Python can be built without bz2 and lzma
+            self._compression = compression
+            stream = _Peeked(module.open(io.BufferedReader(stream)))
+        if refusal := _match(_UNSUPPORTED, stream.head):
+            raise UnreadableInput(1, refusal)
+        encoding = self._encoding or detect_encoding(stream.head)
+        return io.TextIOWrapper(io.BufferedReader(stream, 64 * KIB), encoding, _ERROR_HANDLER, newline="")
