@@ -27,7 +27,7 @@ from kvstore.cli.histogram import Histogram
 from kvstore.cli.load import Load, Tally
 from kvstore.cli.progress import Progress
 from kvstore.cli.render import error_console, note, print_json, print_table
-from kvstore.cli.target import Target, kvctl_command
+from kvstore.cli.target import NumberRange, Target, kvctl_command
 from kvstore.cli.workloads import KEY_PREFIX, KIND_NAMES, WORKLOADS, Plan, key_of
 
 if TYPE_CHECKING:
@@ -72,7 +72,7 @@ class Setup:
 )
 @click.option(
     "--duration",
-    type=click.FloatRange(min=0.1),
+    type=NumberRange(min=0.1),
     default=10.0,
     show_default=True,
     metavar="SECONDS",
@@ -80,7 +80,7 @@ class Setup:
 )
 @click.option(
     "--warmup",
-    type=click.FloatRange(min=0),
+    type=NumberRange(min=0),
     default=1.0,
     show_default=True,
     metavar="SECONDS",

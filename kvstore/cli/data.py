@@ -7,7 +7,6 @@ Invariant: `get --raw` writes exactly the value's bytes; what people see otherwi
 from __future__ import annotations
 
 import base64
-import binascii
 import os
 import sys
 from collections.abc import Callable
@@ -16,12 +15,13 @@ from typing import Any
 import click
 
 from kvstore.base.errors import Conflict, KVError
+from kvstore.base.limits import REQUEST_BYTES_MAX
 from kvstore.base.operations import Found, Mismatch
 from kvstore.cli import failure
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.records import AS_BASE64, field, readable, record, shortened, typed
 from kvstore.cli.render import columns, counted, note, print_json, print_table
-from kvstore.cli.target import Target, kvctl_command
+from kvstore.cli.target import Target, kvctl_command, stop, target_of
 
 
 class Bytes(click.ParamType[bytes]):
@@ -37,11 +37,15 @@ class Bytes(click.ParamType[bytes]):
         if isinstance(value, bytes):
             return value
         if self._stdin and value == "-":
-            return sys.stdin.buffer.read()
+            data = sys.stdin.buffer.read(REQUEST_BYTES_MAX + 1)
+            if len(data) > REQUEST_BYTES_MAX:
+                message = f"standard input has more than {REQUEST_BYTES_MAX} bytes"
+                stop(target_of(click.get_current_context()), CommandFailed("TOO_LARGE", message))
+            return data
         if value.startswith(AS_BASE64):
             try:
                 return base64.b64decode(value.removeprefix(AS_BASE64), validate=True)
-            except binascii.Error as error:
+            except ValueError as error:
                 self.fail(f"not base64: {error}", param, ctx)
         return os.fsencode(value)
 
@@ -214,22 +218,31 @@ async def scan(
         note(f"more follow ({way}); raise --limit, or use kvctl export")
 
 
-@click.command("delete-range", epilog="\b\nExample:\n  kvctl delete-range --prefix tmp/ --yes")
+@click.command(
+    "delete-range", epilog="\b\nExamples:\n  kvctl delete-range --prefix tmp/ --yes\n  kvctl delete-range --all"
+)
 @range_options
+@click.option("--all", "all_keys", is_flag=True, help="Delete every key of the keyspace.")
 @click.option("--yes", is_flag=True, help="Do not ask.")
 @kvctl_command
-async def delete_range(target: Target, prefix: bytes | None, start: bytes | None, end: bytes | None, yes: bool) -> None:
+async def delete_range(
+    target: Target, prefix: bytes | None, start: bytes | None, end: bytes | None, all_keys: bool, yes: bool
+) -> None:
     """Delete all keys of a range.
 
     It goes on in steps of up to 1,000 keys; each step is atomic, the whole is not.
     """
-    if prefix is None and start is None and end is None:
-        raise click.UsageError("name a range: --prefix, or --start and --end")
+    if all_keys == any(bound is not None for bound in (prefix, start, end)):
+        raise click.UsageError("name a range: either --prefix, or --start and --end, or --all")
     check_range(prefix=prefix, start=start, end=end)
+    unbounded = not (prefix or start or end)
+    if unbounded and not all_keys:
+        note(f"warning: an empty {'range bound' if prefix is None else 'prefix'} selects every key; use --all for that")
     if not yes:
-        click.confirm(f"Delete all keys {_which(prefix, start, end)}?", abort=True, err=True)
+        which = f"of the keyspace {target.keyspace}" if unbounded else _which(prefix, start, end)
+        click.confirm(f"Delete all keys {which}?", abort=True, err=True)
     async with target.client() as client:
-        if prefix is not None:
+        if prefix:
             deleted = await client.delete_range(prefix=prefix)
         else:
             deleted = await client.delete_range(start or b"", end or b"")

@@ -36,7 +36,8 @@ class CommandFailed(Exception):
 
     def line(self) -> str:
         hint = f" (hint: {self.hint.rstrip('.')})" if self.hint else ""
-        return f"kvctl: {self.code}: {' '.join(self.message.rstrip('.').split())}{hint}"
+        line = f"kvctl: {self.code}: {' '.join(self.message.rstrip('.').split())}{hint}"
+        return "".join(character if character.isprintable() else ascii(character)[1:-1] for character in line)
 
     def json(self) -> dict[str, Any]:
         return {
@@ -46,6 +47,11 @@ class CommandFailed(Exception):
             "unknown_outcome": self.exit_code == UNKNOWN,
             **self.fields,
         }
+
+
+def describe_os_error(error: OSError) -> str:
+    cause = error.strerror or str(error) or type(error).__name__
+    return f"{error.filename}: {cause}" if error.filename else cause
 
 
 def exit_code_of(error: KVError) -> int:

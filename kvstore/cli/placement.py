@@ -18,7 +18,7 @@ from kvstore.cli import failure
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.render import bytes_text, duration_text, note, print_json, print_table
 from kvstore.cli.rest import Rest
-from kvstore.cli.target import Target, kvctl_command, run, target_of, target_options
+from kvstore.cli.target import NumberRange, Target, kvctl_command, run, target_of, target_options
 
 LOOK_SECONDS = 1.0
 CHANGE_SECONDS = 15.0
@@ -188,7 +188,7 @@ def _value_text(value: Any) -> str:
 @click.option("--wait", is_flag=True, help="Until the node is empty, telling how far it is.")
 @click.option(
     "--wait-max",
-    type=click.FloatRange(min=0),
+    type=NumberRange(min=0),
     metavar="SECONDS",
     help="Fail after so long, and say what is in the way; the drain itself goes on. [default: never]",
 )

@@ -16,9 +16,11 @@ from typing import TypeVar
 import click
 import msgspec
 
+from kvstore.base.limits import MIB
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.render import note
 from kvstore.cli.target import Target, kvctl_command
+from kvstore.cli.text_input import decode_text, read_bounded
 from kvstore.recovery.carry_out import carry_out
 from kvstore.recovery.plan import Fate, NoPlan, Plan, ShardPlan, make_plan
 from kvstore.recovery.survey import FORMAT, NodeSurvey, NotUsable, stopped_node, survey
@@ -31,6 +33,8 @@ WARNING: this gives up what a majority guarantees.
 - The nodes that are not in the plan must never start again on their old disks: wipe them. The new cluster does not let
   them in, but clients that reach them would read old data.
 If there is a backup, and it is new enough, kvctl restore into a new cluster is the safer way."""
+
+FILE_BYTES_MAX = 256 * MIB
 
 Read = TypeVar("Read", NodeSurvey, Plan)
 
@@ -50,10 +54,10 @@ def recover() -> None:
 
 def _read(path: Path, kind: type[Read]) -> Read:
     try:
-        found = msgspec.json.decode(path.read_bytes(), type=kind)
+        found = msgspec.json.decode(decode_text(read_bounded(path, FILE_BYTES_MAX)), type=kind)
     except OSError as error:
         raise CommandFailed("BAD_INPUT", f"{path}: {error.strerror}") from None
-    except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise CommandFailed("BAD_INPUT", f"{path}: {error}") from None
     if found.format != FORMAT:
         raise CommandFailed("BAD_INPUT", f"{path} has format {found.format}; this program reads {FORMAT}")

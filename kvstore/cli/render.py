@@ -5,6 +5,7 @@ Invariant: JSON goes to stdout as UTF-8, one value and a line break; tables neve
 
 from __future__ import annotations
 
+import json
 import shutil
 import sys
 from collections.abc import Iterable, Sequence
@@ -20,8 +21,14 @@ WIDE = 10_000  # columns of a table that goes to a pipe: it must not be folded
 
 
 def print_json(value: Any) -> None:
-    pretty = orjson.OPT_INDENT_2 if sys.stdout.isatty() else 0
-    click.echo(orjson.dumps(value, option=pretty | orjson.OPT_NON_STR_KEYS))
+    click.echo(to_json(value, pretty=sys.stdout.isatty()))
+
+
+def to_json(value: Any, *, pretty: bool = False) -> bytes:
+    try:
+        return orjson.dumps(value, default=str, option=(orjson.OPT_INDENT_2 if pretty else 0) | orjson.OPT_NON_STR_KEYS)
+    except orjson.JSONEncodeError:  # a file name that is not UTF-8
+        return json.dumps(value, default=str).encode()
 
 
 def note(text: str) -> None:

@@ -77,12 +77,16 @@ class Rest:
     async def change(self, method: str, path: str, body: Any = None) -> Any:
         """POST or DELETE. Raises CommandFailed, with an unknown outcome when the answer was lost."""
         assert self._session is not None, "use it as a context manager"
+        try:
+            data = None if body is None else orjson.dumps(body)
+        except orjson.JSONEncodeError as error:
+            raise CommandFailed("INVALID", f"bad argument: {error}", exit_code=failure.USAGE) from None
         for endpoint in self.endpoints:
             try:
                 async with self._session.request(
                     method,
                     endpoint + path,
-                    data=None if body is None else orjson.dumps(body),
+                    data=data,
                     headers={} if body is None else {"Content-Type": "application/json"},
                 ) as response:
                     return await _answer(response, reading=False)
@@ -103,6 +107,13 @@ async def _answer(response: aiohttp.ClientResponse, *, reading: bool) -> Any:
     try:
         content = orjson.loads(data) if data else None
     except orjson.JSONDecodeError:
+        if response.status < 400 and response.url.path.startswith("/v1/"):
+            raise CommandFailed(
+                "BAD_RESPONSE",
+                f"{response.url} did not answer with JSON",
+                hint="Check that the endpoints are kvstore nodes.",
+                exit_code=failure.FAILED if reading else failure.UNKNOWN,
+            ) from None
         content = None
     if response.status < 400:
         return content

@@ -10,6 +10,8 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import math
+import os
 import sys
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass
@@ -17,12 +19,12 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import urlsplit
 
 import click
-import orjson
 
 from kvstore.base.errors import KVError
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
 from kvstore.cli import failure
 from kvstore.cli.failure import CommandFailed
+from kvstore.cli.render import to_json
 
 if TYPE_CHECKING:
     from kvstore.cli.rest import Rest
@@ -33,6 +35,20 @@ FC = TypeVar("FC", bound=Callable[..., Any] | click.Command)
 
 OPERATION_SECONDS = 10.0
 DEFAULT_ENDPOINTS = "http://127.0.0.1:7001,http://127.0.0.1:7002,http://127.0.0.1:7003"
+_READ_ONLY_COMMANDS = frozenset(
+    ("get", "scan", "export", "take", "verify", "survey", "plan", "top", "doctor", "explain", "status", "members",
+     "keyspaces", "shards", "routes", "operators", "settings", "list")
+)  # fmt: skip
+
+
+class NumberRange(click.FloatRange):
+    """Refuses NaN, which passes every range check."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        number = super().convert(value, param, ctx)
+        if math.isnan(number):
+            self.fail(f"{value!r} is not a number", param, ctx)
+        return number
 
 
 @dataclass(slots=True)
@@ -51,7 +67,12 @@ class Target:
     def client(self) -> Client:
         from kvstore.client import Client
 
-        return Client(list(self.endpoints), keyspace=self.keyspace, timeout=self.timeout or OPERATION_SECONDS)
+        try:
+            return Client(list(self.endpoints), keyspace=self.keyspace, timeout=self.timeout or OPERATION_SECONDS)
+        except ValueError as error:
+            tls = any(endpoint.startswith("https:") for endpoint in self.endpoints)
+            hint = "Nodes do not serve TLS: use http://HOST:PORT" if tls else ""
+            raise CommandFailed("INVALID", str(error), hint=hint, exit_code=failure.USAGE) from None
 
     def rest(self, *, seconds: float = OPERATION_SECONDS) -> Rest:
         from kvstore.cli.rest import Rest
@@ -66,6 +87,7 @@ def parse_endpoints(text: str) -> tuple[str, ...]:
         url = part if "://" in part else f"http://{part}"
         try:
             split = urlsplit(url)
+            (split.hostname or "").encode("idna")  # refuses empty and overlong labels
             usable = split.scheme in ("http", "https") and bool(split.hostname) and split.port is not None
         except ValueError:
             usable = False
@@ -126,7 +148,7 @@ def target_options(function: FC, *, outermost: bool = False) -> FC:
         ),
         click.option(
             "--timeout",
-            type=click.FloatRange(min=0.01, max=3600),
+            type=NumberRange(min=0.01, max=3600),
             metavar="SECONDS",
             callback=_set("timeout"),
             expose_value=False,
@@ -152,7 +174,7 @@ def kvctl_command(function: Callable[..., Coroutine[Any, Any, None]]) -> Callabl
 def run(target: Target, body: Callable[[], Awaitable[None]]) -> None:
     """Run the body in an event loop of its own and end the command as it ended."""
     try:
-        with asyncio.Runner(loop_factory=_loop_factory()) as runner:
+        with asyncio.Runner(loop_factory=new_event_loop) as runner:
             runner.run(_as_coroutine(body))
     except CommandFailed as failed:
         stop(target, failed)
@@ -163,12 +185,38 @@ def run(target: Target, body: Callable[[], Awaitable[None]]) -> None:
     except BrokenPipeError:
         sys.stderr.close()  # the reader of a pipe has gone (kvctl scan | head): no complaint, also not at exit
         sys.exit(failure.FAILED)
+    except (click.ClickException, click.Abort, click.exceptions.Exit):
+        raise
+    except Exception as error:
+        stop(target, _unhandled(error))
 
 
-def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop]:
-    import uvloop
+def _unhandled(error: Exception) -> CommandFailed:
+    if isinstance(error, ModuleNotFoundError):
+        return CommandFailed("UNSUPPORTED", f"this command needs the module {error.name}, which is not available here")
+    if isinstance(error, UnicodeEncodeError):
+        return CommandFailed("INVALID", f"{error.object!r} is not valid text", exit_code=failure.USAGE)
+    if isinstance(error, OSError):
+        failed = CommandFailed("IO_ERROR", failure.describe_os_error(error))
+    elif os.environ.get("KVCTL_TRACEBACK"):
+        raise error
+    else:
+        hint = "Check the arguments and that the endpoints are kvstore nodes; KVCTL_TRACEBACK=1 prints details"
+        failed = CommandFailed("UNEXPECTED", f"{type(error).__name__}: {error}", hint=hint)
+    # Exit code 1 promises that nothing changed, but printing the result can fail after a write.
+    if click.get_current_context().command.name not in _READ_ONLY_COMMANDS:
+        failed.message += "; the command may have taken effect"
+        failed.exit_code = failure.UNKNOWN
+    return failed
 
-    return uvloop.new_event_loop
+
+def new_event_loop() -> asyncio.AbstractEventLoop:
+    """A uvloop loop where that is installed, otherwise the standard one."""
+    try:
+        import uvloop
+    except ImportError:
+        return asyncio.new_event_loop()
+    return uvloop.new_event_loop()
 
 
 async def _as_coroutine(body: Callable[[], Awaitable[R]]) -> R:
@@ -177,6 +225,6 @@ async def _as_coroutine(body: Callable[[], Awaitable[R]]) -> R:
 
 def stop(target: Target, failed: CommandFailed) -> None:
     """Print the failure and exit."""
-    line = orjson.dumps(failed.json(), default=str).decode() if target.json else failed.line()
+    line = to_json(failed.json()).decode() if target.json else failed.line()
     click.echo(line, err=True)
     sys.exit(failed.exit_code)

@@ -80,7 +80,7 @@ class Kvctl:
 
     def __call__(self, *arguments: str, stdin: bytes = b"", exit_code: int | None = 0) -> Result:
         """Run it; `exit_code` None = any."""
-        runner = CliRunner(env={"KVCTL_ENDPOINTS": self.endpoints})
+        runner = CliRunner(env={"KVCTL_ENDPOINTS": self.endpoints, "KVCTL_TRACEBACK": "1"})
         result = runner.invoke(kvctl, arguments, input=stdin, prog_name="kvctl")
         if result.exception is not None and not isinstance(result.exception, SystemExit):
             raise result.exception
@@ -111,5 +111,5 @@ def cluster() -> Iterator[ClusterThread]:
 def ctl(cluster: ClusterThread) -> Iterator[Kvctl]:
     """kvctl of the shared cluster, whose default keyspace is empty before each test."""
     run = Kvctl(cluster.endpoints)
-    run("delete-range", "--start", "", "--yes")
+    run("delete-range", "--all", "--yes")
     yield run

@@ -208,3 +208,13 @@ def test_an_unknown_outcome_is_exit_code_5(monkeypatch: pytest.MonkeyPatch) -> N
     assert '"unknown_outcome":true' in ctl.error("put", "a", "1", "-o", "json", exit_code=5)
     monkeypatch.setattr(Target, "client", lambda _: Failing(Unavailable("no leader")))
     ctl.error("put", "a", "1", exit_code=1)
+
+
+def test_deleting_everything_warns_unless_all_is_given(ctl: Kvctl) -> None:
+    for selection in (["--all"], ["--prefix", ""], ["--start", ""]):
+        ctl("put", "a", "1")
+        result = ctl("delete-range", *selection, "--yes")
+        assert result.stdout == "deleted 1 key\n"
+        assert ("use --all" in result.stderr) == (selection != ["--all"])
+    ctl("delete-range", "--all", "--prefix", "a", "--yes", exit_code=2)
+    assert "of the keyspace default?" in ctl("delete-range", "--all", stdin=b"n\n", exit_code=1).stderr
