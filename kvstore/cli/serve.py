@@ -16,7 +16,9 @@ import logging
 import os
 import signal
 import sys
+import threading
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
@@ -25,12 +27,16 @@ import click
 
 from kvstore.base.errors import StartRefused, StorageFault
 from kvstore.cli import logs
-from kvstore.cli.settings import SETTINGS, ServeSettings, read_secrets, resolve
+from kvstore.cli.secret_file import read_secrets, with_bom_variants
+from kvstore.cli.settings import SETTINGS, ServeSettings, resolve
+from kvstore.cli.target import new_event_loop
 
 if TYPE_CHECKING:
     from kvstore.node import Node
 
 log = logging.getLogger("kvstore.serve")
+
+EXIT_WITH_STDIN = "_KVSTORE_EXIT_WITH_STDIN"  # an environment variable that kvstore dev sets for its nodes
 
 
 def _settings_options(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -72,6 +78,10 @@ def serve(config_file: Path | None, **flags: Any) -> None:
             config_file=config_file,
         )
         logs.configure(node=settings.config.name, form=settings.log_format, level=settings.log_level)
+        for warning in settings.warnings:
+            log.warning(warning)
+        if os.environ.get(EXIT_WITH_STDIN):
+            threading.Thread(target=_exit_with_stdin, name="parent-watch", daemon=True).start()
         code = _run(settings)
     except StartRefused as refusal:
         click.echo(f"kvstore: {refusal}", err=True)
@@ -79,10 +89,15 @@ def serve(config_file: Path | None, **flags: Any) -> None:
     sys.exit(code)
 
 
-def _run(settings: ServeSettings) -> int:
-    import uvloop
+def _exit_with_stdin() -> None:
+    """Standard input is a pipe from `kvstore dev`, which closes however that process ends."""
+    while os.read(0, 1_024):
+        pass
+    os._exit(1)
 
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+
+def _run(settings: ServeSettings) -> int:
+    with asyncio.Runner(loop_factory=new_event_loop) as runner:
         return runner.run(run_node(settings))
 
 
@@ -91,7 +106,7 @@ async def run_node(settings: ServeSettings) -> int:
     from kvstore.base.collector import Collector
     from kvstore.node import Node
 
-    node = Node(settings.config)
+    node = Node(replace(settings.config, cluster_secrets=with_bom_variants(settings.config.cluster_secrets)))
     asyncio.get_running_loop().set_exception_handler(partial(_on_unhandled, node))
     stop = asyncio.Event()
     _on_signals(stop)
@@ -164,11 +179,11 @@ def _on_signals(stop: asyncio.Event) -> None:
 def _on_hangup(node: Node, secret_file: Path) -> None:
     def on_hangup() -> None:
         try:
-            secrets = read_secrets(secret_file)
+            secrets = read_secrets(secret_file, log.warning)
         except ValueError as error:
             log.error("the cluster's secret stays as it was: %s", error)
             return
-        node.set_secrets(secrets)
+        node.set_secrets(with_bom_variants(secrets))
         log.info("the cluster's secret was read again", extra={"file": str(secret_file), "accepted": len(secrets)})
 
     asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, on_hangup)

@@ -19,8 +19,11 @@ from typing import Any
 
 from kvstore.base.config import NodeConfig, ReadMode, split_address
 from kvstore.base.errors import StartRefused
+from kvstore.base.limits import MIB
+from kvstore.cli.secret_file import read_secrets
+from kvstore.cli.text_input import decode_text, read_bounded
 
-SECRET_BYTES_MIN = 16  # a shorter secret could be guessed offline from one recorded hello
+_PASTED = {"\xa0": "a non-breaking space", "\u201c": "curly quotes", "```": "a Markdown code fence"}
 LOG_FORMATS = ("text", "json")
 LOG_LEVELS = ("debug", "info", "warning", "error")
 
@@ -33,6 +36,7 @@ class ServeSettings:
     log_format: str
     log_level: str
     secret_file: Path | None = None  # to be read again when the secret is changed
+    warnings: tuple[str, ...] = ()  # logged at startup
 
 
 def _text(raw: Any) -> str:
@@ -42,7 +46,12 @@ def _text(raw: Any) -> str:
 
 
 def _path(raw: Any) -> Path:
-    return Path(_text(raw)).expanduser()
+    if "\0" in _text(raw):
+        raise ValueError("a path cannot contain a NUL character")
+    try:
+        return Path(raw).expanduser()
+    except RuntimeError:
+        raise ValueError(f"{raw!r} names an unknown user's home directory") from None
 
 
 def _number(raw: Any) -> int:
@@ -100,24 +109,6 @@ def _read_mode(raw: Any) -> ReadMode:
     return ReadMode(_choice(*ReadMode)(raw))
 
 
-def read_secrets(path: Path) -> tuple[bytes, ...]:
-    """One secret, or two in two lines while it is changed. Raises ValueError."""
-    try:
-        lines = [line.strip() for line in path.read_bytes().split(b"\n")]
-    except OSError as error:
-        raise ValueError(f"can't read {path}: {error.strerror}") from None
-    secrets = tuple(line for line in lines if line) or (b"",)
-    if len(secrets) > 2:
-        raise ValueError(f"{path} has {len(secrets)} lines: it holds one secret, or the new and the old one")
-    shortest = min(map(len, secrets))
-    if shortest < SECRET_BYTES_MIN:
-        raise ValueError(
-            f"{path} holds a secret of {shortest} bytes, which needs {SECRET_BYTES_MIN} or more "
-            "(make one: head -c 32 /dev/urandom | base64 > FILE)"
-        )
-    return secrets
-
-
 @dataclass(frozen=True, slots=True)
 class Setting:
     """`name` is the flag without its dashes and, with dashes or underscores, the key in the file."""
@@ -146,7 +137,7 @@ SETTINGS = (
             "The founding nodes, the same list on each. Only an empty data directory looks at it."),
     Setting("join", "join", _addresses, "HOST:PORT,...", "Any members of the cluster to join (for every later node)."),
     Setting("labels", "labels", _names, "zone=a,host=b", "Where the node stands, for the spread of replicas."),
-    Setting("cluster-secret-file", "cluster_secrets", lambda raw: read_secrets(_path(raw)), "FILE",
+    Setting("cluster-secret-file", "cluster_secrets", _path, "FILE",
             "Holds the secret that all nodes share, or two lines while it is changed. Needed beyond loopback."),
     Setting("insecure", "insecure", _switch, "",
             "Listen beyond loopback without a secret; anyone there may do anything."),
@@ -179,12 +170,17 @@ _BY_NAME: Mapping[str, Setting] = {setting.name: setting for setting in SETTINGS
 
 def read_file(path: Path) -> dict[str, Any]:
     """The settings of a TOML file, by setting name. Raises StartRefused."""
+    text = ""
     try:
-        table = tomllib.loads(path.read_text(encoding="utf-8"))
+        text = decode_text(read_bounded(path, MIB))
+        table = tomllib.loads(text)
     except OSError as error:
         raise StartRefused(f"--config {path}: {error.strerror}") from None
-    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
-        raise StartRefused(f"--config {path}: not TOML: {error}") from None
+    except RecursionError:
+        raise StartRefused(f"--config {path}: nested too deeply") from None
+    except ValueError as error:
+        suspects = "".join(f"; the file contains {name}" for mark, name in _PASTED.items() if mark in text)
+        raise StartRefused(f"--config {path}: not TOML: {error}{suspects}") from None
     values: dict[str, Any] = {}
     for key, value in table.items():
         name = key.replace("_", "-")
@@ -203,6 +199,7 @@ def resolve(*, flags: Mapping[str, Any], variables: Mapping[str, str], config_fi
     from_file = read_file(config_file) if config_file else {}
     chosen: dict[str, Any] = {}
     secret_file: Path | None = None
+    warnings: list[str] = []
     for setting in SETTINGS:
         if flags.get(setting.name) is not None:
             raw, source = flags[setting.name], setting.flag
@@ -214,10 +211,11 @@ def resolve(*, flags: Mapping[str, Any], variables: Mapping[str, str], config_fi
             continue
         try:
             chosen[setting.field] = setting.parse(raw)
+            if setting.field == "cluster_secrets":
+                secret_file = _path(raw)
+                chosen[setting.field] = read_secrets(secret_file, warnings.append)
         except ValueError as error:
             raise StartRefused(f"{source}: {error}") from None
-        if setting.field == "cluster_secrets":
-            secret_file = _path(raw)
     for name in ("name", "data"):
         if name not in chosen:
             raise StartRefused(f"--{name} is missing (or KVSTORE_{name.upper()}, or {name} in the --config file)")
@@ -225,7 +223,9 @@ def resolve(*, flags: Mapping[str, Any], variables: Mapping[str, str], config_fi
     _fill_advertise(chosen)
     config = NodeConfig(**chosen)
     _refuse_open_door(config)
-    return ServeSettings(config=config, log_format=log_format, log_level=log_level, secret_file=secret_file)
+    return ServeSettings(
+        config=config, log_format=log_format, log_level=log_level, secret_file=secret_file, warnings=tuple(warnings)
+    )
 
 
 def _fill_advertise(chosen: dict[str, Any]) -> None:
