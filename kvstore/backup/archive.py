@@ -55,6 +55,7 @@ class ArchiveDirectory(BackupDirectory):
         sync_folder(self._archive.parent)
         for piece in finished.pieces:
             (self.path / piece.file).unlink()
+        self._lock.close()  # it may be a file in the folder
         with contextlib.suppress(OSError):  # somebody has put something else there
             self.path.rmdir()
 

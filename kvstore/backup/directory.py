@@ -4,16 +4,15 @@
     manifest.json     written last: from then on it is a backup, and nothing more is written
     packed.tar.part   where the backup is to be one file (archive.py): all of it, on the way there
 
-Invariant: two programs never write into one folder: whoever takes a backup holds its flock.
+Invariant: two programs never write into one folder: whoever takes a backup holds its lock.
 Invariant: nothing that is not a part of a backup is touched.
 Invariant: a piece is taken over only after every checksum in it was read and fits.
 """
 
 from __future__ import annotations
 
-import fcntl
-import os
 from collections.abc import Callable
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Self
 
@@ -21,6 +20,7 @@ from kvstore.backup import manifest
 from kvstore.backup.cover import overlap
 from kvstore.backup.files import MANIFEST, PIECE, BackupFiles
 from kvstore.backup.frames import BackupDamaged
+from kvstore.backup.lock import LOCK_FILE, locked
 from kvstore.backup.piece import PART, PieceInfo, read_info, sync_folder
 
 RESUME_MS_MAX = 24 * 3_600_000
@@ -37,29 +37,32 @@ class BackupDirectory:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self._lock = -1
+        self._lock = ExitStack()
         self._next = 1
 
     def __enter__(self) -> Self:
         try:
             self.path.mkdir(parents=True, exist_ok=True)
-            self._lock = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY)
         except OSError as error:
             raise DirectoryRefused(f"{self.path}: {error.strerror}") from None
         try:
             self._take_lock()
             self._look_around()
         except BaseException:
-            os.close(self._lock)
+            self._lock.close()
             raise
         return self
 
     def __exit__(self, *_: object) -> None:
-        os.close(self._lock)
+        self._lock.close()
 
     def _take_lock(self) -> None:
         try:
-            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            self._lock.enter_context(locked(self.path))
+        except FileExistsError:
+            raise DirectoryRefused(
+                f"a backup is being written to {self.path} already; if it was killed, delete {LOCK_FILE} there"
+            ) from None
         except BlockingIOError:
             raise DirectoryRefused(f"a backup is being written to {self.path} already") from None
         except OSError as error:
@@ -70,7 +73,7 @@ class BackupDirectory:
         if MANIFEST in names:
             raise DirectoryRefused(f"{self.path} holds a whole backup already; choose another folder")
         for name in names:
-            if not PIECE.fullmatch(name.removesuffix(PART)) and name not in (MANIFEST + PART, PACKED):
+            if not PIECE.fullmatch(name.removesuffix(PART)) and name not in (MANIFEST + PART, PACKED, LOCK_FILE):
                 raise DirectoryRefused(f"{self.path} is not empty: it holds {name!r}, which is no part of a backup")
         for name in names:
             if name.endswith(PART):

@@ -216,6 +216,8 @@ def read_info(files: BackupFiles, name: str) -> PieceInfo:
 
 def sync_folder(folder: Path) -> None:
     """Make names durable."""
+    if not hasattr(os, "O_DIRECTORY"):  # Windows cannot open a directory
+        return
     handle = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(handle)

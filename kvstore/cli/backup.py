@@ -27,7 +27,7 @@ from kvstore.cli.failure import CommandFailed
 from kvstore.cli.progress import Progress
 from kvstore.cli.render import bytes_text, counted, note, print_json
 from kvstore.cli.rest import NotReached, Rest
-from kvstore.cli.target import Target, kvctl_command
+from kvstore.cli.target import NumberRange, Target, kvctl_command
 
 RATE_MIB = 14.0  # a gigabyte in 75 s; faster, the callers of a small cluster notice it (docs/backup.md)
 SHOWN_MAX = 20  # problems that are printed
@@ -63,7 +63,7 @@ def backup() -> None:
 @click.argument("path", metavar="PATH", type=click.Path(path_type=Path))
 @click.option(
     "--rate",
-    type=click.FloatRange(min=0.1),
+    type=NumberRange(min=0.1),
     default=RATE_MIB,
     metavar="MIB",
     help=f"MiB a second at most, of all shards together. [{RATE_MIB:g}]",
@@ -83,7 +83,8 @@ async def take(target: Target, path: Path, rate: float, no_compress: bool) -> No
                 with Progress("backing up", total_bytes=await _bytes_of(rest)) as progress:
                     run = BackupRun(rest, folder, progress, bytes_per_second=rate * MIB, compress=not no_compress)
                     kept = await _begin(run, rest, folder)
-                    os.nice(NICENESS)
+                    if hasattr(os, "nice"):
+                        os.nice(NICENESS)
                     finished = await run.run()
     except DirectoryRefused as error:
         raise CommandFailed("REFUSED", str(error)) from None

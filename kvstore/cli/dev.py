@@ -84,7 +84,8 @@ class Dev:
             await self._watch()
         finally:
             self.stopping = True
-            self.view.say("stopping (Ctrl-C again: at once)")
+            with contextlib.suppress(OSError):  # the nodes must stop even if the output is gone
+                self.view.say("stopping (Ctrl-C again: at once)")
             await self.nodes.stop(self.hard)
             self.view.close()
             print("stopped", flush=True)

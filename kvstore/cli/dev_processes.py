@@ -1,7 +1,7 @@
 """The processes of `kvstore dev`: one `kvstore serve` per node, each in a process group of its own.
 
-Invariant: when the parent ends, in whatever way, its nodes end too: it stops them itself, and the kernel kills them
-           should the parent die without having done so (PR_SET_PDEATHSIG).
+Invariant: when the parent ends, in whatever way, its nodes end too: it stops them itself, and if it dies first,
+           they exit when their standard input closes. On Linux the kernel also kills them, even if they are paused.
 Invariant: a temporary data folder is removed at the end; one left by a parent that was killed is removed by the next.
 """
 
@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import Any
 
 from kvstore.base.errors import StartRefused
+from kvstore.cli.serve import EXIT_WITH_STDIN
 
 HOST = "127.0.0.1"
 STOP_SECONDS = 10.0  # a graceful stop hands leadership over and flushes; after that the node is killed
@@ -130,9 +131,12 @@ def refuse_busy_ports(nodes: list[NodeProcess]) -> None:
                 ) from None
 
 
-def tie_to_parent() -> Callable[[], None]:
+def tie_to_parent() -> Callable[[], None] | None:
     """What the child does between fork and exec: ask to be killed when the parent's main thread ends."""
-    prctl = ctypes.CDLL(None, use_errno=True).prctl  # looked up before the fork: nothing may be loaded in the child
+    # Looked up before the fork: nothing may be loaded in the child. Only Linux has it.
+    prctl = getattr(ctypes.CDLL(None, use_errno=True), "prctl", None)
+    if prctl is None:
+        return None
     parent = os.getpid()
 
     def in_child() -> None:
@@ -163,10 +167,10 @@ class Nodes:
             with node.log.open("ab") as log:
                 node.process = await asyncio.create_subprocess_exec(
                     *node.command,
-                    stdin=asyncio.subprocess.DEVNULL,
+                    stdin=asyncio.subprocess.PIPE,
                     stdout=log,
                     stderr=log,
-                    env=environment(os.environ),
+                    env=environment(os.environ) | {EXIT_WITH_STDIN: "1"},
                     start_new_session=True,
                     preexec_fn=tie_to_parent(),
                 )

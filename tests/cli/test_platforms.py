@@ -1,0 +1,92 @@
+"""Runs the programs in subprocesses from which platform-specific modules and calls have been removed."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from kvstore.backup.directory import BackupDirectory, DirectoryRefused
+from kvstore.cli.main import KVCTL
+from tests.cli.conftest import ClusterThread
+from tests.cli.test_dev import all_gone, dev
+
+WITHOUT_POSIX = """
+import asyncio, json, os, signal, sys, time
+for name in "uvloop fcntl termios resource pwd grp tty pty".split():
+    sys.modules[name] = None
+for module, names in (
+    (os, "nice chown fchown fchmod getuid fork register_at_fork killpg pread pwrite fdatasync O_DIRECTORY O_CLOEXEC"),
+    (signal, "SIGHUP SIGKILL SIGPIPE SIGWINCH"),
+    (time, "CLOCK_BOOTTIME clock_gettime clock_gettime_ns"),
+    (asyncio.SelectorEventLoop, "add_signal_handler"),
+):
+    for name in names.split():
+        delattr(module, name)
+from kvstore.cli.main import kvctl
+codes = {}
+for command in sys.argv[1:]:
+    try:
+        kvctl(command.split())
+    except SystemExit as end:
+        codes[command] = end.code
+print(json.dumps(codes))
+"""
+WITHOUT_LINUX = """
+import ctypes, sys
+sys.modules["uvloop"] = None
+class Library(ctypes.CDLL):
+    def __getitem__(self, name):
+        if name == "prctl":
+            raise AttributeError(name)
+        return super().__getitem__(name)
+ctypes.CDLL = Library
+"""
+
+
+def test_kvctl_without_uvloop_and_posix(tmp_path: Path) -> None:
+    succeeding = [
+        *("--help", "put a 1", "get a", "cas a 2 --expect 1", "scan", "explain a", "export a.gz", "export ./a.gz"),
+        *("delete a", "import a.gz", "backup folder", "backup b.tar", "backup verify b.tar"),
+        *("delete-range --all --yes", "restore b.tar", "top --once", "status", "members", "keyspaces", "shards"),
+        *("routes", "operators", "settings get", "node undrain n1"),
+        "bench --duration 0.1 --warmup 0 --keys 10 --clients 1",
+    ]
+    others = ["doctor", "replicas add 2 n9", "recover plan missing --out plan", "recover survey ."]
+    assert {command.split()[0] for command in succeeding + others} >= KVCTL.keys()
+    with ClusterThread() as cluster:
+        result = subprocess.run(
+            [sys.executable, "-c", WITHOUT_POSIX, *succeeding, *others],
+            env=os.environ | {"KVCTL_ENDPOINTS": cluster.endpoints, "KVCTL_TRACEBACK": "1"},
+            cwd=tmp_path,
+            capture_output=True,
+            text=True,
+        )
+    assert result.returncode == 0, result.stderr
+    codes = json.loads(result.stdout.splitlines()[-1])
+    assert [command for command in succeeding if codes[command]] == [], result.stderr
+    assert result.stderr.count("UNSUPPORTED") == 1, "only a node's data directory needs POSIX"
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["a.gz", "b.tar", "folder"]
+
+
+def test_backups_exclude_each_other_without_flock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "fcntl", None)
+    with BackupDirectory(tmp_path), pytest.raises(DirectoryRefused, match="being written"):
+        BackupDirectory(tmp_path).__enter__()
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_dev_without_linux_leaves_no_nodes_when_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "sitecustomize.py").write_text(WITHOUT_LINUX)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    with dev("--nodes", "2", temporary=tmp_path) as run:
+        run.wait_for("The cluster is up")
+        nodes = run.nodes()
+        assert len(nodes) == 2
+        assert not any("uvloop" in mapped.path for mapped in nodes[0].memory_maps())
+        run.process.kill()
+        assert all_gone(nodes)
