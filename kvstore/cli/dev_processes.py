@@ -131,16 +131,15 @@ def refuse_busy_ports(nodes: list[NodeProcess]) -> None:
                 ) from None
 
 
-def tie_to_parent() -> Callable[[], None] | None:
+def tie_to_parent() -> Callable[[], None]:
     """What the child does between fork and exec: ask to be killed when the parent's main thread ends."""
     # Looked up before the fork: nothing may be loaded in the child. Only Linux has it.
     prctl = getattr(ctypes.CDLL(None, use_errno=True), "prctl", None)
-    if prctl is None:
-        return None
     parent = os.getpid()
 
     def in_child() -> None:
-        prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+        if prctl is not None:
+            prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
         if os.getppid() != parent:  # it died before the request took effect
             os._exit(1)
 
