@@ -50,6 +50,7 @@ nav:
       - operations.md
       - failures.md
       - upgrades.md
+      - import-export.md
       - backup.md
       - recovery.md
       - placement.md

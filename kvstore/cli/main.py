@@ -10,6 +10,7 @@ from typing import Any
 import click
 
 from kvstore import __version__
+from kvstore.cli.guard import GuardedGroup
 from kvstore.cli.target import target_options
 
 KVSTORE = {"serve": "serve:serve", "dev": "dev:dev"}
@@ -44,7 +45,7 @@ KVCTL = {
 CONTEXT = {"help_option_names": ["-h", "--help"], "max_content_width": 110}
 
 
-class Program(click.Group):
+class Program(GuardedGroup):
     """Imports a command when it is asked for: `kvctl get` need not wait for what a backup or a node is made of."""
 
     def __init__(self, *arguments: Any, places: Mapping[str, str], **options: Any) -> None:

@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -24,12 +25,13 @@ from kvstore.placement.shard_ids import take_next
 from kvstore.state.command import decode_payload
 from kvstore.state.shard import ShardState
 from kvstore.state.shard_meta import ConfTuple, decode_meta
-from kvstore.storage.directory import DataDirectory
 from kvstore.storage.errors import DirectoryLost
-from kvstore.storage.log_store import LmdbLogStore
 from kvstore.storage.protocol import GroupLog, NodeIdentity, ShardImage
-from kvstore.storage.state_store import LmdbStateStore
 from raft import Entry, EntryKind
+
+if TYPE_CHECKING:
+    from kvstore.storage.log_store import LmdbLogStore
+    from kvstore.storage.state_store import LmdbStateStore
 
 FORMAT = 1
 READ_BYTES = 1 << 20  # of log entries at a time
@@ -87,6 +89,11 @@ class StoppedNode:
 @contextlib.asynccontextmanager
 async def stopped_node(path: Path) -> AsyncIterator[StoppedNode]:
     """Open and locked. Raises NotUsable."""
+    # Storage needs POSIX; the rest of kvctl must load without it.
+    from kvstore.storage.directory import DataDirectory
+    from kvstore.storage.log_store import LmdbLogStore
+    from kvstore.storage.state_store import LmdbStateStore
+
     if not (path / "FORMAT").exists():
         raise NotUsable(f"{path} is no data directory of a node")
     loop = asyncio.get_running_loop()
