@@ -1,32 +1,49 @@
-"""Sending on aiohttp's WebSockets without a task.
+"""Send on an aiohttp WebSocket without creating a task.
 
-Its `send_bytes` is a coroutine only because it may have to wait for a full socket; up to there it runs through, and the
-message has been handed over by then. So it is run by hand up to its first wait, and what it waits for is waited for by
-whoever sends next. A task for each message, and the turn of the loop that it takes, are saved.
+`send_bytes` suspends only when the socket is full, after it has written the message. Running it directly saves a task
+and a loop iteration per message. If it does suspend, a task runs the rest, like Python 3.12's eager tasks.
 
-Invariant: the message has been handed over, or an error was raised; nothing is left of the coroutine.
+Invariant: after `hand_over` returns a future, the caller sends no other message until that future is done.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
+import contextlib
+from collections.abc import Coroutine, Generator
 from typing import Any
 
 
 def hand_over(sending: Coroutine[Any, Any, None]) -> asyncio.Future[Any] | None:
-    """Run `send_bytes(...)`. Where the socket is full: what has to be done before the next message is sent. Raises what
-    that raises."""
+    """Run `send_bytes(...)` and raise what it raises. If the socket is full, return a future to pass to `room`."""
     try:
-        waits_for: asyncio.Future[Any] = sending.send(None)
+        yielded = sending.send(None)
     except StopIteration:
         return None
-    # A task that is yielded a future takes this mark off; without that nobody else could await the future.
-    waits_for._asyncio_future_blocking = False
-    sending.close()
-    return waits_for
+    task = asyncio.ensure_future(_Suspended(sending, yielded))
+    task.add_done_callback(_retrieve_error)
+    return task
 
 
 async def room(full: asyncio.Future[Any]) -> None:
-    """Wait for it. Raises ConnectionError when the connection ends first."""
+    """Wait until the socket accepts more. Raises ConnectionError if the connection ends first."""
     await asyncio.shield(full)
+
+
+class _Suspended:
+    """The rest of a coroutine that was started outside a task."""
+
+    def __init__(self, coroutine: Coroutine[Any, Any, None], yielded: object) -> None:
+        self._coroutine = coroutine
+        self._yielded = yielded
+
+    def __await__(self) -> Generator[Any, None, None]:
+        with contextlib.closing(self._coroutine):
+            yield self._yielded  # the task waits for it as if it had run the first step itself
+            yield from self._coroutine.__await__()
+
+
+def _retrieve_error(task: asyncio.Future[None]) -> None:
+    """There may be no next sender to see the error. The connection's reader reports the loss."""
+    if not task.cancelled():
+        task.exception()

@@ -55,3 +55,16 @@ async def test_what_sending_raises_is_raised() -> None:
 
     with pytest.raises(ConnectionResetError):
         hand_over(broken())
+
+
+async def test_an_error_while_waiting_for_room_reaches_the_next_sender() -> None:
+    drained: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+
+    async def send() -> None:
+        await drained
+
+    full = hand_over(send())
+    assert full is not None
+    drained.set_exception(ConnectionResetError())
+    with pytest.raises(ConnectionResetError):
+        await room(full)
