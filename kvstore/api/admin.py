@@ -16,7 +16,7 @@ from aiohttp import web
 from prometheus_client.exposition import choose_encoder
 
 from kvstore.api.arguments import NAME_PATTERN, decode_name, integer, integer_in, query_of, segment_of
-from kvstore.api.body import BodyReader
+from kvstore.api.body import BodyReader, decode_json
 from kvstore.api.encoding import document, route_json
 from kvstore.base.errors import Invalid, NotFound
 from kvstore.base.limits import KIB, ROUTES_WAIT_MS_MAX, Limits
@@ -188,10 +188,7 @@ class AdminEndpoint:
     async def _body(self, request: web.Request, kind: type[_T]) -> _T:
         query_of(request, _NO_PARAMETERS)
         data = await self._bodies.read(request, _ADMIN_BODY_BYTES_MAX, "body")
-        try:
-            return msgspec.json.decode(data, type=kind)
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-            raise Invalid(f"malformed body: {error}") from None
+        return decode_json(msgspec.json.Decoder(kind).decode, data, "body")
 
 
 def shard_of(request: web.Request) -> int:

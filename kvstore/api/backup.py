@@ -18,7 +18,7 @@ from aiohttp import web
 
 from kvstore.api.admin import shard_of
 from kvstore.api.arguments import decode_name, query_of, segment_of, timeout_of
-from kvstore.api.body import BodyReader
+from kvstore.api.body import BodyReader, decode_body
 from kvstore.api.encoding import bytes_field, document
 from kvstore.api.kv import single
 from kvstore.api.openapi_schemas import BACKUP
@@ -133,10 +133,7 @@ class BackupEndpoint:
         keyspace = decode_name(segment_of(request, 3), "keyspace")
         timeout_ms = timeout_of(request, query_of(request, frozenset({"timeout_ms"})), self._limits)
         body = await self._bodies.read(request, self._limits.request_bytes_max, "restore")
-        try:
-            given = _bodies.decode(body)
-        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-            raise Invalid(f"malformed restore: {error}") from None
+        given = decode_body(_bodies.decode, body, "restore")
         operation = Restore(0, given.key, given.revision, given.records)
         check_restore(operation, self._limits)
         result = single(await self._router.execute(keyspace, [operation], timeout_ms=timeout_ms))

@@ -12,7 +12,7 @@ import msgspec
 from aiohttp import web
 
 from kvstore.api.arguments import decode_name, query_of, segment_of, session_of, timeout_of
-from kvstore.api.body import BodyReader
+from kvstore.api.body import BodyReader, decode_body, decode_json
 from kvstore.api.conditions import refuse_conditions
 from kvstore.api.encoding import Format, document, format_of, found_json, found_msgpack
 from kvstore.api.kv import mismatch, single
@@ -119,15 +119,12 @@ def _result(result: int | Found | None, shape: Any) -> dict[str, Any] | None:
 def decode_batch(body: bytes, content_type: str, limits: Limits) -> list[Operation]:
     """The checked operations of a body. Raises Invalid or TooLarge, whatever the bytes."""
     given: list[JsonOperation | PackedOperation]
-    try:
-        if content_type in ("application/msgpack", "application/x-msgpack", "application/vnd.msgpack"):
-            given = list(_decode_msgpack(body).operations)
-        elif content_type in ("application/json", "application/octet-stream"):  # the latter: nothing was said
-            given = list(_decode_json(body).operations)
-        else:
-            raise Invalid(f"a batch is application/json or application/msgpack, not {content_type[:64]!r}")
-    except (msgspec.DecodeError, RecursionError, UnicodeError) as error:
-        raise Invalid(f"malformed batch: {error}") from None
+    if content_type in ("application/msgpack", "application/x-msgpack", "application/vnd.msgpack"):
+        given = list(decode_body(_decode_msgpack, body, "batch").operations)
+    elif content_type in ("application/json", "application/octet-stream"):  # the latter: no Content-Type
+        given = list(decode_json(_decode_json, body, "batch").operations)
+    else:
+        raise Invalid(f"a batch is application/json or application/msgpack, not {content_type[:64]!r}")
     if not given:
         raise Invalid("the batch is empty")
     if len(given) > limits.batch_operations_max:
@@ -171,6 +168,8 @@ def _bytes(name: str, text: str | None, decoded: bytes | None) -> bytes | None:
 
 def _operation(one: PackedOperation, limits: Limits) -> Operation:
     """Check one operation's fields against its `op`."""
+    if one.op not in ("put", "delete", "cas", "get"):
+        raise Invalid(f"unknown op {one.op[:16]!r}: op is put, delete, cas or get")
     if one.key is None:
         raise Invalid("it has no key")
     check_key(one.key)
@@ -188,11 +187,7 @@ def _operation(one: PackedOperation, limits: Limits) -> Operation:
         return Put(0, one.key, one.value)
     if one.value is not None:
         raise Invalid(f"{one.op[:16]!r} takes no value")
-    if one.op == "delete":
-        return Delete(0, one.key)
-    if one.op == "get":
-        return Get(0, one.key)
-    raise Invalid(f"op is put, delete, cas or get, not {one.op[:16]!r}")
+    return Delete(0, one.key) if one.op == "delete" else Get(0, one.key)
 
 
 def _cas(one: PackedOperation, key: bytes) -> Cas:

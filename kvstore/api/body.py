@@ -9,8 +9,11 @@ Invariant: a body that does not arrive in `BODY_SECONDS_MAX` is given up. (Whene
 from __future__ import annotations
 
 import asyncio
+import codecs
 from collections.abc import Awaitable, Callable
+from typing import TypeVar
 
+import msgspec
 from aiohttp import web
 
 from kvstore.api.problems import problem
@@ -19,6 +22,28 @@ from kvstore.base.limits import MIB
 
 BODY_SECONDS_MAX = 30.0  # 4 MiB over a bad line of 150 kB/s
 BODY_BYTES_TOTAL_MAX = 256 * MIB  # of all connections of a node
+
+_T = TypeVar("_T")
+
+
+def decode_body(decode: Callable[[bytes], _T], data: bytes, what: str) -> _T:
+    """Apply a msgspec decoder. Raises only Invalid, whatever the bytes."""
+    try:
+        return decode(data)
+    except RecursionError:
+        raise Invalid(f"malformed {what}: it is nested too deeply") from None
+    except UnicodeError:
+        raise Invalid(f"malformed {what}: it contains text that is not UTF-8") from None
+    except msgspec.DecodeError as error:
+        cause = "it is gzip-compressed; send it uncompressed" if data.startswith(b"\x1f\x8b") else str(error)[:300]
+        raise Invalid(f"malformed {what}: {cause}") from None
+
+
+def decode_json(decode: Callable[[bytes], _T], data: bytes, what: str) -> _T:
+    """Like `decode_body`, for JSON that an editor may have saved with a byte order mark."""
+    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) or 0 in data[:2]:
+        raise Invalid(f"malformed {what}: it looks like UTF-16 or UTF-32; send JSON as UTF-8")
+    return decode_body(decode, data.removeprefix(codecs.BOM_UTF8), what)
 
 
 def permission(bytes_max: int) -> Callable[[web.Request], Awaitable[web.StreamResponse | None]]:
@@ -63,9 +88,10 @@ class BodyReader:
         declared = request.content_length
         if declared is not None and declared > bytes_max:
             raise TooLarge(f"the {what} has {declared} bytes; at most {bytes_max} are allowed")
-        encoding = request.headers.get("Content-Encoding")
-        if encoding is not None and encoding.lower() != "identity":
-            raise Invalid(f"a body with Content-Encoding {encoding[:40]!r} is not taken; send the {what} as it is")
+        for name, decoded in (("Content-Encoding", "identity"), ("Transfer-Encoding", "chunked")):
+            for encoding in request.headers.getall(name, ()):
+                if encoding.strip().lower() != decoded:
+                    raise Invalid(f"{name} {encoding[:40]!r} is not supported; send the {what} unencoded")
         content = request.content
         if content.is_eof():  # all of it is here already: no timer, no reservation
             body = content.read_nowait(-1)

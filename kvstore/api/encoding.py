@@ -13,6 +13,7 @@ from enum import StrEnum
 from functools import lru_cache
 from typing import Any
 
+import msgpack
 import msgspec
 from aiohttp import web
 
@@ -20,7 +21,16 @@ from kvstore.base.operations import Found, Item
 from kvstore.base.shards import Route
 
 _encode_json = msgspec.json.Encoder().encode
-_encode_msgpack = msgspec.msgpack.Encoder().encode
+
+
+def encode_msgpack(body: Any) -> bytes:
+    """A schemaless document as MessagePack. Structs, dataclasses and sets in it take the same shape as in JSON."""
+    packed: bytes = msgpack.packb(body, default=_to_builtins)
+    return packed
+
+
+def _to_builtins(value: object) -> Any:
+    return msgspec.to_builtins(value, builtin_types=(bytes,))
 
 
 class Format(StrEnum):
@@ -76,7 +86,7 @@ def format_of(request: web.Request, offered: tuple[Format, ...] = DOCUMENT_FORMA
 def document(request: web.Request, body: Any, *, etag: int = 0, status: int = 200) -> web.Response:
     """A JSON-ready value as the caller wants it. `etag` 0 = none."""
     format_ = format_of(request)
-    encode = _encode_json if format_ is Format.JSON else _encode_msgpack
+    encode = _encode_json if format_ is Format.JSON else encode_msgpack
     headers = {"Content-Type": format_.value}
     if etag:
         headers["ETag"] = f'"{etag}"'

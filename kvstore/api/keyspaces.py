@@ -6,7 +6,7 @@ import msgspec
 from aiohttp import web
 
 from kvstore.api.arguments import decode_name, query_of, segment_of
-from kvstore.api.body import BodyReader
+from kvstore.api.body import BodyReader, decode_json
 from kvstore.api.encoding import document
 from kvstore.base.errors import Invalid, NotFound
 from kvstore.base.limits import KIB
@@ -41,10 +41,7 @@ class KeyspaceEndpoint:
         except NotFound:
             raise Invalid("a keyspace's name has up to 63 letters, digits, and . _ - behind the first one") from None
         data = await self._bodies.read(request, _BODY_BYTES_MAX, "body")
-        try:
-            factor = _decode(data or b"{}").replication_factor
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-            raise Invalid(f"malformed body: {error}") from None
+        factor = decode_json(_decode, data or b"{}", "body").replication_factor
         if factor is not None and (factor != int(factor) or not 1 <= factor <= FACTOR_MAX):
             raise Invalid(f"malformed body: replication_factor is a whole number from 1 to {FACTOR_MAX}")
         return document(request, await self._keyspaces.create(name, None if factor is None else int(factor)))

@@ -26,7 +26,16 @@ from kvstore.api.conditions import (
     expected_of,
     not_modified,
 )
-from kvstore.api.encoding import VALUE_FORMATS, Format, bytes_field, document, format_of, found_json, found_msgpack
+from kvstore.api.encoding import (
+    VALUE_FORMATS,
+    Format,
+    bytes_field,
+    document,
+    encode_msgpack,
+    format_of,
+    found_json,
+    found_msgpack,
+)
 from kvstore.api.problems import raise_failure
 from kvstore.base.errors import Conflict, NotFound
 from kvstore.base.limits import Limits
@@ -36,7 +45,6 @@ from kvstore.router.protocol import Router
 
 READ_PARAMETERS = frozenset({"consistency", "max_staleness_ms", "timeout_ms"})
 WRITE_PARAMETERS = CONDITION_PARAMETERS | {"timeout_ms"}
-_encode_msgpack = msgspec.msgpack.Encoder().encode
 _encode_json = msgspec.json.Encoder().encode
 
 
@@ -136,5 +144,5 @@ def _value_response(request: web.Request, key: bytes, found: Found, headers: dic
         return web.Response(body=found.value, headers=headers)
     if format_ is Format.MSGPACK:
         packed: dict[str, Any] = {"key": key, **found_msgpack(found)}
-        return web.Response(body=_encode_msgpack(packed), headers=headers)
+        return web.Response(body=encode_msgpack(packed), headers=headers)
     return web.Response(body=_encode_json({**bytes_field("key", key), **found_json(found)}), headers=headers)

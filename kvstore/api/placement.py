@@ -8,7 +8,7 @@ import msgspec
 from aiohttp import web
 
 from kvstore.api.arguments import NAME_PATTERN, decode_name, integer, query_of, segment_of
-from kvstore.api.body import BodyReader
+from kvstore.api.body import BodyReader, decode_json
 from kvstore.api.encoding import document
 from kvstore.base.errors import Invalid
 from kvstore.base.limits import KIB
@@ -51,10 +51,7 @@ class PlacementEndpoint:
     async def set_settings(self, request: web.Request) -> web.Response:
         query_of(request, frozenset())
         data = await self._bodies.read(request, _BODY_BYTES_MAX, "body")
-        try:
-            changes: dict[str, Any] = _decode_changes(data)
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-            raise Invalid(f"malformed body: {error}") from None
+        changes: dict[str, Any] = decode_json(_decode_changes, data, "body")
         if not changes:
             raise Invalid("no setting is named")
         return document(request, await self._placement.set_settings(changes))
@@ -62,10 +59,7 @@ class PlacementEndpoint:
     async def scatter(self, request: web.Request) -> web.Response:
         query_of(request, frozenset())
         data = await self._bodies.read(request, _BODY_BYTES_MAX, "body")
-        try:
-            body = _decode_scatter(data)
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-            raise Invalid(f"malformed body: {error}") from None
+        body = decode_json(_decode_scatter, data, "body")
         if bool(body.shards) == (body.keyspace is not None):
             raise Invalid("name either shards or a keyspace")
         shards = [int(shard) for shard in body.shards]
