@@ -16,12 +16,13 @@ import msgspec
 from aiohttp import web
 
 from kvstore.api.app import build_app
-from kvstore.api.body import BodyReader
+from kvstore.api.body import BodyReader, decode_json
+from kvstore.api.browser_guard import BrowserGuard
 from kvstore.api.problems import problem_of
 from kvstore.api.server import ApiRunner
 from kvstore.base.clock import Clock
 from kvstore.base.config import NodeConfig, split_address
-from kvstore.base.errors import Invalid, KVError, StartRefused, Unauthenticated
+from kvstore.base.errors import KVError, StartRefused, Unauthenticated
 from kvstore.base.limits import MIB
 from kvstore.base.metrics import Metrics
 from kvstore.router.admin import NodeAdmin
@@ -78,8 +79,9 @@ class NodeHttp:
         self._metrics = metrics
         self._founding_state = founding_state
         self._secrets = config.cluster_secrets
+        self._guard = BrowserGuard(config.allowed_origins, (config.listen, config.advertise_address))
         self._bodies = BodyReader()
-        self._runners: list[web.AppRunner] = []  # the last one serves
+        self._runners: list[ApiRunner] = []  # the last one serves
         self._admin: NodeAdmin | None = None
         self._refusal_told_ms = -REFUSAL_TOLD_MS
 
@@ -90,9 +92,10 @@ class NodeHttp:
     async def serve_founding(self) -> None:
         """Tell other founders who this node is."""
         app = web.Application()
+        app.on_response_prepare.append(self._guard.add_headers)
         app.router.add_get(FOUNDING_PATH, self._founding)
         app.router.add_get("/healthz", self._alive)
-        await self._serve(web.AppRunner(app, access_log=None, shutdown_timeout=SHUTDOWN_SECONDS))
+        await self._serve(ApiRunner(app, metrics=self._metrics, shutdown_timeout=SHUTDOWN_SECONDS))
 
     async def serve(
         self,
@@ -113,6 +116,8 @@ class NodeHttp:
             node_name=self._config.name,
             cluster_id=cluster,
             dashboard_writes=self._config.dashboard_writes,
+            guard=self._guard,
+            now=self._clock.perf,
             fatal=fatal,
             bodies=self._bodies,
             extra_routes=[
@@ -123,7 +128,7 @@ class NodeHttp:
         )
         await self._serve(ApiRunner(app, metrics=self._metrics, shutdown_timeout=SHUTDOWN_SECONDS))
 
-    async def _serve(self, runner: web.AppRunner) -> None:
+    async def _serve(self, runner: ApiRunner) -> None:
         self._runners.append(runner)
         await runner.setup()
         while len(self._runners) > 1:
@@ -140,8 +145,7 @@ class NodeHttp:
         """Stop listening; what is under way is answered, bounded. Other nodes stay connected."""
         self._listener.close()
         for runner in self._runners:
-            if isinstance(runner, ApiRunner):
-                await runner.drain()
+            await runner.drain()
 
     async def close(self) -> None:
         self._listener.close()
@@ -155,6 +159,7 @@ class NodeHttp:
 
     async def _founding(self, request: web.Request) -> web.Response:
         try:
+            self._guard.check(request.headers)  # the bootstrap application has no middleware
             self._check(request, FOUNDING_PATH, b"")
         except KVError as error:
             return problem_of(error)
@@ -166,10 +171,7 @@ class NodeHttp:
         body = await self._bodies.read(request, ADMIN_BODY_BYTES_MAX, "request")
         self._check(request, ADMIN_PATH, body)
         assert self._admin is not None
-        try:
-            wanted = msgspec.json.decode(body, type=AdminRequest)
-        except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as error:
-            raise Invalid(f"malformed request: {error}") from None
+        wanted = decode_json(msgspec.json.Decoder(AdminRequest).decode, body, "request")
         answer = await self._admin.perform(wanted.operation, wanted.arguments)
         return web.Response(body=msgspec.json.encode(answer), content_type="application/json")
 

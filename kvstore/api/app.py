@@ -6,6 +6,7 @@ Called by: kvstore/node.py, which adds its peers' WebSocket routes by `extra_rou
 
 from __future__ import annotations
 
+import time
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from functools import cache
@@ -17,6 +18,7 @@ from kvstore.api.admin import AdminEndpoint
 from kvstore.api.backup import BackupEndpoint
 from kvstore.api.batch import BatchEndpoint
 from kvstore.api.body import BodyReader, permission
+from kvstore.api.browser_guard import BrowserGuard
 from kvstore.api.dashboard import page
 from kvstore.api.data_path import DATA_PATH, DataPath
 from kvstore.api.events import EventsEndpoint
@@ -49,35 +51,6 @@ class Endpoint:
     handler: Handler
 
 
-class KeyResource(web.Resource):
-    """/v1/kv/{keyspace}/{key}, where the key may hold anything, slashes and all.
-
-    aiohttp would match and decode the key by a regular expression for every request; arguments.address_of does it from
-    the path as it was sent. `canonical` is what the dispatcher indexes by, and the route's name in the metrics.
-    """
-
-    _PREFIX = "/v1/kv/"
-
-    @property
-    def canonical(self) -> str:
-        return "/v1/kv/{keyspace}/{key}"
-
-    def _match(self, path: str) -> dict[str, str] | None:
-        return {} if path.startswith(self._PREFIX) and "/" in path[len(self._PREFIX) :] else None
-
-    def raw_match(self, path: str) -> bool:
-        return path == self.canonical
-
-    def get_info(self) -> dict[str, object]:  # type: ignore[override]  # aiohttp's TypedDict is private
-        return {"formatter": self.canonical}
-
-    def add_prefix(self, prefix: str) -> None:
-        raise NotImplementedError("the API is served at the root")
-
-    def url_for(self, **parts: str) -> web.URL:  # type: ignore[name-defined]
-        raise NotImplementedError("keys are bytes: build the path with percent-encoding")
-
-
 def build_app(
     router: Router,
     admin: Admin,
@@ -90,6 +63,8 @@ def build_app(
     extra_routes: Iterable[web.AbstractRouteDef] = (),
     bodies: BodyReader | None = None,
     dashboard_writes: bool = False,
+    guard: BrowserGuard | None = None,
+    now: Callable[[], float] = time.perf_counter,
 ) -> web.Application:
     """The application of one node.
 
@@ -98,17 +73,21 @@ def build_app(
     error is raised on afterwards, never answered as if nothing had happened).
     """
     bodies = bodies or BodyReader()
+    guard = guard or BrowserGuard()
     refusals = RefusalPace()
     streams = StreamEndpoint(
         router, limits=limits, metrics=metrics, node=node_name, cluster=cluster_id, refusals=refusals
     )
     under_way = UnderWay()
-    around = edge(metrics=metrics, fatal=fatal, under_way=under_way)
+    around = edge(metrics=metrics, fatal=fatal, under_way=under_way, guard=guard, now=now)
     app = web.Application(middlewares=(around,), client_max_size=limits.request_bytes_max)
+    app.on_response_prepare.append(guard.add_headers)
     app[STREAMS] = streams
     app[REFUSALS] = refusals
     app[UNDER_WAY] = under_way
-    app[DATA_PATH] = DataPath(router, limits=limits, metrics=metrics, under_way=under_way, fatal=fatal)
+    app[DATA_PATH] = DataPath(
+        router, limits=limits, metrics=metrics, under_way=under_way, fatal=fatal, guard=guard, now=now
+    )
     events = EventsEndpoint(router, admin, node_name=node_name, cluster_id=cluster_id, writes=dashboard_writes)
     app.on_shutdown.append(events.close)
     backup = BackupEndpoint(
@@ -120,14 +99,7 @@ def build_app(
     for endpoint in _endpoints(
         RangeEndpoint(router, limits=limits),
         BatchEndpoint(router, limits=limits, bodies=bodies),
-        AdminEndpoint(
-            router,
-            admin,
-            limits=limits,
-            metrics=metrics,
-            bodies=bodies,
-            node_name=node_name,
-        ),
+        AdminEndpoint(router, admin, limits=limits, metrics=metrics, bodies=bodies, node_name=node_name),
         PlacementEndpoint(admin.placement, bodies=bodies),
         KeyspaceEndpoint(admin.keyspaces, bodies=bodies),
         backup,
@@ -150,8 +122,8 @@ def build_app(
 
 def _add_keys(app: web.Application, endpoint: KeyEndpoint, limits: Limits) -> None:
     """The routes of a single key."""
-    keys = KeyResource()
-    app.router.register_resource(keys)
+    # A key may contain slashes and line breaks. arguments.address_of decodes it from the raw path.
+    keys = app.router.add_resource(r"/v1/kv/{keyspace:[^/]*}/{key:[\s\S]*}")
     keys.add_route("GET", endpoint.get)
     keys.add_route("HEAD", endpoint.get)
     keys.add_route("PUT", endpoint.put, expect_handler=permission(limits.value_bytes_max))

@@ -19,6 +19,21 @@ _REVISION = re.compile(r"[1-9][0-9]{0,18}")
 
 CONDITION_PARAMETERS = frozenset({"expect", "expect_base64"})
 
+UNSUPPORTED_ON_WRITES = {
+    "Content-Range": "a write replaces the whole value",
+    "Range": "a write replaces or deletes the whole value",
+    "If-Unmodified-Since": "keys have no modification time; use If-Match with a revision",
+}
+"""Headers that restrict a write. Ignoring one would change more than the caller asked for."""
+
+
+def refuse_unsupported(request: web.Request) -> None:
+    """Raises Invalid for a write with a header of UNSUPPORTED_ON_WRITES."""
+    if request.method in ("PUT", "POST", "PATCH", "DELETE"):
+        for name, reason in UNSUPPORTED_ON_WRITES.items():
+            if name in request.headers:
+                raise Invalid(f"{name} is not supported on {request.method}: {reason}")
+
 
 def etags(header: str, name: str) -> list[tuple[bool, str]]:
     """(weak, opaque tag) of each entity tag in the header. Raises Invalid."""

@@ -1,4 +1,4 @@
-"""One key at a time without a task: what is asked of a leader on this node goes from aiohttp's parser straight to the
+"""One key at a time without a task: what is asked of a leader on this node goes from request_scanner straight to the
 replica, and its answer from there to the connection.
 
     parser -> begin -> router.leader_here         (none: False, aiohttp's handler and kv.KeyEndpoint do it all)
@@ -12,7 +12,7 @@ Invariant: a request that begins here gets the answer that KeyEndpoint would giv
            test compares them).
 Invariant: `begin` gives False only if nothing was done.
 Invariant: what begins is answered once, within its deadline, and counted as the middleware counts.
-Called by: server.BoundedHandler.   Read next: kv, router.router.
+Called by: connection.Connection.   Read next: kv, router.router.
 """
 
 from __future__ import annotations
@@ -23,8 +23,6 @@ import time
 from collections.abc import Callable
 
 from aiohttp import web
-from aiohttp.http import HttpVersion11, RawRequestMessage
-from aiohttp.streams import EMPTY_PAYLOAD, StreamReader
 
 from kvstore.api.arguments import (
     IDEMPOTENCY_HEADER,
@@ -36,6 +34,8 @@ from kvstore.api.arguments import (
     session_of,
     timeout_of,
 )
+from kvstore.api.browser_guard import GUARD_HEADERS, BrowserGuard
+from kvstore.api.conditions import UNSUPPORTED_ON_WRITES
 from kvstore.api.kv import mismatch, single
 from kvstore.api.middleware import Fatal, problem_for
 from kvstore.api.rendered import (
@@ -48,6 +48,7 @@ from kvstore.api.rendered import (
     refused_answer,
     rendered,
 )
+from kvstore.api.request_scanner import ScannedRequest
 from kvstore.api.under_way import UnderWay
 from kvstore.base.errors import Code, KVError
 from kvstore.base.limits import DEADLINE_MS_DEFAULT, Limits
@@ -62,16 +63,13 @@ logger = logging.getLogger(__name__)
 PREFIX = "/v1/kv/"
 ROUTE = "/v1/kv/{keyspace}/{key}"
 
-PLAIN_FIELDS = frozenset(
-    {b"host", b"user-agent", b"content-type", b"content-length", b"accept-encoding", b"connection"}
-    | {b"Host", b"User-Agent", b"Content-Type", b"Content-Length", b"Accept-Encoding", b"Connection"}
+OWN_HEADERS = frozenset({TIMEOUT_HEADER, IDEMPOTENCY_HEADER, ISSUED_AT_HEADER})
+SLOW_HEADERS = frozenset(
+    {"If-Match", "If-None-Match", "Content-Encoding", "Expect", "Upgrade", "Origin", *UNSUPPORTED_ON_WRITES}
 )
-"""Header fields that change nothing here, as they are usually spelt: only a quick way past the next two."""
-OWN_FIELDS = frozenset(name.lower().encode() for name in (TIMEOUT_HEADER, IDEMPOTENCY_HEADER, ISSUED_AT_HEADER))
-OTHER_FIELDS = frozenset(
-    {b"if-match", b"if-none-match", b"content-encoding", b"expect", b"transfer-encoding", b"upgrade"}
-)
-"""What they mean is KeyEndpoint's, and aiohttp's, to know. `Accept` is, too, unless it takes anything."""
+"""A request with one of these is left to aiohttp, as is one whose `Accept` is not `*/*`."""
+WANTED_HEADERS = {name.lower().encode(): name for name in (*OWN_HEADERS, *SLOW_HEADERS, *GUARD_HEADERS, "Accept")}
+"""The only headers that `begin` can see."""
 
 Send = Callable[[bytes, bool], None]
 """(answer, whether it is OVERLOADED)"""
@@ -100,7 +98,7 @@ class KeyRequest:
         self.session = session
         self.timeout_ms = timeout_ms
         self.send: Send | None = send  # None once answered
-        self.began = began  # time.monotonic
+        self.began = began  # by the data path's clock
 
     def reply(self, answer: Results | Refused) -> None:
         self.path.on_reply(self, answer)
@@ -109,38 +107,48 @@ class KeyRequest:
 class DataPath:
     """Of one node."""
 
-    def __init__(self, router: Router, *, limits: Limits, metrics: Metrics, under_way: UnderWay, fatal: Fatal) -> None:
+    def __init__(
+        self,
+        router: Router,
+        *,
+        limits: Limits,
+        metrics: Metrics,
+        under_way: UnderWay,
+        fatal: Fatal,
+        guard: BrowserGuard | None = None,
+        now: Callable[[], float] = time.perf_counter,
+    ) -> None:
+        self._guard = guard or BrowserGuard()
         self._router = router
         self._limits = limits
         self._metrics = metrics
         self._under_way = under_way
         self._fatal = fatal
         self._end = HeadEnd()
-        self._now = time.monotonic
+        self._now = now
         self._tasks: set[asyncio.Task[None]] = set()  # what goes on elsewhere
 
-    def begin(self, message: RawRequestMessage, payload: StreamReader, send: Send) -> bool:
+    def begin(self, message: ScannedRequest, send: Send) -> bool:
         """Whether the answer will be given to `send`, now or later."""
-        if message.upgrade or message.chunked or message.should_close or message.version != HttpVersion11:
-            return False
         method = message.method
         if method == "PUT":
-            if not payload.is_eof() or payload.total_bytes > self._limits.value_bytes_max:
+            if len(message.body) > self._limits.value_bytes_max:
                 return False
-        elif (method != "GET" and method != "DELETE") or payload is not EMPTY_PAYLOAD:
+        elif (method != "GET" and method != "DELETE") or message.body:
             return False
         path = message.path
         if not path.startswith(PREFIX) or "?" in path or "#" in path:
             return False
-        own = _has_own_fields(message)
-        if own is None:
+        headers = message.headers
+        if not SLOW_HEADERS.isdisjoint(headers) or headers.get("Accept", "*/*") != "*/*":
             return False
         keyspace, _, text = path[len(PREFIX) :].partition("/")
         session, timeout_ms = NO_SESSION, DEADLINE_MS_DEFAULT
         try:
+            self._guard.check(headers)
             key = decode_percent(text, "key")
             check_key(key)
-            if own:
+            if not OWN_HEADERS.isdisjoint(headers):
                 timeout_ms = timeout_of(message, {}, self._limits)
                 if method != "GET":
                     session = session_of(message, keyspace)
@@ -153,7 +161,7 @@ class DataPath:
             session = session._replace(issued_at=leader.stamp_ms())
         operation: Put | Delete | Get
         if method == "PUT":
-            operation = Put(session.seq, key, payload.read_nowait(-1))  # it can't be given back: from here on, True
+            operation = Put(session.seq, key, message.body)
         else:
             operation = Get(0, key) if method == "GET" else Delete(session.seq, key)
         self._start(KeyRequest(self, method, keyspace, operation, session, timeout_ms, send, self._now()), leader)
@@ -248,19 +256,6 @@ class DataPath:
             seconds=self._now() - request.began,
         )
         send(b"".join((done.head, self._end.now(), done.body)), done.code == Code.OVERLOADED.name)
-
-
-def _has_own_fields(message: RawRequestMessage) -> bool | None:
-    """Whether there are fields that `begin` must look at; None if there are some that it does not know."""
-    own = False
-    for name, value in message.raw_headers:
-        if name in PLAIN_FIELDS:
-            continue
-        lower = name.lower()
-        if lower in OTHER_FIELDS or (lower == b"accept" and value != b"*/*"):
-            return None
-        own = own or lower in OWN_FIELDS
-    return own
 
 
 DATA_PATH = web.AppKey("data_path", DataPath)

@@ -25,8 +25,8 @@ from aiohttp import web
 
 from kvstore import __version__
 from kvstore.api.arguments import query_of
-from kvstore.api.server import reset
 from kvstore.api.snapshot import Json, MapMaker, RateMeter, heat, node_rows, totals
+from kvstore.api.sockets import reset
 from kvstore.base.clock import SystemClock
 from kvstore.base.errors import KVError, Overloaded
 from kvstore.router.protocol import Admin, Router

@@ -7,14 +7,15 @@ Invariant: a KVError becomes the problem of its code; an AssertionError or Stora
 
 from __future__ import annotations
 
-import asyncio
 import logging
+import time
 from collections.abc import Callable
 
 from aiohttp import web
 from aiohttp.typedefs import Handler, Middleware
-from aiohttp.web_protocol import RequestPayloadError
 
+from kvstore.api.browser_guard import BrowserGuard
+from kvstore.api.conditions import refuse_unsupported
 from kvstore.api.problems import ProblemResponse, internal_problem, problem, problem_of
 from kvstore.api.under_way import UnderWay
 from kvstore.base.errors import CODES, Code, KVError, StorageFault
@@ -27,8 +28,16 @@ Fatal = Callable[[BaseException], None]
 _METHODS = frozenset({"GET", "HEAD", "PUT", "POST", "DELETE", "OPTIONS", "PATCH"})
 
 
-def edge(*, metrics: Metrics, fatal: Fatal, under_way: UnderWay) -> Middleware:
-    """The one middleware of the application."""
+def edge(
+    *,
+    metrics: Metrics,
+    fatal: Fatal,
+    under_way: UnderWay,
+    guard: BrowserGuard | None = None,
+    now: Callable[[], float] = time.perf_counter,
+) -> Middleware:
+    """The one middleware of the application. `now` times requests; uvloop's clock has only milliseconds."""
+    guard = guard or BrowserGuard()
 
     @web.middleware
     async def around(request: web.Request, handler: Handler) -> web.StreamResponse:
@@ -36,10 +45,12 @@ def edge(*, metrics: Metrics, fatal: Fatal, under_way: UnderWay) -> Middleware:
             return await answer(request, handler)
 
     async def answer(request: web.Request, handler: Handler) -> web.StreamResponse:
-        now = asyncio.get_running_loop().time
         started = now()
         try:
-            response = await handler(request)
+            guard.check(request.headers)
+            refuse_unsupported(request)
+            preflight = guard.preflight(request)
+            response = await handler(request) if preflight is None else preflight
         except web.HTTPException as error:
             response = _http_problem(error)
             error.__traceback__ = None  # which holds the request, and that holds the error: a cycle for each
@@ -83,7 +94,7 @@ def _went_away(request: web.Request, error: Exception) -> bool:
     """Whether the error is the client's connection that ended, or a body that broke off."""
     transport = request.transport
     gone = transport is None or transport.is_closing()
-    return isinstance(error, RequestPayloadError) or (gone and isinstance(error, ConnectionError))
+    return isinstance(error, web.RequestPayloadError) or (gone and isinstance(error, ConnectionError))
 
 
 def _route_of(request: web.Request) -> str:

@@ -91,7 +91,7 @@ def internal_problem() -> ProblemResponse:
 
 def raise_failure(result: Failure) -> None:
     """Raise the error that a single operation's Failure stands for."""
-    kind = ERRORS.get(Code(result.code)) if result.code in Code._value2member_map_ else None
+    kind = ERRORS.get(Code(result.code)) if result.code in ERRORS else None
     if kind is None:  # a newer node sent a code that this one does not know
         raise KVError(f"code {result.code}: {result.message}", definite=result.definite)
     raise kind(result.message, definite=result.definite)

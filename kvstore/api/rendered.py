@@ -15,6 +15,7 @@ from typing import NamedTuple
 from aiohttp import web
 from aiohttp.http import SERVER_SOFTWARE
 
+from kvstore.api.browser_guard import RESPONSE_HEADERS
 from kvstore.api.problems import ProblemResponse, problem, problem_of
 from kvstore.base.errors import CODES, Code
 from kvstore.base.operations import Found
@@ -45,7 +46,8 @@ class HeadEnd:
         if second != self._second:
             self._second = second
             date = formatdate(second, usegmt=True)
-            self._bytes = f"Date: {date}\r\nServer: {SERVER_SOFTWARE}\r\n\r\n".encode()
+            common = "".join(f"{name}: {value}\r\n" for name, value in RESPONSE_HEADERS.items())
+            self._bytes = f"Date: {date}\r\nServer: {SERVER_SOFTWARE}\r\n{common}\r\n".encode()
         return self._bytes
 
 

@@ -5,7 +5,7 @@ in a turn of the loop is sent as one message behind it: by `_flush`, or by the s
 ping or the end is due.
 
 Invariant: a client from which nothing was heard for two heartbeats, although it was pinged and nothing of ours holds
-           it up, is cut off. (One that reads nothing is cut off by server.BoundedHandler.)
+           it up, is cut off. (One that reads nothing is cut off by connection.Connection.)
 """
 
 from __future__ import annotations

@@ -23,6 +23,8 @@ PATHS = {
     Purpose.SNAPSHOT: "/v1/peer/snapshot",
     Purpose.GOSSIP: "/v1/peer/gossip",
 }
+PEER_HEADER = "Kv-Peer"
+"""Marks a forwarding stream, so that a node at its client connection limit still accepts it."""
 _UNACKNOWLEDGED_MS_MAX = 10_000  # then the kernel gives up what is still to be sent; a close would linger for minutes
 
 

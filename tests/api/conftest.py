@@ -18,6 +18,7 @@ from yarl import URL
 
 from kvstore.api.app import build_app
 from kvstore.api.body import BodyReader
+from kvstore.api.browser_guard import BrowserGuard
 from kvstore.api.server import ApiRunner
 from kvstore.base.limits import Limits
 from kvstore.base.metrics import Metrics
@@ -82,6 +83,7 @@ async def serve(
     limits: Limits | None = None,
     cuts: tuple[bytes, ...] = (),
     bodies: BodyReader | None = None,
+    guard: BrowserGuard | None = None,
     **bounds: Any,
 ) -> Served:
     bodies = bodies or BodyReader()
@@ -97,6 +99,7 @@ async def serve(
         cluster_id="c0ffee",
         fatal=fatal.append,
         bodies=bodies,
+        guard=guard,
     )
     runner = ApiRunner(app, metrics=metrics, **{"linger_seconds": 0.1, **bounds})
     await runner.setup()

@@ -11,7 +11,6 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 
 import pytest
-from aiohttp import http_parser
 
 from kvstore.api import server
 from kvstore.base.errors import CODES, ERRORS, Code
@@ -82,10 +81,6 @@ PLAIN: Sequence[Ask] = (
     ("DELETE", "/v1/kv/default/k", ("Idempotency-Key: 8",), None),
     ("GET", "/v1/kv/default/k", (), None),
 )
-
-
-def test_the_parser_is_aiohttps_in_c() -> None:
-    assert http_parser.HttpRequestParser is http_parser.HttpRequestParserC
 
 
 async def test_both_ways_answer_alike(start: Serve) -> None:
@@ -325,3 +320,13 @@ async def test_a_bug_is_answered_with_an_unknown_outcome(api: Served, caplog: py
         assert "bug in GET /v1/kv/default" in caplog.text
         api.router.on_call = lambda: None
         assert (await connection.ask("GET", "/v1/kv/default/k")).startswith(b"HTTP/1.1 404")
+
+
+@pytest.mark.parametrize("leads", [True, False])
+async def test_durations_are_finer_than_milliseconds(api: Served, leads: bool) -> None:
+    api.router.leads = leads
+    totals_ms = []
+    for _ in range(5):
+        await api.call("GET", "/v1/kv/default/k")
+        totals_ms.append(api.metrics.http_seconds["/v1/kv/{keyspace}/{key}"].sum * 1_000)
+    assert any(abs(total - round(total)) > 1e-3 for total in totals_ms)

@@ -19,7 +19,7 @@ import pytest
 from aiohttp import web
 
 from kvstore.api.body import BodyReader
-from kvstore.api.server import BoundedHandler
+from kvstore.api.connection import BoundedHandler, Connection
 from kvstore.api.stream import StreamSession
 from kvstore.base.operations import Found
 from tests.api.conftest import Serve, Served, read_to_end
@@ -239,7 +239,9 @@ async def test_connections_are_bounded(start: Serve) -> None:
     await others_are_served(api)  # holds one
     writers = [(await asyncio.open_connection("127.0.0.1", api.port))[1] for _ in range(2)]
     reader, writer = await asyncio.open_connection("127.0.0.1", api.port)
-    assert await read_to_end(reader) == b""
+    writer.write(HEAD + b"Content-Length: 1\r\n\r\nv")
+    assert (await read_to_end(reader)).startswith(b"HTTP/1.1 429")
+    assert b"k" not in api.router.state.data
     assert api.metrics.connections_refused == 1
     await others_are_served(api)
     for one in (*writers, writer):
@@ -275,7 +277,7 @@ async def test_hostile_load_leaves_memory_bounded(api: Served) -> None:
 
 async def test_a_connection_that_has_ended_needs_no_collector_of_cycles(api: Served) -> None:
     """Where thousands come and go, a full collection that had to free them would hold the loop up."""
-    kinds = (BoundedHandler, StreamSession, web.Request)
+    kinds = (BoundedHandler, Connection, StreamSession, web.Request)
 
     def left() -> list[object]:
         return [one for one in gc.get_objects() if isinstance(one, kinds)]

@@ -1,0 +1,106 @@
+"""Tracks request boundaries on a connection with httptools, and picks out candidates for the fast path.
+
+The scanner never rejects anything: bytes that it does not return as a request go to aiohttp unchanged.
+
+Invariant: a request is returned only if the chunk holds all of it and nothing of another request. Withholding that
+           chunk therefore leaves aiohttp's parser at a request boundary.
+Invariant: a returned request is within aiohttp's limits, has a `Host`, and repeats no header.
+Invariant: after an upgrade or a syntax error, no request is returned again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+import httptools
+
+HEAD_BYTES_MAX = 8_000
+HEADERS_MAX = 100
+
+
+@dataclass(slots=True)
+class ScannedRequest:
+    """A complete HTTP/1.1 request on a connection that stays open."""
+
+    method: str
+    path: str
+    headers: dict[str, str]  # only those that the scanner was asked for
+    body: bytes
+
+
+class _Callbacks:
+    """What httptools reported. Separate from the scanner, which would form a reference cycle with its parser."""
+
+    __slots__ = ("begun", "body", "complete", "fields", "target")
+
+    def __init__(self) -> None:
+        self.begun = 0
+        self.complete = 0
+        self.target = b""
+        self.fields: list[tuple[bytes, bytes]] = []
+        self.body = b""
+
+    def on_message_begin(self) -> None:
+        self.begun += 1
+
+    def on_url(self, target: bytes) -> None:
+        self.target = target
+
+    def on_header(self, name: bytes, value: bytes) -> None:
+        self.fields.append((name.lower(), value))
+
+    def on_body(self, body: bytes) -> None:
+        self.body = body  # one call per chunk, except with Transfer-Encoding
+
+    def on_message_complete(self) -> None:
+        self.complete += 1
+
+
+class RequestScanner:
+    """`wanted` maps lower-case header names to the spelling under which they are returned."""
+
+    __slots__ = ("_parser", "_seen", "_wanted", "begun")
+
+    def __init__(self, wanted: Mapping[bytes, str]) -> None:
+        self._wanted = wanted
+        self._seen = _Callbacks()
+        self._parser: httptools.HttpRequestParser | None = httptools.HttpRequestParser(self._seen)
+        self.begun = 0  # requests whose first byte has been seen
+
+    def feed(self, data: bytes) -> ScannedRequest | None:
+        """Call this with every chunk of the connection, in order."""
+        parser, seen = self._parser, self._seen
+        if parser is None:
+            return None
+        before = seen.begun
+        at_boundary = before == seen.complete
+        try:
+            parser.feed_data(data)
+        except (httptools.HttpParserError, httptools.HttpParserUpgrade):
+            self._parser = None
+            return None
+        finally:
+            self.begun = seen.begun
+            pairs, body = seen.fields, seen.body
+            seen.fields, seen.body = [], b""
+        if not at_boundary or not seen.begun == seen.complete == before + 1:
+            return None
+        method, fields = parser.get_method(), dict(pairs)
+        if (
+            len(data) - len(body) > HEAD_BYTES_MAX
+            or not len(fields) == len(pairs) <= HEADERS_MAX
+            or not data.startswith(b"%b %b HTTP/1.1\r\n" % (method, seen.target))
+            or b"host" not in fields
+            or b"transfer-encoding" in fields
+            or b"proxy-connection" in fields
+            or fields.get(b"connection", b"keep-alive").lower() != b"keep-alive"
+        ):
+            return None
+        wanted, headers = self._wanted, {}
+        for name, value in pairs:
+            if name in wanted:
+                if value != value.strip():  # parsers differ on trailing whitespace
+                    return None
+                headers[wanted[name]] = value.decode("utf-8", "surrogateescape")
+        return ScannedRequest(method.decode(), seen.target.decode("latin-1"), headers, body)

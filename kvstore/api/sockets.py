@@ -1,0 +1,32 @@
+"""Socket operations that asyncio transports lack, each with a portable fallback."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import struct
+import sys
+from array import array
+from socket import SO_LINGER, SOL_SOCKET
+
+
+def waiting_bytes(transport: asyncio.Transport) -> int:
+    """Bytes written but not yet delivered: the transport's buffer and, on Linux, the kernel's."""
+    in_kernel = array("i", (0,))
+    socket = transport.get_extra_info("socket")
+    if sys.platform == "linux" and socket is not None and socket.fileno() >= 0:
+        import fcntl
+        import termios
+
+        with contextlib.suppress(OSError):
+            fcntl.ioctl(socket.fileno(), termios.TIOCOUTQ, in_kernel)
+    return transport.get_write_buffer_size() + in_kernel[0]
+
+
+def reset(transport: asyncio.Transport) -> None:
+    """Close the connection and discard unsent data; after a plain close the kernel could keep megabytes."""
+    socket = transport.get_extra_info("socket")
+    if socket is not None:
+        with contextlib.suppress(OSError):
+            socket.setsockopt(SOL_SOCKET, SO_LINGER, struct.pack("ii", 1, 0))
+    transport.abort()

@@ -1,0 +1,97 @@
+"""Foreign pages are refused on every route; the node's own page, allowed origins and programs are served."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import aiohttp
+import pytest
+
+from kvstore.api.browser_guard import BrowserGuard
+from kvstore.base.config import NodeConfig
+from kvstore.base.errors import StartRefused
+from tests.api.conftest import Serve, Served
+
+KEY = "/v1/kv/default/k"
+APP = "https://app.example"
+BROWSER = {"User-Agent": "Mozilla/5.0 (X11; Linux x86_64; rv:140.0) Gecko/20100101 Firefox/140.0"}
+
+
+@pytest.fixture
+async def api(start: Serve) -> Served:
+    served: Served = await start(guard=BrowserGuard(["HTTPS://App.Example:443/"], ["n1.internal:7001"]))
+    return served
+
+
+@pytest.mark.parametrize(
+    "headers",
+    [
+        *({"Origin": one} for one in ("http://other.example", "null", "", "http://127.0.0.1:1", APP + ".example")),
+        {"Origin": "http://app.example"},
+        {"Sec-Fetch-Site": "cross-site", "Sec-Fetch-Mode": "no-cors"},
+        {"Host": "rebound.example", "Origin": "http://rebound.example"},
+        {"Host": "rebound.example", "Accept-Language": "*"},
+        {"Host": "rebound.example", "X-Forwarded-Host": "localhost", **BROWSER},
+        {"Host": "127.0.0.1.rebound.example", **BROWSER},
+    ],
+)
+async def test_foreign_pages_are_refused(api: Served, headers: dict[str, str]) -> None:
+    others = [("POST", "/v1/members/n3/drain"), ("GET", "/v1/events"), ("GET", "/")]
+    for method, path in [*((method, KEY) for method in ("GET", "PUT", "DELETE", "OPTIONS")), *others]:
+        assert (await api.problem(method, path, headers=headers))["code"] == "FORBIDDEN"
+    with pytest.raises(aiohttp.WSServerHandshakeError) as refused:
+        await api.http.ws_connect(api.url + "/v1/stream", headers=headers)
+    assert refused.value.status == 403
+    assert not api.router.calls
+
+
+@pytest.mark.parametrize(
+    "headers",
+    [
+        *(
+            {"Host": host, "Origin": f"http://{host}", **BROWSER}
+            for host in ("localhost:9", "kv.localhost", "10.0.0.1:7001", "[::1]:7001", "[::1]", "n1.internal:7001")
+        ),
+        {"Host": "app.example", **BROWSER},
+        {"Host": "upstream", "Origin": APP, **BROWSER},
+        {"Sec-Fetch-Site": "cross-site", "Sec-Fetch-Mode": "navigate", **BROWSER},
+        {"Host": "proxy.example"},
+        {"Host": "proxy.example", "User-Agent": "node", "Accept-Language": "*", "Sec-Fetch-Mode": "cors"},
+        {"Host": "proxy.example", "User-Agent": "Mozilla/5.0 (Windows NT 10.0) PowerShell/7.4"},
+    ],
+)
+async def test_own_pages_and_programs_are_served(api: Served, headers: dict[str, str]) -> None:
+    for method in ("PUT", "GET"):
+        assert (await api.call(method, KEY, headers=headers))[0].status == 200
+    async with api.http.ws_connect(api.url + "/v1/stream", headers=headers) as socket:
+        assert not socket.closed
+
+
+async def test_a_websocket_library_may_send_its_proxy_as_origin(api: Served) -> None:
+    headers = {"Host": "proxy.example", "Origin": "http://proxy.example"}
+    async with (
+        aiohttp.ClientSession(skip_auto_headers=["User-Agent"]) as http,
+        http.ws_connect(api.url + "/v1/stream", headers=headers) as socket,
+    ):
+        assert not socket.closed
+
+
+async def test_only_allowed_origins_get_cors_headers(api: Served) -> None:
+    for method, status in (("OPTIONS", 204), ("GET", 404), ("PUT", 200)):
+        response, _ = await api.call(method, KEY, headers={"Origin": APP})
+        assert (response.status, response.headers["Access-Control-Allow-Origin"]) == (status, APP)
+        response, _ = await api.call(method, KEY, headers={"Origin": "http://other.example"})
+        assert "Access-Control-Allow-Origin" not in response.headers
+
+
+async def test_reads_are_not_cacheable(api: Served) -> None:
+    await api.call("PUT", KEY, data=b"v")
+    for path in (KEY, KEY + "absent", KEY + "?consistency=stale", "/v1/kv/default", "/v1/members", "/metrics"):
+        response, _ = await api.call("GET", path)
+        assert response.headers.getall("Cache-Control") == ["no-store"], path
+
+
+@pytest.mark.parametrize("origin", ["*", "null", "app.example", APP + "/page", "https://*.example", APP + ":70000"])
+def test_a_malformed_origin_is_refused_at_startup(origin: str) -> None:
+    with pytest.raises(StartRefused, match="--allowed-origins"):
+        NodeConfig(name="n1", data=Path("unused"), allowed_origins=(origin,))
