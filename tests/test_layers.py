@@ -160,4 +160,4 @@ def test_every_third_party_import_is_a_dependency() -> None:
     imported = {module.split(".")[0] for path in _modules() for module in _imports(path)}
     foreign = imported - set(sys.stdlib_module_names) - {"raft", "kvstore"} - optional
     assert foreign <= named, foreign - named
-    assert named - foreign <= {"msgpack"}, f"named in pyproject.toml and never imported: {named - foreign}"
+    assert named <= foreign, f"named in pyproject.toml and never imported: {named - foreign}"

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from kvstore.base.errors import StartRefused
 from kvstore.base.limits import DEAD_AFTER_SECONDS, DISK_RESERVE_BYTES, LMDB_MAP_BYTES, VALUE_BYTES_MAX, Limits
+from kvstore.base.origins import normalize_origin
 
 
 class ReadMode(StrEnum):
@@ -50,6 +51,7 @@ class NodeConfig:
     slow_request_ms: int = 1_000  # what takes longer is told in the log; 0 = nothing is
     start_timeout_ms: int = 60_000  # how long founding and joining may take before the node gives up
     dashboard_writes: bool = False  # the page at / offers to change keys
+    allowed_origins: tuple[str, ...] = ()  # web origins that may use the API, besides the node's own
     dead_after_seconds: int = DEAD_AFTER_SECONDS  # what a cluster is founded with; then its settings say
     gossip_ms: int = 1_000  # one member is probed each; the other times of gossip follow from it
 
@@ -74,6 +76,11 @@ class NodeConfig:
             raise StartRefused(f"at most {_SECRETS_MAX} cluster secrets can be accepted")
         if not 0 <= self.map_bytes < 2**63:
             raise StartRefused("--map-bytes must be 0 to 2^63 - 1")
+        for origin in self.allowed_origins:
+            try:
+                normalize_origin(origin)
+            except ValueError as error:
+                raise StartRefused(f"--allowed-origins: {error}") from None
         if self.slow_request_ms < 0:
             raise StartRefused("--slow-request-ms must be 0 (off) or more")
         if not 200 <= self.gossip_ms <= 60_000:

@@ -103,7 +103,7 @@ _COUNTERS: tuple[tuple[str, str, str], ...] = (
     ("stream_malformed", "kvstore_stream_malformed",
      "Client streams that were closed because of what they sent (not MessagePack, no Hello, over a limit)."),
     ("connections_refused", "kvstore_http_connections_refused",
-     "Connections closed at once because CONNECTIONS_MAX were open."),
+     "Connections refused because the client connection limit was reached."),
     ("connections_cut", "kvstore_http_connections_cut",
      "Connections closed because the peer sent no whole request head, or read none of its answer, in time."),
 )  # fmt: skip
@@ -170,6 +170,7 @@ _GAUGES: Mapping[str, tuple[str, str]] = {
     "kvstore_gossip_send_errors": ("error", "Datagrams that could not be sent, by the system's error."),
     "kvstore_gossip_events": ("kind", "What happened in gossip: probes, probes_failed, suspicions, refutations, ..."),
     "kvstore_http_connections": ("kind", "Open connections: all, and those that are client streams."),
+    "kvstore_http_connections_limit": ("", "Client connections accepted at most; depends on the open-file limit."),
 }
 
 _CUMULATIVE = frozenset(  # read from a source like a gauge, but only ever rising: counters

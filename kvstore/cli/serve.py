@@ -97,6 +97,9 @@ def _exit_with_stdin() -> None:
 
 
 def _run(settings: ServeSettings) -> int:
+    from kvstore.api.open_files import prepare_open_files
+
+    prepare_open_files()
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
         return runner.run(run_node(settings))
 

@@ -157,6 +157,8 @@ SETTINGS = (
             "How often a node looks after another one; other times of gossip follow. [1000]"),
     Setting("dashboard-writes", "dashboard_writes", _switch, "",
             "Let the page at / change keys, not only show them (the API takes writes in any case)."),
+    Setting("allowed-origins", "allowed_origins", _addresses, "ORIGIN,...",
+            "Web origins, such as https://kv.example.com, whose pages may use this node from a browser."),
     Setting("dead-after", "dead_after_seconds", _number, "SECONDS",
             "A node that is down for longer is replaced. Founders only, the same on each: it is the first value of the "
             "cluster's setting dead_after_seconds, which `kvctl settings set` changes. [300]"),

@@ -324,13 +324,13 @@ class HostDriver:
 
     def _schedule_tick(self) -> None:
         delay = self.environment.config.tick_ms / 1_000
-        self._tick_due = self._loop.time() + delay
+        self._tick_due = self.environment.clock.perf() + delay
         self._tick_handle = self._loop.call_later(delay, self._tick)
 
     def _tick(self) -> None:
         if self._closed:
             return
-        self.environment.metrics.loop_stall_seconds.observe(max(0.0, self._loop.time() - self._tick_due))
+        self.environment.metrics.loop_stall_seconds.observe(max(0.0, self.environment.clock.perf() - self._tick_due))
         now_ms = self.environment.clock.boot_ms()
         heard = self._transport.heard if self._transport is not None else _nothing_heard
         with self._whole:

@@ -16,7 +16,7 @@ from kvstore.base import stream
 from kvstore.base.errors import Invalid, Overloaded, Timeout, Unavailable
 from kvstore.base.limits import CLIENT_FRAMES_MAX, STREAM_PROTOCOL, STREAM_REPLY_BYTES_MAX
 from kvstore.base.stream import Hello, Mutate, Read, Refused, Results
-from kvstore.transport.dial import set_socket_options
+from kvstore.transport.dial import PEER_HEADER, set_socket_options
 
 logger = logging.getLogger(__name__)
 
@@ -126,6 +126,7 @@ class Forwarder:
             self._session = aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0))  # one a node
         socket = await self._session.ws_connect(
             f"http://{address}/v1/stream",
+            headers={PEER_HEADER: "1"},
             max_msg_size=STREAM_REPLY_BYTES_MAX,
             compress=0,
             timeout=aiohttp.ClientWSTimeout(ws_close=CLOSE_SECONDS),
