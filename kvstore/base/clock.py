@@ -8,13 +8,17 @@ from __future__ import annotations
 import time
 from typing import Protocol
 
+# Leases need a clock that keeps running during suspend: CLOCK_BOOTTIME on Linux, CLOCK_MONOTONIC on macOS (where
+# time.monotonic stops). Windows has neither name, and its time.monotonic keeps running.
+_BOOT_CLOCK: int | None = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
+
 
 class Clock(Protocol):
     def wall_ms(self) -> int:
         """Unix time; may jump."""
 
     def boot_ms(self) -> int:
-        """CLOCK_BOOTTIME: monotonic, counts suspended time; what leases and stamps are measured with."""
+        """Monotonic, counts suspended time; what leases and stamps are measured with."""
 
     def perf(self) -> float:
         """Seconds since whenever, as fine as can be had: how long work takes, and when a turn has done enough of it."""
@@ -29,4 +33,4 @@ class SystemClock:
         return time.time_ns() // 1_000_000
 
     def boot_ms(self) -> int:
-        return time.clock_gettime_ns(time.CLOCK_BOOTTIME) // 1_000_000
+        return (time.monotonic_ns() if _BOOT_CLOCK is None else time.clock_gettime_ns(_BOOT_CLOCK)) // 1_000_000

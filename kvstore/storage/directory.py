@@ -33,6 +33,7 @@ from kvstore.storage.errors import DirectoryLost
 from kvstore.storage.keys import NODE, STAMP, LogKind, log_key
 from kvstore.storage.lmdb_env import open_environment
 from kvstore.storage.lmdb_file import DATA_FILE
+from kvstore.storage.syscalls import sync_path
 
 __all__ = ["DataDirectory", "DiskWatch"]
 
@@ -203,26 +204,18 @@ def _create(path: Path, map_bytes: int) -> str:
         with environment.begin(write=True) as txn:
             txn.put(key, records.seal(key, stamp.encode()))
         environment.close()
-        _sync(path / part)
+        sync_path(path / part)
     _write_format(path, FORMAT_VERSION_AT_REST, stamp)
-    _sync(path.parent)
+    sync_path(path.parent)
     return stamp
 
 
 def _write_format(path: Path, version: int, stamp: str) -> None:
     new = path / _FORMAT_NEW
     new.write_text(f"kvstore format {version}\nstamp {stamp}\n")
-    _sync(new)
+    sync_path(new)
     new.rename(path / FORMAT)
-    _sync(path)
-
-
-def _sync(path: Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
+    sync_path(path)
 
 
 def _move(path: Path, name: str) -> Path:
@@ -236,7 +229,7 @@ def _move(path: Path, name: str) -> Path:
         for entry in os.listdir(path):
             if entry not in (LOCK, "lost+found") and not entry.startswith(LOST_PREFIX):
                 (path / entry).rename(inside / entry)
-        _sync(path)
+        sync_path(path)
         return inside
-    _sync(path.parent)
+    sync_path(path.parent)
     return beside

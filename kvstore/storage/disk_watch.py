@@ -17,11 +17,13 @@ from pathlib import Path
 from typing import Protocol
 
 from kvstore.base.limits import DISK_FREE_BYTES_MIN, DISK_FREE_FRACTION_MIN, DISK_RESERVE_BYTES
+from kvstore.storage.syscalls import allocate
 
 logger = logging.getLogger(__name__)
 
 RESERVE = "reserve"
 _MARGIN_FRACTION = 0.1  # of the bound
+_RESERVE_RETRY_POLLS = 60
 
 
 class _HasPath(Protocol):
@@ -51,6 +53,7 @@ class DiskWatch:
         self._reserve_bytes = reserve_bytes
         self._space = space
         self._reserve = self._path / RESERVE
+        self._polls_until_retry = 0
         self.full = False
         self.free_bytes = 0  # as of the last poll
 
@@ -67,18 +70,27 @@ class DiskWatch:
             if self._reserve.exists():
                 logger.warning("the disk is full: the reserve of %d bytes is given up", self._reserve_bytes)
                 self._reserve.unlink()
-        elif self.free_bytes >= bound + margin + self._reserve_bytes and not self._reserve.exists():
+        elif self._polls_until_retry:
+            self._polls_until_retry -= 1
+        elif 0 < self._reserve_missing() <= self.free_bytes - bound - margin:
             self._make_reserve()
         return self.full
 
-    def _make_reserve(self) -> None:
-        if self._reserve_bytes == 0:
-            return
-        descriptor = os.open(self._reserve, os.O_RDWR | os.O_CREAT, 0o644)
+    def _reserve_missing(self) -> int:
         try:
-            os.posix_fallocate(descriptor, 0, self._reserve_bytes)
-        except OSError as error:  # somebody else was quicker; the next poll tries again
-            logger.warning("can't keep a reserve of %d bytes: %s", self._reserve_bytes, error)
+            return self._reserve_bytes - self._reserve.stat().st_size
+        except FileNotFoundError:
+            return self._reserve_bytes
+
+    def _make_reserve(self) -> None:
+        """A node can run without a reserve, so failing to create one is not fatal."""
+        try:
+            descriptor = os.open(self._reserve, os.O_RDWR | os.O_CREAT, 0o644)
+            try:
+                allocate(descriptor, self._reserve_bytes)
+            finally:
+                os.close(descriptor)
+        except OSError as error:
+            logger.warning("can't keep a reserve of %d bytes (--reserve-bytes): %s", self._reserve_bytes, error)
+            self._polls_until_retry = _RESERVE_RETRY_POLLS
             self._reserve.unlink(missing_ok=True)
-        finally:
-            os.close(descriptor)

@@ -10,6 +10,7 @@ import os
 from pathlib import Path
 
 from kvstore.base.limits import KIB
+from kvstore.storage.syscalls import drop_cache, sync_data, sync_path
 
 _PREFIX = "journal-"
 _PAGE_BYTES = 4 * KIB
@@ -38,15 +39,11 @@ class FolderFiles:
 
     def add(self) -> None:
         self._open(os.O_RDWR | os.O_CREAT | os.O_TRUNC)
-        folder = os.open(self._folder, os.O_RDONLY)
-        try:
-            os.fsync(folder)
-        finally:
-            os.close(folder)
+        sync_path(self._folder)
 
     def read(self, segment: int) -> bytes:
         content = self._path(segment).read_bytes()
-        os.posix_fadvise(self._descriptors[segment], 0, 0, os.POSIX_FADV_DONTNEED)  # see `fill`
+        drop_cache(self._descriptors[segment])  # see `fill`
         return content
 
     def fill(self, segment: int, offset: int, size: int) -> None:
@@ -66,7 +63,7 @@ class FolderFiles:
         os.ftruncate(self._descriptors[segment], size)
 
     def sync(self, segment: int) -> None:
-        os.fdatasync(self._descriptors[segment])
+        sync_data(self._descriptors[segment])
 
     def close(self) -> None:
         while self._descriptors:
