@@ -5,7 +5,8 @@ looked at first: the newer meta page names the last page. A file can soundly be 
 pages that were taken and given back in one transaction), so a short file is decided by walking its trees: every page
 that is reachable must lie inside.
 
-Layout: LMDB 0.9 (`lmdb.h`, `mdb.c`: MDB_meta, MDB_db, MDB_page, MDB_node), 64-bit, the machine's own byte order.
+Layout: LMDB 0.9 and 1.0 (`mdb.c`: MDB_meta, MDB_db, MDB_page, MDB_node), 64-bit, the machine's own byte order.
+Invariant: a format that this program cannot read refuses the start; it is never reported as lost data.
 Invariant: nothing here maps the file or hands it to LMDB.
 """
 
@@ -16,25 +17,41 @@ import struct
 from dataclasses import dataclass
 from pathlib import Path
 
+import lmdb
+
+from kvstore.base.errors import StartRefused
 from kvstore.storage.errors import DirectoryLost
 
 DATA_FILE = "data.mdb"
 
 _MAGIC = 0xBEEFC0DE
-_FORMAT_0_9 = 1
-_PAGE_HEAD = struct.Struct("=QHHHH")  # pgno, pad, flags, lower, upper (or, in 4 bytes, the number of overflow pages)
 _DB = struct.Struct(
     "=IHHQQQQQ"
 )  # pad (of the free tree: the page size), flags, depth, branch, leaf, overflow, entries, root
 _META_HEAD = struct.Struct("=IIQQ")  # magic, version, address, map size
 _META_TAIL = struct.Struct("=QQ")  # last page, transaction
 _NODE = struct.Struct("=HHHH")  # low and high half of the data size or child page, flags, key size
-_META_BYTES = _PAGE_HEAD.size + _META_HEAD.size + 2 * _DB.size + _META_TAIL.size
 
 _P_BRANCH, _P_LEAF, _P_META = 0x01, 0x02, 0x08
 _F_BIGDATA = 0x01
 _NO_PAGE = (1 << 64) - 1
 _DEPTH_MAX = 32
+
+
+@dataclass(frozen=True, slots=True)
+class _Layout:
+    release: tuple[int, int]  # of LMDB
+    version: int  # MDB_DATA_VERSION
+    page_head: struct.Struct  # unpacks to the flags and the end of the node offsets
+    offset_base: int  # where offsets within a page are counted from
+    key_alignment: int
+
+
+_LAYOUTS = (
+    _Layout((0, 9), 1, struct.Struct("=10xHH2x"), offset_base=0, key_alignment=1),
+    _Layout((1, 0), 3, struct.Struct("=18xHH2x"), offset_base=24, key_alignment=2),
+)
+_META_BYTES = max(one.page_head.size for one in _LAYOUTS) + _META_HEAD.size + 2 * _DB.size + _META_TAIL.size
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,6 +63,7 @@ class _Tree:
 
 @dataclass(frozen=True, slots=True)
 class _Meta:
+    layout: _Layout
     page_bytes: int
     trees: tuple[_Tree, _Tree]  # free pages, main
     last_page: int
@@ -53,7 +71,10 @@ class _Meta:
 
 
 def check_data_file(folder: Path) -> None:
-    """Raises DirectoryLost when the folder's data file is cut off or is no LMDB file. A missing file is fine: new."""
+    """Raises DirectoryLost when the folder's data file is cut off or is no LMDB file. A missing file is fine: new.
+
+    Raises StartRefused when the installed `lmdb` package cannot read the file's format.
+    """
     path = folder / DATA_FILE
     try:
         descriptor = os.open(path, os.O_RDONLY)
@@ -65,7 +86,9 @@ def check_data_file(folder: Path) -> None:
             return  # created, and the process died before LMDB wrote its first pages
         meta = _newest_meta(descriptor, file_bytes)
         if meta is None:
+            _refuse_unknown_format(path, os.pread(descriptor, _META_BYTES, 0))
             raise DirectoryLost(f"{path} has no sound LMDB meta page; its data is lost")
+        _require_engine(path, meta.layout)
         if file_bytes < (meta.last_page + 1) * meta.page_bytes and not _all_pages_inside(descriptor, meta, file_bytes):
             raise DirectoryLost(
                 f"{path} is cut off: it has {file_bytes} bytes, its pages go up to byte "
@@ -73,6 +96,28 @@ def check_data_file(folder: Path) -> None:
             )
     finally:
         os.close(descriptor)
+
+
+def _refuse_unknown_format(path: Path, head: bytes) -> None:
+    _, _, rest = head.partition(struct.pack("=I", _MAGIC))
+    if len(rest) >= 4 and (version := struct.unpack_from("=I", rest)[0]) not in {one.version for one in _LAYOUTS}:
+        raise StartRefused(
+            f"{path} has LMDB data format {version}, which this version of kvstore cannot read. The file is unchanged: "
+            "start the node with the versions of kvstore and lmdb that wrote it"
+        )
+
+
+def _require_engine(path: Path, layout: _Layout) -> None:
+    major, minor = layout.release
+    try:
+        engine = lmdb.version(lib_version=major)
+    except (TypeError, lmdb.Error):  # a single engine: lmdb before 3.0, or a build against the system's library
+        engine = lmdb.version()
+    if engine[0] != major:
+        raise StartRefused(
+            f"{path} was written by LMDB {major}.{minor}, which the installed lmdb package cannot read. The file is "
+            "unchanged: install a build that reads both formats with `pip install --force-reinstall 'lmdb>=3,<4'`"
+        )
 
 
 def _newest_meta(descriptor: int, file_bytes: int) -> _Meta | None:
@@ -93,26 +138,29 @@ def _newest_meta(descriptor: int, file_bytes: int) -> _Meta | None:
 def _parse_meta(raw: bytes) -> _Meta | None:
     if len(raw) < _META_BYTES:
         return None
-    _, _, flags, _, _ = _PAGE_HEAD.unpack_from(raw)
-    magic, version, _, _ = _META_HEAD.unpack_from(raw, _PAGE_HEAD.size)
-    if not flags & _P_META or magic != _MAGIC or version != _FORMAT_0_9:
+    for layout in _LAYOUTS:
+        flags, _ = layout.page_head.unpack_from(raw)
+        magic, version, _, _ = _META_HEAD.unpack_from(raw, layout.page_head.size)
+        if flags & _P_META and magic == _MAGIC and version == layout.version:
+            break
+    else:
         return None
-    at = _PAGE_HEAD.size + _META_HEAD.size
+    at = layout.page_head.size + _META_HEAD.size
     free, main = (_DB.unpack_from(raw, at + number * _DB.size) for number in range(2))
     last_page, transaction = _META_TAIL.unpack_from(raw, at + 2 * _DB.size)
     page_bytes = free[0]
     if page_bytes < 512 or page_bytes > 65536 or page_bytes & (page_bytes - 1):
         return None
     trees = (_Tree(free[2], free[5], free[7]), _Tree(main[2], main[5], main[7]))
-    return _Meta(page_bytes, trees, last_page, transaction)
+    return _Meta(layout, page_bytes, trees, last_page, transaction)
 
 
 def _all_pages_inside(descriptor: int, meta: _Meta, file_bytes: int) -> bool:
     pages = file_bytes // meta.page_bytes
-    return all(_tree_inside(descriptor, meta.page_bytes, pages, tree) for tree in meta.trees)
+    return all(_tree_inside(descriptor, meta.layout, meta.page_bytes, pages, tree) for tree in meta.trees)
 
 
-def _tree_inside(descriptor: int, page_bytes: int, pages: int, tree: _Tree) -> bool:
+def _tree_inside(descriptor: int, layout: _Layout, page_bytes: int, pages: int, tree: _Tree) -> bool:
     """Walks the branch pages, and the leaves where values lie on pages of their own."""
     if tree.root == _NO_PAGE:
         return True
@@ -124,7 +172,7 @@ def _tree_inside(descriptor: int, page_bytes: int, pages: int, tree: _Tree) -> b
             return False
         children: list[int] = []
         for page in level:
-            found = _children(os.pread(descriptor, page_bytes, page * page_bytes))
+            found = _children(layout, os.pread(descriptor, page_bytes, page * page_bytes))
             if found is None:
                 return False
             children.extend(found)
@@ -133,23 +181,25 @@ def _tree_inside(descriptor: int, page_bytes: int, pages: int, tree: _Tree) -> b
         return False
     if tree.overflow_pages == 0:
         return True
-    return all(_overflow_inside(descriptor, page_bytes, pages, page) for page in level)
+    return all(_overflow_inside(descriptor, layout, page_bytes, pages, page) for page in level)
 
 
-def _nodes(raw: bytes, kind: int) -> list[int] | None:
+def _nodes(layout: _Layout, raw: bytes, kind: int) -> list[int] | None:
     """Offsets of the page's nodes, or None when it is not a page of that kind."""
-    if len(raw) < _PAGE_HEAD.size:
+    head = layout.page_head
+    if len(raw) < head.size:
         return None
-    _, _, flags, lower, _ = _PAGE_HEAD.unpack_from(raw)
-    if not flags & kind or lower < _PAGE_HEAD.size or lower > len(raw):
+    flags, lower = head.unpack_from(raw)
+    lower += layout.offset_base
+    if not flags & kind or lower < head.size or lower > len(raw):
         return None
-    count = (lower - _PAGE_HEAD.size) // 2
-    offsets = list(struct.unpack_from(f"={count}H", raw, _PAGE_HEAD.size))
+    count = (lower - head.size) // 2
+    offsets = [layout.offset_base + offset for offset in struct.unpack_from(f"={count}H", raw, head.size)]
     return offsets if all(offset + _NODE.size <= len(raw) for offset in offsets) else None
 
 
-def _children(raw: bytes) -> list[int] | None:
-    offsets = _nodes(raw, _P_BRANCH)
+def _children(layout: _Layout, raw: bytes) -> list[int] | None:
+    offsets = _nodes(layout, raw, _P_BRANCH)
     if offsets is None:
         return None
     children = []
@@ -159,18 +209,21 @@ def _children(raw: bytes) -> list[int] | None:
     return children
 
 
-def _overflow_inside(descriptor: int, page_bytes: int, pages: int, page: int) -> bool:
+def _overflow_inside(descriptor: int, layout: _Layout, page_bytes: int, pages: int, page: int) -> bool:
     raw = os.pread(descriptor, page_bytes, page * page_bytes)
-    offsets = _nodes(raw, _P_LEAF)
+    offsets = _nodes(layout, raw, _P_LEAF)
     if offsets is None:
         return False
     for offset in offsets:
         low, high, flags, key_bytes = _NODE.unpack_from(raw, offset)
         if not flags & _F_BIGDATA:
             continue
-        (first,) = struct.unpack_from("=Q", raw, offset + _NODE.size + key_bytes)
+        at = offset + _NODE.size + key_bytes + -key_bytes % layout.key_alignment
+        if at + 8 > len(raw):
+            return False
+        (first,) = struct.unpack_from("=Q", raw, at)
         value_bytes = low | high << 16
-        last = first + (_PAGE_HEAD.size + value_bytes - 1) // page_bytes
+        last = first + (layout.page_head.size + value_bytes - 1) // page_bytes
         if last >= pages:
             return False
     return True
