@@ -31,7 +31,7 @@ from kvstore.storage import records
 from kvstore.storage.disk_watch import RESERVE, DiskWatch
 from kvstore.storage.errors import DirectoryLost
 from kvstore.storage.keys import NODE, STAMP, LogKind, log_key
-from kvstore.storage.lmdb_env import open_environment
+from kvstore.storage.lmdb_env import load_failure, open_environment
 from kvstore.storage.lmdb_file import DATA_FILE
 from kvstore.storage.syscalls import sync_path
 
@@ -121,14 +121,17 @@ def _lock(path: Path) -> int:
     descriptor = os.open(path / LOCK, os.O_RDWR | os.O_CREAT, 0o644)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        os.ftruncate(descriptor, 0)
+        os.pwrite(descriptor, f"{os.getpid()}\n".encode(), 0)
     except BlockingIOError:
         owner = os.pread(descriptor, 32, 0).decode("ascii", "replace").strip() or "unknown"
         os.close(descriptor)
         raise StartRefused(
             f"the directory {path} is in use by process {owner}: stop it, or choose another --data"
         ) from None
-    os.ftruncate(descriptor, 0)
-    os.pwrite(descriptor, f"{os.getpid()}\n".encode(), 0)
+    except OSError:
+        os.close(descriptor)
+        raise
     return descriptor
 
 
@@ -172,7 +175,7 @@ def _check_stamp(folder: Path, stamp: str, part: str, map_bytes: int) -> None:
             raw = txn.get(key)
         found = records.unseal(key, raw).decode() if raw is not None else "none"
     except (lmdb.Error, DamagedRecord) as error:
-        raise DirectoryLost(f"{folder / DATA_FILE} can't be read: {error}") from error
+        raise load_failure(folder / DATA_FILE, error) from error
     finally:
         environment.close()
     if found != stamp:

@@ -23,10 +23,9 @@ import msgspec
 from kvstore.base.errors import DamagedRecord, StartRefused
 from kvstore.base.limits import JOURNAL_BYTES_MAX
 from kvstore.storage import records
-from kvstore.storage.errors import DirectoryLost
 from kvstore.storage.journal import STAMP_BYTES, Journal, JournalFiles, recover
 from kvstore.storage.keys import NODE, LogKind, log_key
-from kvstore.storage.lmdb_env import grow_map, write_failure
+from kvstore.storage.lmdb_env import grow_map, load_failure, write_failure
 from kvstore.storage.log_writes import GroupWrite, Sweep, apply_all, destroyed_groups, garbage_of, sweep_some
 from kvstore.storage.pace import Pace
 from kvstore.storage.protocol import Done, OnFatal, nobody_waits
@@ -140,7 +139,7 @@ class JournaledEnv:
             self._files.close()
             self.env.close()
             if isinstance(error, lmdb.Error | DamagedRecord):
-                raise DirectoryLost(f"{where} can't be read: {error}") from error
+                raise load_failure(where, error) from error
             raise
         self._writer = writers.journal(self._append, self._fail)
         self._storer = writers.store(self._store, self._fail, self._idle)

@@ -7,6 +7,7 @@ Called by: log_store, state_store, directory.
 
 from __future__ import annotations
 
+import mmap
 import os
 from pathlib import Path
 
@@ -16,6 +17,7 @@ from kvstore.base.errors import StartRefused, StorageFault
 from kvstore.base.limits import MIB
 from kvstore.storage.errors import DirectoryLost
 from kvstore.storage.lmdb_file import DATA_FILE, check_data_file
+from kvstore.storage.os_limits import errno_of
 
 READERS_MAX = 128  # one of the loop, some snapshots under way, diagnosis from outside
 _GROW_BYTES_MIN = 1 * MIB
@@ -44,10 +46,23 @@ def open_environment(folder: Path, *, map_bytes: int) -> lmdb.Environment:
 
 
 def grow_map(environment: lmdb.Environment) -> int:
-    """Double the map; the new size in bytes. The caller has closed this process's transactions."""
-    map_bytes = max(2 * int(environment.info()["map_size"]), _GROW_BYTES_MIN)
-    environment.set_mapsize(map_bytes)
+    """Double the map; the new size in bytes. The caller has closed this process's transactions. Raises StorageFault."""
+    current = int(environment.info()["map_size"])
+    map_bytes = max(2 * current, _GROW_BYTES_MIN)
+    try:
+        # A failed resize leaves LMDB with no map at all, so check first that the address space is there.
+        mmap.mmap(-1, map_bytes - current, flags=mmap.MAP_PRIVATE, prot=mmap.PROT_READ).close()
+        environment.set_mapsize(map_bytes)
+    except (lmdb.Error, OSError) as error:
+        raise StorageFault(f"can't grow an LMDB map to {map_bytes} bytes: {error}") from error
     return map_bytes
+
+
+def load_failure(where: object, error: BaseException) -> StartRefused:
+    """What to raise when a store fails to load. Only damage loses a directory; a lack of resources never does."""
+    if errno_of(error) is not None or isinstance(error, lmdb.ReadersFullError):
+        return StartRefused(f"can't load {where}: {error}")
+    return DirectoryLost(f"{where} can't be read: {error}")
 
 
 def write_failure(where: object, error: lmdb.Error | OSError) -> StorageFault:

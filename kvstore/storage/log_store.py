@@ -29,7 +29,7 @@ from kvstore.storage.journal import SEGMENT_BYTES, JournalFiles
 from kvstore.storage.journal_files import FolderFiles
 from kvstore.storage.journaled_env import JournaledEnv, Writers, WriterThreads
 from kvstore.storage.keys import NODE, LogKind, log_key, parse_log_key
-from kvstore.storage.lmdb_env import open_environment, sizes
+from kvstore.storage.lmdb_env import load_failure, open_environment, sizes
 from kvstore.storage.log_writes import (
     GroupWrite,
     Sweep,
@@ -86,7 +86,7 @@ class EnvLogStore(ABC):
         except BaseException as error:
             self.journaled.close()
             if isinstance(error, lmdb.Error):
-                raise DirectoryLost(f"{where} can't be read: {error}") from error
+                raise load_failure(where, error) from error
             raise
 
     # -- the node

@@ -26,10 +26,9 @@ from kvstore.base.limits import LMDB_MAP_BYTES, MIB, RECORD_CACHE_BYTES
 from kvstore.storage import records
 from kvstore.storage.chunks import InstallProgress
 from kvstore.storage.directory import STATE, DataDirectory
-from kvstore.storage.errors import DirectoryLost
 from kvstore.storage.flush_job import SETTLED_AT_ONCE, FlushJob, has_run, settle
 from kvstore.storage.keys import DATA, IMAGE, INCOMPLETE, prefix_end, session_end, session_prefix, shard_of
-from kvstore.storage.lmdb_env import grow_map, open_environment, sizes, write_failure
+from kvstore.storage.lmdb_env import grow_map, load_failure, open_environment, sizes, write_failure
 from kvstore.storage.memtable import MemTable
 from kvstore.storage.pace import FreePacer, Pace, Pacer
 from kvstore.storage.protocol import (
@@ -83,7 +82,7 @@ class EnvStateStore(ABC):
         make_writer: MakeWriter,
         settled_at_once: int = SETTLED_AT_ONCE,
     ) -> None:
-        """Raises DirectoryLost."""
+        """Raises StartRefused, DirectoryLost."""
         self._env = env
         self._where = where
         self._tables = Tables(self._find)
@@ -97,7 +96,7 @@ class EnvStateStore(ABC):
             self._images, self._incomplete = self._load()
         except (lmdb.Error, DamagedRecord) as error:
             self._env.close()
-            raise DirectoryLost(f"{where} can't be read: {error}") from error
+            raise load_failure(where, error) from error
         self._txn = self._env.begin()
         self._taken_over_id = self._txn.id()  # the last transaction whose effects the loop knows of
         self._pacer = pacer
@@ -446,9 +445,11 @@ class EnvStateStore(ABC):
         """On the loop: no reader may be open while the map moves. Snapshots can't be resumed after it."""
         closing = self._pacer.released
         self._close_readers()
-        grow_map(self._env)
-        if not closing:
-            self._txn = self._env.begin()
+        try:
+            grow_map(self._env)
+        finally:  # without a transaction, reads would report intact records as damaged
+            if not closing:
+                self._txn = self._env.begin()
 
     def _close_readers(self) -> None:
         self._txn.abort()

@@ -21,6 +21,7 @@ from collections.abc import Callable, Sequence
 from queue import Empty, SimpleQueue
 from typing import Generic, Protocol, TypeVar
 
+from kvstore.base.errors import StorageFault
 from kvstore.storage.protocol import Done, OnFatal
 
 Job = TypeVar("Job")
@@ -99,6 +100,9 @@ class WriterThread(Generic[Job]):
             action, finished = errand
             try:
                 action()
+            except Exception as error:
+                self._failed = True
+                self._fail(error)
             finally:
                 finished.set()
 
@@ -128,6 +132,8 @@ class WriterThread(Generic[Job]):
         self._errand = (action, finished)
         self._tell(self._run_errand)
         finished.wait()
+        if self._failed:
+            raise StorageFault("the store has failed")  # ends the thread; the loop has reported the cause
 
     def _tell(self, call: Callable[..., None], *arguments: object) -> None:
         try:
