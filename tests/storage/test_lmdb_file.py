@@ -6,15 +6,25 @@ Method: real LMDB files of several shapes, cut at every place that matters.
 from __future__ import annotations
 
 import os
+import random
+import struct
+from functools import partial
 from pathlib import Path
 
 import lmdb
 import pytest
 
+from kvstore.base.errors import StartRefused
 from kvstore.storage.errors import DirectoryLost
 from kvstore.storage.lmdb_file import DATA_FILE, check_data_file
 
 PAGE = os.sysconf("SC_PAGE_SIZE")
+
+
+@pytest.fixture(autouse=True, params=[0, 1], ids=["lmdb-0.9", "lmdb-1.0"])
+def engine(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> int:
+    monkeypatch.setattr(lmdb, "open", partial(lmdb.open, lib_version=request.param))
+    return request.param
 
 
 def build(folder: Path, *, keys: int, value_bytes: int) -> Path:
@@ -94,3 +104,31 @@ def test_a_foreign_file(tmp_path: Path) -> None:
     (tmp_path / DATA_FILE).write_bytes(b"not a database" * 10_000)
     with pytest.raises(DirectoryLost, match="no sound"):
         check_data_file(tmp_path)
+
+
+def test_unreadable_format_is_not_data_loss(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, engine: int) -> None:
+    path = build(tmp_path / "env", keys=1, value_bytes=10)
+    monkeypatch.setattr(lmdb, "version", lambda: (1 - engine, 0, 0))
+    with pytest.raises(StartRefused, match="pip install") as missing_engine:
+        check_data_file(path.parent)
+    known, future = (struct.pack("=II", 0xBEEFC0DE, version) for version in ((1, 3)[engine], 4))
+    path.write_bytes(path.read_bytes().replace(known, future))
+    with pytest.raises(StartRefused, match="format 4") as unknown_format:
+        check_data_file(path.parent)
+    assert missing_engine.type is unknown_format.type is StartRefused
+
+
+def test_fuzzed_truncated_file_is_refused(tmp_path: Path) -> None:
+    path = build(tmp_path / "env", keys=3, value_bytes=5_000)
+    content, rng = path.read_bytes()[:-PAGE], random.Random(1)
+    refused = 0
+    for _ in range(500):
+        damaged = bytearray(content)
+        for _ in range(8):
+            damaged[rng.randrange(4) * PAGE + rng.randrange(-120, 160)] = rng.randrange(256)
+        path.write_bytes(damaged)
+        try:
+            check_data_file(path.parent)
+        except StartRefused:  # any other exception fails the test
+            refused += 1
+    assert refused > 300
