@@ -18,6 +18,7 @@ Called by: host_driver.
 from __future__ import annotations
 
 import logging
+from bisect import bisect_left
 from collections.abc import Mapping
 
 from kvstore.base.errors import DamagedRecord
@@ -25,6 +26,7 @@ from kvstore.base.limits import (
     LOG_KEEP_BYTES,
     MEMTABLE_BYTES_MAX,
     MEMTABLE_COMMANDS_MAX,
+    MIB,
     SNAPSHOT_LOG_KEEP_BYTES,
 )
 from kvstore.replica.absorptions import Absorptions
@@ -40,6 +42,7 @@ logger = logging.getLogger(__name__)
 
 FLUSH_BYTES = MEMTABLE_BYTES_MAX // 2
 FLUSH_COMMANDS = MEMTABLE_COMMANDS_MAX // 2
+TRIMMED_LOG_BYTES = MIB  # replaces LOG_KEEP_BYTES when disk space is reclaimed
 PUT_OFF_INTERVALS = 5
 """By so many flush intervals a flush comes later that will write less for it: changed keys lie anywhere, and each page
 of 4 KiB is written once, however many of them are on it."""
@@ -151,17 +154,33 @@ class Flusher:
         if writes:
             self.environment.log_store.submit(writes, lambda: None)
 
-    def _compact_to(self, replica: Replica, flushed: int) -> int:
+    def trim_logs(self) -> None:
+        """Compact every log to a short tail. The usual tails add up, and still hold the values of deleted keys."""
+        writes = []
+        for group, image in self.environment.state_store.shards().items():
+            replica = self.core.replicas.get(group)
+            if replica is None or replica.state is None or replica.installing or replica.failed:
+                continue
+            compact_to = self._compact_to(replica, min(image.applied_index, replica.log.last_index()), trim=True)
+            if compact_to >= replica.log.first_index() and self._may_begin_behind(replica, compact_to):
+                writes.append(LogWrite(group=replica.group, compact_to=compact_to))
+        if writes:
+            self.environment.log_store.submit(writes, lambda: None)
+
+    def _compact_to(self, replica: Replica, flushed: int, *, trim: bool = False) -> int:
         """Keep a tail for followers that are a little behind; beyond it they get a snapshot. What is written while that
         is sent grows with the data: with a fixed bound, a large shard's would never be new enough."""
         log, state = replica.log, replica.state
         assert state is not None
         behind = log.bytes_behind(flushed)
-        if behind <= LOG_KEEP_BYTES:
+        keep_bytes = TRIMMED_LOG_BYTES if trim else LOG_KEEP_BYTES
+        if behind <= keep_bytes:
             return 0
         entries = flushed - log.first_index() + 1
-        kept = entries * (LOG_KEEP_BYTES // 2) // behind
+        kept = entries * (keep_bytes // 2) // behind
         compact_to = flushed - kept
+        if trim:  # the estimate above assumes entries of equal size
+            compact_to = bisect_left(range(flushed), behind - keep_bytes, key=log.bytes_behind)
         pins = self.pins.get(replica.group)
         if pins and behind <= max(SNAPSHOT_LOG_KEEP_BYTES, state.data_bytes):
             compact_to = min(compact_to, min(pins))

@@ -4,7 +4,11 @@ Below max(5 %, 1 GiB) of free space the disk counts as full: writes are refused,
 changes go on. When even that is nearly used up, the reserve file is given up, so that a flush and a compaction still
 find room. Both come back by themselves, the reserve last.
 
-Invariant: the answer does not flap: it turns only when the free space has passed the bound by a margin.
+Free pages inside the state file count as free space, so deleting keys helps even when the file cannot be rewritten.
+They count for at most half of the bound, because the log and large values may be unable to use them.
+
+Invariant: the answer does not flap: it turns only when the free space has passed the bound by a margin, or
+           after a defragmentation.
 Called by: the node.
 """
 
@@ -57,14 +61,15 @@ class DiskWatch:
         self.full = False
         self.free_bytes = 0  # as of the last poll
 
-    def poll(self) -> bool:
+    def poll(self, reusable_bytes: int = 0) -> bool:
         """Look at the disk; whether writes are to be refused. Raises OSError when the directory is gone."""
         self.free_bytes, total = self._space(self._path)
         bound = max(self._free_bytes_min, int(total * self._free_fraction_min))
         margin = int(bound * _MARGIN_FRACTION)
-        if self.free_bytes < bound:
+        available = self.free_bytes + min(reusable_bytes, bound // 2)
+        if available < bound:
             self.full = True
-        elif self.free_bytes >= bound + margin:
+        elif available >= bound + margin:
             self.full = False
         if self.free_bytes < min(self._reserve_bytes, bound):
             if self._reserve.exists():
@@ -75,6 +80,10 @@ class DiskWatch:
         elif 0 < self._reserve_missing() <= self.free_bytes - bound - margin:
             self._make_reserve()
         return self.full
+
+    def on_space_released(self) -> None:
+        """Waive the margin at the next poll: on a small volume, even an empty store may not clear it."""
+        self.full = False
 
     def _reserve_missing(self) -> int:
         try:

@@ -23,6 +23,7 @@ import msgspec
 from kvstore.base.errors import DamagedRecord, StartRefused
 from kvstore.base.limits import JOURNAL_BYTES_MAX
 from kvstore.storage import records
+from kvstore.storage.defrag import DefragJob
 from kvstore.storage.journal import STAMP_BYTES, Journal, JournalFiles, recover
 from kvstore.storage.keys import NODE, LogKind, log_key
 from kvstore.storage.lmdb_env import grow_map, load_failure, write_failure
@@ -56,6 +57,9 @@ class _Store:
     submissions: Sequence[_Submission]
     record: int
     journal_bytes: int
+
+
+_StoreJob = _Store | DefragJob
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,8 +96,8 @@ class Writers(Protocol):
 
     def journal(self, commit: Callable[[Sequence[_Submission]], None], on_fatal: OnFatal) -> Writer[_Submission]: ...
     def store(
-        self, commit: Callable[[Sequence[_Store]], None], on_fatal: OnFatal, idle: Callable[[], bool]
-    ) -> Writer[_Store]: ...
+        self, commit: Callable[[Sequence[_StoreJob]], None], on_fatal: OnFatal, idle: Callable[[], bool]
+    ) -> Writer[_StoreJob]: ...
 
 
 class JournaledEnv:
@@ -129,6 +133,7 @@ class JournaledEnv:
         self._unstored: list[_Submission] = []  # durable, and not on their way into LMDB yet
         self._unstored_bytes = 0  # of the journal; those on their way into LMDB included
         self._storing = False
+        self._defrags: list[DefragJob] = []  # wait until the journal's content is queued for LMDB
         self._closed = False
         self._failed = False
         try:
@@ -166,6 +171,15 @@ class JournaledEnv:
             raise write_failure(self._where, error) from error
         finally:
             self._pacer.resume()
+
+    async def queue_defrag(self, job: DefragJob) -> None:
+        """Have the job run once LMDB holds everything submitted so far, log compactions included."""
+        durable = asyncio.Event()
+        self.submit((), durable.set)
+        await durable.wait()
+        self._defrags.append(job)
+        if not self._storing:
+            self._store_if_due()
 
     @property
     def queued_bytes(self) -> int:
@@ -259,9 +273,19 @@ class JournaledEnv:
         held, self._held = self._held, deque()
         for submission, done in held:
             self._submit(submission, done)
-        if self._unstored_bytes >= self._store_bytes:
+        self._store_if_due()
+
+    def _store_if_due(self) -> None:
+        if self._unstored_bytes >= self._store_bytes or (self._defrags and self._unstored):
             self._storing = True
             self._store_unstored()
+        while self._defrags and not self._closed:
+            job = self._defrags.pop(0)
+            self._storer.submit(job, job.finish)
+
+    def _switch(self, job: DefragJob) -> None:
+        if not self._closed and job.is_current(self.env):
+            self.env = job.replace(self.env)
 
     # -- the threads
 
@@ -276,9 +300,15 @@ class JournaledEnv:
         for submission in batch:
             submission.record = self._journal.number
 
-    def _store(self, batch: Sequence[_Store]) -> None:
+    def _store(self, batch: Sequence[_StoreJob]) -> None:
         """The other one's: LMDB gets what the journal holds."""
-        self._transact(partial(self._write_stores, batch))
+        if stores := [job for job in batch if isinstance(job, _Store)]:
+            self._transact(partial(self._write_stores, stores))
+        for job in batch:
+            if isinstance(job, DefragJob):
+                while self._idle():  # delete compacted entries instead of copying them
+                    pass
+                job.run(self.env, partial(self._storer.on_loop, partial(self._switch, job)))
 
     def _write_stores(self, batch: Sequence[_Store], txn: lmdb.Transaction[bytes], sweeps: dict[int, Sweep]) -> None:
         submissions = chain.from_iterable(store.submissions for store in batch)
@@ -349,8 +379,8 @@ class WriterThreads:
         return WriterThread("kvstore-log", loop=self._loop, commit=commit, on_fatal=on_fatal, on_commit=self._on_commit)
 
     def store(
-        self, commit: Callable[[Sequence[_Store]], None], on_fatal: OnFatal, idle: Callable[[], bool]
-    ) -> Writer[_Store]:
+        self, commit: Callable[[Sequence[_StoreJob]], None], on_fatal: OnFatal, idle: Callable[[], bool]
+    ) -> Writer[_StoreJob]:
         return WriterThread(
             "kvstore-log-store",
             loop=self._loop,

@@ -19,6 +19,9 @@ from kvstore.storage.errors import DirectoryLost
 from kvstore.storage.lmdb_file import DATA_FILE, check_data_file
 from kvstore.storage.os_limits import errno_of
 
+LOCK_FILE = "lock.mdb"
+COPY_FILE = "data.mdb.defrag"
+_META_PAGES = 2
 READERS_MAX = 128  # one of the loop, some snapshots under way, diagnosis from outside
 _GROW_BYTES_MIN = 1 * MIB
 
@@ -27,6 +30,7 @@ def open_environment(folder: Path, *, map_bytes: int) -> lmdb.Environment:
     """Open or create. Raises StartRefused; DirectoryLost when the file is cut off or no LMDB file any more."""
     folder.mkdir(parents=True, exist_ok=True)
     check_data_file(folder)
+    (folder / COPY_FILE).unlink(missing_ok=True)  # left by a crash during defragmentation
     try:
         return lmdb.open(
             str(folder),
@@ -77,12 +81,20 @@ def write_failure(where: object, error: lmdb.Error | OSError) -> StorageFault:
     return StorageFault(f"{where}: a write failed: {error}{space}")
 
 
+def live_bytes(environment: lmdb.Environment) -> int:
+    """The size of the file without its free pages."""
+    tree = environment.stat()
+    return (_META_PAGES + tree["branch_pages"] + tree["leaf_pages"] + tree["overflow_pages"]) * tree["psize"]
+
+
 def sizes(environment: lmdb.Environment, folder: Path) -> dict[str, int]:
-    """file_bytes, used_bytes (up to the last page ever used), free_bytes (left in the map)."""
+    """file_bytes, used_bytes (up to the last page ever used), free_bytes (left in the map), reclaimable_bytes."""
     info = environment.info()
     used = (int(info["last_pgno"]) + 1) * int(environment.stat()["psize"])
+    file_bytes = os.stat(folder / DATA_FILE).st_size
     return {
-        "file_bytes": os.stat(folder / DATA_FILE).st_size,
+        "file_bytes": file_bytes,
         "used_bytes": used,
         "free_bytes": int(info["map_size"]) - used,
+        "reclaimable_bytes": max(0, file_bytes - live_bytes(environment)),
     }

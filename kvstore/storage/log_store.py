@@ -22,6 +22,7 @@ import msgspec
 from kvstore.base.errors import DamagedRecord
 from kvstore.base.limits import JOURNAL_STORE_BYTES, LMDB_MAP_BYTES, LOG_CACHE_BYTES
 from kvstore.storage import records
+from kvstore.storage.defrag import DefragJob
 from kvstore.storage.directory import LOG, DataDirectory
 from kvstore.storage.errors import DirectoryLost
 from kvstore.storage.group_log import GroupLogView
@@ -65,7 +66,6 @@ class EnvLogStore(ABC):
         store_bytes: int,
     ) -> None:
         """Raises StartRefused, DirectoryLost."""
-        self._env = env
         self._where = where
         self._cache_bytes_max = cache_bytes_max
         self._views: dict[int, GroupLogView] = {}
@@ -88,6 +88,10 @@ class EnvLogStore(ABC):
             if isinstance(error, lmdb.Error):
                 raise load_failure(where, error) from error
             raise
+
+    @property
+    def _env(self) -> lmdb.Environment:
+        return self.journaled.env  # replaced by defragmentation
 
     # -- the node
 
@@ -328,3 +332,9 @@ class LmdbLogStore(EnvLogStore):
     def sizes(self) -> Mapping[str, int]:
         found = sizes(self._env, self._path)
         return found | {"file_bytes": found["file_bytes"] + self.journaled.journal_file_bytes}
+
+    async def defragment(self, *, only_if_wasteful: bool = False) -> int:
+        """Rewrite the LMDB file without its free pages and compacted entries; see `DefragJob.result`."""
+        job = DefragJob(self._path, only_if_wasteful=only_if_wasteful)
+        await self.journaled.queue_defrag(job)
+        return await job.result()

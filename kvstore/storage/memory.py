@@ -279,4 +279,4 @@ class MemoryStateStore(EnvStateStore):
 
 def _sizes(env: MemoryEnvironment) -> Mapping[str, int]:
     used = env.used_bytes
-    return {"file_bytes": used, "used_bytes": used, "free_bytes": 1 << 40}
+    return {"file_bytes": used, "used_bytes": used, "free_bytes": 1 << 40, "reclaimable_bytes": 0}

@@ -125,7 +125,7 @@ class LogStore(Protocol):
         """How long the oldest submission that is not durable has waited; 0 = there is none."""
 
     def sizes(self) -> Mapping[str, int]:
-        """file_bytes, used_bytes, free_bytes: for metrics; cheap."""
+        """file_bytes, used_bytes, free_bytes, reclaimable_bytes: for metrics; cheap."""
 
     def close(self) -> None:
         """Finish what is queued, then close. Blocks; no `done` runs any more."""

@@ -14,6 +14,7 @@ import asyncio
 import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from types import MappingProxyType
@@ -25,6 +26,7 @@ from kvstore.base.errors import DamagedRecord
 from kvstore.base.limits import LMDB_MAP_BYTES, MIB, RECORD_CACHE_BYTES
 from kvstore.storage import records
 from kvstore.storage.chunks import InstallProgress
+from kvstore.storage.defrag import DefragJob
 from kvstore.storage.directory import STATE, DataDirectory
 from kvstore.storage.flush_job import SETTLED_AT_ONCE, FlushJob, has_run, settle
 from kvstore.storage.keys import DATA, IMAGE, INCOMPLETE, prefix_end, session_end, session_prefix, shard_of
@@ -62,7 +64,7 @@ SOME_SESSIONS_BYTES = MIB  # from here on no more of them are read at once
 PAGE_SHARED_BY = 4  # leaf pages for each changed key: from here on it is likely enough that two lie on one
 WINDOW_STEP = 16  # records that are taken from LMDB at once, some of which may lie behind the page that is asked for
 
-_Submitted = tuple[StateJob, list[int]]
+_Submitted = tuple[StateJob | DefragJob, list[int]]
 """A job, and where the thread leaves the id of the job's last transaction."""
 MakeWriter = Callable[[Callable[[Sequence[_Submitted]], None]], Writer[_Submitted]]
 
@@ -414,7 +416,7 @@ class EnvStateStore(ABC):
 
     # -- between loop and thread
 
-    def _submit(self, job: StateJob, moved_on: Callable[[], None], done: Done) -> None:
+    def _submit(self, job: StateJob | DefragJob, moved_on: Callable[[], None], done: Done) -> None:
         """`moved_on` runs in the step in which readers move on to what the job has written, `done` behind it."""
 
         committed_id: list[int] = []  # set by the thread before it tells the loop
@@ -432,7 +434,10 @@ class EnvStateStore(ABC):
         for job, committed_id in batch:
             while True:
                 try:
-                    job.run(self._work)
+                    if isinstance(job, DefragJob):
+                        job.run(self._env, partial(self._writer.on_loop, partial(self._switch, job)))
+                    else:
+                        job.run(self._work)
                     committed_id.append(self._work.committed_id)
                     break
                 except lmdb.MapFullError:
@@ -450,6 +455,17 @@ class EnvStateStore(ABC):
         finally:  # without a transaction, reads would report intact records as damaged
             if not closing:
                 self._txn = self._env.begin()
+
+    def _switch(self, job: DefragJob) -> None:
+        """On the loop: continue on the defragmented copy. Open snapshots are lost, as when the map grows."""
+        if self._pacer.released or not job.is_current(self._env):
+            return
+        self._close_readers()
+        self._env = job.replace(self._env)
+        self._txn = self._env.begin()
+        self._work = StateWork(self._env, self._pacer)
+        self._work.committed_id = self._txn.id()
+        self._taken_over_id = -1  # ids restart in the copy, so the old one could match by accident
 
     def _close_readers(self) -> None:
         self._txn.abort()
@@ -499,6 +515,12 @@ class LmdbStateStore(EnvStateStore):
 
     def sizes(self) -> Mapping[str, int]:
         return sizes(self._env, self._path)
+
+    async def defragment(self, *, only_if_wasteful: bool = False) -> int:
+        """Rewrite the file without its free pages; see `DefragJob.result`."""
+        job = DefragJob(self._path, only_if_wasteful=only_if_wasteful)
+        self._submit(job, nobody_waits, job.finish)
+        return await job.result()
 
 
 def _iterate(

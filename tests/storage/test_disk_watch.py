@@ -77,3 +77,21 @@ def test_no_reserve_where_none_is_wanted(tmp_path: Path) -> None:
 def test_the_real_disk(tmp_path: Path) -> None:
     free, total = disk_space(tmp_path)
     assert 0 <= free <= total
+
+
+def test_free_pages_count_for_at_most_half_of_the_bound(tmp_path: Path) -> None:
+    disk = Disk(tmp_path, free=4 * GIB)
+    watch = watch_of(disk)
+    assert watch.poll()
+    assert not watch.poll(2 * GIB)
+    disk.free = 2 * GIB
+    assert watch.poll(50 * GIB)
+
+
+def test_released_space_waives_the_margin(tmp_path: Path) -> None:
+    disk = Disk(tmp_path, free=4 * GIB)
+    watch = watch_of(disk)
+    assert watch.poll()
+    disk.free = 5 * GIB
+    watch.on_space_released()
+    assert not watch.poll()

@@ -1,0 +1,120 @@
+"""Replaces an open LMDB file with a copy that has no free pages.
+
+The store's writer thread makes the copy, so queued commits wait while reads continue. The event loop then switches
+to the copy in one step.
+
+Invariant: the copy is durable and holds the last commit before the rename, and the rename is durable before the next
+           commit. A crash therefore leaves the old file or the new one, with the same records.
+Invariant: a failure before the switch leaves the store running on the old file.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import stat
+from collections.abc import Callable
+from pathlib import Path
+
+import lmdb
+
+from kvstore.base.errors import DiskFull, KVError, StartRefused, StorageFault, Unavailable
+from kvstore.base.limits import JOURNAL_BYTES_MAX, MIB
+from kvstore.storage.disk_watch import disk_space
+from kvstore.storage.lmdb_env import COPY_FILE, LOCK_FILE, live_bytes, open_environment, sizes
+from kvstore.storage.lmdb_file import DATA_FILE
+from kvstore.storage.os_limits import explain_limit
+from kvstore.storage.syscalls import sync_file, sync_path
+
+HEADROOM_BYTES = 2 * JOURNAL_BYTES_MAX
+"""Free space that the copy leaves for the journal and the other store."""
+WASTE_BYTES_MIN = 16 * MIB
+
+
+class DefragJob:
+    """One rewrite of the file in `folder`.
+
+    `only_if_wasteful`: skip the file unless the space gained is at least WASTE_BYTES_MIN and the size of the copy.
+    """
+
+    def __init__(self, folder: Path, *, only_if_wasteful: bool) -> None:
+        self._folder = folder
+        self._only_if_wasteful = only_if_wasteful
+        self._copied_id = -1
+        self._released_bytes = 0
+        self._error: KVError | None = None
+        self._finished = asyncio.Event()
+
+    # -- writer thread
+
+    def run(self, env: lmdb.Environment, switch: Callable[[], None]) -> None:
+        """`switch` has the loop call `is_current` and `replace`, and waits for it."""
+        wasted = sizes(env, self._folder)["reclaimable_bytes"]
+        if self._only_if_wasteful and wasted < max(WASTE_BYTES_MIN, live_bytes(env)):
+            return
+        path = self._folder / DATA_FILE
+        try:
+            # Freeing a large file is slow. Holding it open makes that happen here instead of on the loop.
+            with path.open("rb") as old:
+                before = os.fstat(old.fileno())
+                self._copy(env, stat.S_IMODE(before.st_mode))
+                switch()
+                self._released_bytes = max(0, before.st_size - path.stat().st_size)
+        except KVError as error:
+            self._error = error
+        except (OSError, lmdb.Error) as error:
+            self._error = Unavailable(f"can't copy {path}: {explain_limit(error, self._folder.parent) or error}")
+        finally:
+            (self._folder / COPY_FILE).unlink(missing_ok=True)
+
+    def _copy(self, env: lmdb.Environment, mode: int) -> None:
+        require_space(self._folder, live_bytes(env))
+        path = self._folder / COPY_FILE
+        self._copied_id = env.info()["last_txnid"]
+        with path.open("wb") as file:
+            os.fchmod(file.fileno(), mode)
+            env.copyfd(file.fileno(), compact=True)
+            sync_file(file.fileno())
+        with lmdb.open(str(path), subdir=False, readonly=True, lock=False) as copy:
+            if copy.stat()["entries"] != env.stat()["entries"]:
+                raise Unavailable(f"the copy of {self._folder / DATA_FILE} does not match it and was discarded")
+
+    # -- event loop
+
+    def is_current(self, env: lmdb.Environment) -> bool:
+        """Whether the copy holds the last commit; fails the job if not. The loop commits the node identity itself."""
+        if env.info()["last_txnid"] != self._copied_id:
+            self._error = Unavailable(f"{self._folder / DATA_FILE} changed while it was copied; try again")
+        return self._error is None
+
+    def replace(self, env: lmdb.Environment) -> lmdb.Environment:
+        """Close `env`, which has no open transaction, and open the copy in its place. Raises StorageFault."""
+        map_bytes = env.info()["map_size"]
+        env.close()
+        try:
+            # The lock file holds the old transaction id, which selects the meta page. LMDB would keep that id if
+            # another process, such as mdb_stat, had the file open.
+            (self._folder / LOCK_FILE).unlink(missing_ok=True)
+            os.replace(self._folder / COPY_FILE, self._folder / DATA_FILE)
+            sync_path(self._folder)
+            return open_environment(self._folder, map_bytes=map_bytes)
+        except (OSError, StartRefused) as error:
+            raise StorageFault(f"can't switch to the defragmented {self._folder / DATA_FILE}: {error}") from error
+
+    def finish(self) -> None:
+        self._finished.set()
+
+    async def result(self) -> int:
+        """Bytes returned to the file system. Raises DiskFull, Unavailable. Cancel it if the store closes or fails."""
+        await self._finished.wait()
+        if self._error is not None:
+            raise self._error
+        return self._released_bytes
+
+
+def require_space(folder: Path, copy_bytes: int) -> None:
+    """Raises DiskFull unless a copy of this size fits."""
+    free, _ = disk_space(folder)
+    needed = copy_bytes + HEADROOM_BYTES
+    if free < needed:
+        raise DiskFull(f"defragmenting {folder} needs {needed // MIB} MiB of free space, but {free // MIB} MiB is free")
