@@ -40,6 +40,7 @@ from kvstore.node_http import NodeHttp, bind
 from kvstore.placement.coordinator import Coordinator
 from kvstore.placement.founding import Founding, founding_shards
 from kvstore.placement.office import PlacementOffice
+from kvstore.replica.defrag import Defragmenter
 from kvstore.replica.environment import Environment, NodeAddress
 from kvstore.replica.host_driver import HostDriver
 from kvstore.router.admin import NodeAdmin
@@ -51,6 +52,7 @@ from kvstore.storage.directory import DataDirectory, DiskWatch
 from kvstore.storage.disk_watch import disk_space
 from kvstore.storage.errors import DirectoryLost
 from kvstore.storage.log_store import EnvLogStore, LmdbLogStore
+from kvstore.storage.os_limits import explain_limit
 from kvstore.storage.protocol import NodeIdentity
 from kvstore.storage.state_store import EnvStateStore, LmdbStateStore
 from kvstore.transport.connection import LinkStats
@@ -74,6 +76,7 @@ class NodeStores:
     state: EnvStateStore
     space: Callable[[], tuple[int, int]]  # (free, total) bytes of the disk
     is_full: Callable[[], bool]
+    make_defragmenter: Callable[[HostDriver], Defragmenter] | None = None  # simulated stores have no files
 
 
 class NodeTransport(PeerTransport, Protocol):
@@ -170,8 +173,10 @@ class Node:
         started_ms = self.clock.boot_ms()
         try:
             await self._start_or_begin_anew(started_ms)
-        except BaseException:
+        except BaseException as error:
             await self.stop()
+            if isinstance(error, Exception) and (limit := explain_limit(error, self.config.data)):
+                raise StartRefused(limit) from error
             raise
         logger.info("node %s serves at %s", self.name, self.address)
 
@@ -252,7 +257,13 @@ class Node:
         self._spawn(self.admin.placement.large_groups.run(), "large-groups")
         self.metrics.add_gauge("kvstore_operators", office.counts)
         self.metrics.add_gauge("kvstore_placement_shards", office.shard_counts)
+        self._start_disk_tasks(environment, stores)
+
+    def _start_disk_tasks(self, environment: Environment, stores: NodeStores) -> None:
         self._spawn(self._watch_disk(environment, stores), "disk-watch")
+        if stores.make_defragmenter is not None:
+            self.admin.defrag.local = defragmenter = stores.make_defragmenter(self.host)
+            self._spawn(defragmenter.run(), "defrag")
 
     # -- what a node stands on; a simulation has its own -----------------------------------------------------------
 
@@ -277,7 +288,13 @@ class Node:
             self.exits.callback(state.close)
         except (OSError, StorageFault) as error:
             raise StartRefused(f"can't use the directory {directory.path}: {error}") from error
-        return NodeStores(log, state, partial(disk_space, directory.path), watch.poll)
+        return NodeStores(
+            log,
+            state,
+            partial(disk_space, directory.path),
+            lambda: watch.poll(state.sizes()["reclaimable_bytes"]),
+            partial(Defragmenter, log=log, state=state, watch=watch),
+        )
 
     def set_aside(self, why: str) -> object:
         """What is left of a directory that can't be gone on with; where it is kept."""
@@ -461,7 +478,7 @@ class Node:
         """A failed commit or a broken invariant: nothing may go on as if it had not happened. Who gives the node a loop
         of its own also tells what that one's exception handler sees (cli/serve); on a shared one it may be another's.
         """
-        logger.critical("fatal: %r", error)
+        logger.critical("fatal: %s", explain_limit(error, self.config.data) or repr(error))
         if not self.fatal.done():
             self.fatal.set_result(error)
 

@@ -108,4 +108,8 @@ def _of_stores(metrics: Metrics, host: HostDriver, stores: Stores) -> None:
             | {f"state_{kind.removesuffix('_bytes')}": size for kind, size in stores.state.sizes().items()}
         ),
     )
+    metrics.add_gauge(
+        "kvstore_storage_reclaimable_bytes",
+        lambda: {"": sum(store.sizes()["reclaimable_bytes"] for store in (stores.log, stores.state))},
+    )
     metrics.add_gauge("kvstore_disk_bytes", lambda: dict(zip(("free", "size"), stores.space(), strict=True)))

@@ -21,6 +21,7 @@ from kvstore.api.body import BodyReader, permission
 from kvstore.api.browser_guard import BrowserGuard
 from kvstore.api.dashboard import page
 from kvstore.api.data_path import DATA_PATH, DataPath
+from kvstore.api.defrag import DefragEndpoint
 from kvstore.api.events import EventsEndpoint
 from kvstore.api.keyspaces import KeyspaceEndpoint
 from kvstore.api.kv import KeyEndpoint
@@ -101,6 +102,7 @@ def build_app(
         BatchEndpoint(router, limits=limits, bodies=bodies),
         AdminEndpoint(router, admin, limits=limits, metrics=metrics, bodies=bodies, node_name=node_name),
         PlacementEndpoint(admin.placement, bodies=bodies),
+        DefragEndpoint(admin),
         KeyspaceEndpoint(admin.keyspaces, bodies=bodies),
         backup,
         streams,
@@ -141,6 +143,7 @@ def _endpoints(
     batch: BatchEndpoint,
     admin: AdminEndpoint,
     placement: PlacementEndpoint,
+    defrag: DefragEndpoint,
     keyspaces: KeyspaceEndpoint,
     backup: BackupEndpoint,
     streams: StreamEndpoint,
@@ -171,6 +174,7 @@ def _endpoints(
         Endpoint("GET", "/v1/members/{name}/drain", "drainProgress", placement.drain_progress),
         Endpoint("POST", "/v1/members/{name}/drain", "drainMember", placement.drain),
         Endpoint("DELETE", "/v1/members/{name}/drain", "undrainMember", placement.undrain),
+        Endpoint("POST", "/v1/members/{name}/defrag", "defragmentMember", defrag.post),
         Endpoint("GET", "/v1/settings", "listSettings", placement.settings),
         Endpoint("PATCH", "/v1/settings", "changeSettings", placement.set_settings),
         Endpoint("GET", "/v1/status", "status", admin.status),

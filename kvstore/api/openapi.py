@@ -447,7 +447,12 @@ def _node_operations() -> Json:
         "stream", "data", "The WebSocket of the client library: MessagePack frames, see docs/protocol.md.",
         success={"101": {"description": "The connection is a WebSocket now."}}, codes=(Code.INVALID,),
     )  # fmt: skip
+    defrag = _operation(
+        "defragmentMember", "node", "Return a node's unused disk space to the file system.", parameters=("member",),
+        success={"200": _document("The files were rewritten.", "Defrag")}, codes=_ADMIN_CODES,
+    )  # fmt: skip
     return {
+        "/v1/members/{name}/defrag": {"post": defrag},
         "/v1/status": plain("status", "This node.", _document("Name, ids, replicas, disk, ...", "Object"), _LIST_CODES),
         "/v1/limits": plain("limits", "The limits of requests.", _document("The limits.", "Limits"), (Code.INVALID,)),
         "/v1/stream": {"get": stream},

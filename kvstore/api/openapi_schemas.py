@@ -50,7 +50,15 @@ def _one_of(*names: str) -> Json:
 
 
 def schemas(limits: Limits) -> Json:
-    return {**_data_schemas(), **_batch_schemas(limits), **_cluster_schemas(limits), "Problem": _problem_schema()}
+    return {
+        **_data_schemas(),
+        **_batch_schemas(limits),
+        **_cluster_schemas(limits),
+        "Defrag": _object(
+            {"node": _TEXT, "released_bytes": _COUNT, "file_bytes": _COUNT, "seconds": {"type": "number"}}
+        ),
+        "Problem": _problem_schema(),
+    }
 
 
 def _data_schemas() -> Json:

@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import io
-import os
 import tarfile
 from pathlib import Path
 from typing import Self
@@ -20,6 +19,7 @@ from kvstore.backup import manifest
 from kvstore.backup.directory import PACKED, BackupDirectory, DirectoryRefused
 from kvstore.backup.files import MANIFEST
 from kvstore.backup.piece import PART, sync_folder
+from kvstore.storage.syscalls import sync_file
 
 SUFFIX = ".tar"
 
@@ -69,7 +69,7 @@ class ArchiveDirectory(BackupDirectory):
                 text = manifest.encode(finished)
                 tar.addfile(_member(MANIFEST, len(text), finished), io.BytesIO(text))
             file.flush()
-            os.fsync(file.fileno())
+            sync_file(file.fileno())
 
 
 def _member(name: str, size: int, finished: manifest.Manifest) -> tarfile.TarInfo:

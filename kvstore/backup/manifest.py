@@ -7,7 +7,6 @@ Invariant: unknown fields are refused: a newer program raises FORMAT for what an
 from __future__ import annotations
 
 import hashlib
-import os
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from types import MappingProxyType
@@ -21,6 +20,7 @@ from kvstore.backup.files import MANIFEST, BackupFiles
 from kvstore.backup.frames import FORMAT, BackupDamaged
 from kvstore.backup.piece import PART, PieceInfo, sync_folder
 from kvstore.base.shards import keyspace_range
+from kvstore.storage.syscalls import sync_file
 
 
 class Keyspace(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -128,7 +128,7 @@ def write(folder: Path, manifest: Manifest) -> None:
     with part.open("wb") as file:
         file.write(encode(manifest))
         file.flush()
-        os.fsync(file.fileno())
+        sync_file(file.fileno())
     part.rename(folder / MANIFEST)
     sync_folder(folder)
 

@@ -34,6 +34,7 @@ from kvstore.base.errors import DamagedRecord
 from kvstore.storage.chunks import Pair, decode_chunk
 from kvstore.storage.keys import DATA
 from kvstore.storage.records import check
+from kvstore.storage.syscalls import sync_file
 
 PART = ".part"
 
@@ -172,7 +173,7 @@ class PieceWriter:
         """The piece has its name, on the disk. Raises BackupDamaged if it is not whole."""
         info = self.check.info(self._path.name, self._sha256.hexdigest(), self._bytes)
         self._file.flush()
-        os.fsync(self._file.fileno())
+        sync_file(self._file.fileno())
         self._file.close()
         self._part.rename(self._path)
         sync_folder(self._path.parent)
@@ -220,6 +221,6 @@ def sync_folder(folder: Path) -> None:
         return
     handle = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        os.fsync(handle)
+        sync_file(handle)
     finally:
         os.close(handle)

@@ -85,7 +85,7 @@ _ROWS = (
     _row(Code.OVERLOADED, 429, True, Retry.BACKOFF, 100, "Refused early because too much is waiting.",
          "Slow down and retry after the time given."),
     _row(Code.DISK_FULL, 507, True, Retry.BACKOFF, 5_000, "The leader's disk is nearly full; only deletes are taken.",
-         "Free space on the node or delete data; writes come back by themselves."),
+         "Delete keys or free disk space; writes resume automatically. `kvctl defrag` shrinks the files."),
     _row(Code.SESSION_EXPIRED, 410, True, Retry.NEVER, 0, "The store no longer knows whether this mutation was done.",
          "A first attempt is stamped anew by the client; the outcome of a retry is unknown: read."),
     _row(Code.DUPLICATE_NAME, 409, True, Retry.NEVER, 0, "Another node has this name.",

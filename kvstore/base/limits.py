@@ -71,6 +71,7 @@ DEADLINE_MS_MAX = 60_000
 ROUTES_WAIT_MS_MAX = 30_000  # how long one request may wait for a change of the routes; proxies give up after a minute
 
 DISK_RESERVE_BYTES = 256 * MIB  # a file that is given up so that compaction can run on a full disk
+DEFRAG_SECONDS_MAX = 3_600  # how long a caller waits for the defragmentation of one node
 DISK_FREE_FRACTION_MIN = 0.05
 DISK_FREE_BYTES_MIN = 1 * GIB
 LMDB_MAP_BYTES = 256 * GIB  # sparse; only address space

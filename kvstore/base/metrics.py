@@ -134,6 +134,7 @@ _GAUGES: Mapping[str, tuple[str, str]] = {
         "kind",
         "Committed entries that replicas here have not applied yet: of the worst one (max), and of all (sum).",
     ),
+    "kvstore_storage_reclaimable_bytes": ("", "Free pages in the log and state files, which kvctl defrag releases."),
     "kvstore_storage_bytes": ("kind", "Sizes on disk: log_file, log_used, state_file, state_used, ..."),
     "kvstore_disk_bytes": ("kind", "The file system of the data directory: free (for this user), size."),
     "kvstore_disk_full": ("", "1 while this node refuses writes because its disk is nearly full, else 0."),

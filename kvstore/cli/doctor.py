@@ -211,6 +211,7 @@ def _disks(evidence: Evidence) -> Iterator[Finding]:
             what=f"the disk of {node.name} is {'full: it refuses writes' if row['disk_full'] else f'{used:.0%} full'}",
             why=f"{free} are free of {bytes_text(row['capacity_bytes'])}; below 5 % (or 1 GiB) it refuses writes",
             next=[
+                f"delete keys, then: kvctl defrag {node.name}",
                 "make room on that disk, or add a node: kvstore serve --join ...",
                 f"kvctl node drain {node.name} --wait",
             ],

@@ -36,6 +36,7 @@ KVCTL = {
     "routes": "cluster:routes",
     "operators": "placement:operators",
     "node": "cluster:node",
+    "defrag": "defrag:defrag",
     "replicas": "cluster:replicas",
     "settings": "placement:settings",
     "bench": "bench:bench",

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import IO, Any
 
 from kvstore.base.limits import KIB
+from kvstore.storage.syscalls import sync_file
 
 _COMPRESSORS = {".bz2": ("bz2", "BZ2Compressor"), ".xz": ("lzma", "LZMACompressor")}
 _DESCRIPTORS = ("/dev/fd/", "/proc/self/fd/", "/dev/stderr")
@@ -76,7 +77,7 @@ def _replacing(file: str) -> Iterator[IO[bytes]]:
             sink.flush()
             if old is not None:
                 _copy_permissions(old, part)
-            os.fsync(sink.fileno())
+            sync_file(sink.fileno())
         os.replace(part, path)
     except BaseException:
         with contextlib.suppress(OSError):

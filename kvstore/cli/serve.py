@@ -98,10 +98,16 @@ def _exit_with_stdin() -> None:
 
 def _run(settings: ServeSettings) -> int:
     from kvstore.api.open_files import prepare_open_files
+    from kvstore.storage.os_limits import explain_limit
 
     prepare_open_files()
-    with asyncio.Runner(loop_factory=new_event_loop) as runner:
-        return runner.run(run_node(settings))
+    try:
+        with asyncio.Runner(loop_factory=new_event_loop) as runner:
+            return runner.run(run_node(settings))
+    except (OSError, MemoryError, RuntimeError) as error:
+        if limit := explain_limit(error, settings.config.data):
+            raise StartRefused(limit) from error
+        raise
 
 
 async def run_node(settings: ServeSettings) -> int:
@@ -120,14 +126,14 @@ async def run_node(settings: ServeSettings) -> int:
     try:
         await _first_of(starting, told, node.fatal)
         if node.fatal.done():
-            await _die(node)
+            await _die(node, settings.config.data)
         if starting.done():
             starting.result()
             Collector(node.metrics).begin()
             log.info("serving", extra={"address": settings.config.advertise_address})
             await _first_of(told, node.fatal)
             if node.fatal.done():
-                await _die(node)
+                await _die(node, settings.config.data)
             await node.stop()
         else:
             starting.cancel()  # which undoes what it began
@@ -151,16 +157,18 @@ def _on_unhandled(node: Node, loop: asyncio.AbstractEventLoop, context: dict[str
         node.on_fatal(error)
 
 
-async def _die(node: Node) -> NoReturn:
+async def _die(node: Node, data: Path) -> NoReturn:
     """A failed fsync or a broken invariant: end now, without a farewell that might write more.
 
     A node that its cluster does not want (any more) is no such case: that is said in one line.
     """
+    from kvstore.storage.os_limits import explain_limit
+
     error = node.fatal.result()
     if isinstance(error, StartRefused):
         await node.stop()
         raise error
-    log.critical("fatal, the node ends now", exc_info=error)
+    log.critical("fatal, the node ends now", exc_info=None if explain_limit(error, data) else error)
     logging.shutdown()
     os._exit(1)
 

@@ -46,6 +46,7 @@ from kvstore.replica.environment import Environment
 from kvstore.replica.host_driver import HostDriver
 from kvstore.replica.replica import Replica
 from kvstore.router import meta_group
+from kvstore.router.defrag_admin import DefragAdmin
 from kvstore.router.keyspace_admin import KeyspaceAdmin
 from kvstore.router.merge_admin import MergeAdmin
 from kvstore.router.meta_group import META_TIMEOUT_MS
@@ -96,6 +97,7 @@ class NodeAdmin:
         self.keyspaces = KeyspaceAdmin(host, self, router.keyspaces, peers, office=lambda: self.placement.office)
         router.find_keyspace = self.keyspaces.find
         self.backups = ShardBackups(host)
+        self.defrag = DefragAdmin(environment.config.name, peers, self.members)
         self._splits = SplitAdmin(host, self)
         self.merges = MergeAdmin(host, self)
         self.observation = Observation(
@@ -118,6 +120,7 @@ class NodeAdmin:
             "remove_replica": self._remove_replica_here,
             "transfer": self._transfer_here,
             **self.placement.operations,
+            **self.defrag.operations,
             **self._splits.operations,
             **self.merges.operations,
             **self.keyspaces.operations,
@@ -227,6 +230,9 @@ class NodeAdmin:
             "writes_per_second": writes,
             "log_bytes": replica.log.bytes_behind(replica.raw.last_index),
         }
+
+    async def defragment(self, name: str) -> dict[str, Any]:
+        return await self.defrag.defragment(name)
 
     async def operators(self) -> list[dict[str, Any]]:
         return await self.placement.operators()

@@ -208,6 +208,9 @@ class Admin(Protocol):
         """The placement driver's plans under way and lately done, the newest first: id, kind, shard, reason, state,
         error, age_seconds, seconds, steps: [{kind, node, done}], history."""
 
+    async def defragment(self, name: str) -> dict[str, Any]:
+        """Shrink the member's files: node, released_bytes, file_bytes, seconds."""
+
     async def join(self, *, name: str, node_id: str, address: str, labels: dict[str, str]) -> dict[str, Any]: ...
     async def remove_node(self, name: str, node_id: str | None = None) -> dict[str, Any]:
         """`node_id`: only this node, should the name be another one's by now (Conflict)."""

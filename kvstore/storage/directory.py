@@ -31,8 +31,9 @@ from kvstore.storage import records
 from kvstore.storage.disk_watch import RESERVE, DiskWatch
 from kvstore.storage.errors import DirectoryLost
 from kvstore.storage.keys import NODE, STAMP, LogKind, log_key
-from kvstore.storage.lmdb_env import open_environment
+from kvstore.storage.lmdb_env import load_failure, open_environment
 from kvstore.storage.lmdb_file import DATA_FILE
+from kvstore.storage.syscalls import sync_path
 
 __all__ = ["DataDirectory", "DiskWatch"]
 
@@ -120,14 +121,17 @@ def _lock(path: Path) -> int:
     descriptor = os.open(path / LOCK, os.O_RDWR | os.O_CREAT, 0o644)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        os.ftruncate(descriptor, 0)
+        os.pwrite(descriptor, f"{os.getpid()}\n".encode(), 0)
     except BlockingIOError:
         owner = os.pread(descriptor, 32, 0).decode("ascii", "replace").strip() or "unknown"
         os.close(descriptor)
         raise StartRefused(
             f"the directory {path} is in use by process {owner}: stop it, or choose another --data"
         ) from None
-    os.ftruncate(descriptor, 0)
-    os.pwrite(descriptor, f"{os.getpid()}\n".encode(), 0)
+    except OSError:
+        os.close(descriptor)
+        raise
     return descriptor
 
 
@@ -171,7 +175,7 @@ def _check_stamp(folder: Path, stamp: str, part: str, map_bytes: int) -> None:
             raw = txn.get(key)
         found = records.unseal(key, raw).decode() if raw is not None else "none"
     except (lmdb.Error, DamagedRecord) as error:
-        raise DirectoryLost(f"{folder / DATA_FILE} can't be read: {error}") from error
+        raise load_failure(folder / DATA_FILE, error) from error
     finally:
         environment.close()
     if found != stamp:
@@ -203,26 +207,18 @@ def _create(path: Path, map_bytes: int) -> str:
         with environment.begin(write=True) as txn:
             txn.put(key, records.seal(key, stamp.encode()))
         environment.close()
-        _sync(path / part)
+        sync_path(path / part)
     _write_format(path, FORMAT_VERSION_AT_REST, stamp)
-    _sync(path.parent)
+    sync_path(path.parent)
     return stamp
 
 
 def _write_format(path: Path, version: int, stamp: str) -> None:
     new = path / _FORMAT_NEW
     new.write_text(f"kvstore format {version}\nstamp {stamp}\n")
-    _sync(new)
+    sync_path(new)
     new.rename(path / FORMAT)
-    _sync(path)
-
-
-def _sync(path: Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
+    sync_path(path)
 
 
 def _move(path: Path, name: str) -> Path:
@@ -236,7 +232,7 @@ def _move(path: Path, name: str) -> Path:
         for entry in os.listdir(path):
             if entry not in (LOCK, "lost+found") and not entry.startswith(LOST_PREFIX):
                 (path / entry).rename(inside / entry)
-        _sync(path)
+        sync_path(path)
         return inside
-    _sync(path.parent)
+    sync_path(path.parent)
     return beside

@@ -4,7 +4,11 @@ Below max(5 %, 1 GiB) of free space the disk counts as full: writes are refused,
 changes go on. When even that is nearly used up, the reserve file is given up, so that a flush and a compaction still
 find room. Both come back by themselves, the reserve last.
 
-Invariant: the answer does not flap: it turns only when the free space has passed the bound by a margin.
+Free pages inside the state file count as free space, so deleting keys helps even when the file cannot be rewritten.
+They count for at most half of the bound, because the log and large values may be unable to use them.
+
+Invariant: the answer does not flap: it turns only when the free space has passed the bound by a margin, or
+           after a defragmentation.
 Called by: the node.
 """
 
@@ -17,11 +21,13 @@ from pathlib import Path
 from typing import Protocol
 
 from kvstore.base.limits import DISK_FREE_BYTES_MIN, DISK_FREE_FRACTION_MIN, DISK_RESERVE_BYTES
+from kvstore.storage.syscalls import allocate
 
 logger = logging.getLogger(__name__)
 
 RESERVE = "reserve"
 _MARGIN_FRACTION = 0.1  # of the bound
+_RESERVE_RETRY_POLLS = 60
 
 
 class _HasPath(Protocol):
@@ -51,34 +57,49 @@ class DiskWatch:
         self._reserve_bytes = reserve_bytes
         self._space = space
         self._reserve = self._path / RESERVE
+        self._polls_until_retry = 0
         self.full = False
         self.free_bytes = 0  # as of the last poll
 
-    def poll(self) -> bool:
+    def poll(self, reusable_bytes: int = 0) -> bool:
         """Look at the disk; whether writes are to be refused. Raises OSError when the directory is gone."""
         self.free_bytes, total = self._space(self._path)
         bound = max(self._free_bytes_min, int(total * self._free_fraction_min))
         margin = int(bound * _MARGIN_FRACTION)
-        if self.free_bytes < bound:
+        available = self.free_bytes + min(reusable_bytes, bound // 2)
+        if available < bound:
             self.full = True
-        elif self.free_bytes >= bound + margin:
+        elif available >= bound + margin:
             self.full = False
         if self.free_bytes < min(self._reserve_bytes, bound):
             if self._reserve.exists():
                 logger.warning("the disk is full: the reserve of %d bytes is given up", self._reserve_bytes)
                 self._reserve.unlink()
-        elif self.free_bytes >= bound + margin + self._reserve_bytes and not self._reserve.exists():
+        elif self._polls_until_retry:
+            self._polls_until_retry -= 1
+        elif 0 < self._reserve_missing() <= self.free_bytes - bound - margin:
             self._make_reserve()
         return self.full
 
-    def _make_reserve(self) -> None:
-        if self._reserve_bytes == 0:
-            return
-        descriptor = os.open(self._reserve, os.O_RDWR | os.O_CREAT, 0o644)
+    def on_space_released(self) -> None:
+        """Waive the margin at the next poll: on a small volume, even an empty store may not clear it."""
+        self.full = False
+
+    def _reserve_missing(self) -> int:
         try:
-            os.posix_fallocate(descriptor, 0, self._reserve_bytes)
-        except OSError as error:  # somebody else was quicker; the next poll tries again
-            logger.warning("can't keep a reserve of %d bytes: %s", self._reserve_bytes, error)
+            return self._reserve_bytes - self._reserve.stat().st_size
+        except FileNotFoundError:
+            return self._reserve_bytes
+
+    def _make_reserve(self) -> None:
+        """A node can run without a reserve, so failing to create one is not fatal."""
+        try:
+            descriptor = os.open(self._reserve, os.O_RDWR | os.O_CREAT, 0o644)
+            try:
+                allocate(descriptor, self._reserve_bytes)
+            finally:
+                os.close(descriptor)
+        except OSError as error:
+            logger.warning("can't keep a reserve of %d bytes (--reserve-bytes): %s", self._reserve_bytes, error)
+            self._polls_until_retry = _RESERVE_RETRY_POLLS
             self._reserve.unlink(missing_ok=True)
-        finally:
-            os.close(descriptor)

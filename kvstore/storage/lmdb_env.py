@@ -7,6 +7,7 @@ Called by: log_store, state_store, directory.
 
 from __future__ import annotations
 
+import mmap
 import os
 from pathlib import Path
 
@@ -16,7 +17,11 @@ from kvstore.base.errors import StartRefused, StorageFault
 from kvstore.base.limits import MIB
 from kvstore.storage.errors import DirectoryLost
 from kvstore.storage.lmdb_file import DATA_FILE, check_data_file
+from kvstore.storage.os_limits import errno_of
 
+LOCK_FILE = "lock.mdb"
+COPY_FILE = "data.mdb.defrag"
+_META_PAGES = 2
 READERS_MAX = 128  # one of the loop, some snapshots under way, diagnosis from outside
 _GROW_BYTES_MIN = 1 * MIB
 
@@ -25,6 +30,7 @@ def open_environment(folder: Path, *, map_bytes: int) -> lmdb.Environment:
     """Open or create. Raises StartRefused; DirectoryLost when the file is cut off or no LMDB file any more."""
     folder.mkdir(parents=True, exist_ok=True)
     check_data_file(folder)
+    (folder / COPY_FILE).unlink(missing_ok=True)  # left by a crash during defragmentation
     try:
         return lmdb.open(
             str(folder),
@@ -37,17 +43,30 @@ def open_environment(folder: Path, *, map_bytes: int) -> lmdb.Environment:
             metasync=True,
             writemap=False,  # a writable map would let a stray pointer write into the file
         )
-    except (lmdb.InvalidError, lmdb.CorruptedError, lmdb.VersionMismatchError) as error:
+    except (lmdb.InvalidError, lmdb.CorruptedError) as error:
         raise DirectoryLost(f"{folder / DATA_FILE} is not a sound LMDB file: {error}") from error
     except (lmdb.Error, OSError) as error:
         raise StartRefused(f"can't open {folder / DATA_FILE}: {error}") from error
 
 
 def grow_map(environment: lmdb.Environment) -> int:
-    """Double the map; the new size in bytes. The caller has closed this process's transactions."""
-    map_bytes = max(2 * int(environment.info()["map_size"]), _GROW_BYTES_MIN)
-    environment.set_mapsize(map_bytes)
+    """Double the map; the new size in bytes. The caller has closed this process's transactions. Raises StorageFault."""
+    current = int(environment.info()["map_size"])
+    map_bytes = max(2 * current, _GROW_BYTES_MIN)
+    try:
+        # A failed resize leaves LMDB with no map at all, so check first that the address space is there.
+        mmap.mmap(-1, map_bytes - current, flags=mmap.MAP_PRIVATE, prot=mmap.PROT_READ).close()
+        environment.set_mapsize(map_bytes)
+    except (lmdb.Error, OSError) as error:
+        raise StorageFault(f"can't grow an LMDB map to {map_bytes} bytes: {error}") from error
     return map_bytes
+
+
+def load_failure(where: object, error: BaseException) -> StartRefused:
+    """What to raise when a store fails to load. Only damage loses a directory; a lack of resources never does."""
+    if errno_of(error) is not None or isinstance(error, lmdb.ReadersFullError):
+        return StartRefused(f"can't load {where}: {error}")
+    return DirectoryLost(f"{where} can't be read: {error}")
 
 
 def write_failure(where: object, error: lmdb.Error | OSError) -> StorageFault:
@@ -62,12 +81,20 @@ def write_failure(where: object, error: lmdb.Error | OSError) -> StorageFault:
     return StorageFault(f"{where}: a write failed: {error}{space}")
 
 
+def live_bytes(environment: lmdb.Environment) -> int:
+    """The size of the file without its free pages."""
+    tree = environment.stat()
+    return (_META_PAGES + tree["branch_pages"] + tree["leaf_pages"] + tree["overflow_pages"]) * tree["psize"]
+
+
 def sizes(environment: lmdb.Environment, folder: Path) -> dict[str, int]:
-    """file_bytes, used_bytes (up to the last page ever used), free_bytes (left in the map)."""
+    """file_bytes, used_bytes (up to the last page ever used), free_bytes (left in the map), reclaimable_bytes."""
     info = environment.info()
     used = (int(info["last_pgno"]) + 1) * int(environment.stat()["psize"])
+    file_bytes = os.stat(folder / DATA_FILE).st_size
     return {
-        "file_bytes": os.stat(folder / DATA_FILE).st_size,
+        "file_bytes": file_bytes,
         "used_bytes": used,
         "free_bytes": int(info["map_size"]) - used,
+        "reclaimable_bytes": max(0, file_bytes - live_bytes(environment)),
     }

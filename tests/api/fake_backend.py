@@ -577,6 +577,10 @@ class FakeAdmin:
         self.known_members = {"n1", "n2"}
         self.known_shards = {2}
 
+    async def defragment(self, name: str) -> dict[str, Any]:
+        self.require_member(name)
+        return {"node": name, "released_bytes": 4096, "file_bytes": 8192, "seconds": 0.1}
+
     def status(self) -> dict[str, Any]:
         return {"name": "n1", "cluster_id": "c0ffee", "shards": []}
 

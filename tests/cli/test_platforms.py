@@ -37,8 +37,9 @@ for command in sys.argv[1:]:
 print(json.dumps(codes))
 """
 WITHOUT_LINUX = """
-import ctypes, sys
+import ctypes, os, socket, sys, time
 sys.modules["uvloop"] = None
+del os.fdatasync, os.posix_fallocate, os.posix_fadvise, socket.TCP_USER_TIMEOUT, time.CLOCK_BOOTTIME
 class Library(ctypes.CDLL):
     def __getitem__(self, name):
         if name == "prctl":
