@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 
 from kvstore.base.config import ReadMode
 from kvstore.base.errors import Code, DamagedRecord
@@ -84,6 +84,7 @@ class Replica:
         self.peers_gone = False  # a node has said that it had a replica of this group, and destroyed it
         self.installing: tuple[bytes, bytes] | None = None  # range of a snapshot that comes in: Raft stands still
         self.starting = False  # a split's child whose identity is not durable yet: it listens, and says nothing
+        self.on_empty_entry: Callable[[int], None] | None = None  # called with its index, before the next is applied
         self.leader_changes = 0
         self.operations_read = 0  # here, ever: what placement takes the shard's load from
         self._led: tuple[int, ShardDescriptor] | None = None  # as last looked at by `leads_anew`
@@ -376,6 +377,8 @@ class Replica:
         elif not entry.data:
             state.apply_empty(entry.index, entry.term)
             self.proposals.take(index=entry.index, term=entry.term)
+            if self.on_empty_entry is not None:
+                self.on_empty_entry(entry.index)
         else:
             return self._apply_commands(state, entry)
         return True
@@ -506,8 +509,12 @@ class Replica:
     def rot(self, error: DamagedRecord) -> None:
         """The disk gave back something else than was written: stop, until another replica leads and heals this one."""
         self.environment.metrics.damaged_records += 1
+        self.stop_for_rebuild(f"damage on the disk: {error}")
+
+    def stop_for_rebuild(self, reason: str) -> None:
+        """Stop serving. The host drops the data only after it has heard from another leader."""
         if not self.failed:
-            self.fail(f"damage on the disk: {error}")
+            self.fail(reason)
         self.rotten = True
 
     def stop(self, message: str, *, reason: str = "") -> None:
