@@ -59,8 +59,8 @@ class Evidence:
 async def doctor(target: Target) -> None:
     """Find what is wrong, and say what to type next.
 
-    Looks at every node: quorums, leaders, replicas that are missing, behind or broken, disks, clocks, versions. Exits
-    with 0 where nothing is wrong, else with 1.
+    Looks at every node: quorums, leaders, replicas that are missing, behind, broken or inconsistent, disks, clocks,
+    versions. Exits with 0 where nothing is wrong, else with 1.
     """
     evidence = await _gather(target)
     findings = diagnose(evidence)
@@ -120,6 +120,7 @@ def diagnose(evidence: Evidence) -> list[Finding]:
         _leaders,
         _nodes,
         _disks,
+        _inconsistent,
         _replicas,
         _missing,
         _lagging,
@@ -214,6 +215,28 @@ def _disks(evidence: Evidence) -> Iterator[Finding]:
                 "make room on that disk, or add a node: kvstore serve --join ...",
                 f"kvctl node drain {node.name} --wait",
             ],
+        )
+
+
+def _inconsistent(evidence: Evidence) -> Iterator[Finding]:
+    """The latest unresolved consistency report of each shard. Nodes older than 0.3 have none."""
+    reports = [report for status in evidence.statuses.values() for report in status.get("inconsistent_shards", ())]
+    latest = {report["shard"]: report for report in sorted(reports, key=lambda report: report["index"])}
+    for shard, report in sorted(latest.items()):
+        if rebuilt := [replica["node"] for replica in report["replicas"] if replica["rebuild"]]:
+            why = (
+                f"the data on {', '.join(rebuilt)} differed from the majority's; no check has passed since the rebuild"
+            )
+        elif report["majority_hash"] is None:
+            why = "no majority of voters has the same data, so nothing is rebuilt; reads may return wrong results"
+        else:
+            why = "the shard changed during the check; the next check rebuilds the minority"
+        yield Finding(
+            check="inconsistent",
+            level=BAD,
+            what=f"the replicas of shard {shard} were inconsistent at index {report['index']}",
+            why=why,
+            next=[f"kvctl check {shard}", "if it persists: KvstoreReplicasInconsistent in docs/operations.md"],
         )
 
 

@@ -1,0 +1,69 @@
+"""`kvctl check`: compare the replicas of shards now. The JSON output is a list of the REST API's reports."""
+
+from __future__ import annotations
+
+import sys
+from collections import Counter
+from typing import Any
+
+import click
+
+from kvstore.base.ids import META_SHARD
+from kvstore.base.limits import SNAPSHOT_SECONDS_MAX
+from kvstore.cli import failure
+from kvstore.cli.failure import CommandFailed
+from kvstore.cli.render import counted, print_json
+from kvstore.cli.rest import Rest
+from kvstore.cli.target import Target, kvctl_command
+
+CHECK_SECONDS = SNAPSHOT_SECONDS_MAX + 90.0  # longer than the server's limit for one shard
+
+
+@click.command(epilog="\b\nExamples:\n  kvctl check\n  kvctl check 2 7 -o json")
+@click.argument("shards", metavar="[SHARD]...", nargs=-1, type=click.IntRange(1))
+@kvctl_command
+async def check(target: Target, shards: tuple[int, ...]) -> None:
+    """Verify that replicas hold the same data.
+
+    Checks the given shards, or all shards of all keyspaces, one at a time. A replica that differs from the majority is
+    rebuilt. Exits with 0 if every replica was compared and all agree, otherwise with 1.
+    """
+    if not shards:
+        async with target.rest() as rest:
+            routes = await rest.get("/v1/routes")
+        shards = tuple(sorted({META_SHARD, *(route["id"] for route in routes["shards"])}))
+    reports = []
+    async with target.rest(seconds=CHECK_SECONDS) as rest:
+        for shard in shards:
+            reports.append(await _check(rest, shard, keep_going=len(shards) > 1))
+            if not target.json:
+                _show(reports[-1])
+    totals = Counter(report["status"] for report in reports)
+    if target.json:
+        print_json(reports)
+    else:
+        summary = ", ".join(f"{number:,} {status}" for status, number in sorted(totals.items()))
+        click.echo(f"{counted(len(reports), 'shard')}: {summary}")
+    if totals["consistent"] < len(reports):
+        sys.exit(failure.FAILED)
+
+
+async def _check(rest: Rest, shard: int, *, keep_going: bool) -> dict[str, Any]:
+    try:
+        return dict(await rest.change("POST", f"/v1/shards/{shard}/check"))
+    except CommandFailed as error:
+        if not keep_going or error.code == "UNREACHABLE":
+            raise
+        return {"shard": shard, "status": "incomplete", "error": error.message, "replicas": []}
+
+
+def _show(report: dict[str, Any]) -> None:
+    detail = f": {report['error']}" if "error" in report else f" at index {report['index']}"
+    click.echo(f"shard {report['shard']}: {report['status']}{detail}")
+    if report["status"] == "consistent":
+        return
+    for replica in report["replicas"]:
+        result = "corrupt record" if replica["corrupt"] else replica["error"] or replica["hash"][:16]
+        click.echo(f"  {replica['node']}  {result}{'  (rebuilding)' if replica['rebuild'] else ''}")
+    if report["status"] == "inconsistent" and report["majority_hash"] is None:
+        click.echo("  no majority, so nothing is rebuilt: see docs/consistency-check.md")

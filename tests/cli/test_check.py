@@ -1,0 +1,48 @@
+"""`kvctl check` and the matching finding of `kvctl doctor`, against real nodes."""
+
+from __future__ import annotations
+
+import orjson
+
+from kvstore.base.shards import keyspace_prefix
+from kvstore.storage.protocol import Record
+from kvstore.testing import LocalCluster
+from tests.cli.conftest import ClusterThread, Kvctl
+
+
+async def settled(cluster: LocalCluster) -> None:
+    async def passes() -> bool:
+        if not all(node.host.environment.cluster_version.complete for node in cluster.nodes.values()):
+            return False
+        reports = [await cluster.nodes["n1"].admin.check_consistency(shard) for shard in (1, 2)]
+        return all(report["status"] == "consistent" for report in reports)
+
+    await cluster.until(passes)
+
+
+async def diverge_a_follower(cluster: LocalCluster) -> str:
+    name = min(cluster.nodes.keys() - {await cluster.leader()})
+    cluster.nodes[name].host.environment.state_store.put(keyspace_prefix(1) + b"stray", Record(b"v", 1, 1, 1))
+    return name
+
+
+def findings(ctl: Kvctl) -> list[str]:
+    found = orjson.loads(ctl("doctor", "-o", "json", exit_code=None).stdout)
+    return [one["why"] for one in found if one["check"] == "inconsistent"]
+
+
+def test_a_diverged_replica_is_reported_and_rebuilt() -> None:
+    with ClusterThread() as cluster:
+        ctl = Kvctl(cluster.endpoints)
+        cluster.ask(settled)
+        assert "2 shards: 2 consistent" in ctl("check").stdout
+        name = cluster.ask(diverge_a_follower)
+        lines = ctl("check", "2", exit_code=1).stdout.splitlines()
+        assert [line.split()[0] for line in lines if "(rebuilding)" in line] == [name]
+        (why,) = findings(ctl)
+        assert name in why
+        cluster.ask(settled)
+        assert not findings(ctl)
+        reports = orjson.loads(ctl("check", "99", "2", "-o", "json", exit_code=1).stdout)
+        assert [report["status"] for report in reports] == ["incomplete", "consistent"]
+        assert "no shard 99" in reports[0]["error"]
