@@ -51,6 +51,24 @@ groups:
           description: "Applying failed, or the disk gave back damage. The shard goes on with the other replicas."
           runbook: docs/operations.md#kvstorereplicastopped
 
+      - alert: KvstoreReplicasInconsistent
+        expr: max by (job) (kvstore_inconsistent_shards) > 0
+        for: 10m
+        labels: {severity: page}
+        annotations:
+          summary: "Replicas of a shard hold different data"
+          description: "A consistency check failed and none has passed for 10 minutes. Reads may return wrong results."
+          runbook: docs/operations.md#kvstorereplicasinconsistent
+
+      - alert: KvstoreReplicaRebuilt
+        expr: increase(kvstore_consistency_rebuilds_total[1h]) > 0
+        for: 1m
+        labels: {severity: warn}
+        annotations:
+          summary: "A replica on {{ $labels.instance }} differed from the majority"
+          description: "It is rebuilt automatically. Find the cause: it may have served wrong results."
+          runbook: docs/operations.md#kvstorereplicarebuilt
+
       - alert: KvstoreUnderReplicated
         expr: max by (job) (kvstore_placement_shards{kind="under_replicated"}) > 0
         for: 10m

@@ -228,6 +228,27 @@ tests:
               description: "Keys of one group, as {order-17}/..., stay in one shard. It will hold more than its node can serve or move one day, if it goes on growing."
               runbook: docs/operations.md#kvstorekeygrouplarge
 
+  - name: a repaired inconsistency warns, and a lasting one pages
+    interval: 1m
+    input_series:
+      - {series: 'kvstore_inconsistent_shards{job="kvstore",instance="n1"}', values: "0x4 1 0x64 1x20"}
+      - {series: 'kvstore_consistency_rebuilds_total{job="kvstore",instance="n1"}', values: "0x4 1x90"}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertname=~"KvstoreReplicasInconsistent|KvstoreReplicaRebuilt",alertstate="firing"})
+        eval_time: 4m
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{alertname=~"KvstoreReplicasInconsistent|KvstoreReplicaRebuilt",alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="KvstoreReplicaRebuilt"}', value: 1}
+      - expr: count by (alertname) (ALERTS{alertname=~"KvstoreReplicasInconsistent|KvstoreReplicaRebuilt",alertstate="firing"})
+        eval_time: 75m
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{alertname=~"KvstoreReplicasInconsistent|KvstoreReplicaRebuilt",alertstate="firing"})
+        eval_time: 85m
+        exp_samples:
+          - {labels: '{alertname="KvstoreReplicasInconsistent"}', value: 1}
+
   - name: too much comes in
     interval: 10s
     input_series:
