@@ -193,7 +193,8 @@ class Replica:
             if code is not None:
                 refused = refusal(frame.id, code)
         version = self.environment.cluster_version
-        if refused is None and not version.complete and any(type(one) is Restore for one in operations):
+        may_restore = version.complete or version.allows(Feature.RESTORE)
+        if refused is None and not may_restore and any(type(one) is Restore for one in operations):
             refused = refusal(frame.id, Code.UNAVAILABLE, version.refusal(Feature.RESTORE))
         if refused is not None:
             self.environment.metrics.proposals_dropped += len(operations) if refused.code == Code.OVERLOADED else 0
