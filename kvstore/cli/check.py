@@ -63,7 +63,8 @@ def _show(report: dict[str, Any]) -> None:
     if report["status"] == "consistent":
         return
     for replica in report["replicas"]:
-        result = "corrupt record" if replica["corrupt"] else replica["error"] or replica["hash"][:16]
+        fault = "forked log" if replica["forked"] else "corrupt record" if replica["corrupt"] else None
+        result = fault or replica["error"] or replica["hash"][:16]
         click.echo(f"  {replica['node']}  {result}{'  (rebuilding)' if replica['rebuild'] else ''}")
     if report["status"] == "inconsistent" and report["majority_hash"] is None:
         click.echo("  no majority, so nothing is rebuilt: see docs/consistency-check.md")

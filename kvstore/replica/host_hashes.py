@@ -13,10 +13,11 @@ import asyncio
 import contextlib
 import logging
 from dataclasses import dataclass, field
+from functools import partial
 
 import msgspec
 
-from kvstore.base.errors import Conflict, DamagedRecord, Overloaded, Unavailable
+from kvstore.base.errors import DamagedRecord, Overloaded, Unavailable
 from kvstore.replica.host_driver import HostDriver
 from kvstore.replica.replica import Replica
 from kvstore.replica.state_hash import StateHash
@@ -30,6 +31,14 @@ LOOP_SHARE = 0.2
 POLL_SECONDS = 1.0
 EXPIRY_SECONDS = 15.0
 MARKER_WAIT_MS = 10_000
+
+
+class Position(msgspec.Struct, frozen=True):
+    """Where a replica was when its job started."""
+
+    applied_index: int
+    applied_term: int
+    term: int
 
 
 class Progress(msgspec.Struct, frozen=True):
@@ -66,11 +75,8 @@ class HostHashes:
         self._stepping = asyncio.Lock()
         self._closed = False
 
-    def start(self, shard: int, check: str, index: int, *, marker: bool) -> None:
-        """Capture the state at `index`, or with `marker` at the first empty entry after it.
-
-        Raises Conflict if there is to be no marker and the replica is at another index; Unavailable; Overloaded.
-        """
+    def start(self, shard: int, check: str, after: int | None) -> Position:
+        """Capture the state now, or at the first empty entry past index `after`. Raises Unavailable, Overloaded."""
         self._discard(shard)
         replica = self._host.core.replicas.get(shard)
         if self._closed or replica is None or replica.state is None or not self._is_running(replica):
@@ -79,18 +85,16 @@ class HostHashes:
             raise Unavailable("the disk is nearly full")
         if len(self._jobs) >= JOBS_MAX:
             raise Overloaded(f"{JOBS_MAX} consistency checks are already running on this node")
-        if not marker and replica.state.applied_index != index:
-            raise Conflict(f"the replica is at index {replica.state.applied_index}, not {index}")
         job = _Job(check, replica, replica.state, self._environment.clock.boot_ms(), self._expire_later(shard))
         self._jobs[shard] = job
-
-        def on_empty_entry(applied: int) -> None:
-            if applied > index and replica.state is job.state:
-                self._capture(job)
-
-        if marker:
-            replica.on_empty_entry = on_empty_entry
+        if after is None:
+            self._capture(job)
         else:
+            replica.on_empty_entry = partial(self._on_empty_entry, job, after)
+        return Position(job.state.applied_index, job.state.applied_term, replica.raw.term)
+
+    def _on_empty_entry(self, job: _Job, after: int, index: int) -> None:
+        if index > after and job.replica.state is job.state:
             self._capture(job)
 
     def _capture(self, job: _Job) -> None:

@@ -99,7 +99,7 @@ class ConsistencyAdmin:
             report = await check.run()
             metrics.consistency_checks += 1
             metrics.consistency_checks_incomplete += report.status == "incomplete"
-            metrics.consistency_mismatches += report.hashes_differ
+            metrics.consistency_mismatches += report.diverged
             if report.status == "inconsistent":
                 logger.error("group %d: replicas are inconsistent: %s", shard, msgspec.json.encode(report).decode())
             await check.publish(report)
@@ -120,16 +120,13 @@ class ConsistencyAdmin:
         if node != self._environment.node:
             raise Unavailable("another node now has this address")
 
-    async def _hash_start(
-        self, *, node: str, shard: int, check: str, index: int, marker: bool, scheme: int
-    ) -> dict[str, Any]:
+    async def _hash_start(self, *, node: str, shard: int, check: str, after: int | None, scheme: int) -> dict[str, Any]:
         self._require_recipient(node)
         if scheme != SCHEME:
             raise Invalid(f"this node supports only hash scheme {SCHEME}")
-        if not isinstance(index, int):  # it is used while applying entries, where an exception stops the node
-            raise Invalid("index must be an integer")
-        self._hashes.start(shard, check, index, marker=marker)
-        return {}
+        if not isinstance(after, int | None):  # used while applying entries, where an exception stops the node
+            raise Invalid("after must be a log index or null")
+        return msgspec.structs.asdict(self._hashes.start(shard, check, after))
 
     async def _hash_poll(self, *, node: str, shard: int, check: str) -> dict[str, Any]:
         self._require_recipient(node)

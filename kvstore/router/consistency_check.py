@@ -16,16 +16,18 @@ from typing import Any
 
 import msgspec
 
-from kvstore.base.errors import Conflict, KVError, Unavailable
+from kvstore.base.errors import DamagedRecord, KVError, Unavailable
 from kvstore.base.limits import SNAPSHOT_SECONDS_MAX
 from kvstore.base.shards import Replica as Member
 from kvstore.replica.host_driver import HostDriver
-from kvstore.replica.host_hashes import Progress
+from kvstore.replica.host_hashes import Position, Progress
 from kvstore.replica.state_hash import SCHEME
 from kvstore.router.consistency_report import ReplicaResult, Report, compare
 from raft import RaftError
+from raft.errors import LogCompacted, LogUnavailable
 
 HASH_SECONDS_MAX = SNAPSHOT_SECONDS_MAX  # both hold an LMDB read transaction open
+TRANSFER_SECONDS_MAX = 5.0
 
 Call = Callable[[str, str, dict[str, Any]], Awaitable[dict[str, Any]]]
 """(node id, operation, arguments) -> reply. Raises KVError."""
@@ -44,6 +46,7 @@ class ShardCheck:
         self._conf = self._state.conf_state
         self._errors: dict[str, KVError] = {}  # by node id: replicas that have dropped out
         self._progress: dict[str, Progress] = {}
+        self._forked: set[str] = set()
 
     async def run(self) -> Report:
         """Collect and compare the hashes."""
@@ -71,11 +74,13 @@ class ShardCheck:
     async def _capture(self) -> None:
         raw = self._replica.raw
         if raw.last_index == self._state.applied_index:
-            await self._start(raw.last_index, marker=False)
-            if not any(isinstance(error, Conflict) for error in self._errors.values()):
+            indexes = await asyncio.gather(*(self._start(node, None) for node in self._nodes()))
+            if len(set(indexes) - {None}) <= 1:
                 return
-            self._errors.clear()
-        await self._start(raw.last_index, marker=True)
+        await asyncio.gather(*(self._start(node, raw.last_index) for node in self._nodes()))
+        with contextlib.suppress(TimeoutError, Unavailable):  # Raft refuses proposals during a leadership transfer
+            async with asyncio.timeout(TRANSFER_SECONDS_MAX):
+                await self._host.until(lambda: not raw.status().transfer_target)
         if self._may_propose():
             with contextlib.suppress(RaftError):
                 raw.propose_many([b""])
@@ -90,10 +95,33 @@ class ShardCheck:
     def _nodes(self) -> list[str]:
         return [member.node for member in self._descriptor.replicas if member.node not in self._errors]
 
-    async def _start(self, index: int, *, marker: bool) -> None:
-        await asyncio.gather(
-            *(self._ask(node, "hash_start", index=index, marker=marker, scheme=SCHEME) for node in self._nodes())
-        )
+    async def _start(self, node: str, after: int | None) -> int | None:
+        """Start the node's job. Returns its applied index, or None if its hash will not be compared."""
+        try:
+            position = msgspec.convert(await self._ask(node, "hash_start", after=after, scheme=SCHEME), Position)
+        except msgspec.ValidationError as error:
+            self._errors.setdefault(node, Unavailable(f"malformed reply: {error}"))
+            return None
+        if not self._has_forked(position):
+            return position.applied_index
+        self._forked.add(node)
+        if after is not None:  # it would never reach the marker
+            await self._start(node, None)
+        return None
+
+    def _has_forked(self, position: Position) -> bool:
+        """Leader completeness: a leader has every entry that was committed in its own or an earlier term."""
+        raw = self._replica.raw
+        if not self._may_propose() or max(position.term, position.applied_term) > raw.term:
+            return False
+        if position.applied_index > raw.last_index:
+            return True
+        if position.applied_index > raw.durable_index:
+            return False
+        try:
+            return self._replica.log.term(position.applied_index) != position.applied_term
+        except (LogCompacted, LogUnavailable, DamagedRecord):
+            return False
 
     async def _poll(self, node: str) -> None:
         try:
@@ -116,7 +144,8 @@ class ShardCheck:
             replica_id=member.replica_id,
             voter=member.replica_id in self._conf.voters,
             index=progress.index,
-            hash=progress.hash,
+            hash=None if member.node in self._forked else progress.hash,
+            forked=member.node in self._forked,
             corrupt=progress.corrupt,
             error=None if error is None else error.message,
         )

@@ -140,6 +140,21 @@ async def test_corrupt_records_stop_only_a_minority(corrupt: int, rebuilds: int,
         assert sum(cluster.counts("rebuilds")) == rebuilds
 
 
+@pytest.mark.parametrize(("index_offset", "term_offset"), [(5, 0), (-1, -1)], ids=["ahead", "other-term"])
+@simulated
+async def test_a_replica_whose_log_has_forked_is_rebuilt(index_offset: int, term_offset: int) -> None:
+    """Such a replica never reaches the index at which the others are hashed."""
+    async with checked() as cluster:
+        state = cluster.nodes[1].replica.state
+        assert state is not None
+        state.applied_index += index_offset
+        state.applied_term += term_offset
+        assert [one["node"] for one in (await cluster.check())["replicas"] if one["forked"]] == [cluster.nodes[1].name]
+        await asyncio.sleep(10)
+        assert cluster.counts("rebuilds") == [0, 1, 0]
+        assert (await cluster.check())["status"] == "consistent"
+
+
 @simulated
 async def test_a_busy_shard_is_compared_at_one_index() -> None:
     async with checked() as cluster:
@@ -179,9 +194,9 @@ async def test_jobs_are_bounded_and_expire_and_ignore_stale_results() -> None:
         node = cluster.leader
         hashes = HostHashes(node.host)
         for shard in range(FIRST_MORE, FIRST_MORE + JOBS_MAX):
-            hashes.start(shard, "new", node.host.core.replicas[shard].raw.commit, marker=False)
+            hashes.start(shard, "new", None)
         with pytest.raises(Overloaded):
-            hashes.start(SHARD, "new", 0, marker=True)
+            hashes.start(SHARD, "new", 0)
         hashes.finish(FIRST_MORE, "old", rebuild=True)
         assert len(node.states._snapshots) == JOBS_MAX
         await asyncio.sleep(EXPIRY_SECONDS + 1)
@@ -191,11 +206,11 @@ async def test_jobs_are_bounded_and_expire_and_ignore_stale_results() -> None:
 
 
 @pytest.mark.parametrize(
-    ("wrong", "error"), [({"scheme": SCHEME + 1}, Invalid), ({"index": "1"}, Invalid), ({"node": "x"}, Unavailable)]
+    ("wrong", "error"), [({"scheme": SCHEME + 1}, Invalid), ({"after": "1"}, Invalid), ({"node": "x"}, Unavailable)]
 )
 @simulated
 async def test_unusable_requests_are_refused(wrong: dict[str, Any], error: type[Exception]) -> None:
     async with checked() as cluster:
-        good = {"node": cluster.leader.node, "shard": SHARD, "check": "c", "index": 1, "marker": True, "scheme": SCHEME}
+        good = {"node": cluster.leader.node, "shard": SHARD, "check": "c", "after": 1, "scheme": SCHEME}
         with pytest.raises(error):
             await cluster.admin(cluster.leader.address, "hash_start", good | wrong, seconds=1)
