@@ -52,6 +52,7 @@ nav:
       - upgrades.md
       - import-export.md
       - backup.md
+      - consistency-check.md
       - recovery.md
       - placement.md
       - dashboard.md

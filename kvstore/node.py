@@ -254,6 +254,7 @@ class Node:
         self.exits.push_async_callback(self.admin.merges.close)
         self._spawn(office.report(), "reports")
         self._spawn(self.admin.observation.run(), "chronicle")
+        self._spawn(self.admin.consistency.run(), "consistency-check")
         self._spawn(self.admin.placement.large_groups.run(), "large-groups")
         self.metrics.add_gauge("kvstore_operators", office.counts)
         self.metrics.add_gauge("kvstore_placement_shards", office.shard_counts)

@@ -134,6 +134,7 @@ class SimCluster:
             heartbeat_ms=swarm.heartbeat_ms,
             election_ms=swarm.election_ms,
             flush_interval_ms=swarm.flush_ms,
+            consistency_check_seconds=2,
             reserve_bytes=0,
         )
         node = SimNode(

@@ -4,6 +4,7 @@ Invariant of the store, each named by what is broken:
     two-leaders   a term of a shard has one leader.
     state         replicas of a shard that have applied up to the same index are the same: position, revision, stamp,
                   floor, sessions, descriptor, members; and, looked at now and then, every record and every answer.
+    consistency   the store's own consistency check never finds different hashes.
     ranges        the newest descriptors of all shards cover each keyspace without gap or overlap; on a node no two
                   ranges overlap; a descriptor's range and members follow from its epoch and its index.
     risen         a replica that was removed never rises again: a node's replica ids of a shard rise.
@@ -96,6 +97,8 @@ class Watch:
 
     def _look(self, name: str, node: SimNode) -> None:
         core = node.host.core
+        if node.metrics.consistency_mismatches:
+            raise Broken("consistency", f"{name} found different hashes: {node.admin.consistency.findings()}")
         for group, buried in core.tombstones.items():
             place = node.net.node, group
             if buried > self._buried.get(place, 0) and self._is_durable(name, group):

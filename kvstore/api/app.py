@@ -19,6 +19,7 @@ from kvstore.api.backup import BackupEndpoint
 from kvstore.api.batch import BatchEndpoint
 from kvstore.api.body import BodyReader, permission
 from kvstore.api.browser_guard import BrowserGuard
+from kvstore.api.consistency import ConsistencyEndpoint
 from kvstore.api.dashboard import page
 from kvstore.api.data_path import DATA_PATH, DataPath
 from kvstore.api.defrag import DefragEndpoint
@@ -104,6 +105,7 @@ def build_app(
         PlacementEndpoint(admin.placement, bodies=bodies),
         DefragEndpoint(admin),
         KeyspaceEndpoint(admin.keyspaces, bodies=bodies),
+        ConsistencyEndpoint(admin),
         backup,
         streams,
         events,
@@ -145,6 +147,7 @@ def _endpoints(
     placement: PlacementEndpoint,
     defrag: DefragEndpoint,
     keyspaces: KeyspaceEndpoint,
+    consistency: ConsistencyEndpoint,
     backup: BackupEndpoint,
     streams: StreamEndpoint,
     events: EventsEndpoint,
@@ -164,6 +167,7 @@ def _endpoints(
         Endpoint("POST", "/v1/shards/{id}/transfer", "transferLeadership", admin.transfer),
         Endpoint("POST", "/v1/shards/{id}/split", "splitShard", admin.split),
         Endpoint("POST", "/v1/shards/{id}/merge", "mergeShard", admin.merge),
+        Endpoint("POST", "/v1/shards/{id}/check", "checkShard", consistency.check),
         Endpoint("POST", "/v1/shards/{id}/replicas", "addReplica", admin.add_replica),
         Endpoint("DELETE", "/v1/shards/{id}/replicas/{node}", "removeReplica", admin.remove_replica),
         Endpoint("GET", "/v1/shards/{id}/backup", "backupShard", backup.backup),

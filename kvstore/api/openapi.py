@@ -355,6 +355,13 @@ def _shape_operations() -> Json:
                 codes=(*_ADMIN_CODES, Code.CONFLICT),
             )
         },
+        "/v1/shards/{id}/check": {
+            "post": _operation(
+                "checkShard", "cluster", "Compare a shard's replicas, and rebuild those that differ from the majority.",
+                parameters=("shard",), success={"200": _document("The check ran; see `status`.", "ConsistencyReport")},
+                codes=_ADMIN_CODES,
+            )
+        },
         "/v1/shards/{id}/merge": {
             "post": _operation(
                 "mergeShard", "cluster", "Let a shard take its right neighbour in.",

@@ -170,6 +170,20 @@ def _cluster_schemas(limits: Limits) -> Json:
         "Health": _object({"status": {"const": "alive"}, "node": _TEXT}),
         "NodeBody": _object({"node": filled}),
         "SplitBody": _object({}, {"at": {"type": ["string", "null"]}, "at_base64": {"type": ["string", "null"]}}),
+        "ConsistencyReport": _object(
+            {
+                "shard": _COUNT,
+                "index": _COUNT,
+                "status": {"type": "string", "enum": ["consistent", "inconsistent", "incomplete"]},
+                "majority_hash": {"type": ["string", "null"]},
+                "replicas": {"type": "array", "items": reference("ReplicaHash")},
+            }
+        ),
+        "ReplicaHash": _object(
+            {"node": _TEXT, "replica_id": _COUNT, "index": _COUNT}
+            | {name: {"type": ["string", "null"]} for name in ("hash", "error")}
+            | {name: {"type": "boolean"} for name in ("voter", "corrupt", "forked", "rebuild")}
+        ),
         "MergeBody": _object({}, {"absorb": {"type": ["integer", "null"]}}),
         "Merge": _object({"shard": _COUNT, "absorbed": _COUNT}),
         "Split": _object({"shard": _COUNT, "child": {"type": ["integer", "null"]}, "at": _TEXT, "at_base64": _TEXT}),

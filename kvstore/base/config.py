@@ -48,6 +48,7 @@ class NodeConfig:
     map_bytes: int = LMDB_MAP_BYTES
     reserve_bytes: int = DISK_RESERVE_BYTES  # a file given up on a full disk; 0 = none
     flush_interval_ms: int = 5_000
+    consistency_check_seconds: int = 21_600  # between two checks of a shard; 0 = only on demand
     slow_request_ms: int = 1_000  # what takes longer is told in the log; 0 = nothing is
     start_timeout_ms: int = 60_000  # how long founding and joining may take before the node gives up
     dashboard_writes: bool = False  # the page at / offers to change keys
@@ -81,6 +82,8 @@ class NodeConfig:
                 normalize_origin(origin)
             except ValueError as error:
                 raise StartRefused(f"--allowed-origins: {error}") from None
+        if not 0 <= self.consistency_check_seconds <= 31_536_000:
+            raise StartRefused("--consistency-check-seconds must be 0 (off) to 31536000")
         if self.slow_request_ms < 0:
             raise StartRefused("--slow-request-ms must be 0 (off) or more")
         if not 200 <= self.gossip_ms <= 60_000:

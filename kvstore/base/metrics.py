@@ -94,6 +94,14 @@ _COUNTERS: tuple[tuple[str, str, str], ...] = (
     ("sessions_expired", "kvstore_sessions_expired", "Mutations refused with SESSION_EXPIRED while applying."),
     ("clock_jumps", "kvstore_clock_jumps",
      "Times that the wall clock moved by more than the real time that had passed allows; stamps absorb it."),
+    ("consistency_checks", "kvstore_consistency_checks",
+     "Consistency checks that this node ran as a shard's leader."),
+    ("consistency_checks_incomplete", "kvstore_consistency_checks_incomplete",
+     "Consistency checks that found no difference but could not compare every replica."),
+    ("consistency_mismatches", "kvstore_consistency_mismatches",
+     "Consistency checks in which replicas had different hashes at the same log index, or conflicting logs."),
+    ("consistency_rebuilds", "kvstore_consistency_rebuilds",
+     "Replicas on this node that a consistency check stopped for rebuilding."),
     ("damaged_records", "kvstore_storage_damaged_records", "Stored records that did not match their checksum."),
     ("slow_requests", "kvstore_slow_requests",
      "Frames of reads or writes that took longer than --slow-request-ms on their leader, told in the log or not."),
@@ -158,6 +166,7 @@ _GAUGES: Mapping[str, tuple[str, str]] = {
         "requests wait because their left neighbour takes them in (frozen, for some milliseconds), and those whose "
         "replica here knows no leader (leaderless).",
     ),
+    "kvstore_inconsistent_shards": ("", "Shards here that failed a consistency check and have not passed one since."),
     "kvstore_key_group_bytes": (
         "kind",
         "largest: of the key groups led here that have outgrown a shard, or 0; reported_from: the size that counts.",
@@ -212,6 +221,10 @@ class Metrics:
         self.merges = 0
         self.sessions_expired = 0
         self.clock_jumps = 0
+        self.consistency_checks = 0
+        self.consistency_checks_incomplete = 0
+        self.consistency_mismatches = 0
+        self.consistency_rebuilds = 0
         self.damaged_records = 0
         self.slow_requests = 0
         self.stream_operations = 0

@@ -28,6 +28,7 @@ KVCTL = {
     "recover": "recover:recover",
     "top": "top:top",
     "doctor": "doctor:doctor",
+    "check": "check:check",
     "explain": "explain:explain",
     "status": "cluster:status",
     "members": "cluster:members",

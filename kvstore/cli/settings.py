@@ -162,6 +162,8 @@ SETTINGS = (
     Setting("dead-after", "dead_after_seconds", _number, "SECONDS",
             "A node that is down for longer is replaced. Founders only, the same on each: it is the first value of the "
             "cluster's setting dead_after_seconds, which `kvctl settings set` changes. [300]"),
+    Setting("consistency-check-seconds", "consistency_check_seconds", _number, "SECONDS",
+            "How often the replicas of each shard are compared; 0 = only on demand. [21600]"),
     Setting("slow-request-ms", "slow_request_ms", _number, "MS",
             "Reads and writes that take longer are told in the log, with what they waited for; 0 = none. [1000]"),
     Setting("log-format", "log_format", _choice(*LOG_FORMATS), "text|json", "Form of the log lines on stderr. [text]"),

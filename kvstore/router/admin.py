@@ -46,6 +46,7 @@ from kvstore.replica.environment import Environment
 from kvstore.replica.host_driver import HostDriver
 from kvstore.replica.replica import Replica
 from kvstore.router import meta_group
+from kvstore.router.consistency_admin import ConsistencyAdmin
 from kvstore.router.defrag_admin import DefragAdmin
 from kvstore.router.keyspace_admin import KeyspaceAdmin
 from kvstore.router.merge_admin import MergeAdmin
@@ -100,6 +101,7 @@ class NodeAdmin:
         self.defrag = DefragAdmin(environment.config.name, peers, self.members)
         self._splits = SplitAdmin(host, self)
         self.merges = MergeAdmin(host, self)
+        self.consistency = ConsistencyAdmin(host, peers, self.at_leader)
         self.observation = Observation(
             host,
             environment,
@@ -123,6 +125,7 @@ class NodeAdmin:
             **self.defrag.operations,
             **self._splits.operations,
             **self.merges.operations,
+            **self.consistency.operations,
             **self.keyspaces.operations,
             **self.observation.operations,
         }
@@ -145,6 +148,7 @@ class NodeAdmin:
             "disk_slow": environment.disk_slow,
             "log": dict(environment.log_store.sizes()),
             "state": dict(environment.state_store.sizes()),
+            "inconsistent_shards": self.consistency.findings(),
             "shards": [self._replica_status(replica) for replica in self._host.core.replicas.values()],
         }
 
@@ -321,6 +325,11 @@ class NodeAdmin:
             await self.placement.merge_apart(source.id, target.id)
             return {"shard": target.id, "absorbed": source.id}
         return await self.merges.merge(target, source)
+
+    async def check_consistency(self, shard: int) -> dict[str, Any]:
+        if shard != META_SHARD:
+            await self._route_of(shard)
+        return await self.consistency.check(shard)
 
     def _neighbour_of(self, shard: int, expected: int | None = None) -> Route | None:
         """The shard behind it, as this node knows them; None as well if it is not the expected one."""

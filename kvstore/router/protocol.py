@@ -221,6 +221,9 @@ class Admin(Protocol):
     async def split(self, shard: int, key: bytes | None) -> dict[str, Any]:
         """At the user's key, or in the middle: shard, child (None: it was cut there already), at, at_base64."""
 
+    async def check_consistency(self, shard: int) -> dict[str, Any]:
+        """Compare the shard's replicas now; returns a `consistency_report.Report`."""
+
     async def merge(self, shard: int, absorb: int | None) -> dict[str, Any]:
         """The shard takes its right neighbour in (only if that is `absorb`): shard, absorbed."""
 

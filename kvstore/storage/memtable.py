@@ -89,7 +89,7 @@ class MemTable:
             run = tuple(sorted(runs.pop() + run))  # timsort finds the two runs and merges them
         runs.append(run)
 
-    def _ordered_runs(self) -> Sequence[Sequence[bytes]]:
+    def ordered_runs(self) -> Sequence[Sequence[bytes]]:
         if not self._tail:
             return self.runs
         if not self._tail_sorted:
@@ -99,7 +99,7 @@ class MemTable:
 
     def window(self, start: bytes, end: bytes, *, count: int, reverse: bool) -> tuple[list[bytes], bool]:
         """The first (in reverse: last) `count` keys of [start, end), ascending; and whether that is all of them."""
-        spans = [(run, low := bisect_left(run, start), bisect_left(run, end, low)) for run in self._ordered_runs()]
+        spans = [(run, low := bisect_left(run, start), bisect_left(run, end, low)) for run in self.ordered_runs()]
         # Of each run what it would give if keys had been put in no order, and a half more.
         share = 1.5 * count / max(sum([high - low for _, low, high in spans]), 1)
         taken = [min(int((high - low) * share) + 4, high - low) for _, low, high in spans]
@@ -117,7 +117,7 @@ class MemTable:
 
     def count(self, start: bytes, end: bytes) -> int:
         """How many keys of [start, end) it holds, or a few more."""
-        return sum([bisect_left(run, end) - bisect_left(run, start) for run in self._ordered_runs()])
+        return sum([bisect_left(run, end) - bisect_left(run, start) for run in self.ordered_runs()])
 
     def forget_range(self, start: bytes, end: bytes) -> list[object]:
         """Drop what was put into [start, end), as if it had never been: not even tombstones stay. Gives what was held,

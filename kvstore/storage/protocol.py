@@ -202,6 +202,18 @@ class SnapshotReader(Protocol):
     def close(self) -> None: ...
 
 
+class RangeView(Protocol):
+    """A key range at one moment, flushed or not."""
+
+    def __iter__(self) -> Iterator[tuple[bytes, Record | None]]:
+        """One pass in key order. A recently deleted key yields None, which bounds the work per item.
+
+        Raises DamagedRecord, SnapshotLost.
+        """
+
+    def close(self) -> None: ...
+
+
 class StateStore(Protocol):
     """The data of all shards, keyed by full key without the shard: an in-memory table before LMDB.
 
@@ -283,6 +295,9 @@ class StateStore(Protocol):
         `start` and `end` are the range that the *flushed* image (`shards()`) names, or for a backup, which has no use
         for the sessions, a part of it.
         """
+
+    def open_view(self, header: SnapshotHeader) -> RangeView:
+        """The records of the header's range as they are now."""
 
     def may_forget(self, start: bytes, end: bytes) -> bool:
         """Whether so few changes of a range wait for a flush that the two calls below may forget them in one step."""

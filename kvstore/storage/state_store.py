@@ -46,6 +46,7 @@ from kvstore.storage.protocol import (
     dismantled,
     nobody_waits,
 )
+from kvstore.storage.range_view import LayeredView
 from kvstore.storage.record_cache import RecordCache
 from kvstore.storage.snapshot_reader import LmdbSnapshot
 from kvstore.storage.state_jobs import (
@@ -340,6 +341,12 @@ class EnvStateStore(ABC):
         snapshot = LmdbSnapshot(txn, header, sessions=sessions, on_close=self._snapshots.discard)
         self._snapshots.add(snapshot)
         return snapshot
+
+    def open_view(self, header: SnapshotHeader) -> LayeredView:
+        flushed = LmdbSnapshot(self._env.begin(), header, sessions=False, on_close=self._snapshots.discard)
+        self._snapshots.add(flushed)
+        tables = [table for table in (self._tables.frozen, self._tables.active) if table is not None]
+        return LayeredView(flushed, tables, self.free)
 
     def may_forget(self, start: bytes, end: bytes) -> bool:
         return self._tables.count_unflushed(start, end) <= self.forgotten_at_once

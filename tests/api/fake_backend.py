@@ -629,6 +629,11 @@ class FakeAdmin:
         self.calls.append(("split", shard, key))
         return {"shard": shard, "child": 9, "at": "m", "at_base64": "bQ=="}
 
+    async def check_consistency(self, shard: int) -> dict[str, Any]:
+        if shard not in self.known_shards:
+            raise NotFound(f"there is no shard {shard}")
+        return {"shard": shard, "index": 0, "status": "incomplete", "majority_hash": None, "replicas": []}
+
     async def merge(self, shard: int, absorb: int | None) -> dict[str, Any]:
         if shard not in self.known_shards:
             raise NotFound(f"there is no shard {shard}")

@@ -120,6 +120,18 @@ def test_a_record_that_differs_is_told() -> None:
     watched(differ)
 
 
+def test_a_mismatch_in_the_consistency_check_fails_the_run() -> None:
+    async def differ(cluster: SimCluster, watch: Watch) -> None:
+        node = cluster.machines["n2"].node
+        assert node is not None
+        node.host.environment.state_store.delete(START + b"key/3")
+        await asyncio.sleep(10.0)
+        with pytest.raises(Broken, match="different hashes"):
+            watch.check()
+
+    watched(differ)
+
+
 def test_a_revision_that_differs_is_told() -> None:
     async def differ(cluster: SimCluster, watch: Watch) -> None:
         replica = next(one for name, one in cluster.replicas() if name == "n2" and one.group == DEFAULT_SHARD)

@@ -131,7 +131,7 @@ async def test_what_not_every_member_understands_is_refused_where_it_would_be_st
             assert (answer.code, answer.definite) == (Code.UNAVAILABLE, True)
             assert SINCE[feature] in answer.message
         assert isinstance(await leader.put(b"k", b"v"), Results)  # what every version understands
-        version.learn(__version__)
+        version.learn(SINCE[Feature.RESTORE])
         assert isinstance(await leader.mutate(restore), Results)
 
 
