@@ -26,6 +26,7 @@ from typing import Protocol
 import msgspec
 from aiohttp import web
 
+from kvstore import __version__
 from kvstore.base.clock import Clock, SystemClock
 from kvstore.base.config import NodeConfig
 from kvstore.base.errors import StartRefused, StorageFault
@@ -211,6 +212,7 @@ class Node:
         if not identity.cluster:
             await server.serve_founding()
         self._identity = identity = await self._belong(stores, host, identity, peers)
+        environment.cluster_version.learn(identity.cluster_version)
         transport.identify(
             Identity(
                 cluster=identity.cluster,
@@ -345,8 +347,15 @@ class Node:
             state_store=stores.state,
         )
         environment.addresses[identity.node] = NodeAddress(self.name, self.address)
-        environment.cluster_version = ClusterVersion()  # until the placement driver says more
+        environment.cluster_version = ClusterVersion(persist=partial(self._persist_cluster_version, stores))
         return environment
+
+    def _persist_cluster_version(self, stores: NodeStores, version: str) -> None:
+        identity = stores.log.node_identity()
+        assert identity is not None
+        if identity.cluster_version != version:
+            self._identity = msgspec.structs.replace(identity, cluster_version=version)
+            stores.log.set_node_identity(self._identity)
 
     def _make_router(
         self, environment: Environment, host: HostDriver, shard_map: ShardMap, peers: PeerClient, started_ms: int
@@ -445,6 +454,7 @@ class Node:
             "node": identity.node,
             "cluster": identity.cluster,
             "founders": [list(founder) for founder in identity.founders],
+            "version": identity.cluster_version if identity.cluster else __version__,
         }
 
     def set_secrets(self, secrets: Sequence[bytes]) -> None:

@@ -56,6 +56,7 @@ from kvstore.base.metrics import Metrics
 from kvstore.base.operations import Delete, Found, Get, Mismatch, Put, check_key
 from kvstore.base.stream import Refused, Results
 from kvstore.router.attempts import settles
+from kvstore.router.idempotency import checked_result
 from kvstore.router.protocol import LeaderHere, Router
 
 logger = logging.getLogger(__name__)
@@ -230,6 +231,8 @@ class DataPath:
                 return ABSENT
             assert type(result) is Found, f"a get was answered by {type(result).__name__}"
             return found_answer(result)
+        if type(result) is not int and not isinstance(request.operation, Get):
+            result = single([checked_result(request.operation, result)])
         if type(result) is Mismatch:
             raise mismatch(result)
         assert type(result) is int, f"a write was answered by {type(result).__name__}"

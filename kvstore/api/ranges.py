@@ -146,6 +146,7 @@ class RangeEndpoint:
                     session=session.id,
                     low=session.low,
                     issued_at=session.issued_at,
+                    request=DeleteRange(0, span.start, span.end, limit),
                 )
                 result = single(results)
             except StaleRoute as error:

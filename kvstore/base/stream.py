@@ -43,6 +43,7 @@ class Mutate(msgspec.Struct, array_like=True, tag=2, gc=False):
     issued_at: int  # ms stamp of the first sending
     operations: msgspec.Raw
     keyspace: KeyspaceNumber = 0  # finds the keys' shards where the one that is asked for is unknown
+    fingerprint: Annotated[bytes, msgspec.Meta(max_length=16)] = b""  # set when the session stands for one request
 
 
 class Read(msgspec.Struct, array_like=True, tag=3, gc=False):

@@ -5,7 +5,8 @@ member can read it. The *cluster version* says how far that is: a record of the 
 raises once every member has reported at least it (kvstore/placement/upgrades). Each node is told with the answers to
 its reports, and refuses what `SINCE` lists until then, where it would be staged.
 
-Invariant: what a node believes of the cluster's version only rises, and is never above the record.
+Invariant: what a node believes of the cluster's version only rises, across restarts too. It is never above the
+           record, except in a new cluster, which starts at the lowest version among its founders.
 Invariant: a row of SINCE is never changed once the version is out; a new kind of command, or a new field in an old one,
            gets a row with the version that brings it.
 Called by: replica (staging), router (keyspaces), placement (upgrades).
@@ -14,7 +15,7 @@ Called by: replica (staging), router (keyspaces), placement (upgrades).
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from enum import StrEnum
 
 from kvstore import __version__
@@ -58,24 +59,29 @@ assert order(__version__) >= max(map(order, SINCE.values())), "this program lack
 class ClusterVersion:
     """What all members run at least, as far as this node has heard."""
 
-    def __init__(self, text: str = OLDEST) -> None:
-        self.text = text
-        self.complete = False  # every feature is allowed: what is asked for each frame
-        self._look()
+    def __init__(self, text: str = OLDEST, persist: Callable[[str], None] | None = None) -> None:
+        """`persist` stores each new version durably, so that a restart does not turn features off again."""
+        self._persist = persist
+        self._set(text)
 
     def learn(self, text: str) -> bool:
-        """What the record says, or was told to say; whether that is news."""
-        if order(text) <= order(self.text):
+        """Raise the version to `text`. Returns whether it changed."""
+        if self.at_least(text):
             return False
-        self.text = text
-        self._look()
+        if self._persist is not None:
+            self._persist(text)
+        self._set(text)
         return True
 
-    def _look(self) -> None:
-        self.complete = all(map(self.allows, Feature))
+    def _set(self, text: str) -> None:
+        self.text = text
+        self._allowed = {feature for feature in Feature if self.at_least(SINCE[feature])}
+
+    def at_least(self, text: str) -> bool:
+        return order(self.text) >= order(text)
 
     def allows(self, feature: Feature) -> bool:
-        return order(self.text) >= order(SINCE[feature])
+        return feature in self._allowed
 
     @property
     def is_beyond(self) -> bool:

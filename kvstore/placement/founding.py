@@ -20,10 +20,12 @@ from typing import Protocol
 
 import msgspec
 
+from kvstore import __version__
 from kvstore.base.config import NodeConfig
 from kvstore.base.errors import DuplicateName, KVError, StartRefused, Unauthenticated, Unavailable
 from kvstore.base.ids import DEFAULT_KEYSPACE, DEFAULT_SHARD, META_SHARD, SYSTEM_KEYSPACE, random_id
 from kvstore.base.shards import Replica, ShardDescriptor, keyspace_range
+from kvstore.base.versions import order
 from kvstore.placement.thresholds import DEFAULTS, meta_voters
 from kvstore.storage.protocol import NodeIdentity
 from raft import ConfState
@@ -43,6 +45,7 @@ class FoundingState(msgspec.Struct, frozen=True):
     node: str
     cluster: str  # "" = not founded
     founders: Founders
+    version: str = ""  # the node's before the cluster exists, then the cluster's; 0.2 sends none
 
 
 class PeerApi(Protocol):
@@ -92,7 +95,9 @@ class Founding:
         """
         config = self._config
         if not config.initial_cluster and not config.join:
-            return self._founded(((config.name, self._identity.node, config.advertise_address),), random_id(self._rng))
+            return self._founded(
+                ((config.name, self._identity.node, config.advertise_address),), random_id(self._rng), __version__
+            )
         if config.initial_cluster and config.initial_cluster[config.name] != config.advertise_address:
             raise StartRefused(
                 f"--initial-cluster must contain {config.name}={config.advertise_address}, "
@@ -117,8 +122,8 @@ class Founding:
                 "check that the other nodes run and the addresses are right, then start again"
             ) from None
 
-    def _founded(self, founders: Founders, cluster: str) -> NodeIdentity:
-        return msgspec.structs.replace(self._identity, cluster=cluster, founders=founders)
+    def _founded(self, founders: Founders, cluster: str, version: str) -> NodeIdentity:
+        return msgspec.structs.replace(self._identity, cluster=cluster, founders=founders, cluster_version=version)
 
     async def _found(self) -> NodeIdentity | None:
         """One round of asking all founders; None = not everybody is ready yet."""
@@ -150,12 +155,13 @@ class Founding:
             return None  # the lowest name makes the list; read it in the next round
         nodes = {name: state.node for name, state in heard.items()} | {config.name: self._identity.node}
         founders = tuple((name, nodes[name], config.initial_cluster[name]) for name in sorted(config.initial_cluster))
-        return self._founded(founders, random_id(self._rng))
+        version = min([__version__, *(state.version for state in heard.values())], key=order)
+        return self._founded(founders, random_id(self._rng), version)
 
     async def _follow(self, address: str, state: FoundingState) -> NodeIdentity:
         """Somebody has founded: with this very node among the founders, or without it."""
         if any(node == self._identity.node for _, node, _ in state.founders):
-            return self._founded(state.founders, state.cluster)
+            return self._founded(state.founders, state.cluster, state.version)
         return await self._join((address,))
 
     async def _join(self, addresses: tuple[str, ...]) -> NodeIdentity:

@@ -37,7 +37,7 @@ from kvstore.replica.requests import ReadRequest, ReplyTo, WriteRequest, refusal
 from kvstore.replica.routes import route_of
 from kvstore.replica.splits import Splits
 from kvstore.state.apply import STALE_ROUTE
-from kvstore.state.command import DecodedWrite, Split, Write, decode_payload
+from kvstore.state.command import DecodedWrite, FingerprintedWrite, Split, Write, decode_payload
 from kvstore.state.shard import SESSION_EXPIRED, ShardState
 from kvstore.state.stamp import StampClock
 from kvstore.storage.protocol import GroupLog
@@ -193,8 +193,7 @@ class Replica:
             if code is not None:
                 refused = refusal(frame.id, code)
         version = self.environment.cluster_version
-        may_restore = version.complete or version.allows(Feature.RESTORE)
-        if refused is None and not may_restore and any(type(one) is Restore for one in operations):
+        if refused is None and not version.allows(Feature.RESTORE) and Restore in map(type, operations):
             refused = refusal(frame.id, Code.UNAVAILABLE, version.refusal(Feature.RESTORE))
         if refused is not None:
             self.environment.metrics.proposals_dropped += len(operations) if refused.code == Code.OVERLOADED else 0
@@ -207,6 +206,10 @@ class Replica:
             issued_at=frame.issued_at,
             operations=frame.operations,
         )
+        if frame.fingerprint and version.allows(Feature.REQUEST_FINGERPRINT):
+            write = FingerprintedWrite(
+                frame.version, frame.session, frame.low, frame.issued_at, frame.operations, frame.fingerprint
+            )
         now_ms = self.environment.clock.boot_ms()
         request = WriteRequest(
             frame_id=frame.id,
@@ -268,7 +271,12 @@ class Replica:
         """For a frame that can't be staged here: a batch that was done before its keys came to lie in two shards would
         be refused by both of them."""
         state = self.state
-        if not frame.session or state is None or not self.is_leader:
+        if (
+            not frame.session
+            or state is None
+            or not self.is_leader
+            or state.is_reused(frame.session, frame.fingerprint)
+        ):
             return None
         known = state.known_answers(frame.session, [operation.seq for operation in operations])
         return None if known is None else Results(frame.id, state.stamp, known)

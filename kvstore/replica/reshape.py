@@ -38,7 +38,7 @@ def stage(
         return None
     deadline_ms = replica.deadline(timeout_ms)
     request = ReshapeRequest(
-        frame_id=0, reply=reply, deadline_ms=deadline_ms, reshape=reshape, among_equals=version.complete
+        frame_id=0, reply=reply, deadline_ms=deadline_ms, reshape=reshape, among_equals=version.at_least("0.2.0")
     )
     if not replica.proposals.stage(request):
         reply(refusal(0, Code.OVERLOADED, "too many writes wait for their proposal"))

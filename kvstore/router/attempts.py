@@ -9,6 +9,7 @@ from __future__ import annotations
 from kvstore.base.errors import CODES, ERRORS, Code, KVError, Retry
 from kvstore.base.operations import Failure
 from kvstore.base.stream import Refused, Results
+from kvstore.state.shard import KEY_REUSED
 
 _GIVEN_UP = frozenset({code for code in Code if CODES[code].retry == Retry.NEVER} | {Code.OVERLOADED, Code.DISK_FULL})
 """To try again here would only add to the load; or it would be refused again."""
@@ -26,6 +27,8 @@ def moved(answer: Results) -> bool:
 
 def misdated(answer: Results) -> bool:
     """Whether every operation was refused for its `issued_at`. (Its form was checked before it was proposed.)"""
+    if KEY_REUSED in answer.results:
+        return False
     codes = (Code.INVALID, Code.SESSION_EXPIRED)
     return all([type(one) is Failure and one.code in codes and one.definite for one in answer.results])
 

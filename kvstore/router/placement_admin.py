@@ -114,7 +114,7 @@ class PlacementAdmin:
         try:
             answer = await self._follow("take_off", shard=shard, node=node)
         except Invalid:
-            if self._host.environment.cluster_version.complete:
+            if self._host.environment.cluster_version.at_least("0.2.0"):
                 raise
             return False, None  # an older driver does not know how
         return answer["begun"], answer.get("conf")

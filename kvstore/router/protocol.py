@@ -64,6 +64,7 @@ class Router(Protocol):
         session: bytes = b"",
         low: int = 0,
         issued_at: int = 0,
+        request: Mutation | None = None,
     ) -> list[Result]:
         """All operations go to the shard of the first one's key."""
 

@@ -47,6 +47,7 @@ from kvstore.replica.requests import ReplyTo, answered, refusal
 from kvstore.replica.routes import routes_of_keys
 from kvstore.router.attempts import error_of, may_retry, misdated, moved
 from kvstore.router.forward import Forwarder
+from kvstore.router.idempotency import checked_result, fingerprint_of
 from kvstore.router.shard_map import ShardMap
 
 RETRY_SECONDS_MIN = 0.01
@@ -80,6 +81,8 @@ class LeaderHere:
         frame = Mutate(
             0, route.id, route.version, timeout_ms, session, low, issued_at, msgspec.Raw(ops.encode((operation,)))
         )
+        if session:
+            frame.fingerprint = fingerprint_of(operation)
         refused = overloaded(replica, frame)
         if refused is not None:
             reply(refused)
@@ -215,8 +218,12 @@ class ShardRouter:
         session: bytes = b"",
         low: int = 0,
         issued_at: int = 0,
+        request: Mutation | None = None,
     ) -> list[Result]:
-        """Mutations of one shard, at its leader. `issued_at`: 0 = now. Raises KVError."""
+        """Mutations of one shard, at its leader. `issued_at`: 0 = now. Raises KVError.
+
+        A session stands for one request: the first operation, or `request` if the operation is only a part of it.
+        """
         frame = Mutate(
             id=0,
             shard=0,
@@ -227,8 +234,10 @@ class ShardRouter:
             issued_at=issued_at,
             operations=msgspec.Raw(ops.encode(list(operations))),
         )
+        if session:
+            frame.fingerprint = fingerprint_of(request or operations[0])
         answer = await self._ask(keyspace, operations[0], frame)
-        return answer.results
+        return list(map(checked_result, operations, answer.results)) if session else answer.results
 
     async def query(
         self,
@@ -277,6 +286,7 @@ class ShardRouter:
             frame = Read(0, 0, 0, timeout_ms, LINEARIZABLE, operations)
         else:
             frame = Mutate(0, 0, 0, timeout_ms, session, low, issued_at, operations)
+            frame.fingerprint = fingerprint_of(operation) if session else b""
         return await self._ask(keyspace, operation, frame, answered=answer)
 
     async def _ask(

@@ -36,6 +36,12 @@ class Write(msgspec.Struct, array_like=True, tag=1, gc=False, forbid_unknown_fie
     operations: msgspec.Raw  # list[Mutation]
 
 
+class FingerprintedWrite(Write, tag=16):
+    """A write whose session stands for one request. It is rejected if the session has another fingerprint."""
+
+    fingerprint: bytes
+
+
 class Split(msgspec.Struct, array_like=True, tag=2, frozen=True, forbid_unknown_fields=True):
     """Divide the shard: the right half becomes a shard of its own. Carried out only on the very epoch it was made for,
     so at most one of several attempts at it is."""
@@ -84,7 +90,7 @@ class BarMerge(msgspec.Struct, array_like=True, tag=6, frozen=True, forbid_unkno
 
 Reshape = Split | PrepareMerge | CommitMerge | RollbackMerge | BarMerge
 """What changes the shard itself, and not its data."""
-Command = Write | Reshape
+Command = Write | FingerprintedWrite | Reshape
 
 
 class Payload(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=True):

@@ -1,7 +1,8 @@
 """One client's answers in a shard, and their bytes.
 
 Layout: one byte FORMAT, then the MessagePack array [low, newest, seqs, ages, results]; the three lists go together, in
-the order of seq, and an age is newest - issued_at (small numbers are short).
+the order of seq, and an age is newest - issued_at (small numbers are short). A session with a request fingerprint has
+it as a sixth element.
 
 Invariant: `newest` >= the issued_at of every answer, and `low` <= every seq.
 Invariant: only its owner changes it (the table that it is in, or one that it was in when a split copied the table);
@@ -40,6 +41,10 @@ class SessionRecord(msgspec.Struct, array_like=True, frozen=True, forbid_unknown
     results: list[Result]
 
 
+class _FingerprintedRecord(SessionRecord, frozen=True):
+    fingerprint: bytes
+
+
 class _Parts(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     """A record whose lists are still bytes: to decode all of a large one takes too long for one step."""
 
@@ -48,6 +53,7 @@ class _Parts(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields
     seqs: msgspec.Raw
     ages: msgspec.Raw
     results: msgspec.Raw
+    fingerprint: bytes = b""
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -74,6 +80,7 @@ class Session(msgspec.Struct, gc=False, eq=False):
     answers: dict[int, Answer] = {}  # by seq
     weights: dict[int, int] = {}  # by seq: bytes, of the answers that are more than a number
     slice: int = 0  # where Sessions has filed it
+    fingerprint: bytes = b""  # of the request that created the session; never changes
     _in_order: bool = True
     _last: tuple[int, int] = (0, NO_SEQ)  # (issued_at, seq): no answer is behind it, as long as they are in order
     _by_age: list[tuple[int, int]] | None = None
@@ -85,6 +92,7 @@ class Session(msgspec.Struct, gc=False, eq=False):
         copy.newest = self.newest
         copy.answers = self.answers.copy()
         copy.weights = self.weights.copy()
+        copy.fingerprint = self.fingerprint
         copy.slice = self.slice
         copy._in_order, copy._last = self._in_order, self._last
         return copy
@@ -107,7 +115,7 @@ class Session(msgspec.Struct, gc=False, eq=False):
             raise DamagedRecord(f"session cannot be decoded: {error}") from None
         if not len(seqs) == len(ages) == len(results):
             raise DamagedRecord("session has lists of unlike lengths")
-        self.low, self.newest = record.low, record.newest
+        self.low, self.newest, self.fingerprint = record.low, record.newest, record.fingerprint
         for at in range(0, len(seqs), _LOADED_AT_ONCE):
             if is_large:
                 yield
@@ -204,6 +212,9 @@ def encode_session(session: Session) -> bytes:
     seqs = sorted(answers)
     ages = [newest - answers[seq].issued_at for seq in seqs]
     results = [answers[seq].result for seq in seqs]
+    if session.fingerprint:  # other sessions keep the layout that 0.2 reads
+        record = _FingerprintedRecord(session.low, newest, seqs, ages, results, session.fingerprint)
+        return _FORMAT_BYTE + _encode(record)
     return _FORMAT_BYTE + _encode(SessionRecord(session.low, newest, seqs, ages, results))
 
 

@@ -186,13 +186,13 @@ class Sessions:
 
     # -- while a write is applied
 
-    def enter(self, session_id: bytes, low: int) -> tuple[Session, list[int]]:
+    def enter(self, session_id: bytes, low: int, fingerprint: bytes = b"") -> tuple[Session, list[int]]:
         """The session, with what lies below `low` dropped, and a list for the seqs that the caller adds to its
         answers. A new session is in the table only after `keep`."""
         session = self.table.get(session_id)
         added: list[int] = []
         if session is None:
-            session = Session(low, self._owner)
+            session = Session(low, self._owner, fingerprint=fingerprint)
             self._visits.append(_Visit(session_id, session, True, low, 0, {}, added))
             return session, added
         session = self._own(session_id, session)

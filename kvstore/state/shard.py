@@ -17,7 +17,16 @@ from kvstore.base.errors import Code
 from kvstore.base.operations import Failure, Found, Get, Mutation, Page, Put, ReadOperation, Result, Scan
 from kvstore.base.shards import ShardDescriptor
 from kvstore.state.apply import ANSWERS_TOO_LARGE, STALE_ROUTE, Executor
-from kvstore.state.command import BarMerge, CommitMerge, DecodedWrite, PrepareMerge, RollbackMerge, Split, Write
+from kvstore.state.command import (
+    BarMerge,
+    CommitMerge,
+    DecodedWrite,
+    FingerprintedWrite,
+    PrepareMerge,
+    RollbackMerge,
+    Split,
+    Write,
+)
 from kvstore.state.data import ShardData
 from kvstore.state.merge import FROZEN, MOVED, NOT_FROZEN, joined, merged, refuses_freeze
 from kvstore.state.reads import read_page
@@ -44,6 +53,9 @@ SESSION_EXPIRED: Final = Failure(
 )
 ISSUED_AHEAD: Final = Failure(
     int(Code.INVALID), "issued_at lies too far ahead of the shard's stamp; count it from the stamp of the last answer."
+)
+KEY_REUSED: Final = Failure(
+    int(Code.INVALID), "This Idempotency-Key was already used for a different request. Use a new key for each request."
 )
 ANSWER_HELD_BACK: Final = msgspec.structs.replace(ANSWERS_TOO_LARGE, definite=False)
 """For a mutation that an earlier attempt has executed, whose large answer does not fit in now."""
@@ -348,7 +360,10 @@ class ShardState:
     def _apply_in_session(self, decoded: DecodedWrite) -> list[Result]:
         """The order of the tests is part of the promise; docs/state.md says why."""
         write = decoded.write
-        session, added = self._sessions.enter(write.session, write.low)
+        fingerprint = write.fingerprint if type(write) is FingerprintedWrite else b""
+        if fingerprint and self.is_reused(write.session, fingerprint):
+            return [KEY_REUSED] * len(decoded.operations)
+        session, added = self._sessions.enter(write.session, write.low, fingerprint)
         refusal = self._refusal(write)
         if refusal is not None:
             return [self._refuse(session, operation.seq, refusal) for operation in decoded.operations]
@@ -413,6 +428,11 @@ class ShardState:
         if version != self.descriptor.version or not self._executor.covers_all(operations):
             return Code.STALE_ROUTE
         return None
+
+    def is_reused(self, session_id: bytes, fingerprint: bytes) -> bool:
+        """Whether a different request created the session. Its results must never be returned for this one."""
+        session = self._sessions.table.get(session_id) if fingerprint else None
+        return session is not None and session.fingerprint not in (b"", fingerprint)
 
     def known_answers(self, session_id: bytes, seqs: Iterable[int]) -> list[Result] | None:
         """What these mutations of the session were answered, if all of them are known here. An answer never changes, so

@@ -47,6 +47,7 @@ class NodeIdentity(msgspec.Struct, array_like=True, frozen=True):
     founders: tuple[tuple[str, str, str], ...] = ()  # (name, node id, HOST:PORT) when founded by --initial-cluster
     boots: int = 0  # starts of a process on this directory; durable before the process says anything to others
     recovered: int = 0  # what `boots` was when `kvctl recover` made the directory a part of this cluster
+    cluster_version: str = ""  # the highest that this node has learned; "" = none yet
 
 
 class ReplicaIdentity(msgspec.Struct, array_like=True, frozen=True):

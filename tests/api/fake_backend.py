@@ -303,6 +303,7 @@ class FakeRouter:
         session: bytes = b"",
         low: int = 0,
         issued_at: int = 0,
+        request: Mutation | None = None,
     ) -> list[Result]:
         if session and not issued_at:
             issued_at = STAMP_MS

@@ -46,7 +46,7 @@ def rows(title: str) -> list[list[str]]:
 # -- the document against the code
 
 KINDS = {"int": int, "bytes": bytes, "str": str, "bool": bool, "nil": type(None), "map": dict}
-DEFAULTS: dict[str, Any] = {'""': "", "0": 0, "[]": (), "nil": None, "true": True, "false": False}
+DEFAULTS: dict[str, Any] = {"empty": b"", '""': "", "0": 0, "[]": (), "nil": None, "true": True, "false": False}
 
 
 def check_fields(text: str, struct: type[msgspec.Struct]) -> None:
@@ -135,7 +135,7 @@ def test_the_example() -> None:
     hello, requests, replies = (data for _, data in messages)
     assert frames.encode([frames.Hello(1, "demo")]) == hello
     mutate = frames.Mutate(1, 2, 1, 5_000, session, 1, 1_001, put, keyspace=1)
-    assert frames.encode([mutate, frames.Read(2, 2, 1, 5_000, -1, get, keyspace=1)]) == requests
+    assert frames.decode_requests(requests) == [mutate, frames.Read(2, 2, 1, 5_000, -1, get, keyspace=1)]
     assert (
         frames.encode([frames.Results(1, 1_002, [7]), frames.Results(2, 1_002, [ops.Found(b"1", 7, 7, 1)])]) == replies
     )
@@ -147,7 +147,7 @@ def test_elements_may_be_added_at_the_end() -> None:
     later = msgpack.packb([[2, 7, 1_000, [None], 0, 0, "new"], [5, 8, 1_000, "new"]])
     assert [type(one) for one in frames.decode_replies(later)] == [frames.Results, frames.Pong]
     first = [2, 1, 2, 1, 5_000, b"", 0, 0, [[2, 0, b"a"]]]  # of a client that names no keyspace
-    told = frames.decode_requests(msgpack.packb([first, [*first, 7], [*first, 7, "new"]]))
+    told = frames.decode_requests(msgpack.packb([first, [*first, 7], [*first, 7, b"", "new"]]))
     assert [one.keyspace for one in told if isinstance(one, frames.Mutate)] == [0, 7, 7]
     assert frames.decode_replies(msgpack.packb([[2, 7, 1_000, [None]]])) == [frames.Results(7, 1_000, [None])]
 

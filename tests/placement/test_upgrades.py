@@ -93,10 +93,10 @@ def test_a_removed_member_holds_nothing_up_and_a_record_says_what_its_member_run
 
 def test_what_a_node_believes_only_rises() -> None:
     version = ClusterVersion()
-    assert (version.text, version.complete) == (OLDEST, False)
+    assert (version.text, any(map(version.allows, Feature))) == (OLDEST, False)
     assert not any(version.allows(feature) for feature in Feature)
     assert version.learn(__version__)
-    assert version.complete
+    assert version.allows(Feature.MERGE)
     assert not version.learn("")
     assert not version.learn(OLDEST)
     assert not version.is_beyond

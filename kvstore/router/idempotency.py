@@ -1,0 +1,48 @@
+"""Detects an Idempotency-Key that is reused for a different request.
+
+The node that receives a REST write computes its fingerprint. The shard stores it with the result, and rejects a later
+write that has the same key and another fingerprint.
+
+Invariant: the fingerprint of a request is the same in every release, because a retry may reach any node.
+"""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+
+from kvstore.base.operations import (
+    Batch,
+    BatchDone,
+    Cas,
+    DeleteRange,
+    Failure,
+    Mismatch,
+    Mutation,
+    RangeDeleted,
+    Result,
+    encode,
+)
+from kvstore.state.shard import KEY_REUSED
+
+
+def fingerprint_of(operation: Mutation) -> bytes:
+    return blake2b(encode(operation), digest_size=8).digest()
+
+
+def checked_result(operation: Mutation, result: Result) -> Result:
+    """The result, or KEY_REUSED if it belongs to another kind of operation.
+
+    Results stored before the cluster reached version 0.3 have no fingerprint, so the shard returns them unchecked.
+    """
+    match result:
+        case Failure():
+            fits = True
+        case Mismatch():
+            fits = isinstance(operation, Cas | Batch)
+        case BatchDone():
+            fits = isinstance(operation, Batch) and len(result.results) == len(operation.operations)
+        case RangeDeleted():
+            fits = isinstance(operation, DeleteRange)
+        case _:
+            fits = isinstance(result, int) and not isinstance(operation, Batch | DeleteRange)
+    return result if fits else KEY_REUSED

@@ -1,0 +1,62 @@
+"""An Idempotency-Key repeats the response to the same request, and rejects any other request."""
+
+import itertools
+
+import pytest
+
+from kvstore import __version__
+from kvstore.base.operations import Put
+from kvstore.base.versions import SINCE, Feature
+from kvstore.router.idempotency import fingerprint_of
+from tests.node.test_http import running, url
+
+PUT = ("PUT", "/v1/kv/default/a", b"1")
+DELETE_RANGE = ("DELETE", "/v1/kv/default?prefix=x", None)
+BATCH = ("POST", "/v1/batch/default", b'{"operations": [{"op": "put", "key": "a", "value": "1"}]}')
+REQUESTS = [
+    PUT,
+    ("PUT", "/v1/kv/default/a", b"2"),
+    ("PUT", "/v1/kv/default/b", b"1"),
+    ("DELETE", "/v1/kv/default/a", None),
+    DELETE_RANGE,
+    ("DELETE", "/v1/kv/default?prefix=y", None),
+    BATCH,
+]
+
+
+async def send(cluster, http, node, key, request):
+    method, path, body = request
+    async with http.request(method, url(cluster, node, path), data=body, headers={"Idempotency-Key": key}) as response:
+        return response.status, await response.text()
+
+
+@pytest.mark.parametrize("upgraded", [True, False])
+async def test_a_reused_key_is_rejected_on_every_node(upgraded, monkeypatch):
+    """During an upgrade no fingerprints are stored, and only another kind of request can be detected."""
+    if not upgraded:
+        monkeypatch.setitem(SINCE, Feature.REQUEST_FINGERPRINT, "99.0.0")
+    pairs = itertools.permutations(REQUESTS if upgraded else [PUT, DELETE_RANGE, BATCH], 2)
+    async with running() as (cluster, http):
+        for number, (first, second) in enumerate(pairs):
+            response = await send(cluster, http, "n1", str(number), first)
+            assert response[0] == 200, response
+            for node in cluster.nodes:
+                status, text = await send(cluster, http, node, str(number), second)
+                assert (status, "different request" in text) == (400, True), (first, second, text)
+                assert await send(cluster, http, node, str(number), first) == response
+
+
+async def test_fingerprints_survive_a_split_and_a_restart():
+    async with running(nodes=1) as (cluster, http):
+        response = await send(cluster, http, "n1", "key", PUT)
+        await cluster.nodes["n1"].admin.split(2, b"b")
+        await cluster.stop("n1")
+        await cluster.start("n1")
+        assert cluster.nodes["n1"].admin.status()["cluster_version"] == __version__
+        for other in REQUESTS[1:3]:
+            assert (await send(cluster, http, "n1", "key", other))[0] == 400
+        assert await send(cluster, http, "n1", "key", PUT) == response
+
+
+def test_the_fingerprint_format_is_stable():
+    assert fingerprint_of(Put(1, b"a", b"1")).hex() == "f8b988930c067aa5"
