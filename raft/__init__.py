@@ -50,6 +50,8 @@ What the driver must keep:
   answered, and in that term `commit` and `durable_index` have reached R, it is whole: `unbar`. A message that an
   earlier process of such a replica has sent must not be stepped any more (connections carry a boot id): it could
   acknowledge what is lost.
+- `step` raises LogLost when a message proves such a loss (the storage was restored from an older copy). Call `bar`,
+  persist that the replica is barred, call `report_loss`, and continue as above.
 - A group without work may `sleep`; while `asleep` it need not be ticked. The nodes are watched in its place: when that
   of its leader is gone or has another process, `leader_gone`; when nothing was heard of it for an election timeout,
   `leader_silent`; when a leader would have no quorum of the nodes that are heard of, or one of them comes back, `wake`.
@@ -72,6 +74,7 @@ from raft.config import Config
 from raft.errors import (
     ConfChangeRefused,
     LogCompacted,
+    LogLost,
     LogUnavailable,
     NotLeader,
     ProposalDropped,
@@ -117,6 +120,7 @@ __all__ = [
     "EntryKind",
     "HardState",
     "LogCompacted",
+    "LogLost",
     "LogReader",
     "LogUnavailable",
     "MemoryLog",

@@ -87,6 +87,7 @@ class LeaderState:
 
 class Core:
     __slots__ = (
+        "acknowledged",
         "after_append",
         "asleep",
         "config",
@@ -100,6 +101,7 @@ class Core:
         "leading",
         "lease_reads",
         "log",
+        "loss_stored",
         "lost",
         "messages",
         "now_ms",
@@ -145,7 +147,9 @@ class Core:
         self.leading: LeaderState | None = None
         # Not 0: this replica has lost a part of its log. It neither votes nor campaigns, and says so with this number,
         # another one for each start, by which a leader tells a new loss from one that it has heard of.
-        self.lost = rng.getrandbits(48) | 1 if barred else 0
+        self.lost = self.new_loss_nonce() if barred else 0
+        self.loss_stored = barred  # the driver has persisted the bar, so the leader may learn of it
+        self.acknowledged = 0  # according to this term's leader, this replica has acknowledged at least this index
         self.asleep = False
         self.offered: Support | None = None  # that of this node for the sender of the message that is being stepped
         self.support: Support | None = None  # the one that this replica is counted in, until its term changes
@@ -168,6 +172,16 @@ class Core:
     def promise_length(self) -> int:
         """Ticks. One more than an election timeout: the first one may come right after the promise."""
         return self.config.election_ticks + 1
+
+    def new_loss_nonce(self) -> int:
+        return self.rng.getrandbits(48) | 1
+
+    @property
+    def matched_index(self) -> int:
+        """How far the log provably equals the current leader's. An entry of the current term proves it for the whole
+        log (log matching). Without one, the uncommitted tail may be left over from an earlier leader."""
+        log = self.log
+        return log.last_index if log.last_term == self.term else log.commit
 
     @property
     def barred(self) -> bool:
@@ -242,6 +256,7 @@ class Core:
         self.withdraw_support()
         self.term = term
         self.vote = vote
+        self.acknowledged = 0
 
     def give_support(self) -> int:
         """To the leader, as it was offered: the epoch."""

@@ -41,3 +41,14 @@ class LogCompacted(RaftError):
 
 class LogUnavailable(RaftError):
     """The index lies behind the last one."""
+
+
+class LogLost(AssertionError):
+    """The leader counts on entries that this replica acknowledged and no longer has.
+
+    This is a broken invariant, not a refusal: the driver must either stop or call `RawNode.bar`. The replica has
+    adopted the message's term and leader, and its log is unchanged.
+    """
+
+    def __init__(self, index: int) -> None:
+        super().__init__(f"acknowledged entries are lost: the leader expects this log to match up to index {index}")

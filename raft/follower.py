@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from raft.core import Core
 from raft.election import maybe_campaign
-from raft.errors import StepRefused
+from raft.errors import LogLost, StepRefused
 from raft.types import NO_REPLICA, Message, MessageType, ReadState, SnapshotMeta
 
 
@@ -31,6 +31,8 @@ def on_append(core: Core, message: Message) -> None:
         return
     # Where could we agree? Whatever has a higher term than the leader's entry there cannot be the leader's.
     hint, hint_term = log.last_at_or_before(index=min(index, log.last_index), term=message.log_term)
+    if core.acknowledged > max(log.commit, min(hint, index - 1)) and not core.barred:
+        raise LogLost(core.acknowledged)
     core.send_durable(
         Message(
             MessageType.APPEND_REPLY,
@@ -56,9 +58,8 @@ def _acknowledge(core: Core, leader_id: int, index: int) -> None:
 
 
 def on_heartbeat(core: Core, message: Message) -> None:
-    # The leader sends min(match, commit), so this is in our log, unless we lost a part of it.
-    commit = min(message.commit, core.log.last_index) if core.barred else message.commit
-    core.log.commit_to(commit)
+    if message.commit > core.log.commit:
+        _on_heartbeat_commit(core, message.commit)
     if not message.context:
         return  # no round: the leader just tells of a commit
     promise = message.lease and core.lease_reads
@@ -74,10 +75,19 @@ def on_heartbeat(core: Core, message: Message) -> None:
         core.send_durable(reply)
 
 
+def _on_heartbeat_commit(core: Core, commit: int) -> None:
+    """The leader sends min(match, commit), so this replica has acknowledged that index. A log restored from an older
+    copy may end before it, or hold other entries there, which must not be committed."""
+    if commit > core.log.last_index and not core.barred:
+        raise LogLost(commit)
+    core.acknowledged = max(core.acknowledged, commit)
+    core.log.commit_to(min(commit, core.matched_index))
+
+
 def say_lost(core: Core, message: Message) -> None:
-    if core.lost:
+    if core.lost and core.loss_stored:
         message.lost = core.lost
-        message.index = core.log.stable_index
+        message.index = min(core.log.stable_index, core.matched_index)
 
 
 def on_snapshot(core: Core, message: Message) -> None:

@@ -19,6 +19,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from raft.core import Core
+from raft.errors import LogLost
 from raft.progress import Progress
 from raft.read_only import decode_round, encode_round
 from raft.types import NO_REPLICA, Message, MessageType, Role
@@ -73,7 +74,10 @@ def start_sleep(core: Core, absent: Collection[int]) -> bool:
 
 def on_sleep(core: Core, message: Message) -> None:
     log = core.log
-    same = message.index == log.last_index and log.matches(index=message.index, term=message.log_term)
+    held = log.matches(index=message.index, term=message.log_term)
+    if not held and message.index > log.commit and not core.barred:
+        raise LogLost(message.index)  # the leader only asks members that have acknowledged its whole log
+    same = held and message.index == log.last_index
     # A barred one must go on asking until it is healed.
     quiet = same and log.stable_index == message.index and not core.barred
     if quiet:

@@ -1,6 +1,6 @@
 """The one class that a driver talks to. The package docstring says how.
 
-Invariant: whatever raises has changed nothing.
+Invariant: whatever raises a RaftError has changed nothing.
 Invariant: acks come back in the order of their Readys; a Ready has an ack whenever it has something to persist, or
            messages that wait for something that an earlier Ready has asked to persist.
 Thesis: 3.8, 10.2.1.
@@ -82,7 +82,7 @@ class RawNode:
             election.tick_election(core, may_campaign=may_campaign)
 
     def step(self, message: Message) -> None:
-        """Take a message from another replica. Raises StepRefused for one that is of no use here."""
+        """Take a message from another replica. Raises StepRefused for one that is of no use here, and LogLost."""
         step(self._core, message)
 
     def propose(self, data: bytes) -> tuple[int, int]:
@@ -250,9 +250,24 @@ class RawNode:
         if core.leading is None:
             core.leader_id = NO_REPLICA
 
+    def bar(self) -> None:
+        """The storage may have lost entries or votes: step down, and neither vote nor campaign until `unbar`."""
+        core = self._core
+        core.lost, core.loss_stored = core.new_loss_nonce(), False
+        if core.role != Role.FOLLOWER:
+            core.become_follower(core.term, NO_REPLICA)
+        self.wake()
+
+    def report_loss(self) -> None:
+        """The bar is durable. From now on messages ask the leader to discard this replica's old acknowledgements."""
+        self._core.loss_stored = True
+
     def unbar(self) -> None:
         """The log is whole again (see the design of damage): vote and campaign as everybody."""
-        self._core.lost = 0
+        core = self._core
+        if core.barred and core.vote == NO_REPLICA:
+            core.vote = core.id  # it may have forgotten a vote in this term, and must not cast a second one
+        core.lost = 0
 
     def report_unreachable(self, replica_id: int) -> None:
         """A message to this peer could not be sent."""

@@ -80,8 +80,8 @@ BUGS = (
             Edit("raft.leader:_send_round", "commit=min(progress.match, commit)", "commit=commit"),
             Edit(
                 "raft.follower:on_heartbeat",
-                "commit = min(message.commit, core.log.last_index) if core.barred else message.commit",
-                "commit = min(message.commit, core.log.last_index)",
+                "_on_heartbeat_commit(core, message.commit)",
+                "core.log.commit_to(min(message.commit, core.log.last_index))",
             ),
         ),
         world=RaftAlone("elections"),

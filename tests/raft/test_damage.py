@@ -6,6 +6,7 @@ from __future__ import annotations
 import pytest
 
 from raft import (
+    LogLost,
     MessageType,
     Role,
 )
@@ -65,6 +66,45 @@ def test_a_healthy_replica_that_lost_something_stops() -> None:
     replica = Lone(terms=[1])
     with pytest.raises(AssertionError, match="lost"):
         replica.step(MessageType.HEARTBEAT, commit=4)
+
+
+@pytest.mark.parametrize("barred", [False, True])
+def test_a_heartbeat_does_not_commit_the_tail_of_an_earlier_leader(barred: bool) -> None:
+    replica = Lone(terms=[1, 1, 1], commit=1, barred=barred)
+    (reply,) = replica.step(MessageType.HEARTBEAT, term=2, commit=3, context=bytes(8))
+    assert replica.node.commit == 1
+    assert reply.index == (1 if barred else 0)
+
+
+def test_a_conflict_at_an_acknowledged_index_proves_a_loss() -> None:
+    replica = Lone(terms=[1, 1, 1], commit=1)
+    replica.step(MessageType.HEARTBEAT, term=2, commit=3)
+    assert replica.append([], index=5, log_term=2)[0].reject  # an earlier append may just have been dropped
+    with pytest.raises(LogLost):
+        replica.append([], index=3, log_term=2)
+
+
+@pytest.mark.parametrize("index", [2, 3])
+def test_a_request_to_sleep_at_an_unknown_entry_proves_a_loss(index: int) -> None:
+    with pytest.raises(LogLost):
+        Lone(terms=[1, 1]).step(MessageType.SLEEP, term=2, index=index, log_term=2, commit=index)
+
+
+def test_a_candidate_that_is_barred_does_not_win() -> None:
+    replica = Lone()
+    replica.become_candidate()
+    replica.node.bar()
+    replica.step(MessageType.VOTE_REPLY, 2)
+    assert replica.node.role == Role.FOLLOWER
+
+
+def test_a_healed_replica_does_not_vote_in_a_term_whose_vote_it_may_have_lost() -> None:
+    replica = Lone(terms=[1], barred=True)
+    replica.append([5], index=1, log_term=1, term=5)
+    replica.node.unbar()
+    replica.node.forget_leader()
+    assert replica.step(MessageType.VOTE, 3, term=5, index=9, log_term=5)[0].reject
+    assert replica.log.initial_state()[0].vote
 
 
 def _leader() -> Lone:

@@ -273,10 +273,9 @@ def test_what_wakes_a_leader(wake: str) -> None:
 
 def test_a_follower_sleeps_only_on_the_same_log() -> None:
     replica = Lone(terms=[1, 1])
-    for index, log_term, commit in ((1, 1, 1), (3, 1, 3), (2, 2, 2)):
-        (reply,) = replica.step(MessageType.SLEEP, index=index, log_term=log_term, commit=commit)
-        assert reply.reject
-        assert not replica.node.asleep
+    (reply,) = replica.step(MessageType.SLEEP, index=1, log_term=1, commit=1)
+    assert reply.reject
+    assert not replica.node.asleep
     (reply,) = replica.step(MessageType.SLEEP, index=2, log_term=1, commit=2)
     assert not reply.reject
     assert replica.node.asleep

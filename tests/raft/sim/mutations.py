@@ -151,10 +151,7 @@ _LOG = {
     ),
     "commit-beyond-match": Mutation(
         "a heartbeat's commit index does not go beyond what is known to match",
-        (
-            Edit("raft.leader:_send_round", "commit=min(progress.match, commit)", "commit=commit"),
-            Edit("raft.follower:on_heartbeat", "if core.barred else message.commit", ""),
-        ),
+        BUGS["commit-beyond-match"].patches,
         "elections",
         400,
     ),
