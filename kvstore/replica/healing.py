@@ -4,8 +4,8 @@ It may have acknowledged what it lost. If it voted at once, an acknowledged writ
 the core is barred from voting and campaigning until this replica holds again all that was committed when it asked.
 
 Invariant: the bar is lifted only once a read index that the leader confirmed *after* this start is durable and
-           committed here, in the term in which it was asked; the leader forgot the old acknowledgements before that.
-Called by: replica.
+           applied here, in the term in which it was asked; the leader forgot the old acknowledgements before that.
+Called by: replica, rollback.
 """
 
 from __future__ import annotations
@@ -34,6 +34,12 @@ class Healing:
         self._target = 0
         self._ticks = 0
 
+    def start(self, raw: RawNode) -> None:
+        """Begin to heal a replica that was barred while running, once that is on disk."""
+        raw.report_loss()
+        self.damaged = True
+        self._asked_term = self._target = self._ticks = 0
+
     def tick(self, raw: RawNode) -> None:
         """Ask for a read index now and then, and lift the bar once it is reached."""
         if not self.damaged:
@@ -41,7 +47,7 @@ class Healing:
         if (
             self._target
             and self._asked_term == raw.term
-            and raw.commit >= self._target
+            and raw.applied >= self._target  # not just committed: children of replayed splits inherit the bar
             and raw.durable_index >= self._target
         ):
             raw.unbar()

@@ -48,6 +48,7 @@ class Lifecycle:
 
     def load_all(self) -> None:
         """Every replica that the disk knows, in the order of the groups."""
+        self.core.rollback.on_start()
         self.births.look_at(self.environment.log_store.groups().values())
         over = self.absorptions.end_cut_off()
         for group, identity in sorted(self.environment.log_store.groups().items()):
@@ -82,7 +83,9 @@ class Lifecycle:
         )
         write = LogWrite(
             group=descriptor.id,
-            identity=ReplicaIdentity(replica_id=place.replica_id),
+            identity=ReplicaIdentity(
+                replica_id=place.replica_id, damaged_at=self.core.rollback.mark_for_new(conf_state)
+            ),
             reset=(FOUNDING_INDEX, FOUNDING_TERM),
             hard_state=HardState(term=FOUNDING_TERM, commit=FOUNDING_INDEX),
         )
@@ -211,7 +214,7 @@ class Lifecycle:
         if group in self.environment.state_store.incomplete():
             return  # the old one's data is still being deleted; the leader asks again
         self._admitting.add(group)
-        identity = ReplicaIdentity(replica_id=replica_id)
+        identity = ReplicaIdentity(replica_id=replica_id, damaged_at=self.core.rollback.mark_for_new(ConfState()))
 
         def durable() -> None:
             self._admitting.discard(group)
