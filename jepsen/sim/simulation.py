@@ -32,11 +32,9 @@ from jepsen.sim.ranges import Broken
 from jepsen.sim.watch import Watch
 from jepsen.sim.workloads import SIMULATED, lend
 from jepsen.workloads.base import Workload
-from kvstore.base.errors import KVError, Timeout
+from kvstore.base.errors import KVError
 from kvstore.base.ids import META_SHARD
 from kvstore.base.shards import user_bounds
-from kvstore.client import Client
-from kvstore.state.shard import ISSUED_AHEAD
 
 CALL_SECONDS_MAX = 3.0
 SETUP_SECONDS_MAX = 60.0
@@ -286,7 +284,7 @@ class Simulation:
         async with cluster.client(self._plan.rng("last writes"), timeout=PROGRESS_SECONDS_MAX) as client:
             for start in sorted(starts):
                 try:
-                    await _write_last(client, start or b"\0")
+                    await client.put(start or b"\0", b"last")
                 except KVError as error:
                     raise SimulationError(
                         f"the shard from {start!r} on takes no write in a whole cluster: {error}"
@@ -303,17 +301,6 @@ class Simulation:
             elif not judgement.valid:
                 self._problems += [("history", line) for line in lines]
         return unknown
-
-
-async def _write_last(client: Client, key: bytes) -> None:
-    """A client's first write to a shard is stamped by the clock of whom it asks. Where clocks are minutes apart and the
-    leader changes under it, it is too new for the next one: that alone is excused, and only once."""
-    try:
-        await client.put(key, b"last")
-    except Timeout as error:
-        if ISSUED_AHEAD.message not in error.message:
-            raise
-        await client.put(key, b"last")
 
 
 def _history(data: bytes) -> History:

@@ -5,14 +5,22 @@ wall clock as it is (state/stamp.py). If that one is an hour fast, every answer 
 moment, and what is sent again is done again. So it asks all clocks: each node tells its own when it connects, and
 CLOCK_BOOTTIME says how long ago that was.
 
+The majority's time also lets a write survive a change of leader. A retry must keep its `issued_at`, and a leader
+refuses one that is ahead of its own stamp. So nodes give clients no time ahead of the majority's (`for_clients`), and
+a leader whose clock is slow advances as far as the majority's when a write needs it (`for_writes`).
+
 Invariant: while more than half of the clocks that were heard are right, the time is that of a right one.
            Of two that differ it is the slower one: late stamps make clients ask again, early ones make answers end.
-Called by: host_driver (on_told), replica. Pure but for the clock.
+Called by: host_driver (on_told), replica, router. Pure but for the clock.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from kvstore.base.clock import Clock
+from kvstore.base.limits import SESSION_WINDOW_MS
+from kvstore.state.stamp import JUMP_MS
 
 CLOCKS_MAX = 64
 
@@ -34,3 +42,15 @@ class ClusterTime:
         boot_ms = self._clock.boot_ms()
         ahead = sorted((self._clock.wall_ms() - boot_ms, *self._ahead_ms.values()))
         return boot_ms + ahead[(len(ahead) - 1) // 2]
+
+    def for_clients(self, next_stamps: Iterable[int], newest_applied: int) -> int:
+        """The `issued_at` for a first write to any shard, given the stamps of the local replicas. It errs on the early
+        side, where shards tolerate minutes, but leaves half of the retry window in the shard that is furthest ahead."""
+        return max(min([self.wall_ms(), *next_stamps]), newest_applied - SESSION_WINDOW_MS // 2)
+
+    def for_writes(self, wall_ms: int, issued_at: int) -> int:
+        """The time by which a leader whose clock shows `wall_ms` stamps writes issued up to `issued_at`. A client
+        alone cannot move it: most nodes must agree that it is that late."""
+        if issued_at <= wall_ms + JUMP_MS:
+            return wall_ms
+        return max(wall_ms, min(issued_at, self.wall_ms()))

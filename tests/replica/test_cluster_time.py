@@ -5,12 +5,15 @@ Method: a table of clocks; then a cluster on virtual time, in which such a node 
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from kvstore.base.operations import Put
 from kvstore.base.stream import Results
 from kvstore.replica.cluster_time import CLOCKS_MAX, ClusterTime
-from tests.replica.world import World, simulated
+from tests.replica.splits import mutate_shard
+from tests.replica.world import SHARD, World, simulated
 
 HOUR = 3_600_000
 WALL = 1_700_000_000_000
@@ -92,3 +95,36 @@ async def test_a_leader_whose_clock_is_an_hour_fast_since_its_start_forgets_no_a
         again = await fast.mutate(Put(1, b"k", b"v"), session=b"s" * 16)
         assert isinstance(again, Results)
         assert again.results == first.results
+
+
+@pytest.mark.parametrize(("old_ahead", "new_ahead"), [(HOUR, 0), (0, -HOUR), (HOUR, -HOUR), (-HOUR, HOUR)])
+@simulated
+async def test_a_first_write_is_accepted_by_the_next_leader(
+    old_ahead: int, new_ahead: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A retry keeps the `issued_at` that the old leader's node gave the client."""
+    async with World() as world:
+        old = await world.leader()
+        new = world.others(old)[0]
+        for _ in range(3):  # from then on, each replica follows its own node's clock
+            assert isinstance(await old.put(b"k", b"v"), Results)
+            await asyncio.sleep(2.5)
+        monkeypatch.setattr(old.environment.clock, "_ahead_ms", old_ahead)
+        monkeypatch.setattr(new.environment.clock, "_ahead_ms", new_ahead)
+        await asyncio.sleep(30)
+        issued_at = old.router.stamp_ms()
+        old.replica.raw.transfer_leader(new.replica.replica_id)
+        old.host.mark(old.replica)
+        await world.until(lambda: world.leaders() == [new])
+        put = Put(1, b"k", b"w")
+        answer = await mutate_shard(new, put, shard=SHARD, version=1, session=b"s" * 16, issued_at=issued_at)
+        assert isinstance(answer, Results)
+        assert answer.results == [4]
+
+
+def test_a_client_cannot_move_the_time_past_that_of_most_nodes() -> None:
+    assert ClusterTime(ClockAt(WALL)).for_writes(WALL, WALL + HOUR) == WALL
+
+
+def test_the_time_for_clients_has_not_expired_in_a_shard_that_is_ahead() -> None:
+    assert ClusterTime(ClockAt(WALL)).for_clients([WALL, WALL + HOUR], WALL + HOUR) == WALL + HOUR - 300_000
