@@ -214,9 +214,7 @@ async def test_ipv6_and_names_are_resolved() -> None:
         pytest.skip("no IPv6 here")
     two = Node("n2", host="::1", seeds=[one.address])
     await start_all(one, two)
-    rtts = [view.rtt for view in one.driver.members() if view.member.name == "n2"]
-    await until(lambda: any(view.rtt is not None for view in one.driver.members()))
-    assert rtts
+    await until(lambda: any(view.rtt is not None for view in one.driver.members() if view.member.name == "n2"))
     await stop_all(one, two)
 
 
@@ -363,7 +361,7 @@ async def test_refusals_are_told_once_a_minute(caplog: pytest.LogCaptureFixture)
 
 
 async def test_numbers_are_shown_as_metrics() -> None:
-    async with cluster(2) as (one, _two):
+    async with cluster(2) as (one, two):
         metrics = Metrics(node="n1", process=False)
         one.driver.add_gauges(metrics)
         one.driver._on_datagram(b"nonsense", ("127.0.0.1", 9))
@@ -371,7 +369,9 @@ async def test_numbers_are_shown_as_metrics() -> None:
         assert metrics.gauge("kvstore_gossip_refused") == {"size": 1}
         await until(lambda: metrics.gauge("kvstore_gossip_packets")["sent"] > 0)
         await until(lambda: metrics.gauge("kvstore_gossip_bytes")["received"] > 0)
-        assert metrics.gauge("kvstore_gossip_events")["push_pulls"] >= 0
+        joiner = Metrics(node="n2", process=False)
+        two.driver.add_gauges(joiner)
+        await until(lambda: joiner.gauge("kvstore_gossip_events")["push_pulls"] > 0)  # it joined with one
         assert metrics.gauge("kvstore_gossip_health") == {"score": 0}
         assert metrics.gauge("kvstore_gossip_send_errors") == {}
 

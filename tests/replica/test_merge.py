@@ -22,6 +22,7 @@ from kvstore.replica import flush
 from kvstore.replica.absorptions import Absorptions
 from kvstore.state.command import CommitMerge, PrepareMerge, Write, encode_payload
 from kvstore.storage.protocol import SnapshotHeader
+from kvstore.transport.protocol import GroupMessage
 from tests.replica.merges import Mergers
 from tests.replica.splits import (
     CHILD,
@@ -334,20 +335,29 @@ async def test_crash_between_the_flush_and_the_tombstone(monkeypatch: pytest.Mon
 
 
 @simulated
-async def test_a_source_that_knows_too_little_is_told_by_its_target() -> None:
+async def test_a_source_that_knows_too_little_is_told_by_its_target(monkeypatch: pytest.MonkeyPatch) -> None:
     """It holds the PrepareMerge, and hears from its own group no more."""
     async with World() as world:
         leader, mergers = await halves(world)
         follower = next(node for node in world.nodes.values() if node is not leader)
-        await freeze(world, mergers)
         replica = replica_of(follower, CHILD)
         assert replica is not None
-        await world.until(lambda: replica.raw.durable_index == replica.raw.last_index)
-        if replica.state is not None and replica.state.merging is not None:
-            pytest.skip("it has heard of it already")
-        with deaf_for(follower, CHILD):
-            mergers.delayed = set()
-            await world.until(lambda: is_whole(world))
+        await world.until(lambda: replica.raw.commit == leader.host.led(CHILD).raw.last_index)
+        before = replica.raw.commit
+        core = follower.host.core
+        deliver = core.on_messages
+
+        def without_new_commits(node: str, messages: list[GroupMessage]) -> None:
+            deliver(node, [one for one in messages if one.group != CHILD or one.message.commit <= before])
+
+        monkeypatch.setattr(core, "on_messages", without_new_commits)
+        await freeze(world, mergers)
+        await world.until(lambda: replica.raw.durable_index > before)
+        assert replica.raw.commit == before
+        assert not replica.merges.is_frozen
+        mergers.delayed = set()
+        await world.until(lambda: is_whole(world))
+        assert follower.environment.metrics.snapshots_installed == 0
         await assert_whole(world, 3, a=b"old", y=b"old")
 
 
