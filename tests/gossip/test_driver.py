@@ -131,15 +131,19 @@ async def test_a_restarted_receiver_refuses_what_others_have_seen() -> None:
         await three.stop()
         again = Node("n3", port=three.port, seeds=[one.address], secrets=(SECRET,), boots=2)
         await again.start()
-        await until(lambda: again.state("n2") == ALIVE)
-        await until(lambda: numbers_seen(again).get(two.id, (0, 0)) >= seen)
-        old = [datagram for number, datagram in enumerate(recorded, 1) if number <= min(seen[1], 20)]
-        before = again.driver.refused().get("replayed", 0)
-        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as replayer:
-            for datagram in old:
-                replayer.sendto(datagram, ("127.0.0.1", again.port))
-            await until(lambda: again.driver.refused().get("replayed", 0) >= before + len(old))
-        await again.stop()
+        try:
+            # A live datagram also raises the highest number seen, but only the push-pull rules out the lower ones.
+            await until(lambda: again.driver._push_pull.done > 0)
+            await until(lambda: again.state("n2") == ALIVE)
+            await until(lambda: numbers_seen(again).get(two.id, (0, 0)) >= seen)
+            old = [datagram for number, datagram in enumerate(recorded, 1) if number <= min(seen[1], 20)]
+            before = again.driver.refused().get("replayed", 0)
+            with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as replayer:
+                for datagram in old:
+                    replayer.sendto(datagram, ("127.0.0.1", again.port))
+                await until(lambda: again.driver.refused().get("replayed", 0) >= before + len(old))
+        finally:
+            await again.stop()
 
 
 def numbers_seen(node: Node) -> dict[str, tuple[int, int]]:
