@@ -156,6 +156,8 @@ class Births:
             # whose children begin with the term before and campaign for this one.
             voted = HardState(vote=replica_id)
         damaged_at = known.damaged_at if known is not None and not known.tombstone else 0
+        if not birth.leads:
+            damaged_at = damaged_at or self.core.rollback.mark_for_child(birth.parent, birth.state.conf_state)
         return log, LogWrite(
             group=group,
             identity=ReplicaIdentity(

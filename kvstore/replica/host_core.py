@@ -43,12 +43,13 @@ from kvstore.replica.read_rounds import ReadRounds, wants_round
 from kvstore.replica.reader import Reader
 from kvstore.replica.replica import Replica
 from kvstore.replica.requests import Deadlines
+from kvstore.replica.rollback import RollbackGuard
 from kvstore.replica.shared_rounds import ALL_GROUPS
 from kvstore.replica.turns import Turns
 from kvstore.state.shard_meta import BORN_TERM, FOUNDING_INDEX, FOUNDING_TERM
 from kvstore.storage.protocol import LogWrite
 from kvstore.transport.protocol import GroupMessage
-from raft import NO_REPLICA, AppendAck, Message, MessageType, Ready, Role, StepRefused
+from raft import NO_REPLICA, AppendAck, LogLost, Message, MessageType, Ready, Role, StepRefused
 
 VOTE_REQUESTS = (MessageType.VOTE, MessageType.PRE_VOTE)
 LEADER_MESSAGES = (MessageType.APPEND, MessageType.HEARTBEAT, MessageType.SNAPSHOT)
@@ -102,6 +103,7 @@ class HostCore:
         self.liveness = Liveness(silent_ticks_max=election_ticks)
         self.hibernation = Hibernation(self.replicas, self.liveness, election_ticks=election_ticks)
         self.turns = Turns(self.replicas)
+        self.rollback = RollbackGuard(environment, self.replicas, self.mark)
         self.news = CommitNews()
         self.read_rounds = ReadRounds(self.liveness)
         self.reader = Reader(self)
@@ -228,6 +230,9 @@ class HostCore:
         try:
             replica.raw.step(message)
         except StepRefused:
+            return
+        except LogLost as evidence:
+            self.rollback.on_log_lost(replica, evidence)
             return
         except DamagedRecord as error:
             replica.rot(error)

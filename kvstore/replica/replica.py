@@ -318,7 +318,9 @@ class Replica:
         if staged:
             held = self.merges.holds_requests
             jumps = self.stamps.jumps
-            stamp = self.stamps.next(self._wall_ms(), environment.clock.boot_ms())
+            issued_at = max([request.write.write.issued_at for request in staged])
+            wall_ms = environment.cluster_time.for_writes(self._wall_ms(), issued_at)
+            stamp = self.stamps.next(wall_ms, environment.clock.boot_ms())
             environment.metrics.clock_jumps += self.stamps.jumps - jumps
             now_ms = environment.clock.boot_ms()
             shed = self.proposals.shed

@@ -133,7 +133,7 @@ class ShardRouter:
         self._map = shard_map
         self._forwarder = forwarder
         environment.find_routes = self._find_routes
-        self._stamp_ms, self._stamped_at_ms = 0, -STAMP_AGE_MS  # as last looked at, and when: boot clock
+        self._stamps_ms, self._stamped_at_ms = (0, 0), -STAMP_AGE_MS  # as last looked at, and when: boot clock
         self.keyspaces = shard_map.keyspaces
         self.find_keyspace: Callable[[str], Awaitable[int]] = _unknown
         """The number of one that is not known here; raises NotFound."""
@@ -313,7 +313,7 @@ class ShardRouter:
             frame.version = route.version
         undated = False
         if isinstance(frame, Mutate) and frame.session and not frame.issued_at:
-            undated, frame.issued_at = True, self.stamp_ms()
+            undated, frame.issued_at = True, self._stamps()[1]  # an earlier one would expire the idempotency key early
         loop = asyncio.get_running_loop()
         deadline = loop.time() + frame.timeout_ms / 1_000
         pause = RETRY_SECONDS_MIN
@@ -444,16 +444,21 @@ class ShardRouter:
         self._map.close()
 
     def stamp_ms(self) -> int:
-        """What an entry proposed now would be stamped with, by the shard here that is furthest; of a moment ago, since
-        every request asks, and to look takes a millisecond where there are a thousand shards."""
-        now_ms = self._environment.clock.boot_ms()
-        if not 0 <= now_ms - self._stamped_at_ms < STAMP_AGE_MS:
-            self._stamp_ms, self._stamped_at_ms = self._look_at_stamps(), now_ms
-        return self._stamp_ms
+        """What a client counts `issued_at` from until a shard has answered it."""
+        return self._stamps()[0]
 
-    def _look_at_stamps(self) -> int:
-        stamps = [replica.stamp_now() for replica in self._host.core.replicas.values() if replica.state is not None]
-        return max(stamps, default=0) or self._environment.clock.wall_ms()
+    def _stamps(self) -> tuple[int, int]:
+        """(the stamp for clients, that of the local shard furthest ahead). Cached: a thousand shards take 1 ms."""
+        environment = self._environment
+        now_ms = environment.clock.boot_ms()
+        if not 0 <= now_ms - self._stamped_at_ms < STAMP_AGE_MS:
+            replicas = self._host.core.replicas.values()
+            stamps = [one.stamp_now() for one in replicas if one.state is not None]
+            applied = max([one.state.stamp for one in replicas if one.state is not None], default=0)
+            furthest = max(stamps, default=0) or environment.clock.wall_ms()
+            self._stamps_ms = (environment.cluster_time.for_clients(stamps, applied), furthest)
+            self._stamped_at_ms = now_ms
+        return self._stamps_ms
 
 
 def overloaded(replica: Replica, frame: Mutate | Read) -> Refused | None:

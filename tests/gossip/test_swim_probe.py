@@ -173,7 +173,8 @@ def test_poor_health_gives_more_time() -> None:
     assert core.swim.health == 0
     core.hear(member(0, core.swim.me.incarnation, SUSPECT))
     probed(core)
-    assert core.advance(0.49) == [] or core.swim.counters.indirect == 0
+    core.advance(0.49)
+    assert core.swim.counters.indirect == 0
     core.advance(0.5)
     assert core.swim.counters.indirect == 0, "the timeout is twice as long"
     core.advance(0.1)

@@ -32,6 +32,7 @@ from kvstore.base.errors import (
 from kvstore.base.operations import DeleteRange, Failure, Get, Put, Scan
 from kvstore.base.shards import Route
 from kvstore.base.stream import Mutate, Read, Refused, Results
+from kvstore.replica.cluster_time import ClusterTime
 from kvstore.replica.environment import Environment, NodeAddress, NodeAddresses
 from kvstore.replica.host_core import HostCore
 from kvstore.replica.host_driver import HostDriver
@@ -100,6 +101,7 @@ class Place:
                 boot_ms=lambda: int(asyncio.get_running_loop().time() * 1_000), wall_ms=lambda: AHEAD_MS
             ),
         )
+        self.environment.cluster_time = ClusterTime(self.environment.clock)
         self.core = SimpleNamespace(replicas={}, routes_anew={}, environment=self.environment)
         self.host = SimpleNamespace(core=self.core, leads=lambda shard: False)
 

@@ -31,13 +31,11 @@ def test_no_more_than_the_rate_and_the_burst(asked: list[tuple[int, float]]) -> 
     rate, burst = 1_000.0, 500.0
     bucket = TokenBucket(rate=rate, burst=burst)
     now, sent = 0.0, 0
-    largest = max(amount for amount, _ in asked)
     for amount, idle in asked:
         delay = bucket.reserve(amount, now=now)
         now += delay  # the sender waits that long, then sends
         sent += amount
-        assert sent <= rate * now + burst + 1e-6 or delay == 0
-        assert sent <= rate * now + burst + largest + 1e-6
+        assert sent <= rate * now + burst + 1e-6
         now += idle
 
 
