@@ -273,9 +273,8 @@ class StreamSession:
         else:
             self._greeted = True
             self.client = frame.client[:128]
-            self._push(
-                Welcome(STREAM_PROTOCOL, self._node, self._cluster, self._router.stamp_ms(), asdict(self._limits))
-            )
+            stamp, limits = self._router.stamp_ms(), asdict(self._limits)
+            self._push(Welcome(STREAM_PROTOCOL, self._node, self._cluster, stamp, limits, forwards=True))
 
     def _on_simple(self, frame: Request) -> None:
         """A frame that is answered here and now."""

@@ -20,6 +20,9 @@ from kvstore.base.shards import Route
 LINEARIZABLE = -1
 """`Read.max_staleness_ms` of a read that sees every write that was answered before it began."""
 
+FRAME_ENVELOPE_BYTES = 128
+"""Upper bound on what a Mutate or Read adds to its operations: 11 numbers of 9 bytes, the session and a flag."""
+
 KeyspaceNumber = Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)]
 """0 = not told."""
 
@@ -31,7 +34,7 @@ class Hello(msgspec.Struct, array_like=True, tag=1, gc=False):
     client: str = ""  # name and version, for logs
 
 
-class Mutate(msgspec.Struct, array_like=True, tag=2, gc=False):
+class Mutate(msgspec.Struct, array_like=True, tag=2, gc=False, omit_defaults=True):
     """Mutations of one shard, each a command of its own, taken together or refused together before the proposal."""
 
     id: int
@@ -43,9 +46,10 @@ class Mutate(msgspec.Struct, array_like=True, tag=2, gc=False):
     issued_at: int  # ms stamp of the first sending
     operations: msgspec.Raw
     keyspace: KeyspaceNumber = 0  # finds the keys' shards where the one that is asked for is unknown
+    forward: bool = False  # a node that does not lead the shard passes the frame on instead of refusing it
 
 
-class Read(msgspec.Struct, array_like=True, tag=3, gc=False):
+class Read(msgspec.Struct, array_like=True, tag=3, gc=False, omit_defaults=True):
     id: int
     shard: int
     version: int
@@ -53,6 +57,7 @@ class Read(msgspec.Struct, array_like=True, tag=3, gc=False):
     max_staleness_ms: int  # LINEARIZABLE, or how old the answer may be
     operations: msgspec.Raw
     keyspace: KeyspaceNumber = 0  # as in Mutate
+    forward: bool = False
 
 
 class GetRoutes(msgspec.Struct, array_like=True, tag=4, gc=False):
@@ -79,6 +84,7 @@ class Welcome(msgspec.Struct, array_like=True, tag=1):
     cluster: str
     stamp: int  # ms; what issued_at is counted from
     limits: dict[str, int]
+    forwards: bool = False  # the node honours `forward` in Mutate and Read
 
 
 class Results(msgspec.Struct, array_like=True, tag=2):

@@ -19,9 +19,10 @@ import msgspec
 from kvstore.base.errors import Invalid, KVError, TooLarge
 from kvstore.base.operations import encode
 from kvstore.base.shards import Route
-from kvstore.base.stream import LINEARIZABLE, Mutate, Read
+from kvstore.base.stream import FRAME_ENVELOPE_BYTES, LINEARIZABLE, Mutate, Read
 from kvstore.client.held import key_of
-from kvstore.client.link import FRAME_ENVELOPE_BYTES, Flight, Link, timeout_ms
+from kvstore.client.link import Flight, Link, timeout_ms
+from kvstore.client.nodes import needs_forwarding
 from kvstore.client.pending import MUTATION, UNSTAMPED, Pending
 from kvstore.client.routes import RouteTable
 from kvstore.client.session import SeqBlock, Session
@@ -219,6 +220,8 @@ class Batcher:
             )
         else:
             frame = Read(0, route.id, route.version, remaining_ms, mode, operations, route.keyspace)
+        if route.leader != link.node:
+            frame.forward = needs_forwarding(link, route, any_replica=mode >= 0 and pendings[0].attempts == 0)
         flight = Flight(pendings=pendings, route=route, mode=mode, earliest=min(deadlines), block=block, fresh=fresh)
         link.submit(flight, frame)
         self._submitted[link] = None

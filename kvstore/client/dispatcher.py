@@ -33,6 +33,7 @@ from kvstore.client.routes import RouteTable
 from kvstore.client.session import Session
 
 SWEEP_SECONDS_MIN = 0.005
+REDIAL_MISSES = 20  # about one second of looking for a leader
 DIVISOR = 8  # a refused frame of 4,096 operations is taken apart into single ones in four rounds
 
 
@@ -160,6 +161,8 @@ class Dispatcher:
             link = self.nodes.to_read(route)
         else:
             link = self.nodes.to_lead(route, pace.misses if pace is not None else 0)
+        if link is not None and pace is not None and pace.misses >= REDIAL_MISSES and self._redial(link):
+            pace.misses, link = 0, None
         if link is None:
             self._miss(route, pendings, now, news=False)
             return None
@@ -173,6 +176,14 @@ class Dispatcher:
             return link
         self._watch_deadlines(pendings)
         return None
+
+    def _redial(self, link: Link) -> bool:
+        """Drop the connection if it may go through a load balancer, which can pick a better node next time. Never with
+        frames in flight: their outcome would become unknown."""
+        if link.flights or link.address in self._members or not self.nodes.is_only_entry(link):
+            return False
+        link.drop("the node did not reach the leader")
+        return True
 
     def on_sent(self, flight: Flight) -> None:
         if not self._keeper.used:
@@ -240,14 +251,22 @@ class Dispatcher:
         if self._cluster is None:
             self._cluster = link.welcome.cluster
         elif self._cluster != link.welcome.cluster:
-            raise ConnectionLost(f"it belongs to another cluster ({link.welcome.cluster}, not {self._cluster})")
+            raise ConnectionLost(
+                f"it belongs to another cluster ({link.welcome.cluster}, not {self._cluster}): "
+                "if the cluster was restored or replaced, create a new client or restart the program"
+            )
         limits = link.welcome.limits
         self.value_bytes_max = limits.get("value_bytes_max", self.value_bytes_max)
         self.batch_operations_max = limits.get("batch_operations_max", self.batch_operations_max)
         self.nodes.on_open(link)
-        if link.queued:
-            queued, link.queued = link.queued, []
-            self._again(queued)
+        self._requeue(link)
+
+    def on_slow(self, link: Link) -> None:
+        self._requeue(link)
+
+    def _requeue(self, link: Link) -> None:
+        queued, link.queued = link.queued, []
+        self._again(queued)
 
     def on_results(self, link: Link, flight: Flight, reply: Results) -> None:
         results: list[Any] = reply.results
@@ -309,6 +328,10 @@ class Dispatcher:
         news = not same or (after is not None and self._elsewhere(after, link))
         if not news and reply.code == Code.STALE_ROUTE:
             self.refresh()
+        if not news and not link.forwards and reply.code in (Code.NOT_LEADER, Code.STALE_ROUTE):
+            leader = None if after is None else self.nodes.leader(after)
+            if leader is not None and leader.error is not None and not leader.is_open:
+                error.message += f" ({leader.error.message}; {link.node} needs version 0.3 to forward to the leader)"
         self._on_refusal(flight, flight.pendings, error, news=news, crowd=len(flight.pendings))
 
     def _elsewhere(self, route: Route, link: Link) -> bool:

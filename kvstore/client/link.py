@@ -46,6 +46,7 @@ from kvstore.client.retry import error_of
 from kvstore.client.session import SeqBlock
 
 DIAL_SECONDS_MAX = 1.5  # connection and greeting together
+DIAL_PATIENCE_SECONDS = 0.25  # operations wait this long for a connection before they try another node
 PING_SECONDS = 0.5
 SILENCE_SECONDS = 1.5  # below the time of an election, so that the client is ready when a new leader is
 SLOW_BYTES_PER_SECOND = 1 * MIB  # a network slower than this may be taken for a silent node
@@ -53,7 +54,6 @@ RECONNECT_SECONDS_MIN = 0.02
 RECONNECT_SECONDS_MAX = 1.0
 FLIGHTS_MAX = 256  # frames under way; far below what a server allows, and more only makes them smaller
 FLIGHT_BYTES_MAX = 16 * MIB
-FRAME_ENVELOPE_BYTES = 128  # around the operations: at most 11 numbers of 9 bytes and the session
 READ_REPLY_BYTES = MIB  # a frame of reads asks for about this much
 SCAN_REPLY_BYTES = MIB // 8  # one of scans: a whole frame is answered at once, and their many small records take long
 
@@ -101,6 +101,9 @@ class LinkOwner(Protocol):
     def on_open(self, link: Link) -> None:
         """There is room: `link.queued` can be sent. Raises ConnectionLost when this node is not to be used."""
 
+    def on_slow(self, link: Link) -> None:
+        """Connecting continues, but `link.queued` should not wait for it."""
+
     def on_results(self, link: Link, flight: Flight, reply: Results) -> None: ...
     def on_refused(self, link: Link, flight: Flight, reply: Refused) -> None: ...
     def on_released(self, route: Route, pendings: list[Pending], mode: int) -> None:
@@ -142,6 +145,7 @@ class Link:
         self._spawn = spawn
         self._task: asyncio.Task[None] | None = None
         self._retry_at = 0.0  # loop time
+        self._slow = False  # a connection attempt has exceeded DIAL_PATIENCE_SECONDS
         self._last_id = 0
         self._stamp = 0  # ms, as last heard
         self._stamp_at = 0.0  # loop time of hearing it
@@ -164,8 +168,13 @@ class Link:
 
     @property
     def usable(self) -> bool:
-        """Open, or worth waiting for: it has not failed yet."""
-        return self.state is State.OPEN or (self.failures == 0 and self.state is not State.CLOSED)
+        """Open, or worth waiting for: it has neither failed nor been slow to connect."""
+        return self.state is State.OPEN or (self.failures == 0 and not self._slow and self.state is not State.CLOSED)
+
+    @property
+    def forwards(self) -> bool:
+        """Connected to a node that can pass frames on to other nodes."""
+        return self.state is State.OPEN and self.welcome is not None and self.welcome.forwards
 
     @property
     def has_room(self) -> bool:
@@ -278,6 +287,7 @@ class Link:
         """One connection, from dialling to its end. Cancelled, it only closes it: the state is the canceller's."""
         connection: Connection | None = None
         writer: asyncio.Task[None] | None = None
+        patience = self._loop.call_later(DIAL_PATIENCE_SECONDS, self._on_slow)
         try:
             async with asyncio.timeout(DIAL_SECONDS_MAX):
                 connection = await self._connector.dial(self.address)
@@ -292,11 +302,17 @@ class Link:
         except (ConnectionLost, Invalid) as error:
             self._fail(Unavailable(f"{self.address}: {error}"))
         finally:
+            patience.cancel()
             if writer is not None:
                 writer.cancel()
                 await asyncio.wait((writer,))
             if connection is not None:
                 await connection.close()
+
+    def _on_slow(self) -> None:
+        if self.state is State.CONNECTING:
+            self._slow = True
+            self._owner.on_slow(self)
 
     async def _greet(self, connection: Connection) -> Welcome:
         await connection.send(encode([Hello(STREAM_PROTOCOL, f"kvstore-python/{__version__}")]))

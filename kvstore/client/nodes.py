@@ -16,6 +16,16 @@ from kvstore.base.shards import Route
 from kvstore.client.link import Link, State
 
 
+def needs_forwarding(link: Link, route: Route, *, any_replica: bool) -> bool:
+    """Whether a node that is not the route's leader should pass the frame on. While no leader is known, a replica is
+    asked without forwarding: its refusal names the leader, which the client may be able to reach directly."""
+    if not link.forwards:
+        return False
+    if all(node != link.node for node, _, _ in route.replicas):
+        return True
+    return route.leader is not None and not any_replica
+
+
 class Nodes:
     def __init__(self, endpoints: tuple[str, ...], *, make: Callable[[str], Link], rng: random.Random) -> None:
         self._make = make
@@ -60,19 +70,29 @@ class Nodes:
         return self._links[route.address]
 
     def to_lead(self, route: Route, misses: int) -> Link | None:
-        """Whom to ask for the shard's leader to act: the leader, or in turn the others, who may know it."""
+        """Whom to ask for the shard's leader to act: the leader, or in turn the others, who may know or reach it."""
         leader = self.leader(route)
-        if leader is not None:
-            if leader.usable:
-                return leader
-            leader.wake()
-        return self._in_turn(self._others(route, leader), misses)
+        if leader is None:
+            return self._in_turn(self._others(route, None), misses)
+        if leader.usable:
+            return leader
+        leader.wake()
+        for endpoint in self._endpoints:  # one of them may be the leader under another address
+            self._links[endpoint].wake()
+        # Connected nodes come first: if the leader's address is unreachable, the other replicas' may be too.
+        others = self._others(route, leader)
+        relays = [link for link in others if link.forwards] or [link for link in self._open.values() if link.forwards]
+        return self._in_turn(list(dict.fromkeys(relays + others)), misses)
 
     def to_read(self, route: Route) -> Link | None:
         """Any replica, for a stale read; a connected one first."""
-        replicas = self._others(route, None)
-        opened = [link for link in replicas if link.is_open]
-        return self._rng.choice(opened) if opened else self._in_turn(replicas, 0)
+        opened = [self._open[node] for node, _, _ in route.replicas if node in self._open]
+        return self._rng.choice(opened) if opened else self._in_turn(self._others(route, None), 0)
+
+    def is_only_entry(self, link: Link) -> bool:
+        """Whether this is a connected endpoint and no other node can be used."""
+        usable = [other for other in self._links.values() if other.usable]
+        return link.is_open and link.address in self._endpoints and usable == [link]
 
     def to_ask(self) -> list[Link]:
         """All, in the order in which they should be asked for routes: connected, untried, failed."""

@@ -1,4 +1,4 @@
-"""The one hop: a frame of REST's goes to the shard's leader over that node's client stream.
+"""The one hop: a frame from REST or the relay goes to the shard's leader over that node's client stream.
 
 Invariant: a frame whose message may have left is never sent again from here; the caller decides by its session.
 Invariant: what waits for an answer is bounded by CLIENT_FRAMES_MAX a node; every wait ends with the frame's deadline.
@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Coroutine
+from typing import Any
 
 import aiohttp
 import msgspec
@@ -67,7 +69,14 @@ class Forwarder:
         self._links: dict[str, Link] = {}
         self._opening: dict[str, asyncio.Lock] = {}
         self._failures: dict[str, tuple[float, str]] = {}  # the last one of each address: loop time, and why
+        self._tasks: dict[asyncio.Task[None], None] = {}  # ordered, so that simulations are repeatable
         self._closed = False
+
+    def spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run `work` in the background; `close` cancels it."""
+        task = asyncio.get_running_loop().create_task(work)
+        self._tasks[task] = None
+        task.add_done_callback(self._tasks.pop)
 
     async def ask(self, address: str, frame: Mutate | Read) -> Results | Refused:
         """Send the frame once. Raises Unavailable (not sent, definite) or Timeout (may have happened)."""
@@ -142,6 +151,10 @@ class Forwarder:
 
     async def close(self) -> None:
         self._closed = True
+        for task in self._tasks:
+            task.cancel()
+        if self._tasks:
+            await asyncio.wait(self._tasks)
         for link in self._links.values():
             await link.close()
         if self._session is not None:

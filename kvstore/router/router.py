@@ -47,6 +47,7 @@ from kvstore.replica.requests import ReplyTo, answered, refusal
 from kvstore.replica.routes import routes_of_keys
 from kvstore.router.attempts import error_of, may_retry, misdated, moved
 from kvstore.router.forward import Forwarder
+from kvstore.router.relay import Relay
 from kvstore.router.shard_map import ShardMap
 
 RETRY_SECONDS_MIN = 0.01
@@ -129,6 +130,7 @@ class ShardRouter:
         self._limits = environment.config.limits
         self._map = shard_map
         self._forwarder = forwarder
+        self._relay = Relay(shard_map, forwarder, self._limits)
         environment.find_routes = self._find_routes
         self._stamp_ms, self._stamped_at_ms = 0, -STAMP_AGE_MS  # as last looked at, and when: boot clock
         self.keyspaces = shard_map.keyspaces
@@ -138,7 +140,9 @@ class ShardRouter:
     # -- the stream's way ------------------------------------------------------------------------------------------
 
     def mutate(self, frame: Mutate, reply: ReplyTo) -> None:
-        """Stage at the local replica or refuse."""
+        """Stage at the local replica, forward on request, or refuse."""
+        if frame.forward and self._relayed(frame, reply):
+            return
         replica = self._host.core.replicas.get(frame.shard)
         if replica is None or replica.state is None:
             reply(self._elsewhere(frame))
@@ -162,7 +166,9 @@ class ShardRouter:
         _stage(self._host, replica, frame, operations, reply)
 
     def read(self, frame: Read, reply: ReplyTo) -> None:
-        """Read at the local replica or refuse."""
+        """Read at the local replica, forward on request, or refuse."""
+        if frame.forward and self._relayed(frame, reply):
+            return
         replica = self._host.core.replicas.get(frame.shard)
         if replica is None or replica.state is None:
             reply(self._elsewhere(frame))
@@ -177,6 +183,23 @@ class ShardRouter:
             reply(refusal(frame.id, error.code, error.message))
             return
         _await_read(self._host, replica, frame, operations, reply)
+
+    def _relayed(self, frame: Mutate | Read, reply: ReplyTo) -> bool:
+        """Pass the frame on. False if this node leads the shard or knows no better node, and must answer itself."""
+        route = self._map.get(frame.shard)
+        if route is None or route.keyspace == SYSTEM_KEYSPACE or self._host.leads(route.id):
+            return False
+        try:
+            address = self._elsewhere_of(route, usable=self._has_replica(route.id))
+        except Unavailable:
+            return False
+        self._environment.metrics.stream_forwarded += 1
+        self._relay.send(address, frame, reply)
+        return True
+
+    def _has_replica(self, shard: int) -> bool:
+        replica = self._host.core.replicas.get(shard)
+        return replica is not None and replica.state is not None and not replica.failed
 
     def begin_reads(self) -> None:
         self._host.begin_reads()
@@ -366,9 +389,8 @@ class ShardRouter:
         frame = msgspec.structs.replace(
             frame, shard=route.id, version=route.version, timeout_ms=timeout_ms, keyspace=keyspace
         )
-        replica = self._host.core.replicas.get(route.id)
         stale = isinstance(frame, Read) and frame.max_staleness_ms >= 0
-        usable = replica is not None and replica.state is not None and not replica.failed
+        usable = self._has_replica(route.id)
         if usable and (stale or self._host.leads(route.id)):
             return await self.ask_here(frame)
         address = self._elsewhere_of(route, usable=usable)

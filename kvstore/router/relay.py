@@ -1,0 +1,92 @@
+"""Forwards stream frames for clients that cannot reach a shard's leader themselves.
+
+Invariant: a frame is forwarded once, with the client's session, sequence numbers and timestamp. Only the client
+           retries, so exactly-once execution does not depend on the path.
+Invariant: the forwarded frame has `forward` cleared, so it takes one hop and cannot loop.
+Invariant: a refusal made here is definite only if the frame never left this node.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+import msgspec
+
+from kvstore.base.errors import Code, KVError, Unavailable
+from kvstore.base.limits import CLIENT_FRAMES_MAX, MIB, Limits
+from kvstore.base.stream import FRAME_ENVELOPE_BYTES, Mutate, Read, Refused, Results
+from kvstore.replica.requests import ReplyTo, refusal
+from kvstore.router.forward import Forwarder
+from kvstore.router.shard_map import ShardMap
+
+BYTES_MAX = 64 * MIB  # of frames in flight, over all clients
+LEADER_CHECK_SECONDS = 0.05
+ATTEMPT_MS_MAX = 2_000  # leaves the client time to try another node if this one is cut off from the leader
+
+
+class Relay:
+    def __init__(self, shard_map: ShardMap, forwarder: Forwarder, limits: Limits) -> None:
+        self._map = shard_map
+        self._forwarder = forwarder
+        self._limits = limits
+        self._frames = 0
+        self._bytes = 0
+
+    def send(self, address: str, frame: Mutate | Read, reply: ReplyTo) -> None:
+        """Calls `reply` once, unless this node stops first."""
+        size = len(frame.operations) + FRAME_ENVELOPE_BYTES
+        if size > self._limits.request_bytes_max:  # the leader would close a connection that other clients share
+            reply(refusal(frame.id, Code.TOO_LARGE, "the frame is too large to forward"))
+        elif self._frames >= CLIENT_FRAMES_MAX or self._bytes >= BYTES_MAX:
+            reply(refusal(frame.id, Code.OVERLOADED, "too many requests are being forwarded"))
+        else:
+            self._frames += 1
+            self._bytes += size
+            self._forwarder.spawn(self._relay(address, frame, reply, size))
+
+    async def _relay(self, address: str, frame: Mutate | Read, reply: ReplyTo, size: int) -> None:
+        try:
+            answer = await self._ask(address, frame)
+        except Unavailable as error:
+            self._map.forget_leader(frame.shard, address)
+            answer = self._redirect(frame, error.message, definite=True)
+        except TimeoutError:
+            answer = self._redirect(frame, "the leader changed while the request was forwarded", definite=False)
+        except KVError as error:
+            answer = refusal(frame.id, error.code, error.message, definite=error.definite)
+        finally:
+            self._frames -= 1
+            self._bytes -= size
+        if isinstance(answer, Refused) and answer.code == Code.TIMEOUT:  # makes the client try other nodes, too
+            answer = self._redirect(frame, f"the leader at {address} did not answer", definite=answer.definite)
+        answer.id = frame.id
+        reply(answer)
+
+    async def _ask(self, address: str, frame: Mutate | Read) -> Results | Refused:
+        """Raises TimeoutError as soon as another node leads: a paused leader keeps its connections open."""
+        loop = asyncio.get_running_loop()
+        repeatable = isinstance(frame, Read) or bool(frame.session)
+        timeout_ms = max(1, min(frame.timeout_ms, ATTEMPT_MS_MAX if repeatable else self._limits.deadline_ms_max))
+        hop = msgspec.structs.replace(frame, forward=False, timeout_ms=timeout_ms)
+
+        def check_leader() -> None:
+            nonlocal timer
+            route = self._map.get(frame.shard)
+            if route is not None and route.address not in (None, address):
+                wait.reschedule(loop.time())
+            else:
+                timer = loop.call_later(LEADER_CHECK_SECONDS, check_leader)
+
+        async with asyncio.timeout(None) as wait:
+            timer = loop.call_later(LEADER_CHECK_SECONDS, check_leader)
+            try:
+                answer = await self._forwarder.ask(address, hop)
+            finally:
+                timer.cancel()
+        if isinstance(answer, Refused):
+            self._map.learn(answer.routes)
+        return answer
+
+    def _redirect(self, frame: Mutate | Read, message: str, *, definite: bool) -> Refused:
+        route = self._map.get(frame.shard)
+        return refusal(frame.id, Code.NOT_LEADER, message, definite=definite, routes=() if route is None else (route,))
