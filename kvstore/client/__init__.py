@@ -29,7 +29,7 @@ from kvstore.base.shards import Route
 from kvstore.client.answers import StaleRead
 from kvstore.client.batch import BatchBuilder, BatchConflict
 from kvstore.client.client import Client, ReadMode
-from kvstore.client.connection import Connection, ConnectionLost, Connector, WebSocketConnector
+from kvstore.client.connection import Connection, ConnectionLost, Connector, InvalidEndpoint, WebSocketConnector
 from kvstore.client.sync import SyncClient
 
 __all__ = [
@@ -48,6 +48,7 @@ __all__ = [
     "Found",
     "Get",
     "Invalid",
+    "InvalidEndpoint",
     "Item",
     "KVError",
     "NotFound",

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Iterable
+from functools import partial
 from operator import index
-from typing import Protocol, Self
+from typing import Any, Protocol, Self
 
 from kvstore.base.errors import Conflict, Invalid, TooLarge
 from kvstore.base.operations import Batch, BatchDone, Cas, Delete, Found, Get, Put, check_key
@@ -19,6 +20,10 @@ class BatchConflict(Conflict):
     def __init__(self, message: str, *, index: int, detail: Found | None) -> None:
         super().__init__(message, detail=detail)
         self.index = index
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """A process pool breaks on an exception that it cannot unpickle."""
+        return partial(type(self), index=self.index, detail=self.detail), self.args, self.__dict__
 
 
 class BatchOperations:

@@ -17,8 +17,9 @@ from __future__ import annotations
 
 import asyncio
 import random
+import sys
 from collections import deque
-from collections.abc import AsyncIterator, Coroutine, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Coroutine, Iterable, Iterator, Sequence
 from operator import index
 from types import TracebackType
 from typing import Any, Literal, Self, overload
@@ -54,10 +55,11 @@ from kvstore.client.batch import (
     make_batch,
     make_cas,
 )
-from kvstore.client.connection import Connector, WebSocketConnector, parse_endpoints
+from kvstore.client.connection import Connector, parse_endpoints
 from kvstore.client.dispatcher import Dispatcher, StaleAnswer
-from kvstore.client.keys import Key, Pairs, Value, range_of, to_bytes
+from kvstore.client.keys import Key, Pairs, Value, keys_of, pairs_of, range_of, range_to_delete, to_bytes
 from kvstore.client.pending import MUTATION, DeleteSpan, KeySet, Pending, ScanSpan, Shape
+from kvstore.client.runtime import NOT_OPEN, Runtime
 
 TIMEOUT_SECONDS = 5.0
 WAITING_MAX = 100_000  # operations of one client; past it calls raise Overloaded at once
@@ -70,7 +72,8 @@ ReadMode = Literal["linearizable", "stale"]
 
 
 class Client:
-    """A session with one keyspace of one cluster. To be used on one loop; any number of tasks may share it."""
+    """A session with one keyspace of one cluster. Any number of tasks may share it, in the process and on the event
+    loop that opened it; elsewhere calls raise RuntimeError."""
 
     def __init__(
         self,
@@ -86,7 +89,7 @@ class Client:
     ) -> None:
         """`endpoints`: HOST:PORT or http://HOST:PORT of some nodes, a list or one string with commas; the others are
         learned. `timeout`: seconds that one call may take, retries included. `max_staleness`: seconds, for read_mode
-        "stale". `connector` and `rng` are for simulations. Raises ValueError."""
+        "stale". `connector` and `rng` are for simulations. Raises ValueError (InvalidEndpoint for an endpoint)."""
         if not (timeout > 0 and max_staleness >= 0 and waiting_max >= 1):
             raise ValueError("timeout and waiting_max are positive, max_staleness is not negative")
         if read_mode not in ("linearizable", "stale"):
@@ -97,44 +100,47 @@ class Client:
         self._read_mode_ms = LINEARIZABLE if read_mode == "linearizable" else _staleness_ms(max_staleness)
         self._waiting_max = waiting_max
         self._connector = connector
-        self._rng = rng if rng is not None else random.SystemRandom()
-        self._dispatcher: Dispatcher | None = None
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._rng = rng
+        self._runtime: Runtime | None = None
 
     # -- life
     async def open(self) -> Self:
         """Begin to connect, in the background; the first call waits for it. `async with` does the same."""
-        if self._dispatcher is not None:
+        if self._runtime is not None:
             raise RuntimeError("the client was opened before")
         self._loop = asyncio.get_running_loop()
-        if self._connector is None:
-            self._connector = WebSocketConnector()
-        self._dispatcher = Dispatcher(
+        self._runtime = Runtime(
             self._endpoints,
             keyspace=self._keyspace,
             connector=self._connector,
             rng=self._rng,
-            loop=self._loop,
             waiting_max=self._waiting_max,
-            spawn=self._spawn,
         )
-        self._dispatcher.refresh()
         return self
 
     async def close(self) -> None:
         """End what is under way (as failed or unknown, as the case may be) and close the connections."""
-        dispatcher = self._dispatcher
-        if dispatcher is None or self._connector is None:
-            return
-        if not dispatcher.closed:
-            dispatcher.close(Unavailable("the client was closed"))
-        for task in self._tasks:
-            task.cancel()
-        try:
-            if self._tasks:
-                await asyncio.wait(self._tasks)
-        finally:
-            await self._connector.close()
+        if self._runtime is not None:
+            await self._runtime.close()
+
+    def __del__(self) -> None:
+        runtime = getattr(self, "_runtime", None)  # missing if __init__ raised
+        if runtime is not None and not sys.is_finalizing():
+            runtime.close_soon()
+
+    def __getstate__(self) -> dict[str, Any]:
+        """A pickle or deep copy holds the settings, never the session: the result is a client that is not open."""
+        if self._connector is not None:
+            raise TypeError("a client with a custom connector cannot be pickled or copied")
+        return {**self.__dict__, "_runtime": None, "_loop": None, "_rng": None}
+
+    def __copy__(self) -> Self:
+        """A shallow copy of an open client is that client."""
+        if self._runtime is not None:
+            return self
+        other = object.__new__(type(self))
+        other.__dict__.update(self.__dict__)
+        return other
 
     async def __aenter__(self) -> Self:
         return await self.open()
@@ -266,8 +272,7 @@ class Client:
         mode = self._mode(max_staleness)
 
         def submit() -> Iterator[tuple[asyncio.Future[Any], int]]:
-            for key in keys:
-                data = to_bytes(key)
+            for data in keys_of(keys):
                 yield self._submit_checked(Get(0, data), data, mode, timeout), 64
 
         results = await self._many(submit())
@@ -276,11 +281,9 @@ class Client:
     async def put_many(self, items: Pairs, *, timeout: float | None = None) -> list[int | KVError]:
         """Each put is on its own. One result an item, in their order: the revision, or the error of that item.
         The timeout is for each of them; the iterable is read as far as there is room for more."""
-        pairs: Iterable[tuple[Key, Value]] = items.items() if isinstance(items, Mapping) else items
 
         def submit() -> Iterator[tuple[asyncio.Future[Any], int]]:
-            for key, value in pairs:
-                data, stored = to_bytes(key), to_bytes(value)
+            for data, stored in pairs_of(items):
                 yield self._submit_checked(Put(0, data, stored), data, MUTATION, timeout), len(stored)
 
         results = await self._many(submit())
@@ -360,14 +363,14 @@ class Client:
         end: Key | None = None,
         *,
         prefix: Key | None = None,
+        all: bool = False,
         timeout: float | None = None,
     ) -> int:
         """Delete all keys of [start, end) or with the prefix; how many there were. Done in steps of at most 1,000 keys
         of a shard, each atomic; `timeout` is for each step. When a later step fails, the error's outcome is unknown,
-        and its `detail` is the number of keys deleted for certain."""
-        if prefix is None and (start is None or end is None):
-            raise Invalid('a delete-range needs prefix=, or start and end (b"" = no bound)')
-        rest: tuple[bytes, bytes] | None = range_of(prefix, start, end)
+        and its `detail` is the number of keys deleted for certain. `all=True` deletes every key of the keyspace; so
+        does an empty prefix, with a warning."""
+        rest: tuple[bytes, bytes] | None = range_to_delete(prefix, start, end, everything=all)
         deleted = 0
         while rest is not None:
             span = DeleteSpan(*rest)
@@ -393,11 +396,14 @@ class Client:
         return await self._running().fresh_routes(self._timeout if timeout is None else _time_left(timeout))
 
     # -- submitting
+    @property
+    def _dispatcher(self) -> Dispatcher | None:
+        return None if self._runtime is None else self._runtime.dispatcher
+
     def _running(self) -> Dispatcher:
-        dispatcher = self._dispatcher
-        if dispatcher is None or dispatcher.closed:
-            raise RuntimeError("the client is not open: use `async with Client(...)`")
-        return dispatcher
+        if self._runtime is None:
+            raise RuntimeError(NOT_OPEN)
+        return self._runtime.checked()
 
     def _change(
         self, dispatcher: Dispatcher, operation: Mutation, key: bytes, timeout: float | None
@@ -496,22 +502,6 @@ class Client:
         if not max_staleness >= 0:
             raise Invalid("max_staleness is not negative")
         return _staleness_ms(max_staleness)
-
-    # -- tasks
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        task = self._loop.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._on_task_done)
-        return task
-
-    def _on_task_done(self, task: asyncio.Task[None]) -> None:
-        """A task ends by itself or by being cancelled. Anything else is our own error: no call may hang for it."""
-        self._tasks.discard(task)
-        if task.cancelled() or (error := task.exception()) is None:
-            return
-        self._loop.call_exception_handler({"message": "the client failed", "exception": error, "task": task})
-        if self._dispatcher is not None and not self._dispatcher.closed:
-            self._dispatcher.abandon(Unavailable(f"the client failed: {error!r}"))
 
 
 def _time_left(timeout: float) -> float:

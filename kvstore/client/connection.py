@@ -10,13 +10,18 @@ Invariant: every failure of the network leaves this file as `ConnectionLost`; a 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+import ipaddress
+import re
+from collections.abc import Iterable, Sequence
 from typing import Protocol
 
 import aiohttp
 
 from kvstore.base.at_once import hand_over, room
+from kvstore.base.errors import Invalid
 from kvstore.base.limits import MIB, STREAM_REPLY_BYTES_MAX
+from kvstore.client.forks import make_socket
+from kvstore.client.resolver import DaemonResolver
 
 STREAM_PATH = "/v1/stream"
 CLOSE_SECONDS_MAX = 0.5  # a peer that does not answer the closing handshake is cut off then
@@ -104,7 +109,8 @@ class WebSocketConnector:
 
     async def dial(self, address: str) -> WebSocketConnection:
         if self._session is None:
-            self._session = aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0, ttl_dns_cache=10))
+            tcp = aiohttp.TCPConnector(limit=0, ttl_dns_cache=10, resolver=DaemonResolver(), socket_factory=make_socket)
+            self._session = aiohttp.ClientSession(connector=tcp)
         try:
             socket = await self._session.ws_connect(
                 f"ws://{address}{STREAM_PATH}",
@@ -125,22 +131,40 @@ class WebSocketConnector:
             self._session = None
 
 
+class InvalidEndpoint(Invalid, ValueError):
+    """An endpoint is not of the form HOST:PORT or http://HOST:PORT."""
+
+
+# USER:PASSWORD@ is sent as basic authentication, for a proxy in front of the nodes.
+_ENDPOINT = re.compile(
+    r"(?i:http://)?(?P<address>(?:[^\s/?#@\[\]]+@)?"
+    r"(?:[\w-]{1,63}(?:\.[\w-]{1,63})*\.?|\[(?P<ipv6>[\w:.%-]+)\]):(?P<port>[0-9]{1,5}))/*"
+)
+
+
 def parse_address(endpoint: str) -> str:
-    """HOST:PORT of an endpoint written as HOST:PORT or http://HOST:PORT. Raises ValueError."""
+    """HOST:PORT of an endpoint written as HOST:PORT or http://HOST:PORT. Raises InvalidEndpoint."""
     text = endpoint.strip()
-    if text.startswith("http://"):
-        text = text[len("http://") :]
-    text = text.rstrip("/")
-    host, colon, port = text.rpartition(":")
-    if not colon or not host or "/" in text or not port.isascii() or not port.isdigit() or not 0 < int(port) < 65_536:
-        raise ValueError(f"an endpoint is HOST:PORT or http://HOST:PORT, not {endpoint!r}")
-    return text
+    problem = f"an endpoint is HOST:PORT or http://HOST:PORT, not {endpoint!r}"
+    if text.lower().startswith(("https://", "wss://")):
+        raise InvalidEndpoint(f"TLS is not supported: {problem}")
+    match = _ENDPOINT.fullmatch(text)
+    if match is None or not 0 < int(match["port"]) < 65_536:
+        raise InvalidEndpoint(problem)
+    if match["ipv6"]:
+        try:
+            ipaddress.IPv6Address(match["ipv6"])
+        except ValueError:
+            raise InvalidEndpoint(problem) from None
+    return match["address"]
 
 
 def parse_endpoints(endpoints: str | Sequence[str]) -> tuple[str, ...]:
     """Addresses in the order given, without repetition; a string may hold several, separated by commas."""
-    parts = endpoints.split(",") if isinstance(endpoints, str) else list(endpoints)
-    addresses = tuple(dict.fromkeys(parse_address(part) for part in parts if part.strip()))
+    texts = list(endpoints) if isinstance(endpoints, Iterable) and not isinstance(endpoints, str) else [endpoints]
+    if not all(isinstance(text, str) for text in texts):
+        raise InvalidEndpoint(f"endpoints are a string or a list of strings like 'HOST:PORT', not {endpoints!r}")
+    addresses = tuple(dict.fromkeys(parse_address(part) for text in texts for part in text.split(",") if part.strip()))
     if not addresses:
-        raise ValueError("at least one endpoint is needed")
+        raise InvalidEndpoint("at least one endpoint is needed")
     return addresses

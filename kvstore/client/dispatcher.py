@@ -65,6 +65,7 @@ class Dispatcher:
         *,
         keyspace: str,
         connector: Connector,
+        session: Session,
         rng: random.Random,
         loop: asyncio.AbstractEventLoop,
         waiting_max: int,
@@ -81,12 +82,13 @@ class Dispatcher:
         self._spawn = spawn
         self._members: list[str] = []  # HOST:PORT of all nodes that are alive, as last told
         self._cluster: str | None = None  # id of the first node that welcomed us; a client never mixes two clusters
+        self._foreign: KVError | None = None  # set if the latest welcome came from another cluster
 
         def make(address: str) -> Link:
             return Link(address, connector=connector, owner=self, loop=loop, rng=rng, spawn=spawn)
 
         self.nodes = Nodes(endpoints, make=make, rng=rng)
-        self._session = Session(rng)
+        self._session = session
         self.batcher = Batcher(loop=loop, routes=self.routes, session=self._session, placer=self)
         self._paces: dict[int, Pace] = {}  # by shard, while its leader is looked for
         self._unrouted: list[Pending] = []
@@ -123,11 +125,13 @@ class Dispatcher:
             self.fail(pending, error)
         assert self.waiting == 0
 
-    def abandon(self, error: KVError) -> None:
-        """As `close`, after an error of our own: the books may be wrong, but no caller may be left waiting."""
+    def abandon(self, error: KVError, *, continued_elsewhere: bool = False) -> None:
+        """As `close`, after a bug or a fork: the counters may be wrong, but no caller may be left waiting.
+        `continued_elsewhere`: another process has the same operations, so even unsent mutations may take effect."""
         for pending in self._stop():
             if not pending.future.done():
-                pending.future.set_exception(final_error(error, uncertain=pending.uncertain))
+                uncertain = pending.uncertain or (continued_elsewhere and pending.mode == MUTATION)
+                pending.future.set_exception(final_error(error, uncertain=uncertain))
 
     def _stop(self) -> list[Pending]:
         """No more connections, no more timers; all operations, wherever they are."""
@@ -251,10 +255,13 @@ class Dispatcher:
         if self._cluster is None:
             self._cluster = link.welcome.cluster
         elif self._cluster != link.welcome.cluster:
-            raise ConnectionLost(
+            reason = (
                 f"it belongs to another cluster ({link.welcome.cluster}, not {self._cluster}): "
                 "if the cluster was restored or replaced, create a new client or restart the program"
             )
+            self._foreign = Unavailable(f"{link.address}: {reason}")
+            raise ConnectionLost(reason)
+        self._foreign = None
         limits = link.welcome.limits
         self.value_bytes_max = limits.get("value_bytes_max", self.value_bytes_max)
         self.batch_operations_max = limits.get("batch_operations_max", self.batch_operations_max)
@@ -538,6 +545,8 @@ class Dispatcher:
 
     def _too_late(self, pending: Pending) -> KVError:
         error = pending.error
+        if self._foreign is not None and not any(link.is_open for link in self.nodes):
+            return self._foreign
         if error is not None:
             return error
         if pending.mode != MUTATION and pending.mode != LINEARIZABLE:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+import warnings
+from collections.abc import Iterable, Iterator, Mapping, Set
 
 from kvstore.base.errors import Invalid, TooLarge
 from kvstore.base.limits import KEY_BYTES_MAX
@@ -11,6 +12,8 @@ Key = bytes | str
 Value = bytes | str
 Pairs = Mapping[str, Value] | Mapping[bytes, Value] | Mapping[Key, Value] | Iterable[tuple[Key, Value]]
 """Of put_many. A mapping is invariant in its keys, hence the three."""
+
+_STRINGS = (str, bytes, bytearray, memoryview)
 
 
 def to_bytes(text: bytes | str | bytearray | memoryview) -> bytes:
@@ -22,6 +25,40 @@ def to_bytes(text: bytes | str | bytearray | memoryview) -> bytes:
     if isinstance(text, (bytes, bytearray, memoryview)):  # a subclass of bytes could not be encoded
         return bytes(text)
     raise TypeError(f"a key or value is bytes or str, not {type(text).__name__}")
+
+
+def keys_of(keys: Iterable[Key]) -> Iterator[bytes]:
+    """Raises TypeError for a single string, which would be read character by character."""
+    if isinstance(keys, _STRINGS):
+        raise TypeError(f"expected a list of keys, not one {type(keys).__name__}: write [key]")
+    return map(to_bytes, keys)
+
+
+def pairs_of(items: Pairs) -> Iterator[tuple[bytes, bytes]]:
+    """Raises TypeError for anything but pairs, also for a string, dict or set of length 2, which would unpack."""
+    expected = "expected {key: value} or [(key, value), ...]"
+    if isinstance(items, _STRINGS):
+        raise TypeError(f"{expected}, not one {type(items).__name__}")
+    for pair in items.items() if isinstance(items, Mapping) else items:
+        if type(pair) is not tuple and isinstance(pair, (*_STRINGS, Mapping, Set)):
+            raise TypeError(f"{expected}, but an item is of type {type(pair).__name__}")
+        key, value = pair
+        yield to_bytes(key), to_bytes(value)
+
+
+def range_to_delete(prefix: Key | None, start: Key | None, end: Key | None, *, everything: bool) -> tuple[bytes, bytes]:
+    """The range named by the arguments of `delete_range`. A warning points at that method's caller."""
+    if not isinstance(everything, bool):  # the string "false" is true
+        raise TypeError(f"all is True or False, not {everything!r}")
+    if everything:
+        if (prefix, start, end) != (None, None, None):
+            raise Invalid("all=True cannot be combined with prefix, start or end")
+    elif prefix is None and (start is None or end is None):
+        raise Invalid('a delete-range needs prefix=, or start and end (b"" = no bound), or all=True')
+    bounds = range_of(prefix, start, end)
+    if prefix is not None and not prefix:
+        warnings.warn("an empty prefix deletes every key; if that is intended, use all=True", stacklevel=3)
+    return bounds
 
 
 def prefix_range(prefix: bytes) -> tuple[bytes, bytes]:
@@ -37,7 +74,7 @@ def range_of(prefix: Key | None, start: Key | None, end: Key | None) -> tuple[by
             raise Invalid("a range is given by prefix= or by start= and end=, not by both")
         first, last = prefix_range(to_bytes(prefix))
     else:
-        first, last = to_bytes(start or b""), to_bytes(end or b"")
+        first, last = b"" if start is None else to_bytes(start), b"" if end is None else to_bytes(end)
     if max(len(first), len(last)) > KEY_BYTES_MAX:
         raise TooLarge(f"a bound of the range has more than {KEY_BYTES_MAX} bytes")
     if last and first > last:

@@ -2,16 +2,17 @@
 
 Calls from several threads travel together like those of several tasks.
 
-Invariant: the loop's thread ends with `close()`; it is a daemon, so that a program that forgets it still ends.
-Invariant: in a forked process, where that thread is not, calls raise; they would wait for ever.
+Invariant: the loop's thread ends on `close()` or when the client is garbage collected, and never delays exit.
+Invariant: each process has its own thread, session and connections; a forked child creates them on its first call.
 Invariant: an interrupted call (Ctrl-C) is cancelled; a mutation may have taken effect nevertheless.
 """
 
 from __future__ import annotations
 
-import asyncio
-import threading
-from collections.abc import Coroutine, Iterable, Iterator, Mapping, Sequence
+import copy
+import sys
+import weakref
+from collections.abc import Coroutine, Iterable, Iterator, Sequence
 from types import TracebackType
 from typing import Any, Self, TypeVar, overload
 
@@ -32,7 +33,9 @@ from kvstore.client.client import (
     ReadMode,
 )
 from kvstore.client.connection import Connector
-from kvstore.client.keys import Key, Pairs, Value, range_of, to_bytes
+from kvstore.client.forks import process_key
+from kvstore.client.keys import Key, Pairs, Value, keys_of, pairs_of, range_of, range_to_delete
+from kvstore.client.loop_thread import SHUTTING_DOWN, LoopThread
 
 T = TypeVar("T")
 
@@ -64,7 +67,7 @@ class SyncClient:
         connector: Connector | None = None,
     ) -> None:
         """Open at once; close with `close()` or use `with`."""
-        self._client = Client(
+        self._template = Client(  # never opened; each process opens a copy
             endpoints,
             keyspace=keyspace,
             timeout=timeout,
@@ -73,31 +76,24 @@ class SyncClient:
             waiting_max=waiting_max,
             connector=connector,
         )
+        self._custom_connector = connector is not None
         self._closed = False
-        self._lock = threading.Lock()  # of _closed: two threads may close at once
-        self._loop = asyncio.new_event_loop()
-        self._thread = threading.Thread(target=self._run, name="kvstore-client", daemon=True)
-        self._thread.start()
-        try:
-            self._wait(self._client.open())
-        except BaseException:
-            self.close()
-            raise
+        self._opened: dict[tuple[int, int], tuple[Client, LoopThread]] = {}  # by process
+        self._open()
 
     # -- life
     def close(self) -> None:
-        """In a forked process: nothing, since thread and connections are those of the process that made them."""
-        if not self._thread.is_alive():
-            return
-        with self._lock:
-            if self._closed:
-                return
-            self._closed = True
-        try:
-            asyncio.run_coroutine_threadsafe(self._client.close(), self._loop).result()
-        finally:
-            self._loop.call_soon_threadsafe(self._loop.stop)
-            self._thread.join()
+        """End the calls in flight and close the connections of this process. Other processes are not affected."""
+        self._closed = True
+        if not sys.is_finalizing() and (opened := self._opened.get(process_key())) is not None:
+            opened[1].close()
+
+    def __getstate__(self) -> dict[str, Any]:
+        """A pickle or deep copy holds the settings, and opens its own session on its first call."""
+        return {**self.__dict__, "_opened": {}}
+
+    def __copy__(self) -> Self:
+        return self
 
     def __enter__(self) -> Self:
         return self
@@ -149,22 +145,21 @@ class SyncClient:
     ) -> SyncBatchBuilder | BatchDone:
         if operations is None:
             return SyncBatchBuilder(self)
-        return self._wait(self._client.batch(operations, timeout=timeout))
+        return self._wait(self._client.batch(list(operations), timeout=timeout))
 
     def get_many(
         self, keys: Iterable[Key], *, max_staleness: float | None = None, timeout: float | None = None
     ) -> list[bytes | KVError | None]:
-        return self._wait(self._client.get_many(list(keys), max_staleness=max_staleness, timeout=timeout))
+        return self._wait(self._client.get_many(list(keys_of(keys)), max_staleness=max_staleness, timeout=timeout))
 
     def put_many(self, items: Pairs, *, timeout: float | None = None) -> list[int | KVError]:
         """The iterable is read by the calling thread, so that it may use this client itself (to copy a scan)."""
         results: list[int | KVError] = []
         part: list[tuple[Key, Value]] = []
         size = 0
-        pairs: Iterable[tuple[Key, Value]] = items.items() if isinstance(items, Mapping) else items
-        for key, value in pairs:
+        for key, value in pairs_of(items):
             part.append((key, value))
-            size += len(to_bytes(value))
+            size += len(value)
             if len(part) == MANY_WINDOW or size > MANY_BYTES:
                 results += self._wait(self._client.put_many(part, timeout=timeout))
                 part, size = [], 0
@@ -237,37 +232,39 @@ class SyncClient:
         end: Key | None = None,
         *,
         prefix: Key | None = None,
+        all: bool = False,
         timeout: float | None = None,
     ) -> int:
-        return self._wait(self._client.delete_range(start, end, prefix=prefix, timeout=timeout))
+        first, last = range_to_delete(prefix, start, end, everything=all)
+        return self._wait(self._client.delete_range(first, last, timeout=timeout))
 
     def routes(self, *, timeout: float | None = None) -> list[Route]:
         return self._wait(self._client.routes(timeout=timeout))
 
     # -- the thread
-    def _wait(self, work: Coroutine[Any, Any, T]) -> T:
+    @property
+    def _client(self) -> Client:
         if self._closed:
-            work.close()
             raise RuntimeError("the client is closed")
-        if not self._thread.is_alive():
-            work.close()
-            raise RuntimeError("the client's thread is not in this process: make a client after the fork, not before")
-        future = asyncio.run_coroutine_threadsafe(work, self._loop)
-        try:
-            return future.result()
-        except BaseException:
-            future.cancel()  # of use when this thread was interrupted; otherwise it is done
-            raise
+        return self._open()[0]
 
-    def _run(self) -> None:
-        asyncio.set_event_loop(self._loop)
-        try:
-            self._loop.run_forever()
-        finally:
-            leftover = asyncio.all_tasks(self._loop)
-            for task in leftover:
-                task.cancel()
-            if leftover:
-                self._loop.run_until_complete(asyncio.wait(leftover))
-            self._loop.run_until_complete(self._loop.shutdown_asyncgens())
-            self._loop.close()
+    def _wait(self, work: Coroutine[Any, Any, T]) -> T:
+        return self._open()[1].call(work)
+
+    def _open(self) -> tuple[Client, LoopThread]:
+        """This process's client and thread. Takes no lock, which a fork could leave locked."""
+        if sys.is_finalizing():
+            raise RuntimeError(SHUTTING_DOWN)
+        process = process_key()
+        opened = self._opened.get(process)
+        if opened is None:
+            if self._opened and self._custom_connector:
+                raise RuntimeError("a custom connector cannot be used after a fork: create a new client in the child")
+            client = copy.copy(self._template)
+            thread = LoopThread(client, "kvstore-client")
+            opened = self._opened.setdefault(process, (client, thread))
+            if opened[1] is not thread or self._closed:  # another thread opened or closed first
+                thread.close()
+            else:
+                weakref.finalize(self, thread.stop).atexit = False  # atexit handlers may still use the client
+        return opened

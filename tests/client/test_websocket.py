@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-import os
 import signal
 import subprocess
 import sys
 import textwrap
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 
 import pytest
 from aiohttp import web
@@ -140,36 +139,6 @@ def test_a_scan_is_copied_with_the_same_synchronous_client() -> None:
         kv.close()
 
 
-FORKS = """
-    import os, sys
-    from kvstore.client import SyncClient
-
-    with SyncClient(sys.argv[1]) as kv:
-        kv.put("a", "1")
-        child = os.fork()
-        if child:
-            assert os.waitpid(child, 0)[1] == 0
-            assert kv.get("a") == b"1"
-        else:
-            try:
-                kv.get("a")
-            except RuntimeError as error:
-                assert "fork" in str(error)
-                with SyncClient(sys.argv[1]) as own:
-                    assert own.get("a") == b"1"
-"""
-
-
-def test_a_forked_process_is_told_to_make_its_own_client() -> None:
-    with served_in_a_thread(Cluster(1)) as addresses:
-        program = subprocess.Popen([sys.executable, "-c", textwrap.dedent(FORKS), addresses[0]], process_group=0)
-        try:
-            assert program.wait(20) == 0
-        finally:
-            with suppress(ProcessLookupError):
-                os.killpg(program.pid, signal.SIGKILL)
-
-
 @pytest.fixture
 def interruptible() -> Iterator[None]:
     """Whoever is started in the background by a shell without job control ignores SIGINT, and so would this process."""
@@ -214,8 +183,10 @@ def test_closing_from_another_thread_ends_waiting_calls() -> None:
 
 
 PROGRAM = """
-    import asyncio, sys
+    import asyncio, signal, sys
     from kvstore.client import Client
+
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job inherits SIG_IGN
 
     async def main() -> None:
         async with Client(sys.argv[1]) as kv:

@@ -1,0 +1,132 @@
+"""What an open client owns: its dispatcher, background tasks and connector, bound to one process and one event loop.
+
+Invariant: a session is used only by the process that created it.
+Invariant: nothing here refers to the `Client`, so a client that is dropped without `close` can be finalized.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+from collections.abc import Coroutine
+from contextlib import suppress
+from typing import Any
+
+from kvstore.base.errors import Unavailable
+from kvstore.client import forks
+from kvstore.client.connection import Connector, WebSocketConnector
+from kvstore.client.dispatcher import Dispatcher
+from kvstore.client.session import Session
+from kvstore.client.threads import thread_id
+
+NOT_OPEN = "the client is not open: use `async with Client(...)`"
+FORKED = "the client was opened before the fork: create a new Client in this process"
+OTHER_LOOP = "the client was opened on another event loop: create one Client per loop, or share a SyncClient"
+
+_closing: set[asyncio.Task[None]] = set()  # a loop holds its tasks only weakly
+
+
+class Runtime:
+    def __init__(
+        self,
+        endpoints: tuple[str, ...],
+        *,
+        keyspace: str,
+        connector: Connector | None,
+        rng: random.Random | None,
+        waiting_max: int,
+    ) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._pid: int | None = os.getpid()
+        self._thread_id = thread_id()
+        self._connector = WebSocketConnector() if connector is None else connector
+        self._tasks: set[asyncio.Task[None]] = set()
+        rng = rng or random.SystemRandom()
+        # Equal seeds must not give equal sessions on a real cluster.
+        session = Session(random.SystemRandom() if isinstance(self._connector, WebSocketConnector) else rng)
+        self.dispatcher = Dispatcher(
+            endpoints,
+            keyspace=keyspace,
+            connector=self._connector,
+            session=session,
+            rng=rng,
+            loop=self._loop,
+            waiting_max=waiting_max,
+            spawn=self._spawn,
+        )
+        forks.register(self)
+        self.dispatcher.refresh()
+
+    def checked(self) -> Dispatcher:
+        """The dispatcher, if the caller may use it. Raises RuntimeError."""
+        if self._pid != os.getpid():  # servers written in C may fork without running Python's hooks
+            raise RuntimeError(FORKED)
+        if self.dispatcher.closed:
+            raise RuntimeError(NOT_OPEN)
+        if asyncio.get_running_loop() is not self._loop:
+            raise RuntimeError(OTHER_LOOP)
+        return self.dispatcher
+
+    async def close(self) -> None:
+        if self._pid != os.getpid():
+            return
+        if self._loop.is_closed():
+            self.dispatcher.closed = True
+            await self._connector.close()
+        elif asyncio.get_running_loop() is self._loop:
+            await self._close()
+        elif self.dispatcher.closed:
+            return
+        elif self._loop.is_running():
+            await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self._close(), self._loop))
+        else:
+            raise RuntimeError(OTHER_LOOP)
+
+    async def _close(self) -> None:
+        if not self.dispatcher.closed:
+            self.dispatcher.close(Unavailable("the client was closed"))
+        for task in self._tasks:
+            task.cancel()
+        try:
+            if self._tasks:
+                await asyncio.wait(self._tasks)
+        finally:
+            await self._connector.close()
+
+    def close_soon(self) -> None:
+        """For a finalizer, which may run on any thread."""
+
+        def begin() -> None:
+            task = self._loop.create_task(self.close())
+            _closing.add(task)
+            task.add_done_callback(_closing.discard)
+
+        if not self.dispatcher.closed and self._pid == os.getpid():
+            with suppress(RuntimeError):  # the loop is closed
+                self._loop.call_soon_threadsafe(begin)
+
+    def on_fork(self) -> None:
+        """If the child can run the inherited loop, end the calls in flight there: the parent completes them."""
+        self._pid = None
+        thread_is_gone = self._loop.is_running() and self._thread_id != thread_id()
+        if thread_is_gone or self._loop.is_closed() or self.dispatcher.closed:
+            return
+        self.dispatcher.abandon(Unavailable(FORKED), continued_elsewhere=True)
+        for task in self._tasks:
+            task.cancel()
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = self._loop.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._on_task_done)
+        return task
+
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        """An exception in a background task is a bug in the client. No call may hang because of it."""
+        self._tasks.discard(task)
+        if task.cancelled() or (error := task.exception()) is None:
+            return
+        self._loop.call_exception_handler({"message": "the client failed", "exception": error, "task": task})
+        if not self.dispatcher.closed:
+            self.dispatcher.abandon(Unavailable(f"the client failed: {error!r}"))

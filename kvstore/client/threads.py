@@ -1,0 +1,77 @@
+"""Operating-system threads, also where gevent has replaced threads with greenlets.
+
+asyncio allows one running loop per OS thread, so a loop cannot run in a greenlet. Callers that are greenlets must
+still wait cooperatively. gevent is used only if the program has imported it.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+from collections.abc import Callable
+from typing import Any
+
+
+def unpatched(module: str, name: str) -> Any:
+    """An attribute of an imported standard module, as it was before monkey-patching."""
+    monkey = sys.modules.get("gevent.monkey")
+    return getattr(sys.modules[module], name) if monkey is None else monkey.get_original(module, name)
+
+
+def thread_id() -> int:
+    return int(unpatched("_thread", "get_ident")())
+
+
+def _gevent() -> Any:
+    """The gevent module if it has patched threads, otherwise None."""
+    monkey = sys.modules.get("gevent.monkey")
+    return sys.modules["gevent"] if monkey is not None and monkey.is_module_patched("threading") else None
+
+
+def start_daemon(target: Callable[[], None], name: str) -> threading.Thread | None:
+    """Start an OS thread that does not delay exit. Under gevent there is no object to join."""
+    gevent = _gevent()
+    if gevent is None:
+        thread = threading.Thread(target=target, name=name, daemon=True)
+        thread.start()
+        return thread
+
+    def run() -> None:
+        try:
+            target()
+        finally:
+            gevent.get_hub().destroy(destroy_loop=True)  # patched sockets create one hub per thread
+
+    unpatched("_thread", "start_new_thread")(run, ())
+    return None
+
+
+class Signal:
+    """Set once by any thread; awaited and closed by the thread or greenlet that created it."""
+
+    def __init__(self) -> None:
+        self._unset = threading.Lock()  # cooperative under gevent, and then only touched by the creator's thread
+        self._unset.acquire()
+        self._watcher: Any = None
+        if (gevent := _gevent()) is not None:
+            self._guard = unpatched("_thread", "allocate_lock")()
+            self._watcher = gevent.get_hub().loop.async_()
+            self._watcher.start(self._unset.release)
+        self._closed = False
+
+    def set(self) -> None:
+        if self._watcher is None:
+            self._unset.release()
+            return
+        with self._guard:
+            if not self._closed:
+                self._watcher.send()
+
+    def wait(self, seconds: float) -> bool:
+        return self._unset.acquire(timeout=seconds)
+
+    def close(self) -> None:
+        if self._watcher is not None:
+            with self._guard:
+                self._closed = True
+                self._watcher.close()

@@ -1,0 +1,209 @@
+"""Scenarios that need a process of their own: `python programs.py NAME ENDPOINT`. Run by test_environments.py."""
+
+import sys
+
+if sys.argv[1].startswith("gevent"):
+    import gevent.monkey
+
+    gevent.monkey.patch_all()
+
+import asyncio
+import atexit
+import ctypes
+import multiprocessing
+import os
+import signal
+import socket
+import threading
+import time
+import traceback
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+from unittest import TestCase
+
+from kvstore.client import BatchConflict, Client, SyncClient, Timeout
+
+NAME, ENDPOINT = sys.argv[1:3]
+raises = TestCase().assertRaisesRegex
+
+
+def in_child(work, fork=os.fork):
+    child = fork()
+    if child == 0:
+        try:
+            work()
+        except BaseException:
+            traceback.print_exc()
+            os._exit(1)
+        os._exit(0)
+    assert os.waitpid(child, 0)[1] == 0
+
+
+def write(kv, number):
+    key = f"{NAME}/{number}"
+    revision = kv.put(key, key)
+    assert kv.get(key) == key.encode()
+    return revision
+
+
+def prefork_workers():
+    with SyncClient(ENDPOINT, timeout=60) as kv:
+        write(kv, 0)
+        for worker in (1, 2):
+            if (child := os.fork()) == 0:
+                with ThreadPoolExecutor(4) as pool:
+                    list(pool.map(write, [kv] * 8, range(worker * 8, worker * 8 + 8)))
+                in_child(lambda: write(kv, os.getpid()))
+                sys.exit()  # closes the client and runs finalizers
+            assert os.waitpid(child, 0)[1] == 0
+        write(kv, 1)
+
+
+def async_client_after_fork():
+    with asyncio.Runner() as runner:
+        kv = runner.run(Client(ENDPOINT, timeout=60).open())
+        runner.run(kv.put(NAME, "parent"))
+
+        def use():
+            for run in (runner.run, asyncio.run):
+                with raises(RuntimeError, "before the fork"):
+                    run(kv.put(NAME, "child"))
+            runner.run(kv.close())
+
+        in_child(use)
+        in_child(use, ctypes.PyDLL(None).fork)  # without Python's fork hooks
+        assert runner.run(kv.get(NAME)) == b"parent"
+        assert all(link.error is None for link in kv._dispatcher.nodes)
+        runner.run(kv.close())
+
+
+def fork_during_async_call():
+    loop = asyncio.new_event_loop()
+    kv = loop.run_until_complete(Client(ENDPOINT, timeout=60).open())
+    loop.run_until_complete(kv.put(NAME, "0"))
+
+    def finish():
+        with raises(Timeout, "unknown.*fork"):
+            loop.run_until_complete(call)
+        loop.run_until_complete(asyncio.sleep(0.05))
+
+    for iterations in (1, 2):  # queued, then sent
+        call = loop.create_task(kv.put(NAME, "1"))
+        for _ in range(iterations):
+            loop.call_soon(loop.stop)
+            loop.run_forever()
+        in_child(finish)
+        loop.run_until_complete(call)
+    assert loop.run_until_complete(kv.get_record(NAME)).version == 3
+    assert all(link.error is None for link in kv._dispatcher.nodes)
+    loop.run_until_complete(kv.close())
+    loop.close()
+
+
+def fork_during_sync_call():
+    def fork(*_):
+        if child := os.fork():
+            os._exit(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        kv = SyncClient(f"127.0.0.1:{silent.getsockname()[1]}", timeout=60)
+        main = threading.get_ident()
+
+        def interrupt():
+            while not kv._client._dispatcher.waiting:
+                time.sleep(0.01)
+            signal.pthread_kill(main, signal.SIGUSR1)
+
+        signal.signal(signal.SIGUSR1, fork)
+        threading.Thread(target=interrupt).start()
+        with raises(Timeout, "forked during the call"):
+            kv.put("a", "1")
+
+
+def conflict(kv):
+    kv.batch().get("a").cas(f"{NAME}/0", "x", absent=True).commit()
+
+
+def process_pools():
+    with SyncClient(ENDPOINT, timeout=60) as kv:
+        for method in ("fork", "spawn"):
+            with ProcessPoolExecutor(2, multiprocessing.get_context(method)) as pool:
+                assert len(set(pool.map(write, [kv] * 6, range(6)))) == 6
+                error = pool.submit(conflict, kv).exception()
+                assert (type(error), error.index, error.detail.value) == (BatchConflict, 1, f"{NAME}/0".encode())
+
+
+def gevent_clients():
+    import gevent
+
+    with SyncClient(ENDPOINT, timeout=60) as one, SyncClient(ENDPOINT, timeout=60) as two:
+        jobs = [gevent.spawn(write, kv, number) for number, kv in enumerate([one, two] * 50)]
+        assert len({job.get() for job in jobs}) == 100
+        in_child(lambda: write(one, 100))
+        write(one, 101)
+        asyncio.run(asyncio.sleep(0))
+    with (
+        socket.create_server(("127.0.0.1", 0)) as silent,
+        SyncClient(f"127.0.0.1:{silent.getsockname()[1]}", timeout=600) as kv,
+    ):
+        assert gevent.with_timeout(0.05, kv.get, "a", timeout_value="yielded") == "yielded"
+    before = len(os.listdir("/dev/fd"))
+    for number in range(20):
+        with SyncClient(ENDPOINT, timeout=60) as kv:
+            write(kv, number)
+    assert len(os.listdir("/dev/fd")) < before + 20
+
+
+def patched_after_fork():
+    """As in gunicorn with --preload and gevent workers."""
+
+    def worker():
+        import gevent.monkey
+
+        gevent.monkey.patch_all(ssl=False)
+        jobs = [gevent.spawn(write, kv, number) for number in range(5)]
+        assert len({job.get() for job in jobs}) == 5
+
+    with SyncClient(ENDPOINT, timeout=60) as kv:
+        write(kv, 0)
+        in_child(worker)
+
+
+class LastUser:
+    def __init__(self, kv):
+        self.kv, self.write = kv, os.write
+
+    def __del__(self):
+        try:
+            self.kv.get("a")
+        except RuntimeError as error:
+            self.write(1, str(error).encode())
+        self.kv.close()
+
+
+def shutdown():
+    global last_user
+    atexit.register(lambda: print("atexit", write(last_user.kv, 0) > 0, flush=True))
+    last_user = LastUser(SyncClient(ENDPOINT, timeout=60))
+
+
+def hanging_lookup():
+    resolve = socket.getaddrinfo
+    asked = threading.Event()
+
+    def hang(host, *arguments):
+        if host == "localhost":
+            asked.wait()
+            return resolve(host, *arguments)
+        asked.set()
+        return threading.Event().wait()
+
+    async def main():
+        async with Client(["node.invalid:1", ENDPOINT], timeout=60) as kv:
+            await kv.put(NAME, "1")
+
+    socket.getaddrinfo = hang
+    asyncio.run(main())
+
+
+if __name__ == "__main__":
+    globals()[NAME]()

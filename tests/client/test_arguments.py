@@ -1,0 +1,91 @@
+"""Arguments that are easy to get wrong are refused before anything is written."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+from yarl import URL
+
+from kvstore.client import Client, Invalid, InvalidEndpoint, SyncClient
+from kvstore.client.connection import parse_address
+from tests.client.fake_cluster import Cluster
+from tests.client.test_websocket import served_in_a_thread
+
+Call = Callable[..., Any]
+
+
+@pytest.fixture(params=["sync", "async"])
+def call(request: pytest.FixtureRequest) -> Iterator[Call]:
+    """Calls a client method by name."""
+    with served_in_a_thread(Cluster(1)) as addresses:
+
+        def blocking(method: str, *arguments: Any, **options: Any) -> Any:
+            with SyncClient(addresses, timeout=60) as kv:
+                return getattr(kv, method)(*arguments, **options)
+
+        async def awaiting(method: str, *arguments: Any, **options: Any) -> Any:
+            async with Client(addresses, timeout=60) as kv:
+                return await getattr(kv, method)(*arguments, **options)
+
+        yield blocking if request.param == "sync" else lambda *a, **k: asyncio.run(awaiting(*a, **k))
+
+
+def test_a_string_is_not_a_sequence(call: Call) -> None:
+    for text in ("xy", b"xy", bytearray(b"xy"), ""):
+        for method in ("get_many", "put_many", "batch"):
+            with pytest.raises(Invalid if method == "batch" else TypeError):
+                call(method, text)
+    for items in (("id", "42"), [b"id"], [{"key": "a", "value": "b"}], [{"a", "b"}]):
+        with pytest.raises(TypeError, match="key, value"):
+            call("put_many", items)
+    assert call("scan_page").items == []
+    assert call("put_many", [["a", "1"], ("b", "2")]) == [1, 2]
+
+
+def test_deleting_everything(call: Call) -> None:
+    call("put", "a", "1")
+    for options in ({}, {"all": False}, {"all": True, "prefix": "b"}, {"all": True, "start": ""}):
+        with pytest.raises(Invalid):
+            call("delete_range", **options)
+    for options in ({"all": "false"}, {"start": 0, "end": 0}, {"prefix": []}):
+        with pytest.raises(TypeError):
+            call("delete_range", **options)
+    assert call("delete_range", all=True) == 1
+    call("put", "a", "1")
+    with pytest.warns(UserWarning, match="all=True") as caught:
+        assert call("delete_range", prefix="") == 1
+    assert [warning.filename for warning in caught] == [__file__]
+
+
+@pytest.mark.parametrize(
+    "endpoints",
+    ["a", "a:0", "a b:1", "a:1/v1", "::1:1", "[x]:1", "a?b:1", "a..b:1", "ftp://a:1", "", None, b"a:1", ("a", 1)],
+)
+def test_malformed_endpoints(endpoints: Any) -> None:
+    for kind in (Client, SyncClient):
+        with pytest.raises(InvalidEndpoint, match="endpoint"):
+            kind(endpoints)
+
+
+def test_https() -> None:
+    with pytest.raises(ValueError, match="TLS is not supported"):
+        Client("HTTPS://a:1")
+
+
+def test_random_endpoints_are_refused_or_make_a_url() -> None:
+    rng = random.Random(1)
+    parts = ["http://", "node", ":7", ":7", "[::1]", *"[]:/.@?#%-_ 9é\0\n"]
+    accepted = 0
+    for _ in range(20_000):
+        try:
+            address = parse_address("".join(rng.choices(parts, k=rng.randint(1, 6))))
+        except InvalidEndpoint:
+            continue
+        url = URL(f"ws://{address}/v1/stream")
+        assert (url.port, url.path) == (int(address.rpartition(":")[2]), "/v1/stream")
+        accepted += 1
+    assert accepted > 100
