@@ -6,6 +6,8 @@
             await cluster.kill("n1")          # like kill -9: nothing is handed over or flushed
             ...
 
+`ThreadedCluster` runs the same on a background thread, for synchronous code.
+
 The nodes are the production ones: LMDB with fsync, HTTP on free ports of 127.0.0.1.
 
 Invariant: after the context is left, no task, thread, socket or temporary folder of the cluster is left.
@@ -17,7 +19,7 @@ import asyncio
 import shutil
 import socket
 import tempfile
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Self
@@ -25,7 +27,8 @@ from typing import Any, Self
 from kvstore.base.config import NodeConfig
 from kvstore.base.errors import KVError
 from kvstore.base.limits import MIB
-from kvstore.client import Client
+from kvstore.client import Client, SyncClient
+from kvstore.client.loop_thread import LoopThread
 from kvstore.node import Node
 
 START_SECONDS_MAX = 30.0
@@ -84,7 +87,8 @@ class LocalCluster:
         await self._end()
 
     async def _end(self) -> None:
-        await asyncio.gather(*(client.close() for client in self._clients))
+        # A client that cannot be closed from this loop must not keep the nodes running.
+        await asyncio.gather(*(client.close() for client in self._clients), return_exceptions=True)
         # All at once: a node that stops alone hands its leaderships over, which is no use when all go.
         await asyncio.gather(*(node.kill() for node in self.nodes.values()))
         self.nodes.clear()
@@ -197,6 +201,88 @@ class LocalCluster:
         async with asyncio.timeout(seconds):
             while not await true():  # noqa: ASYNC110  (the caller's condition may lie anywhere, over several nodes)
                 await asyncio.sleep(0.02)
+
+
+class ThreadedCluster:
+    """A LocalCluster on its own thread, so that it keeps serving while the caller blocks.
+
+        with ThreadedCluster(nodes=3) as cluster:
+            kv = cluster.sync_client()
+            cluster.kill(cluster.leader())
+
+    The methods are those of LocalCluster, and block. Called on a running event loop they return awaitables instead,
+    so that asynchronous fixtures and helpers work with either class.
+    """
+
+    def __init__(self, nodes: int = 3, *, data: Path | str | None = None, **settings: Any) -> None:
+        self._cluster = LocalCluster(nodes, data=data, **settings)
+        self._thread: LoopThread | None = None
+        self._clients: list[SyncClient] = []
+        self.nodes = self._cluster.nodes
+        self.address = self._cluster.address
+
+    def __enter__(self) -> Self:
+        self._thread = LoopThread(self._cluster, "kvstore-cluster")
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        thread, self._thread = self._thread, None
+        try:
+            for client in self._clients:
+                client.close()
+        finally:
+            if thread is not None:
+                thread.close()
+
+    @property
+    def folder(self) -> Path:
+        return self._cluster.folder
+
+    @property
+    def endpoints(self) -> list[str]:
+        return self._cluster.endpoints
+
+    def client(self, **options: Any) -> Client:
+        """An asynchronous client, for `async with` on the caller's own loop."""
+        return Client(self.endpoints, **options)
+
+    def sync_client(self, **options: Any) -> SyncClient:
+        """An open SyncClient; closed with the cluster at the latest."""
+        client = SyncClient(self.endpoints, **options)
+        self._clients.append(client)
+        return client
+
+    def start(self, name: str) -> Any:
+        return self._call(self._cluster.start(name))
+
+    def add(self, name: str, *, folder: str = "") -> Any:
+        return self._call(self._cluster.add(name, folder=folder))
+
+    def stop(self, name: str) -> Any:
+        return self._call(self._cluster.stop(name))
+
+    def kill(self, name: str) -> Any:
+        return self._call(self._cluster.kill(name))
+
+    def wait_ready(self) -> Any:
+        return self._call(self._cluster.wait_ready())
+
+    def leader(self, shard: int = 2) -> Any:
+        return self._call(self._cluster.leader(shard))
+
+    async def until(self, true: Callable[[], Awaitable[bool]], *, seconds: float = START_SECONDS_MAX) -> None:
+        """For asynchronous callers only: the condition runs on the caller's loop."""
+        await self._cluster.until(true, seconds=seconds)
+
+    def _call(self, work: Coroutine[Any, Any, Any]) -> Any:
+        if self._thread is None:
+            work.close()
+            raise RuntimeError("the cluster is not running: use `with ThreadedCluster() as cluster`")
+        try:
+            loop = asyncio.get_running_loop()
+        except RuntimeError:
+            loop = None
+        return self._thread.call(work) if loop is None else loop.run_in_executor(None, self._thread.call, work)
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import os
+import resource
 import subprocess
 import sys
 import tempfile
@@ -17,7 +18,7 @@ import pytest
 
 from kvstore.base.errors import StartRefused
 from kvstore.replica.lifecycle import Lifecycle
-from kvstore.testing import LocalCluster
+from kvstore.testing import LocalCluster, ThreadedCluster
 from tests.node.test_http import FAST, running, url
 
 
@@ -124,6 +125,11 @@ def test_fixture_comes_with_the_package(tmp_path: Path) -> None:
         "        await kv.put(b'k', b'v')\n"
         "        await kvstore_cluster.kill(await kvstore_cluster.leader())\n"
         "        assert await kv.get(b'k') == b'v'\n"
+        "def test_synchronous(kvstore_cluster):\n"
+        "    kv = kvstore_cluster.sync_client(timeout=30)\n"
+        "    kv.put(b'k', b'v')\n"
+        "    kvstore_cluster.kill(kvstore_cluster.leader())\n"
+        "    assert (len(kvstore_cluster.nodes), kv.get(b'k')) == (2, b'v')\n"
     )
     (tmp_path / "pytest.ini").write_text("[pytest]\nasyncio_default_fixture_loop_scope = function\n")
     done = subprocess.run(
@@ -135,7 +141,27 @@ def test_fixture_comes_with_the_package(tmp_path: Path) -> None:
         check=False,
     )
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "1 passed" in done.stdout
+    assert "2 passed" in done.stdout
+
+
+async def test_process_settings_are_restored_when_the_last_node_stops() -> None:
+    def settings() -> tuple[object, ...]:
+        limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+        return sys.getswitchinterval(), gc.get_threshold(), gc.get_freeze_count(), list(gc.callbacks), limit
+
+    before = settings()
+    with ThreadedCluster(nodes=1, **FAST) as first:
+        async with LocalCluster(nodes=1, **FAST):
+            await first.stop("n1")
+            assert sys.getswitchinterval() == pytest.approx(0.0002)
+        assert settings() == before
+
+
+def test_a_threaded_cluster_that_cannot_start_leaves_nothing() -> None:
+    before = _held()
+    with pytest.raises(StartRefused, match="not a single string"), ThreadedCluster(nodes=1, cluster_secrets=b"ab"):
+        pass
+    assert _held() <= before
 
 
 # -- the cluster's secret
