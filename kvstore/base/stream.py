@@ -34,7 +34,7 @@ class Hello(msgspec.Struct, array_like=True, tag=1, gc=False):
     client: str = ""  # name and version, for logs
 
 
-class Mutate(msgspec.Struct, array_like=True, tag=2, gc=False, omit_defaults=True):
+class Mutate(msgspec.Struct, array_like=True, tag=2, gc=False):
     """Mutations of one shard, each a command of its own, taken together or refused together before the proposal."""
 
     id: int
@@ -49,7 +49,7 @@ class Mutate(msgspec.Struct, array_like=True, tag=2, gc=False, omit_defaults=Tru
     forward: bool = False  # a node that does not lead the shard passes the frame on instead of refusing it
 
 
-class Read(msgspec.Struct, array_like=True, tag=3, gc=False, omit_defaults=True):
+class Read(msgspec.Struct, array_like=True, tag=3, gc=False):
     id: int
     shard: int
     version: int

@@ -68,6 +68,7 @@ class Relay:
         repeatable = isinstance(frame, Read) or bool(frame.session)
         timeout_ms = max(1, min(frame.timeout_ms, ATTEMPT_MS_MAX if repeatable else self._limits.deadline_ms_max))
         hop = msgspec.structs.replace(frame, forward=False, timeout_ms=timeout_ms)
+        timer: asyncio.TimerHandle
 
         def check_leader() -> None:
             nonlocal timer

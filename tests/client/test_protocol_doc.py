@@ -147,7 +147,7 @@ def test_elements_may_be_added_at_the_end() -> None:
     later = msgpack.packb([[2, 7, 1_000, [None], 0, 0, "new"], [5, 8, 1_000, "new"]])
     assert [type(one) for one in frames.decode_replies(later)] == [frames.Results, frames.Pong]
     first = [2, 1, 2, 1, 5_000, b"", 0, 0, [[2, 0, b"a"]]]  # of a client that names no keyspace
-    told = frames.decode_requests(msgpack.packb([first, [*first, 7], [*first, 7, "new"]]))
+    told = frames.decode_requests(msgpack.packb([first, [*first, 7], [*first, 7, False, "new"]]))
     assert [one.keyspace for one in told if isinstance(one, frames.Mutate)] == [0, 7, 7]
     assert frames.decode_replies(msgpack.packb([[2, 7, 1_000, [None]]])) == [frames.Results(7, 1_000, [None])]
 

@@ -1,0 +1,190 @@
+"""Real nodes behind one reachable address."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+import msgspec
+import pytest
+
+from jepsen.sim.loop import simulated
+from kvstore.base.errors import Timeout
+from kvstore.base.stream import Mutate
+from kvstore.client import Client, ConnectionLost, Overloaded, Unavailable, WebSocketConnector
+from kvstore.client.link import DIAL_PATIENCE_SECONDS
+from kvstore.router import relay
+from kvstore.router.forward import Forwarder
+from kvstore.testing import LocalCluster
+from tests.client.fake_cluster import Cluster
+from tests.client.fake_transport import MemoryConnector
+from tests.client.test_environments import python
+
+ENTRY = "balancer.invalid:1"
+
+
+class Balancer:
+    """Connects ENTRY to each backend in turn. No other address can be reached."""
+
+    def __init__(self, backends: Iterable[str], *, hang: bool = False, network: Any = None) -> None:
+        self._backends = itertools.cycle(backends)
+        self._hang = hang
+        self._network = network or WebSocketConnector()
+        self.close = self._network.close
+
+    async def dial(self, address: str) -> Any:
+        if address == ENTRY:
+            return await self._network.dial(next(self._backends))
+        if self._hang:
+            await asyncio.Event().wait()
+        raise ConnectionLost("the name does not resolve")
+
+
+async def followers(cluster: LocalCluster) -> list[str]:
+    leader = await cluster.leader()
+    return [name for name in cluster.nodes if name != leader]
+
+
+def through(cluster: LocalCluster, names: list[str], *, hang: bool = False) -> Client:
+    return Client(ENTRY, connector=Balancer([cluster.address(name) for name in names], hang=hang), timeout=30)
+
+
+async def test_every_call_through_every_node() -> None:
+    """Two of the five nodes have no replica of the shard."""
+    async with LocalCluster(nodes=5) as cluster:
+
+        async def use(name: str, hang: bool) -> None:
+            key = f"{name}/{hang}"
+            async with through(cluster, [name], hang=hang) as kv:
+                assert await kv.get(key, max_staleness=5) is None
+                await kv.cas(key, "2", revision=await kv.put(key, "1"))
+                await kv.batch().put(key + "/large", bytes(1 << 20)).commit()
+                assert await kv.get(key) == b"2"
+                assert [len(item.value) async for item in kv.scan(prefix=key)] == [1, 1 << 20]
+                assert await kv.delete_range(prefix=key) == 2
+
+        await asyncio.gather(*(use(name, hang) for name in cluster.nodes for hang in (False, True)))
+        assert any(node.metrics.stream_forwarded for node in cluster.nodes.values())
+
+
+async def test_lost_answers_and_overload_on_the_hop(monkeypatch: pytest.MonkeyPatch) -> None:
+    ask = Forwarder.ask
+    losses = iter([True, True])
+
+    async def lossy(self: Forwarder, address: str, frame: Any) -> Any:
+        assert not frame.forward
+        answer = await ask(self, address, frame)
+        if isinstance(frame, Mutate) and next(losses, False):
+            raise Timeout
+        return answer
+
+    async with LocalCluster(nodes=3, election_ms=3_000) as cluster, through(cluster, await followers(cluster)) as kv:
+        monkeypatch.setattr(Forwarder, "ask", lossy)
+        await kv.put("a", "1")
+        assert list(losses) == []
+        assert (await kv.get_record("a")).version == 1
+        losses = itertools.repeat(True)
+        with pytest.raises(Timeout):  # not "failed": the leader got it
+            await kv.put("a", "2", timeout=0.2)
+        monkeypatch.setattr(relay, "BYTES_MAX", 0)
+        with pytest.raises(Overloaded):
+            await kv.put("a", "3", timeout=1)
+
+
+async def test_writes_apply_once_while_the_entry_node_and_the_leader_die() -> None:
+    async with LocalCluster(nodes=3) as cluster:
+        names = await followers(cluster)
+        async with through(cluster, names, hang=True) as kv:
+            stop = asyncio.Event()
+
+            async def write(key: str) -> None:
+                count = 0
+                while not stop.is_set():
+                    await kv.put(key, "v")
+                    count += 1
+                assert (await kv.get_record(key)).version == count
+
+            async with asyncio.TaskGroup() as group:
+                for key in "abcd":
+                    group.create_task(write(key))
+                for victim in (names[0], await cluster.leader()):
+                    await kv.put("before", victim)
+                    await cluster.kill(victim)
+                    await kv.put("after", victim)
+                    await cluster.start(victim)
+                stop.set()
+
+
+@simulated
+async def test_a_hanging_address_delays_only_the_first_call() -> None:
+    cluster = Cluster()
+    balancer = Balancer([cluster.nodes["n2"].address], hang=True, network=MemoryConnector(cluster))
+    loop = asyncio.get_running_loop()
+    async with Client(ENTRY, connector=balancer) as kv:
+        await kv.routes()
+        (entry,) = [link for link in kv._dispatcher.nodes if link.is_open]
+        entry.welcome = msgspec.structs.replace(entry.welcome, forwards=True)
+        cluster.lead(2, "n2")  # the client still believes in n1, so n2's answers look forwarded
+        began = loop.time()
+        for _ in range(10):
+            await kv.put("a", "1")
+        assert loop.time() - began < DIAL_PATIENCE_SECONDS + 0.05
+        assert [frame.forward for frame in cluster.frames()] == [True] * 10
+
+
+@simulated
+async def test_nodes_that_cannot_forward() -> None:
+    cluster = Cluster()
+    leader, follower = cluster.nodes["n1"].address, cluster.nodes["n2"].address
+    async with Client(ENTRY, connector=Balancer([follower], network=MemoryConnector(cluster))) as kv:
+        with pytest.raises(Unavailable, match=r"does not resolve; n2 needs version 0\.3"):
+            await kv.put("a", "1")
+    async with Client(ENTRY, connector=Balancer([follower, leader], network=MemoryConnector(cluster))) as kv:
+        assert await kv.put("a", "1") == 1
+
+
+@simulated
+async def test_a_replaced_cluster_asks_for_a_new_client() -> None:
+    cluster = Cluster(1)
+    node = cluster.nodes["n1"]
+    async with Client(node.address, connector=MemoryConnector(cluster)) as kv:
+        await kv.put("a", "1")
+        node.kill()
+        cluster.id, node.up = "d" * 32, True
+        for _ in range(2):
+            with pytest.raises(Unavailable, match="create a new client"):
+                await kv.get("a")
+
+
+KVCTL = """
+import aiohttp, sys
+from kvstore.cli.main import kvctl
+
+connect = aiohttp.TCPConnector.connect
+
+async def only_the_endpoint(self, request, *arguments, **options):
+    if request.url.host != "localhost":
+        raise aiohttp.ClientConnectionError("no route to host")
+    return await connect(self, request, *arguments, **options)
+
+aiohttp.TCPConnector.connect = only_the_endpoint
+sys.stderr = sys.stdout
+kvctl()
+"""
+
+
+async def test_backup_and_restore_through_a_node_without_a_replica(tmp_path: Path) -> None:
+    async with LocalCluster(nodes=4) as cluster, cluster.client(timeout=30) as kv:
+        await kv.put("a", "1")
+        bare = next(node for node in cluster.nodes.values() if 2 not in node.host.core.replicas)
+        async with aiohttp.request("GET", f"http://{bare.address}/v1/shards/2/backup") as response:
+            assert response.status == 404  # forwarding is on request only
+        kvctl = ("-c", KVCTL, "--endpoints", bare.address.replace("127.0.0.1", "localhost"))
+        await asyncio.to_thread(python, *kvctl, "backup", str(tmp_path / "backup"))
+        await kv.delete("a")
+        await asyncio.to_thread(python, *kvctl, "restore", str(tmp_path / "backup"))
+        assert await kv.get("a") == b"1"
