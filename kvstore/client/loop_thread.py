@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 
 from kvstore.base.errors import Timeout
 from kvstore.client.forks import process_key
-from kvstore.client.threads import Signal, start_daemon, thread_id
+from kvstore.client.threads import Signal, start_loop_thread, thread_id
 
 T = TypeVar("T")
 
@@ -35,7 +35,7 @@ class LoopThread:
         self._error: BaseException | None = None
         started = Signal()
         self._waiters = {started: True}  # whoever pops a signal sets it, so each is set once
-        self._thread = start_daemon(lambda: self._run(resource, started), name)
+        self._thread = start_loop_thread(lambda: self._run(resource, started), name, self.stop)
         try:
             self._wait(started)
         except BaseException:

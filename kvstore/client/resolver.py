@@ -15,7 +15,7 @@ from typing import Any
 
 from aiohttp.abc import AbstractResolver, ResolveResult
 
-from kvstore.client.threads import start_daemon, unpatched
+from kvstore.client.threads import unpatched
 
 
 class DaemonResolver(AbstractResolver):
@@ -34,7 +34,7 @@ class DaemonResolver(AbstractResolver):
                 loop.call_soon_threadsafe(outcomes.put_nowait, outcome)
 
         try:
-            start_daemon(look_up, "kvstore-resolver")
+            unpatched("_thread", "start_new_thread")(look_up, ())
         except RuntimeError:  # no new threads: the interpreter is exiting, or a limit was reached
             look_up()
         found = await outcomes.get()

@@ -6,10 +6,17 @@ still wait cooperatively. gevent is used only if the program has imported it.
 
 from __future__ import annotations
 
+import atexit
 import sys
 import threading
 from collections.abc import Callable
 from typing import Any
+
+from kvstore.client.forks import process_key
+
+EXIT_SECONDS_MAX = 5.0
+
+_exit_hooks: dict[Callable[[], None], tuple[int, int]] = {}  # one per loop thread under gevent, with its process
 
 
 def unpatched(module: str, name: str) -> Any:
@@ -28,22 +35,40 @@ def _gevent() -> Any:
     return sys.modules["gevent"] if monkey is not None and monkey.is_module_patched("threading") else None
 
 
-def start_daemon(target: Callable[[], None], name: str) -> threading.Thread | None:
-    """Start an OS thread that does not delay exit. Under gevent there is no object to join."""
+def start_loop_thread(target: Callable[[], None], name: str, stop: Callable[[], None]) -> threading.Thread | None:
+    """Start an OS thread that does not keep the program alive. `stop` makes `target` return. Under gevent there is no
+    object to join."""
     gevent = _gevent()
     if gevent is None:
         thread = threading.Thread(target=target, name=name, daemon=True)
         thread.start()
         return thread
+    running = unpatched("_thread", "allocate_lock")()
+    running.acquire()
+
+    def end() -> None:
+        stop()
+        running.acquire(timeout=EXIT_SECONDS_MAX)
 
     def run() -> None:
+        _exit_hooks[end] = process_key()
         try:
             target()
         finally:
             gevent.get_hub().destroy(destroy_loop=True)  # patched sockets create one hub per thread
+            del _exit_hooks[end]
+            running.release()
 
     unpatched("_thread", "start_new_thread")(run, ())
     return None
+
+
+@atexit.register  # at import, so that it runs after the program's own handlers
+def _end_gevent_threads() -> None:
+    """The process crashes if interpreter shutdown kills a thread that is running greenlets."""
+    for end, process in _exit_hooks.copy().items():
+        if process == process_key():
+            end()
 
 
 class Signal:

@@ -20,6 +20,9 @@ import traceback
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from unittest import TestCase
 
+if sys.argv[1] == "gevent_shutdown":  # registered first, so it runs last
+    atexit.register(lambda: print("still running:", [not thread._ended for _, thread in unclosed._opened.values()]))
+
 from kvstore.client import BatchConflict, Client, SyncClient, Timeout
 
 NAME, ENDPOINT = sys.argv[1:3]
@@ -184,6 +187,12 @@ def shutdown():
     global last_user
     atexit.register(lambda: print("atexit", write(last_user.kv, 0) > 0, flush=True))
     last_user = LastUser(SyncClient(ENDPOINT, timeout=60))
+
+
+def gevent_shutdown():
+    global unclosed
+    unclosed = SyncClient(ENDPOINT, timeout=60)
+    atexit.register(write, unclosed, 0)
 
 
 def hanging_lookup():

@@ -67,6 +67,10 @@ def test_interpreter_shutdown(endpoint: str) -> None:
     assert python(PROGRAMS, "shutdown", endpoint).startswith("atexit True\nthe interpreter is shutting down")
 
 
+def test_under_gevent_threads_end_before_the_interpreter(endpoint: str) -> None:
+    assert python(PROGRAMS, "gevent_shutdown", endpoint) == "still running: [False]\n"
+
+
 def test_client_and_plugin_without_posix(endpoint: str, tmp_path: Path) -> None:
     (tmp_path / "test_user.py").write_text(f"""
 def test_client(pytestconfig):

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Iterable
+from collections.abc import AsyncIterator, Iterable
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -49,6 +50,18 @@ async def followers(cluster: LocalCluster) -> list[str]:
     return [name for name in cluster.nodes if name != leader]
 
 
+@asynccontextmanager
+async def with_bare_node() -> AsyncIterator[tuple[LocalCluster, str]]:
+    """A cluster, and a node that has no replica of the data shard and will not get one."""
+    async with LocalCluster(nodes=3) as cluster:
+        url = f"{cluster.endpoints[0]}/v1/settings"
+        async with aiohttp.request("PATCH", url, json={"rebalance": False}) as response:
+            assert response.status == 200
+        await cluster.add("n4")
+        await cluster.wait_ready()
+        yield cluster, "n4"
+
+
 def through(cluster: LocalCluster, names: list[str], *, hang: bool = False) -> Client:
     return Client(ENTRY, connector=Balancer([cluster.address(name) for name in names], hang=hang), timeout=30)
 
@@ -82,7 +95,7 @@ async def test_lost_answers_and_overload_on_the_hop(monkeypatch: pytest.MonkeyPa
             raise Timeout
         return answer
 
-    async with LocalCluster(nodes=3, election_ms=3_000) as cluster, through(cluster, await followers(cluster)) as kv:
+    async with with_bare_node() as (cluster, bare), through(cluster, [bare]) as kv:
         monkeypatch.setattr(Forwarder, "ask", lossy)
         await kv.put("a", "1")
         assert list(losses) == []
@@ -178,9 +191,9 @@ kvctl()
 
 
 async def test_backup_and_restore_through_a_node_without_a_replica(tmp_path: Path) -> None:
-    async with LocalCluster(nodes=4) as cluster, cluster.client(timeout=30) as kv:
+    async with with_bare_node() as (cluster, name), cluster.client(timeout=30) as kv:
         await kv.put("a", "1")
-        bare = next(node for node in cluster.nodes.values() if 2 not in node.host.core.replicas)
+        bare = cluster.nodes[name]
         async with aiohttp.request("GET", f"http://{bare.address}/v1/shards/2/backup") as response:
             assert response.status == 404  # forwarding is on request only
         kvctl = ("-c", KVCTL, "--endpoints", bare.address.replace("127.0.0.1", "localhost"))
