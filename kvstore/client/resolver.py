@@ -9,6 +9,7 @@ Invariant: one thread per address at most, because aiohttp shares a pending look
 from __future__ import annotations
 
 import asyncio
+import encodings.idna  # noqa: F401  (getaddrinfo imports it lazily; under gevent, concurrent imports can deadlock)
 import socket
 from contextlib import suppress
 from typing import Any

@@ -136,6 +136,7 @@ def process_pools():
 
 
 def gevent_clients():
+    assert "encodings.idna" in sys.modules  # resolver threads must not import it concurrently
     import gevent
 
     with SyncClient(ENDPOINT, timeout=60) as one, SyncClient(ENDPOINT, timeout=60) as two:
