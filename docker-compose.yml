@@ -8,8 +8,7 @@
 #
 # Prometheus is at http://localhost:9090, Grafana at http://localhost:3000. All ports are published on 127.0.0.1 only:
 # the store does not ask who its clients are. KVSTORE_PUBLISH=ADDRESS publishes them elsewhere.
-# Programs on the host that use the client library follow leaders to n1:7001, n2:7002, ...: that takes one line in
-# /etc/hosts, "127.0.0.1 n1 n2 n3 n4 n5". REST needs nothing: any node forwards.
+# REST and the client library work from the host through any published port: every node forwards.
 
 x-node: &node
   image: ${KVSTORE_IMAGE:-kvstore:local}  # which n1 builds for all: built by each, they would race for the name

@@ -17,7 +17,6 @@ import contextlib
 import logging
 import random
 import socket
-import sys
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -33,6 +32,7 @@ from kvstore.base.errors import StartRefused, StorageFault
 from kvstore.base.ids import random_id
 from kvstore.base.limits import FORMAT_VERSION
 from kvstore.base.metrics import Metrics
+from kvstore.base.switch_interval import short_switch_interval
 from kvstore.base.versions import ClusterVersion
 from kvstore.gossip.endpoint import Endpoint, UdpEndpoint, bind_datagrams
 from kvstore.node_gauges import add_gauges
@@ -64,8 +64,6 @@ from kvstore.transport.settings import TransportSettings
 
 logger = logging.getLogger(__name__)
 
-SWITCH_INTERVAL_SECONDS = 0.0002
-"""Beside a busy loop a log commit of 0.9 ms took 12 ms at Python's default of 5 ms, and 1.0 ms with this."""
 DISK_WATCH_SECONDS = 1.0
 DISK_HAND_OVER_SECONDS = 5.0
 """Between two attempts to be rid of leaderships on a full disk; where all are full, they go round at this pace."""
@@ -170,7 +168,6 @@ class Node:
         """Until the node takes part in its cluster. Raises StartRefused; whatever was begun is undone then."""
         if not __debug__:
             raise StartRefused("python -O takes away the checks that guard the data; run without it")
-        sys.setswitchinterval(SWITCH_INTERVAL_SECONDS)
         started_ms = self.clock.boot_ms()
         try:
             await self._start_or_begin_anew(started_ms)
@@ -195,6 +192,7 @@ class Node:
             await self._start(started_ms)
 
     async def _start(self, started_ms: int) -> None:
+        self.exits.enter_context(short_switch_interval())
         stores = self.open_stores()
         self._identity = identity = self._load_identity(stores)
         environment = self._make_environment(stores, identity)

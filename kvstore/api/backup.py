@@ -18,12 +18,13 @@ from aiohttp import web
 
 from kvstore.api.admin import shard_of
 from kvstore.api.arguments import decode_name, query_of, segment_of, timeout_of
+from kvstore.api.backup_relay import FORWARD_HEADER, BackupRelay
 from kvstore.api.body import BodyReader, decode_body
 from kvstore.api.encoding import bytes_field, document
 from kvstore.api.kv import single
 from kvstore.api.openapi_schemas import BACKUP
 from kvstore.backup.frames import Kind, PieceEnd, PieceHeader, encode_end, encode_frame, encode_header
-from kvstore.base.errors import DamagedRecord, Invalid, TooLarge
+from kvstore.base.errors import DamagedRecord, Invalid, NotFound, TooLarge
 from kvstore.base.limits import KEY_BYTES_MAX, MIB, SNAPSHOT_CHUNK_BYTES, SNAPSHOT_SECONDS_MAX, Limits
 from kvstore.base.operations import Item, Restore, Restored, check_restore
 from kvstore.router.protocol import Backups, BackupSource, Router
@@ -65,6 +66,7 @@ class BackupEndpoint:
         self._node_name = node_name
         self._cluster_id = cluster_id
         self._stopping = False
+        self._relay = BackupRelay()
         self._bucket = TokenBucket(rate=BYTES_PER_SECOND_MAX, burst=SNAPSHOT_CHUNK_BYTES)
 
     async def backup(self, request: web.Request) -> web.StreamResponse:
@@ -75,7 +77,14 @@ class BackupEndpoint:
             raise TooLarge(f"a bound of the range has more than {KEY_BYTES_MAX} bytes")
         if end and start >= end:
             raise Invalid("the range's start lies behind its end, or at it")
-        source = await self._backups.open(shard, start, end)
+        try:
+            source = await self._backups.open(shard, start, end)
+        except NotFound:
+            routes = self._router.routes()[2] if request.headers.get(FORWARD_HEADER) == "true" else []
+            addresses = [address for route in routes if route.id == shard for _, address, _ in route.replicas]
+            if not addresses:
+                raise
+            return await self._relay.relay(request, addresses, shard, start, end)
         try:
             response = web.StreamResponse(headers={"Content-Type": BACKUP})
             await response.prepare(request)
@@ -128,6 +137,7 @@ class BackupEndpoint:
     async def close(self, _: web.Application) -> None:
         """The node stops: streams end at their next block, and say so."""
         self._stopping = True
+        await self._relay.close()
 
     async def restore(self, request: web.Request) -> web.Response:
         keyspace = decode_name(segment_of(request, 3), "keyspace")

@@ -61,6 +61,9 @@ class NodeConfig:
             raise StartRefused(
                 f"--name {self.name!r}: use 1 to 63 letters, digits, dots, dashes, and begin with a letter or digit"
             )
+        for name in ("join", "cluster_secrets"):
+            if (value := getattr(self, name)) and isinstance(value, str | bytes):
+                raise StartRefused(f"{name} is a tuple, not a single string: write {name}=(value,)")
         for address in (self.listen, self.advertise_address, *self.initial_cluster.values(), *self.join):
             split_address(address)
         if self.initial_cluster and self.join:

@@ -108,6 +108,7 @@ _COUNTERS: tuple[tuple[str, str, str], ...] = (
     ("stream_operations", "kvstore_stream_operations", "Operations that were answered over client streams."),
     ("stream_bytes_received", "kvstore_stream_received_bytes", "Bytes of client stream messages received."),
     ("stream_bytes_sent", "kvstore_stream_sent_bytes", "Bytes of client stream messages sent."),
+    ("stream_forwarded", "kvstore_stream_forwarded", "Frames forwarded for clients that could not reach the leader."),
     ("stream_malformed", "kvstore_stream_malformed",
      "Client streams that were closed because of what they sent (not MessagePack, no Hello, over a limit)."),
     ("connections_refused", "kvstore_http_connections_refused",
@@ -230,6 +231,7 @@ class Metrics:
         self.stream_operations = 0
         self.stream_bytes_received = 0
         self.stream_bytes_sent = 0
+        self.stream_forwarded = 0
         self.stream_malformed = 0
         self.connections_refused = 0
         self.connections_cut = 0

@@ -70,6 +70,7 @@ class BackupRun:
         self._bucket = TokenBucket(rate=bytes_per_second, burst=SNAPSHOT_CHUNK_BYTES)
         self._compress = compress
         self._size = 0  # bytes as stored, that have come or were there
+        self._unreached: set[str] = set()  # sources that are tried last
         self._problem = ""  # the last one
         self._session: aiohttp.ClientSession | None = None
         self.cluster = ""
@@ -83,7 +84,7 @@ class BackupRun:
 
     async def run(self) -> Manifest:
         """Raises CommandFailed, OSError (the disk)."""
-        timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_SECONDS, sock_read=READ_SECONDS)
+        timeout = aiohttp.ClientTimeout(total=None, connect=CONNECT_SECONDS, sock_read=READ_SECONDS)
         async with aiohttp.ClientSession(timeout=timeout, read_bufsize=SNAPSHOT_CHUNK_BYTES) as self._session:
             last = time.monotonic()
             while wishes := await self._wishes():
@@ -186,14 +187,16 @@ class BackupRun:
     async def _take(self, wish: Wish) -> None:
         """From the first source that gives it; if none does, it stays missing. The endpoints come last: they may have
         other names here than the nodes give each other (containers)."""
-        for endpoint in dict.fromkeys(
-            (*[f"http://{address}" for address in wish.route.sources], *self._rest.endpoints)
-        ):
+        sources = dict.fromkeys((*[f"http://{address}" for address in wish.route.sources], *self._rest.endpoints))
+        for endpoint in sorted(sources, key=lambda source: source in self._unreached):
             before = self._size
             try:
                 self.pieces.append(await self._take_from(endpoint, wish))
+                self._unreached.discard(endpoint)
                 return
             except (Failed, NotReached, BackupDamaged) as error:
+                if isinstance(error, NotReached):
+                    self._unreached.add(endpoint)
                 self._problem = f"shard {wish.route.shard} at {endpoint}: {error}"
                 self._advance(0, before - self._size)
 
@@ -206,7 +209,7 @@ class BackupRun:
         url = f"{endpoint}/v1/shards/{wish.route.shard}/backup?{query}"
         with PieceWriter(self._folder.new_piece(), compress=self._compress) as piece:
             try:
-                async with self._session.get(url) as response:
+                async with self._session.get(url, headers={"Kvstore-Forward": "true"}) as response:
                     if response.status != 200:
                         raise Failed(await _reason(response))
                     await self._write(response, piece, wish)

@@ -242,7 +242,9 @@ async def delete_range(
         which = f"of the keyspace {target.keyspace}" if unbounded else _which(prefix, start, end)
         click.confirm(f"Delete all keys {which}?", abort=True, err=True)
     async with target.client() as client:
-        if prefix:
+        if unbounded:
+            deleted = await client.delete_range(all=True)
+        elif prefix:
             deleted = await client.delete_range(prefix=prefix)
         else:
             deleted = await client.delete_range(start or b"", end or b"")

@@ -51,7 +51,7 @@ PARALLEL = 8  # requests under way
 STUCK_SECONDS = 60.0  # how long one request is tried
 TIMEOUT_MS = 20_000
 ROUTES_SECONDS = 1.0
-UNREACHED_SECONDS = 10.0  # a node that did not answer is spared so long
+UNREACHED_SECONDS = 60.0  # a node that did not answer is spared so long
 FINAL = ("INVALID", "TOO_LARGE", "NOT_FOUND", "FORBIDDEN", "UNAUTHENTICATED")
 
 
@@ -249,7 +249,7 @@ async def restore(target: Target, path: Path, with_settings: bool) -> None:
     if problems or manifest is None:
         raise CommandFailed("DAMAGED", f"{path} is no sound backup: {problems[0]}", fields={"problems": problems})
     floors = {keyspace.name: floor_of(keyspace, manifest) for keyspace in manifest.keyspaces}
-    timeout = aiohttp.ClientTimeout(total=TIMEOUT_MS / 1_000 + 5.0, sock_connect=CONNECT_SECONDS)
+    timeout = aiohttp.ClientTimeout(total=TIMEOUT_MS / 1_000 + 5.0, connect=CONNECT_SECONDS)
     async with target.rest(seconds=30.0) as rest, aiohttp.ClientSession(timeout=timeout) as session:
         known = {row["name"] for row in await rest.get("/v1/keyspaces")}
         parts = [KeyspaceRestore(rest, session, one, floors[one.name]) for one in manifest.keyspaces]

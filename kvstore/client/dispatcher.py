@@ -33,6 +33,7 @@ from kvstore.client.routes import RouteTable
 from kvstore.client.session import Session
 
 SWEEP_SECONDS_MIN = 0.005
+REDIAL_MISSES = 20  # about one second of looking for a leader
 DIVISOR = 8  # a refused frame of 4,096 operations is taken apart into single ones in four rounds
 
 
@@ -64,6 +65,7 @@ class Dispatcher:
         *,
         keyspace: str,
         connector: Connector,
+        session: Session,
         rng: random.Random,
         loop: asyncio.AbstractEventLoop,
         waiting_max: int,
@@ -80,12 +82,13 @@ class Dispatcher:
         self._spawn = spawn
         self._members: list[str] = []  # HOST:PORT of all nodes that are alive, as last told
         self._cluster: str | None = None  # id of the first node that welcomed us; a client never mixes two clusters
+        self._foreign: KVError | None = None  # set if the latest welcome came from another cluster
 
         def make(address: str) -> Link:
             return Link(address, connector=connector, owner=self, loop=loop, rng=rng, spawn=spawn)
 
         self.nodes = Nodes(endpoints, make=make, rng=rng)
-        self._session = Session(rng)
+        self._session = session
         self.batcher = Batcher(loop=loop, routes=self.routes, session=self._session, placer=self)
         self._paces: dict[int, Pace] = {}  # by shard, while its leader is looked for
         self._unrouted: list[Pending] = []
@@ -122,11 +125,13 @@ class Dispatcher:
             self.fail(pending, error)
         assert self.waiting == 0
 
-    def abandon(self, error: KVError) -> None:
-        """As `close`, after an error of our own: the books may be wrong, but no caller may be left waiting."""
+    def abandon(self, error: KVError, *, continued_elsewhere: bool = False) -> None:
+        """As `close`, after a bug or a fork: the counters may be wrong, but no caller may be left waiting.
+        `continued_elsewhere`: another process has the same operations, so even unsent mutations may take effect."""
         for pending in self._stop():
             if not pending.future.done():
-                pending.future.set_exception(final_error(error, uncertain=pending.uncertain))
+                uncertain = pending.uncertain or (continued_elsewhere and pending.mode == MUTATION)
+                pending.future.set_exception(final_error(error, uncertain=uncertain))
 
     def _stop(self) -> list[Pending]:
         """No more connections, no more timers; all operations, wherever they are."""
@@ -160,6 +165,8 @@ class Dispatcher:
             link = self.nodes.to_read(route)
         else:
             link = self.nodes.to_lead(route, pace.misses if pace is not None else 0)
+        if link is not None and pace is not None and pace.misses >= REDIAL_MISSES and self._redial(link):
+            pace.misses, link = 0, None
         if link is None:
             self._miss(route, pendings, now, news=False)
             return None
@@ -173,6 +180,14 @@ class Dispatcher:
             return link
         self._watch_deadlines(pendings)
         return None
+
+    def _redial(self, link: Link) -> bool:
+        """Drop the connection if it may go through a load balancer, which can pick a better node next time. Never with
+        frames in flight: their outcome would become unknown."""
+        if link.flights or link.address in self._members or not self.nodes.is_only_entry(link):
+            return False
+        link.drop("the node did not reach the leader")
+        return True
 
     def on_sent(self, flight: Flight) -> None:
         if not self._keeper.used:
@@ -240,14 +255,25 @@ class Dispatcher:
         if self._cluster is None:
             self._cluster = link.welcome.cluster
         elif self._cluster != link.welcome.cluster:
-            raise ConnectionLost(f"it belongs to another cluster ({link.welcome.cluster}, not {self._cluster})")
+            reason = (
+                f"it belongs to another cluster ({link.welcome.cluster}, not {self._cluster}): "
+                "if the cluster was restored or replaced, create a new client or restart the program"
+            )
+            self._foreign = Unavailable(f"{link.address}: {reason}")
+            raise ConnectionLost(reason)
+        self._foreign = None
         limits = link.welcome.limits
         self.value_bytes_max = limits.get("value_bytes_max", self.value_bytes_max)
         self.batch_operations_max = limits.get("batch_operations_max", self.batch_operations_max)
         self.nodes.on_open(link)
-        if link.queued:
-            queued, link.queued = link.queued, []
-            self._again(queued)
+        self._requeue(link)
+
+    def on_slow(self, link: Link) -> None:
+        self._requeue(link)
+
+    def _requeue(self, link: Link) -> None:
+        queued, link.queued = link.queued, []
+        self._again(queued)
 
     def on_results(self, link: Link, flight: Flight, reply: Results) -> None:
         results: list[Any] = reply.results
@@ -309,6 +335,10 @@ class Dispatcher:
         news = not same or (after is not None and self._elsewhere(after, link))
         if not news and reply.code == Code.STALE_ROUTE:
             self.refresh()
+        if not news and not link.forwards and reply.code in (Code.NOT_LEADER, Code.STALE_ROUTE):
+            leader = None if after is None else self.nodes.leader(after)
+            if leader is not None and leader.error is not None and not leader.is_open:
+                error.message += f" ({leader.error.message}; {link.node} needs version 0.3 to forward to the leader)"
         self._on_refusal(flight, flight.pendings, error, news=news, crowd=len(flight.pendings))
 
     def _elsewhere(self, route: Route, link: Link) -> bool:
@@ -515,6 +545,8 @@ class Dispatcher:
 
     def _too_late(self, pending: Pending) -> KVError:
         error = pending.error
+        if self._foreign is not None and not any(link.is_open for link in self.nodes):
+            return self._foreign
         if error is not None:
             return error
         if pending.mode != MUTATION and pending.mode != LINEARIZABLE:
