@@ -65,7 +65,7 @@ sim: $(VENV)/installed-test
 	$(BIN)/python -m tests.raft.sim --seed $(SEED)
 
 docs: $(VENV)/installed-docs
-	@$(BIN)/python -m manual && echo "to read it: python3 -m http.server --directory site 8000"
+	@$(BIN)/python -m docs.manual && echo "to read it: python3 -m http.server --directory site 8000"
 
 bench: $(VENV)/installed-bench
 	$(BIN)/python -m benchmarks.compare $(BENCH_ARGS)

@@ -27,7 +27,7 @@ import uvloop
 
 from kvstore.base.limits import MIB
 from kvstore.client import Client
-from tests.crash.processes import ProcessCluster
+from kvstore.testing.process_cluster import ProcessCluster
 
 QUIET_SECONDS = 20.0
 FILL_BATCH = 2_000

@@ -18,8 +18,8 @@ from pathlib import Path
 
 import uvloop
 
-from tests.crash.load import Load
-from tests.crash.processes import ProcessCluster
+from kvstore.testing.checked_load import Load
+from kvstore.testing.process_cluster import ProcessCluster
 
 SETTLE_SECONDS = 1.0  # between two faults, so that the cluster is at rest as it mostly is
 

@@ -21,7 +21,7 @@ from pathlib import Path
 
 import uvloop
 
-from tests.crash.processes import ProcessCluster, until
+from kvstore.testing.process_cluster import ProcessCluster, until
 
 SETTLE_SECONDS_MAX = 120.0
 REST_SECONDS = 10.0  # news has been told by then, and idle groups sleep

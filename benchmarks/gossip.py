@@ -27,9 +27,9 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.gossip_sim import Network, SimNode, World
+from kvstore.gossip.authentication import OVERHEAD_BYTES
 from kvstore.gossip.events import Event, MemberChanged
 from kvstore.gossip.member import Member, MemberState
-from kvstore.gossip.seal import OVERHEAD_BYTES
 from kvstore.gossip.settings import GossipSettings
 
 WARM_SECONDS = 30.0  # until the founding is no news any more

@@ -20,9 +20,9 @@ from functools import partial
 import msgspec
 from msgspec import Raw
 
+from kvstore.gossip.authentication import PAYLOAD_BYTES_MAX
 from kvstore.gossip.events import Event
 from kvstore.gossip.member import INCARNATIONS_PER_BOOT, Member, MemberState
-from kvstore.gossip.seal import PAYLOAD_BYTES_MAX
 from kvstore.gossip.settings import GossipSettings
 from kvstore.gossip.swim import Swim
 

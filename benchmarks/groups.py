@@ -35,13 +35,13 @@ from kvstore.base.clock import SystemClock
 from kvstore.base.config import NodeConfig
 from kvstore.base.metrics import Metrics
 from kvstore.base.shards import Replica, ShardDescriptor, keyspace_prefix
+from kvstore.host.driver import HostDriver
 from kvstore.replica.environment import Environment
-from kvstore.replica.host_driver import HostDriver
 from kvstore.storage.directory import DataDirectory
-from kvstore.storage.log_store import LmdbLogStore
-from kvstore.storage.state_store import LmdbStateStore
+from kvstore.storage.log.store import LmdbLogStore
+from kvstore.storage.state.store import LmdbStateStore
+from kvstore.testing.process_cluster import ProcessCluster
 from raft import ConfState
-from tests.crash.processes import ProcessCluster
 
 FIRST_GROUP = 1_000
 KEYSPACE = 77  # nobody else's

@@ -32,7 +32,7 @@ import uvloop
 
 from kvstore.base.errors import KVError
 from kvstore.client import Client
-from tests.crash.processes import ProcessCluster
+from kvstore.testing.process_cluster import ProcessCluster
 
 MIB = 1 << 20
 VALUE = b"v" * 1_000

@@ -52,7 +52,7 @@ class Side:
 
     def __init__(self, cluster: object, client: object, http: aiohttp.ClientSession, keys: int) -> None:
         from kvstore.client import Client
-        from tests.crash.processes import ProcessCluster
+        from kvstore.testing.process_cluster import ProcessCluster
 
         assert isinstance(cluster, ProcessCluster)
         assert isinstance(client, Client)
@@ -119,7 +119,7 @@ class Side:
 
 async def serve_side(keys: int, *, lease: bool) -> None:
     """Commands on stdin, one a line: workload, callers, seconds; a line of JSON for each."""
-    from tests.crash.processes import ProcessCluster
+    from kvstore.testing.process_cluster import ProcessCluster
 
     loop = asyncio.get_running_loop()
     with tempfile.TemporaryDirectory(prefix="kvstore-operations-") as folder:

@@ -47,7 +47,7 @@ from kvstore.base.limits import MIB, STREAM_PROTOCOL
 from kvstore.base.shards import Route
 from kvstore.base.stream import GetRoutes, Hello, Mutate, Refused, Results, Routes, Welcome, decode_replies, encode
 from kvstore.cli.histogram import Histogram
-from tests.crash.processes import ProcessCluster
+from kvstore.testing.process_cluster import ProcessCluster
 
 KEYS = 100_000
 VALUE = b"v" * 100

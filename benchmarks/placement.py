@@ -18,13 +18,13 @@ from dataclasses import dataclass, replace
 
 from kvstore.base.ids import META_SHARD
 from kvstore.base.limits import GIB, MIB
-from kvstore.placement.board import NEEDS_TARGET, OperatorBoard
-from kvstore.placement.operators import Operator, Step, StepKind
-from kvstore.placement.safety import has_quorum
+from kvstore.meta.settings import Thresholds
+from kvstore.placement.execution.controller import NEEDS_TARGET, OperatorBoard
+from kvstore.placement.model.operators import Operator, Step, StepKind
+from kvstore.placement.model.safety import has_quorum
+from kvstore.placement.model.view import Health, NodeView, ShardView, View
 from kvstore.placement.schedulers.leaders import leader_bounds
 from kvstore.placement.schedulers.replicas import replica_distances
-from kvstore.placement.thresholds import Thresholds
-from kvstore.placement.view import Health, NodeView, ShardView, View
 
 RULES = Thresholds(operators_max=1_000, receiving_max=8, sending_max=8, transfers_max=64)
 ROUNDS_MAX = 20_000

@@ -29,8 +29,8 @@ from kvstore.client import Client
 from kvstore.state.command import CommitMerge, DecodedWrite, PrepareMerge, Split, Write
 from kvstore.state.shard import ShardState
 from kvstore.storage.protocol import Held, Record
+from kvstore.testing.process_cluster import ProcessCluster
 from raft.types import ConfState
-from tests.crash.processes import ProcessCluster
 
 STAMP = 1_700_000_000_000
 ANSWERS = 150_000  # so many that nothing is evicted, which costs time of its own

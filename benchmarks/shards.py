@@ -36,7 +36,7 @@ from benchmarks.groups import cpu_seconds
 from kvstore.cli.load import Load
 from kvstore.cli.workloads import WORKLOADS, Plan, key_of
 from kvstore.client import Client
-from tests.crash.processes import ProcessCluster, until
+from kvstore.testing.process_cluster import ProcessCluster, until
 
 REST_SECONDS = 1.0  # in which the cluster before flushes what it was given
 WARMUP_SECONDS = 1.0

@@ -28,7 +28,7 @@ import uvloop
 from kvstore.base.errors import KVError
 from kvstore.cli.histogram import Histogram
 from kvstore.client import Client
-from tests.crash.processes import ProcessCluster
+from kvstore.testing.process_cluster import ProcessCluster
 
 MIB = 1 << 20
 VALUE = b"v" * 1_000

@@ -185,7 +185,7 @@ def opened(store: str, loop: asyncio.AbstractEventLoop) -> Iterator[ShardData]:
     if store == "dict":
         yield DictData()
         return
-    from kvstore.storage.state_store import LmdbStateStore
+    from kvstore.storage.state.store import LmdbStateStore
 
     def on_fatal(error: BaseException) -> None:
         raise error

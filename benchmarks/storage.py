@@ -21,9 +21,9 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from kvstore.storage.log_store import LmdbLogStore
+from kvstore.storage.log.store import LmdbLogStore
 from kvstore.storage.protocol import LogWrite, Record, ReplicaIdentity, ShardChange, ShardImage
-from kvstore.storage.state_store import LmdbStateStore
+from kvstore.storage.state.store import LmdbStateStore
 from raft.types import Entry, EntryKind, HardState
 
 VALUE = os.urandom(100)

@@ -8,13 +8,13 @@ from pathlib import Path
 import click
 import orjson
 
-from jepsen import counterexample, formats, linearizability, list_append, report, set_check
-from jepsen.counterexample import Counterexample
-from jepsen.history import History, HistoryError
-from jepsen.linearizability import Verdict
-from jepsen.model import ModelError
-from jepsen.models import ALIASES, MODELS, guess, model_named
-from jepsen.narration import counterexample_lines, verdict_lines
+from jepsen.checker import counterexample, formats, linearizability, list_append, report, set_check
+from jepsen.checker.counterexample import Counterexample
+from jepsen.checker.history import History, HistoryError
+from jepsen.checker.linearizability import Verdict
+from jepsen.checker.model import ModelError
+from jepsen.checker.models import ALIASES, MODELS, guess, model_named
+from jepsen.checker.narration import counterexample_lines, verdict_lines
 
 NAMES = (*MODELS, list_append.NAME, *ALIASES)
 EXIT_CODES = {True: 0, False: 1, None: 2}

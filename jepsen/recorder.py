@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any
 
-from jepsen.formats.jsonl import CONFLICT, HistoryWriter
+from jepsen.checker.formats.jsonl import CONFLICT, HistoryWriter
 from kvstore.base.errors import Conflict, KVError
 
 READS = frozenset({"read", "scan"})

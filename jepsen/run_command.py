@@ -15,12 +15,12 @@ import click
 import orjson
 import uvloop
 
-from jepsen import namespaces, plots
-from jepsen.namespaces import NetworkNamespace
-from jepsen.nemeses import GROUPS, NEMESES
-from jepsen.outcome import VERDICT_FILE, Options, Outcome
-from jepsen.run import Run
-from jepsen.run_report import INDEX_FILE
+from jepsen.real import namespaces, plots
+from jepsen.real.namespaces import NetworkNamespace
+from jepsen.real.nemeses import GROUPS, NEMESES
+from jepsen.real.outcome import VERDICT_FILE, Options, Outcome
+from jepsen.real.run import Run
+from jepsen.real.run_report import INDEX_FILE
 from jepsen.workloads import WORKLOADS
 
 EXIT_CODES = {True: 0, False: 1, None: 2}

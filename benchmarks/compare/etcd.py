@@ -25,8 +25,8 @@ from benchmarks.compare.loads import bulk_by_wire, by_native, by_wire
 from benchmarks.compare.store import Outcome
 from benchmarks.compare.wire import connections_for
 from benchmarks.compare.workloads import WORKLOADS, Spec, key_of, values
-from tests.crash.processes import until
-from tests.ports import free_port
+from kvstore.testing.ports import free_port
+from kvstore.testing.process_cluster import until
 
 NODES = 3
 START_SECONDS_MAX = 60.0

@@ -21,7 +21,7 @@ from kvstore.cli.bulk import put_all
 from kvstore.cli.load import Load, Tally
 from kvstore.cli.workloads import Kind, Operation, Plan
 from kvstore.client import Client
-from tests.crash.processes import ProcessCluster
+from kvstore.testing.process_cluster import ProcessCluster
 
 BULK_CHUNK, BULK_FRAMES = 1_000, 8  # those of kvctl import
 

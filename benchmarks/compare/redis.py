@@ -16,8 +16,8 @@ from benchmarks.compare.redis_wire import BULK_PUTS, RedisWire
 from benchmarks.compare.store import Outcome
 from benchmarks.compare.wire import Fleet, WireError, connections_for
 from benchmarks.compare.workloads import VALUE_BYTES, WORKLOADS, Spec
-from tests.crash.processes import until
-from tests.ports import free_port
+from kvstore.testing.ports import free_port
+from kvstore.testing.process_cluster import until
 
 START_SECONDS_MAX = 30.0
 CALIBRATIONS_MAX = 3  # redis-benchmark is told requests, not seconds: too few are more the next time

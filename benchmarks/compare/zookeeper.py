@@ -16,8 +16,8 @@ from benchmarks.compare.loads import bulk_by_wire, by_wire
 from benchmarks.compare.store import Outcome
 from benchmarks.compare.workloads import WORKLOADS, Spec
 from benchmarks.compare.zookeeper_wire import MULTI_PUTS, ZooKeeperWire
-from tests.crash.processes import until
-from tests.ports import free_port
+from kvstore.testing.ports import free_port
+from kvstore.testing.process_cluster import until
 
 NODES = 3
 START_SECONDS_MAX = 90.0

@@ -27,7 +27,7 @@ from kvstore.base.shards import Route
 from kvstore.cli.load import Load
 from kvstore.cli.workloads import WORKLOADS, Plan, key_of
 from kvstore.client import Client
-from tests.crash.processes import ProcessCluster, until
+from kvstore.testing.process_cluster import ProcessCluster, until
 
 FILL_BYTES = 256 << 10  # of one frame of the filling
 FILL_FRAMES = 8  # under way at once

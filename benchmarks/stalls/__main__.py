@@ -25,7 +25,7 @@ from benchmarks.stalls import node, report
 from benchmarks.stalls.report import Run
 from benchmarks.stalls.work import KEYS, Work, key_of
 from kvstore.client import Client
-from tests.crash.processes import NodeProcess, ProcessCluster
+from kvstore.testing.process_cluster import NodeProcess, ProcessCluster
 
 DOCS = Path(__file__).parents[2] / "docs"
 LAST_LINES = 40

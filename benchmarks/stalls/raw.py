@@ -14,7 +14,7 @@ from kvstore.base.operations import Mutation, first_key
 from kvstore.base.operations import encode as encode_operations
 from kvstore.base.shards import Route
 from kvstore.base.stream import GetRoutes, Hello, Mutate, Refused, Reply, Routes, Welcome, decode_replies, encode
-from tests.crash.processes import ProcessCluster
+from kvstore.testing.process_cluster import ProcessCluster
 
 TIMEOUT_MS = 20_000
 

@@ -34,7 +34,7 @@ from kvstore.base.errors import KVError, Unavailable
 from kvstore.base.operations import Put
 from kvstore.cli.bulk import CHUNK_LINES, FRAMES_MAX
 from kvstore.client import Client
-from tests.crash.processes import ProcessCluster
+from kvstore.testing.process_cluster import ProcessCluster
 
 KEYS = 200_000
 CALLERS = 32

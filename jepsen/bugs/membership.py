@@ -16,12 +16,12 @@ BUGS = (
         seen="TiKV #1262, #10533",
         patches=(
             Edit(
-                "kvstore.replica.host_core:HostCore._on_stranger",
+                "kvstore.host.core:HostCore._on_stranger",
                 "self.tombstones.get(envelope.group, 0) >= envelope.message.to_id",
                 "False",
             ),
             Edit(
-                "kvstore.replica.lifecycle:Lifecycle.admit",
+                "kvstore.host.lifecycle:Lifecycle.admit",
                 "self.core.tombstones.get(group, 0) >= replica_id",
                 "False",
             ),

@@ -11,7 +11,7 @@ _BUSY = {"clients": 12, "rate": 120.0, "latency_seconds": (0.0075, 0.03)}
 
 _LOST_ANSWERS = (
     Edit(
-        "kvstore.router.merge_admin:MergeAdmin.take_in",
+        "kvstore.admin.merges:MergeAdmin.take_in",
         'await self._node.at_leader(target, "take_in", arguments, seconds=TAKE_IN_SECONDS_MAX)',
         'await self._node.at_leader(target, "take_in", arguments, seconds=TAKE_IN_SECONDS_MAX)\n'
         '    raise Unavailable("the answer was lost")',
@@ -41,12 +41,12 @@ BUGS = (
         seen="classic (TiKV's CommitMerge carries the source's last entries for it)",
         patches=(
             Edit(
-                "kvstore.replica.absorptions:Absorptions.hand_over",
+                "kvstore.host.merge_apply:Absorptions.hand_over",
                 "if source.state.applied_index < commit.index:",
                 "if False:",
             ),
             Edit(
-                "kvstore.replica.absorptions:Absorptions.hand_over",
+                "kvstore.host.merge_apply:Absorptions.hand_over",
                 "assert source.state.merging is not None,",
                 "assert True,",
             ),
@@ -64,7 +64,7 @@ BUGS = (
                 "kvstore.state.shard:ShardState.apply_commit_merge", "assert source.descriptor == commit.source", "pass"
             ),
             Edit(
-                "kvstore.placement.shard_merge:ShardMerge.finish",
+                "kvstore.placement.execution.shard_merge:ShardMerge.finish",
                 "await self._host.until(lambda: not self._lagging(merging.index))",
                 "pass",
             ),
@@ -91,12 +91,12 @@ BUGS = (
         seen="classic (a time-out is no answer)",
         patches=(
             Edit(
-                "kvstore.placement.shard_merge:ShardMerge._call_off",
+                "kvstore.placement.execution.shard_merge:ShardMerge._call_off",
                 "if await self._neighbour.bar(merging, source):",
                 "if False:",
             ),
             Edit(
-                "kvstore.placement.shard_merge:ShardMerge.finish",
+                "kvstore.placement.execution.shard_merge:ShardMerge.finish",
                 "if self._is_taken_in(source):\n            return True  # the answer",
                 "if False:\n            return True  # the answer",
             ),
@@ -108,9 +108,9 @@ BUGS = (
         says="A node that was started again has the shard that was taken in as well as the whole.",
         seen="classic (two records that are one fact)",
         patches=(
-            Edit("kvstore.replica.absorptions:Absorptions.to_drop", "return tuple(self._unflushed)", "return ()"),
+            Edit("kvstore.host.merge_apply:Absorptions.to_drop", "return tuple(self._unflushed)", "return ()"),
             Edit(
-                "kvstore.replica.absorptions:Absorptions._take_out",
+                "kvstore.host.merge_apply:Absorptions._take_out",
                 "self.environment.log_store.submit([LogWrite(group=group, identity=identity)], nobody_waits)",
                 "pass",
             ),

@@ -40,7 +40,7 @@ BUGS = (
         name="founders-own-clocks",
         says="Each founder stamps the first state by its own clock: replicas disagree on what is too old.",
         seen="this store, found by this simulation",
-        patches=(Edit("kvstore.replica.lifecycle:Lifecycle.found", "stamp=0,", "stamp=environment.clock.wall_ms(),"),),
+        patches=(Edit("kvstore.host.lifecycle:Lifecycle.found", "stamp=0,", "stamp=environment.clock.wall_ms(),"),),
         world=Store("stale", ("transfer",), {"skew_ms": 60_000}),
     ),
 )

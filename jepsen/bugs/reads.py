@@ -28,7 +28,7 @@ BUGS = (
         seen="etcd 0.4 and Consul (Jepsen 2014)",
         patches=(
             Edit(
-                "kvstore.replica.reads:Reads._begin",
+                "kvstore.replica.read_queue:Reads._begin",
                 "self.rounds[context] = round_",
                 "self.confirmed.append(round_)",
             ),
@@ -104,7 +104,7 @@ BUGS = (
         seen="Redlock (Kleppmann 2016)",
         patches=(
             Edit(
-                "kvstore.replica.reading:answer_by_lease",
+                "kvstore.replica.read_executor:answer_by_lease",
                 "clock = environment.clock",
                 "real = environment.clock\n"
                 "    ahead = replica.__dict__.setdefault('wall_ahead_ms', real.wall_ms() - real.boot_ms())\n"

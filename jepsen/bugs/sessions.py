@@ -59,7 +59,7 @@ BUGS = (
         seen="classic (Raft thesis, 6.3)",
         patches=(
             Edit(
-                "kvstore.storage.flush_job:FlushJob._write",
+                "kvstore.storage.state.flush_job:FlushJob._write",
                 "_write_sessions(txn, group, change.sessions, checkpoint)",
                 "pass",
             ),
@@ -72,7 +72,7 @@ BUGS = (
         seen="classic (Raft thesis, 6.3)",
         patches=(
             Edit(
-                "kvstore.storage.snapshot_reader:LmdbSnapshot.__init__",
+                "kvstore.storage.state.snapshot_reader:LmdbSnapshot.__init__",
                 "ranges if sessions else ranges[:1]",
                 "ranges[:1]",
             ),

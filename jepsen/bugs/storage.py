@@ -19,7 +19,7 @@ BUGS = (
         seen="PySyncObj #84; NATS 2.12.1 (Jepsen 2025): a sync every two minutes",
         patches=(
             Edit(
-                "kvstore.storage.log_store:EnvLogStore.submit",
+                "kvstore.storage.log.store:EnvLogStore.submit",
                 "self.journaled.submit(tuple(prepared), done, entry_bytes=size)",
                 "self.journaled.submit(tuple(prepared), lambda: None, entry_bytes=size)\n"
                 "    asyncio.get_running_loop().call_soon(done)",
@@ -33,12 +33,12 @@ BUGS = (
         seen="etcd 3.5 #13766 (postmortem v3.5-data-inconsistency)",
         patches=(
             Edit(
-                "kvstore.storage.flush_job:FlushJob._write",
+                "kvstore.storage.state.flush_job:FlushJob._write",
                 "self._write_changes(txn, checkpoint, by_run=by_run)",
                 "pass",
             ),
             Edit(
-                "kvstore.storage.flush_job:FlushJob._write",
+                "kvstore.storage.state.flush_job:FlushJob._write",
                 "_write_sessions(txn, group, change.sessions, checkpoint)",
                 "_write_sessions(txn, group, change.sessions, checkpoint)\n"
                 "    with work.transaction(paced=False) as txn:\n"
@@ -53,7 +53,7 @@ BUGS = (
         seen="classic (the other order of etcd #13766)",
         patches=(
             Edit(
-                "kvstore.storage.flush_job:FlushJob._write",
+                "kvstore.storage.state.flush_job:FlushJob._write",
                 "self._write_changes(txn, checkpoint, by_run=by_run)",
                 "self._write_changes(txn, checkpoint, by_run=by_run)\n    with work.transaction(paced=False) as txn:",
             ),
@@ -66,7 +66,7 @@ BUGS = (
         seen="classic (a redo log that nobody replays)",
         patches=(
             Edit(
-                "kvstore.storage.state_store:EnvStateStore._end_flush",
+                "kvstore.storage.state.store:EnvStateStore._end_flush",
                 "while self._has_run():",
                 "while False:",
             ),
@@ -79,7 +79,7 @@ BUGS = (
         seen="classic",
         patches=(
             Edit(
-                "kvstore.replica.flush:Flusher._on_flushed",
+                "kvstore.host.flush:Flusher._on_flushed",
                 "compact_to = self._compact_to(replica, image.applied_index)",
                 "compact_to = self._compact_to(replica, replica.state.applied_index)",
             ),
@@ -97,7 +97,7 @@ BUGS = (
         seen="RaftKeeper #240; Atomix #1038",
         patches=(
             Edit(
-                "kvstore.storage.state_store:EnvStateStore.install_begin",
+                "kvstore.storage.state.store:EnvStateStore.install_begin",
                 "self._submit(InstallBegin(group, start, end), nobody_waits, done)",
                 "self._submit(InstallBegin(group, start, end), nobody_waits, done)\n"
                 "    self._submit(InstallFinish(group, header.image, ()), nobody_waits, nobody_waits)",
@@ -111,7 +111,7 @@ BUGS = (
         seen="classic",
         patches=(
             Edit(
-                "kvstore.replica.snapshots:Snapshots._stream",
+                "kvstore.host.snapshots:Snapshots._stream",
                 "header = reader.header",
                 "header = reader.header\n"
                 "    state = replica.state\n"

@@ -14,12 +14,12 @@ from enum import Enum
 from pathlib import Path
 from typing import Any
 
+from jepsen.sim.latency_model import Chance
 from jepsen.sim.loop import Process, VirtualLoop
 from jepsen.sim.machine import Machine
 from jepsen.sim.network import CLIENTS, CONTEXT_OF_NOBODY, Network
 from jepsen.sim.node import SimClock, SimNode
 from jepsen.sim.swarm import Swarm
-from jepsen.sim.weather import Chance
 from jepsen.sim.wire import SimConnector
 from kvstore.base.config import NodeConfig, ReadMode
 from kvstore.base.errors import KVError

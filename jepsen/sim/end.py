@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 
 from jepsen.sim.cluster import SimCluster, until
+from jepsen.sim.convergence import WHOLE_SECONDS_MAX, Floors, missing, too_much
+from jepsen.sim.invariants import Watch
 from jepsen.sim.ranges import Broken
-from jepsen.sim.watch import Watch
-from jepsen.sim.whole import WHOLE_SECONDS_MAX, Floors, missing, too_much
 
 QUIET_SECONDS = 0.5
 

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import asyncio
 
+from jepsen.sim.latency_model import Chance, Pair
 from jepsen.sim.loop import Process
 from jepsen.sim.node import SimClock, SimNode
-from jepsen.sim.weather import Chance, Pair
 from kvstore.storage.memory import MemoryDisk
 
 DISK_BYTES = 100 << 30

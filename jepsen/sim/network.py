@@ -17,8 +17,8 @@ from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any
 
+from jepsen.sim.latency_model import Chance, Pair, WeatheredNetwork
 from jepsen.sim.loop import Process, VirtualLoop
-from jepsen.sim.weather import Chance, Pair, WeatheredNetwork
 from kvstore.base.errors import KVError, Unavailable
 from kvstore.transport.memory import Weather
 from kvstore.transport.settings import TransportSettings

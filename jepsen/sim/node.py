@@ -23,23 +23,23 @@ from aiohttp import web
 from jepsen.sim.loop import Process
 from jepsen.sim.network import Host, Network
 from jepsen.sim.wire import SimForwarder, SimPeers, SimServer
+from kvstore.admin.peer_api import PeerClient
 from kvstore.base.config import NodeConfig
 from kvstore.base.errors import KVError
 from kvstore.gossip.push_pull import PushPull, Tale, Teller
 from kvstore.gossip.resolver import Target
+from kvstore.host.driver import HostDriver
 from kvstore.node import Node, NodeStores
-from kvstore.node_gossip import NodeGossip
+from kvstore.node.gossip import NodeGossip
 from kvstore.replica.environment import Environment
-from kvstore.replica.host_driver import HostDriver
 from kvstore.router.forward import Forwarder
-from kvstore.router.peer_api import PeerClient
 from kvstore.storage.memory import MemoryDisk, MemoryLogStore, MemoryStateStore
 from kvstore.storage.protocol import NodeIdentity
 from kvstore.transport.connection import LinkStats
 from kvstore.transport.hello import Identity
 from kvstore.transport.memory import MemoryTransport
 
-_TALE_PATH, _CARGO_PATH, _GREET_PATH = "gossip/tale", "gossip/cargo", "gossip/greet"
+_TALE_PATH, _CARGO_PATH, _GREET_PATH = "gossip/tale", "gossip/payload", "gossip/greet"
 _encode = msgspec.msgpack.Encoder().encode
 _decode_tale = msgspec.msgpack.Decoder(Tale).decode
 _decode_cargo = msgspec.msgpack.Decoder(tuple[bytes, list[msgspec.Raw]]).decode

@@ -19,17 +19,17 @@ from dataclasses import dataclass, field
 
 from aiohttp import web_app
 
-from jepsen.formats import jsonl
-from jepsen.history import History, pair
+from jepsen.checker.formats import jsonl
+from jepsen.checker.history import History, pair
 from jepsen.recorder import Recorder
 from jepsen.sim.cluster import SimCluster, SimulationError
 from jepsen.sim.end import at_the_end
 from jepsen.sim.faults import FAULTS, Attack, Fault
 from jepsen.sim.faults.administration import split_into
+from jepsen.sim.invariants import Watch
 from jepsen.sim.loop import NothingToWaitFor, VirtualLoop
 from jepsen.sim.plan import LAST, Plan, Step, Strike
 from jepsen.sim.ranges import Broken
-from jepsen.sim.watch import Watch
 from jepsen.sim.workloads import SIMULATED, lend
 from jepsen.workloads.base import Workload
 from kvstore.base.errors import KVError

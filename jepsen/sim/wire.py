@@ -17,8 +17,9 @@ from aiohttp import web
 
 from jepsen.sim.http import accept, request
 from jepsen.sim.network import CLIENTS, Host, Network, Stream
-from kvstore.api.stream import StreamSession
-from kvstore.api.stream_socket import STREAMS
+from kvstore.admin.peer_api import PeerClient
+from kvstore.api.stream.session import StreamSession
+from kvstore.api.stream.socket import STREAMS
 from kvstore.base import stream as stream_frames
 from kvstore.base.clock import Clock
 from kvstore.base.config import NodeConfig
@@ -27,9 +28,8 @@ from kvstore.base.limits import STREAM_PROTOCOL
 from kvstore.base.metrics import Metrics
 from kvstore.base.stream import Hello, Welcome
 from kvstore.client.connection import ConnectionLost
-from kvstore.node_http import NodeHttp
+from kvstore.node.http import NodeHttp
 from kvstore.router.forward import Forwarder, Link
-from kvstore.router.peer_api import PeerClient
 
 
 class SimConnection:
@@ -114,7 +114,7 @@ class SimConnector:
 
 
 class _Served:
-    """The node's side of one stream: what api/stream_socket is on a WebSocket."""
+    """The node's side of one stream: what api/stream/socket is on a WebSocket."""
 
     def __init__(self, stream: Stream, make: Callable[[Callable[[], None]], StreamSession]) -> None:
         self._stream = stream

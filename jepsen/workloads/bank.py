@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from jepsen.history import History
+from jepsen.checker.history import History
 from jepsen.recorder import Answer, Op
 from jepsen.workloads.base import Complaint, Judgement, NotDone, Workload
 from kvstore.base.errors import Conflict

@@ -12,15 +12,15 @@ import random
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from jepsen import linearizability
-from jepsen.counterexample import Counterexample, explain_all
-from jepsen.history import History, Operation, Outcome
-from jepsen.linearizability import Part, Verdict
-from jepsen.model import Model, State
-from jepsen.models import model_named
+from jepsen.checker import linearizability
+from jepsen.checker.counterexample import Counterexample, explain_all
+from jepsen.checker.history import History, Operation, Outcome
+from jepsen.checker.linearizability import Part, Verdict
+from jepsen.checker.model import Model, State
+from jepsen.checker.models import model_named
+from jepsen.checker.search import Answer as Found
+from jepsen.checker.search import Result
 from jepsen.recorder import Answer, Op
-from jepsen.search import Answer as Found
-from jepsen.search import Result
 from kvstore.base.errors import KVError
 from kvstore.client import Client
 

@@ -12,8 +12,8 @@ from typing import Any
 
 import orjson
 
-from jepsen import set_check
-from jepsen.history import History
+from jepsen.checker import set_check
+from jepsen.checker.history import History
 from jepsen.recorder import Answer, Op
 from jepsen.workloads.base import Judgement, NotDone, Workload
 from kvstore.base.errors import Conflict

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 
 import orjson
 
-from jepsen.history import History, Operation, Outcome
+from jepsen.checker.history import History, Operation, Outcome
 from jepsen.recorder import Answer, Op
 from jepsen.workloads.base import Complaint, Judgement
 from jepsen.workloads.rest import OverRest

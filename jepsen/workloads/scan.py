@@ -8,7 +8,7 @@ from bisect import bisect_left
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
-from jepsen.history import NEVER, History, Operation, Outcome, Value
+from jepsen.checker.history import NEVER, History, Operation, Outcome, Value
 from jepsen.recorder import Answer, Op
 from jepsen.workloads.base import Complaint, Judgement, Workload
 from kvstore.client import Client

@@ -6,7 +6,7 @@ import random
 from collections.abc import Sequence
 from itertools import pairwise
 
-from jepsen.history import History, Operation
+from jepsen.checker.history import History, Operation
 from jepsen.recorder import Answer, Op
 from jepsen.workloads.base import Complaint, Judgement, Workload
 from kvstore.client import Client

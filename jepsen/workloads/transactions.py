@@ -1,4 +1,4 @@
-"""Transactions on lists: reads of some, appends to others, all at one moment. Judged by cycles (jepsen.list_append).
+"""Transactions on lists: reads of some, appends to others, all at one moment. Judged by cycles (jepsen.checker.list_append).
 
 A transaction is an atomic batch: an append writes the whole list under the condition that it still has the revision at
 which it was read before, a read is part of the batch. So it is done as a whole in one moment, or late and not at all.
@@ -13,8 +13,8 @@ from typing import Any
 
 import orjson
 
-from jepsen import list_append
-from jepsen.history import History
+from jepsen.checker import list_append
+from jepsen.checker.history import History
 from jepsen.recorder import Answer, Op
 from jepsen.workloads.base import Judgement, NotDone, Workload
 from kvstore.base.errors import Conflict

@@ -1,6 +1,6 @@
 """Puts the HTTP application together: one table of routes, one middleware, one set of limits.
 
-Called by: kvstore/node.py, which adds its peers' WebSocket routes by `extra_routes` and serves the application with
+Called by: kvstore/node/node.py, which adds its peers' WebSocket routes by `extra_routes` and serves the application with
 `server.ApiRunner` (without it the connection bounds are missing).
 """
 
@@ -14,28 +14,28 @@ from functools import cache
 import msgspec
 from aiohttp import web
 
-from kvstore.api.admin import AdminEndpoint
-from kvstore.api.backup import BackupEndpoint
-from kvstore.api.batch import BatchEndpoint
-from kvstore.api.body import BodyReader, permission
 from kvstore.api.browser_guard import BrowserGuard
-from kvstore.api.consistency import ConsistencyEndpoint
 from kvstore.api.dashboard import page
-from kvstore.api.data_path import DATA_PATH, DataPath
-from kvstore.api.defrag import DefragEndpoint
-from kvstore.api.events import EventsEndpoint
-from kvstore.api.keyspaces import KeyspaceEndpoint
-from kvstore.api.kv import KeyEndpoint
+from kvstore.api.dashboard.events import EventsEndpoint
+from kvstore.api.in_flight import UNDER_WAY, UnderWay
 from kvstore.api.middleware import Fatal, edge
-from kvstore.api.openapi import openapi_document
-from kvstore.api.placement import PlacementEndpoint
-from kvstore.api.ranges import RangeEndpoint
 from kvstore.api.refusal_pace import RefusalPace
-from kvstore.api.stream_socket import REFUSALS, STREAMS, StreamEndpoint
-from kvstore.api.under_way import UNDER_WAY, UnderWay
+from kvstore.api.rest.admin import AdminEndpoint
+from kvstore.api.rest.backup import BackupEndpoint
+from kvstore.api.rest.batch import BatchEndpoint
+from kvstore.api.rest.body import BodyReader, permission
+from kvstore.api.rest.consistency import ConsistencyEndpoint
+from kvstore.api.rest.defrag import DefragEndpoint
+from kvstore.api.rest.fast_path import DATA_PATH, DataPath
+from kvstore.api.rest.keyspaces import KeyspaceEndpoint
+from kvstore.api.rest.kv import KeyEndpoint
+from kvstore.api.rest.openapi import openapi_document
+from kvstore.api.rest.placement import PlacementEndpoint
+from kvstore.api.rest.ranges import RangeEndpoint
+from kvstore.api.stream.socket import REFUSALS, STREAMS, StreamEndpoint
 from kvstore.base.limits import Limits
 from kvstore.base.metrics import Metrics
-from kvstore.router.protocol import Admin, Router
+from kvstore.service.protocol import Admin, Router
 
 WITHOUT_HEAD = ("/v1/stream", "/v1/events", "/v1/shards/{id}/backup")
 """What answers with a stream."""

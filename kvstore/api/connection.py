@@ -20,10 +20,10 @@ from typing import cast
 from aiohttp import web
 
 from kvstore.api.connection_slots import ConnectionSlots
-from kvstore.api.data_path import WANTED_HEADERS, DataPath
-from kvstore.api.problems import problem
 from kvstore.api.refusal_pace import RefusalPace
 from kvstore.api.request_scanner import RequestScanner
+from kvstore.api.rest.fast_path import WANTED_HEADERS, DataPath
+from kvstore.api.rest.problems import problem
 from kvstore.api.sockets import reset, waiting_bytes
 from kvstore.base.errors import CODES, Code
 from kvstore.base.metrics import Metrics

@@ -15,9 +15,9 @@ from aiohttp import web
 from aiohttp.typedefs import Handler, Middleware
 
 from kvstore.api.browser_guard import BrowserGuard
-from kvstore.api.conditions import refuse_unsupported
-from kvstore.api.problems import ProblemResponse, internal_problem, problem, problem_of
-from kvstore.api.under_way import UnderWay
+from kvstore.api.in_flight import UnderWay
+from kvstore.api.rest.conditions import refuse_unsupported
+from kvstore.api.rest.problems import ProblemResponse, internal_problem, problem, problem_of
 from kvstore.base.errors import CODES, Code, KVError, StorageFault
 from kvstore.base.metrics import Metrics
 

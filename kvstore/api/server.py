@@ -16,12 +16,12 @@ from aiohttp import web
 
 from kvstore.api.connection import BoundedHandler, Connection, ServerState
 from kvstore.api.connection_slots import ConnectionSlots
-from kvstore.api.data_path import DATA_PATH
+from kvstore.api.in_flight import UNDER_WAY
 from kvstore.api.open_files import budget_for, open_files_limit
-from kvstore.api.problems import problem
 from kvstore.api.refusal_pace import RefusalPace
-from kvstore.api.stream_socket import DRAIN_SECONDS, REFUSALS, STREAMS
-from kvstore.api.under_way import UNDER_WAY
+from kvstore.api.rest.fast_path import DATA_PATH
+from kvstore.api.rest.problems import problem
+from kvstore.api.stream.socket import DRAIN_SECONDS, REFUSALS, STREAMS
 from kvstore.base.errors import CODES, Code
 from kvstore.base.limits import CONNECTIONS_MAX, HEADER_SECONDS_MAX
 from kvstore.base.metrics import Metrics

@@ -6,7 +6,7 @@ one file) -> verify.py.
 
 Invariant: a backup verifies only if its manifest is there, which is written last.
 Invariant: nothing here asks a node for anything, and a node knows of it only the frames: who takes and restores a
-           backup is kvstore/cli/backup and restore, who gives a shard is kvstore/replica/backup and kvstore/api/backup.
+           backup is kvstore/cli/backup and restore, who gives a shard is kvstore/host/backup and kvstore/api/rest/backup.
 
 If you change a byte of a frame or the meaning of a field: FORMAT, and a new golden blob in tests/backup.
 """

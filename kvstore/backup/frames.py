@@ -2,7 +2,7 @@
 
     frame   kind (1) | length of the body (4, big-endian) | body | crc32 of all before it (4, little-endian)
     H       header: MessagePack map, see PieceHeader
-    B       block: a snapshot chunk as of kvstore/storage/chunks, whose records carry their own checksums
+    B       block: a snapshot chunk as of kvstore/storage/state/chunks, whose records carry their own checksums
     Z       a block, compressed by zlib
     E       end: MessagePack [blocks, records, bytes of keys and values as stored]
     F       the node could not go on, and why; text

@@ -31,9 +31,9 @@ from kvstore.backup.frames import (
     encode_header,
 )
 from kvstore.base.errors import DamagedRecord
-from kvstore.storage.chunks import Pair, decode_chunk
 from kvstore.storage.keys import DATA
 from kvstore.storage.records import check
+from kvstore.storage.state.chunks import Pair, decode_chunk
 from kvstore.storage.syscalls import sync_file
 
 PART = ".part"

@@ -7,8 +7,8 @@ most connections are no garbage when they end (replica/part, transport/dial), an
 seldom enough for a node that is idle.
 
 What is there after the start is frozen, and what a node holds by the ten thousand is made so that no collection looks
-at it: log entries and messages (raft/types), what holds them (storage/group_log), requests (replica/requests), the
-memory of clients (state/session), the order of the in-memory table (storage/memtable), the operators that were.
+at it: log entries and messages (raft/types), what holds them (storage/log/group_log), requests (replica/requests), the
+memory of clients (state/session), the order of the in-memory table (storage/state/memtable), the operators that were.
 
 Invariant: full collections take FULL_PART of the time at most.
 Invariant: one Collector a process; whoever embeds nodes in a process of their own keeps Python's ways.

@@ -2,7 +2,7 @@
 
 A log entry that one node does not understand stops that node's replica, so nothing new may be proposed before every
 member can read it. The *cluster version* says how far that is: a record of the meta group that the placement driver
-raises once every member has reported at least it (kvstore/placement/upgrades). Each node is told with the answers to
+raises once every member has reported at least it (kvstore/meta/cluster_version). Each node is told with the answers to
 its reports, and refuses what `SINCE` lists until then, where it would be staged.
 
 Invariant: what a node believes of the cluster's version only rises, across restarts too. It is never above the

@@ -32,7 +32,7 @@ from kvstore.cli.failure import CommandFailed
 from kvstore.cli.progress import Progress
 from kvstore.cli.rest import CONNECT_SECONDS, NotReached, Rest, describe
 from kvstore.cli.shard_routes import END, ShardRoute, parse_routes
-from kvstore.placement.wishes import FACTOR_PREFIX
+from kvstore.meta.desired_state import FACTOR_PREFIX
 from kvstore.transport.rate_limit import TokenBucket
 
 PARALLEL = 2

@@ -16,7 +16,7 @@ from typing import Any
 
 import click
 
-from kvstore.api.warn_levels import WARN
+from kvstore.api.dashboard.warn_levels import WARN
 from kvstore.cli import failure
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.observed import NodeSeen, Observed, ShardSeen, Trouble, look

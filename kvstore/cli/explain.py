@@ -17,7 +17,7 @@ from urllib.parse import quote
 
 import click
 
-from kvstore.api.snapshot import quantile_ms
+from kvstore.api.dashboard.snapshot import quantile_ms
 from kvstore.base.errors import NotFound
 from kvstore.cli import failure, records
 from kvstore.cli.data import BYTES_HELP, KEY

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from kvstore.api.warn_levels import WARN
+from kvstore.api.dashboard.warn_levels import WARN
 from kvstore.cli.doctor import MARKS, REMARK, Evidence, Finding, diagnose
 from kvstore.cli.observed import TROUBLES, Observed, ShardSeen, Trouble, look, watch
 from kvstore.cli.render import WIDE, bytes_text, counted, duration_text, print_json

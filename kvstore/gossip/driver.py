@@ -7,7 +7,7 @@
 Invariant: the core is entered by the loop's thread only, and never from inside itself; each way in ends with `_flush`.
 Invariant: nothing that comes from the network raises; an error in a handler of events is told to the loop's exception
     handler and stops no timer. Gossip is a hint: nothing that it says, or that it is silent about, can break a promise.
-Called by: kvstore/node_gossip.
+Called by: kvstore/node/gossip.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ import msgspec
 from aiohttp import web
 
 from kvstore.base.metrics import Metrics
-from kvstore.gossip.cargo import Cargo
+from kvstore.gossip.authentication import PAYLOAD_BYTES_MAX, Refusal, Seal
 from kvstore.gossip.endpoint import Endpoint
 from kvstore.gossip.events import Event, Forgotten, MemberChanged, MemberView, NameConflict, StreamProbe
 from kvstore.gossip.member import Member, MemberState
+from kvstore.gossip.payload import Cargo
 from kvstore.gossip.push_pull import TALE_VERSION, MakePushPull, PushPull, Tale
 from kvstore.gossip.resolver import Target, text_of
-from kvstore.gossip.seal import PAYLOAD_BYTES_MAX, Refusal, Seal
 from kvstore.gossip.settings import GossipSettings
 from kvstore.gossip.swim import Swim
 from kvstore.transport.backoff import Backoff

@@ -19,8 +19,8 @@ from typing import Protocol
 
 from kvstore.base.config import split_address
 from kvstore.base.errors import StartRefused
+from kvstore.gossip.authentication import DATAGRAM_BYTES_MAX
 from kvstore.gossip.resolver import Resolver, Target
-from kvstore.gossip.seal import DATAGRAM_BYTES_MAX
 
 BATCH = 64
 WAITING_MAX = 8

@@ -11,9 +11,9 @@ from collections.abc import Sequence
 from msgspec import Raw
 
 from kvstore.gossip.broadcast import Broadcasts
-from kvstore.gossip.cargo import Cargo
 from kvstore.gossip.counters import Counters
 from kvstore.gossip.packet import Body, encode, encode_body, room
+from kvstore.gossip.payload import Cargo
 from kvstore.gossip.roster import Roster
 from kvstore.gossip.settings import PACKET_BYTES_MIN, GossipSettings
 

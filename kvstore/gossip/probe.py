@@ -23,14 +23,14 @@ from collections import deque
 from dataclasses import dataclass, field
 
 from kvstore.gossip.awareness import Awareness
-from kvstore.gossip.cargo import Cargo
 from kvstore.gossip.counters import Counters
 from kvstore.gossip.events import StreamProbe
 from kvstore.gossip.member import Member, MemberState
+from kvstore.gossip.membership import Rumours
 from kvstore.gossip.outbox import Outbox
 from kvstore.gossip.packet import Ack, Nack, Ping, PingRequest, encode_told
+from kvstore.gossip.payload import Cargo
 from kvstore.gossip.roster import Entry
-from kvstore.gossip.rumours import Rumours
 from kvstore.gossip.settings import GossipSettings
 
 STREAMS_MAX = 8

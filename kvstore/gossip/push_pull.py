@@ -6,7 +6,7 @@
       cargo that the listener lacks    ->
                                        <-  cargo that the dialer lacks
 
-A tale holds all members, the highest numbers of datagrams seen (gossip/seal), and the digests of the cargo's parts. A
+A tale holds all members, the highest numbers of datagrams seen (gossip/authentication), and the digests of the cargo's parts. A
 connection that is closed behind the hello is a question whether this node lives, put where datagrams go unanswered.
 
 Invariant: nothing of a peer is taken over before its hello has proved who it is.
@@ -27,8 +27,8 @@ import aiohttp
 import msgspec
 from aiohttp import WSMsgType, web
 
+from kvstore.gossip.authentication import BOOTS_MAX
 from kvstore.gossip.member import Member
-from kvstore.gossip.seal import BOOTS_MAX
 from kvstore.transport.dial import PATHS, dial, let_go, set_socket_options
 from kvstore.transport.frames import WEBSOCKET_BYTES_MAX, Assembler, FrameError, cut
 from kvstore.transport.hello import (

@@ -22,8 +22,6 @@ from collections.abc import Sequence
 from msgspec import Raw
 
 from kvstore.gossip.awareness import Awareness
-from kvstore.gossip.cargo import Cargo
-from kvstore.gossip.cargo_sync import CargoSync
 from kvstore.gossip.counters import Counters
 from kvstore.gossip.events import (
     Event,
@@ -35,6 +33,7 @@ from kvstore.gossip.events import (
     StreamProbe,
 )
 from kvstore.gossip.member import Member, MemberState
+from kvstore.gossip.membership import Rumours
 from kvstore.gossip.outbox import Outbox
 from kvstore.gossip.packet import (
     Ack,
@@ -48,9 +47,10 @@ from kvstore.gossip.packet import (
     decode,
     encode_told,
 )
+from kvstore.gossip.payload import Cargo
+from kvstore.gossip.payload_sync import CargoSync
 from kvstore.gossip.probe import Prober
 from kvstore.gossip.roster import Entry
-from kvstore.gossip.rumours import Rumours
 from kvstore.gossip.settings import PACKET_BYTES_MIN, GossipSettings
 
 __all__ = [

@@ -3,7 +3,7 @@
 Every node runs one. Placement (office), and telling gossip of removed nodes, happen only where the meta group is led.
 
 Invariant: nothing is remembered here that matters: all of it follows from the members' records and from gossip.
-Invariant: a node connects only with those that it shares a group with (replica/neighbours).
+Invariant: a node connects only with those that it shares a group with (host/peer_set).
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from kvstore import __version__
 from kvstore.base.errors import DamagedRecord, DuplicateName, KVError, StartRefused
 from kvstore.base.ids import META_SHARD
 from kvstore.gossip.member import MemberState
-from kvstore.placement.census import Gossip
-from kvstore.placement.members import RecordReader, Records
-from kvstore.placement.office import PlacementOffice
+from kvstore.host.driver import HostDriver
+from kvstore.meta.member_status import Gossip
+from kvstore.meta.members import RecordReader, Records
+from kvstore.placement.service import PlacementOffice
 from kvstore.replica.environment import Environment, NodeAddress
-from kvstore.replica.host_driver import HostDriver
 from kvstore.replica.replica import Replica
 
 logger = logging.getLogger(__name__)
@@ -32,7 +32,7 @@ ANNOUNCE_SECONDS = 60.0
 
 
 class Actions(Protocol):
-    """What the coordinator has done by the node's administration (router/admin)."""
+    """What the coordinator has done by the node's administration (admin/node_admin)."""
 
     async def join(self, *, name: str, node_id: str, address: str, labels: dict[str, str]) -> dict[str, Any]: ...
 

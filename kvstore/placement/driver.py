@@ -25,19 +25,19 @@ from msgspec import json
 from kvstore.base.errors import Conflict, Invalid, KVError, NotFound, Overloaded, Unavailable
 from kvstore.base.ids import META_SHARD
 from kvstore.base.operations import Cas, Put
-from kvstore.placement.board import HISTORY_MAX, OperatorBoard
+from kvstore.meta.desired_state import Wishes
+from kvstore.meta.keyspaces import KeyspaceRecord
+from kvstore.meta.members import MemberRecord
 from kvstore.placement.drain_pace import DrainPace
+from kvstore.placement.execution.controller import HISTORY_MAX, OperatorBoard
 from kvstore.placement.history import SAVE_SECONDS, History
-from kvstore.placement.keyspaces import KeyspaceRecord
-from kvstore.placement.left_behind import gone
-from kvstore.placement.members import MemberRecord
-from kvstore.placement.operators import Kind, Operator, Plan, State, StepKind
+from kvstore.placement.model.operators import Kind, Operator, Plan, State, StepKind
+from kvstore.placement.model.safety import has_quorum
+from kvstore.placement.model.view import Health, NodeView, View, shard_view
+from kvstore.placement.replica_gc import gone
 from kvstore.placement.reports import NodeReport, ShardReport
-from kvstore.placement.safety import has_quorum
 from kvstore.placement.schedulers.drain import BLOCKED_MAX, drain_state, take_off, work_left
 from kvstore.placement.schedulers.merge import merge_into
-from kvstore.placement.view import Health, NodeView, View, shard_view
-from kvstore.placement.wishes import Wishes
 
 logger = logging.getLogger(__name__)
 

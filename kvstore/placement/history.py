@@ -23,8 +23,8 @@ from typing import Any
 import msgspec
 
 from kvstore.base.operations import Put
-from kvstore.placement.members import all_items
-from kvstore.placement.operators import Operator, State
+from kvstore.meta.members import all_items
+from kvstore.placement.model.operators import Operator, State
 from kvstore.state.shard import ShardState
 
 SLOTS = 250

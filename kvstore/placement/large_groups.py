@@ -6,7 +6,7 @@ the shard is walked through, at a slow pace, and what was found holds until the 
 
 Invariant: a shard is one group exactly if its first and its last key are in the same one (a group is a range of keys).
 Invariant: only shards that could hold a group of that size are walked through, one at a time on a node.
-Called by: router/admin (GET /v1/shards), router/placement_admin (metrics), node (run).
+Called by: admin/node_admin (GET /v1/shards), admin/placement (metrics), node (run).
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from kvstore.base.errors import DamagedRecord
 from kvstore.base.key_groups import group_of
 from kvstore.base.limits import KEY_GROUP_REPORTED_BYTES, KEYSPACE_PREFIX_BYTES
 from kvstore.base.shards import ShardDescriptor
-from kvstore.placement.split_point import record_sizes
+from kvstore.placement.execution.split_point import record_sizes
 from kvstore.replica.replica import Replica
 from kvstore.state.shard import ShardState
 from kvstore.storage.protocol import StateStore

@@ -19,7 +19,7 @@ import msgspec
 
 from kvstore.base.errors import Invalid
 from kvstore.base.shards import ShardDescriptor
-from kvstore.placement.left_behind import NAMED_MAX, Orphan, is_deaf
+from kvstore.placement.replica_gc import NAMED_MAX, Orphan, is_deaf
 from kvstore.replica.replica import Replica
 from kvstore.state.shard import ShardState
 from raft import ProgressState

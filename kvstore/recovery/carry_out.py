@@ -22,7 +22,7 @@ import msgspec
 from kvstore.base.ids import META_SHARD
 from kvstore.base.operations import Put, encode
 from kvstore.base.shards import Replica, ReplicaRole, ShardDescriptor
-from kvstore.placement import keyspaces, shard_ids
+from kvstore.meta import keyspaces, shard_ids
 from kvstore.recovery.plan import Fate, Plan, ShardPlan
 from kvstore.recovery.survey import NotUsable, ReplicaSurvey, StoppedNode, first_reshape, survey
 from kvstore.state.command import Write, encode_payload

@@ -20,8 +20,8 @@ from kvstore.base.errors import DamagedRecord, StartRefused
 from kvstore.base.ids import META_SHARD
 from kvstore.base.limits import LMDB_MAP_BYTES
 from kvstore.base.shards import ShardDescriptor
-from kvstore.placement.keyspaces import numbers_of, read_keyspaces, take_next_number
-from kvstore.placement.shard_ids import take_next
+from kvstore.meta.keyspaces import numbers_of, read_keyspaces, take_next_number
+from kvstore.meta.shard_ids import take_next
 from kvstore.state.command import decode_payload
 from kvstore.state.shard import ShardState
 from kvstore.state.shard_meta import ConfTuple, decode_meta
@@ -30,8 +30,8 @@ from kvstore.storage.protocol import GroupLog, NodeIdentity, ShardImage
 from raft import Entry, EntryKind
 
 if TYPE_CHECKING:
-    from kvstore.storage.log_store import LmdbLogStore
-    from kvstore.storage.state_store import LmdbStateStore
+    from kvstore.storage.log.store import LmdbLogStore
+    from kvstore.storage.state.store import LmdbStateStore
 
 FORMAT = 1
 READ_BYTES = 1 << 20  # of log entries at a time
@@ -91,8 +91,8 @@ async def stopped_node(path: Path) -> AsyncIterator[StoppedNode]:
     """Open and locked. Raises NotUsable."""
     # Storage needs POSIX; the rest of kvctl must load without it.
     from kvstore.storage.directory import DataDirectory
-    from kvstore.storage.log_store import LmdbLogStore
-    from kvstore.storage.state_store import LmdbStateStore
+    from kvstore.storage.log.store import LmdbLogStore
+    from kvstore.storage.state.store import LmdbStateStore
 
     if not (path / "FORMAT").exists():
         raise NotUsable(f"{path} is no data directory of a node")

@@ -22,7 +22,7 @@ from kvstore.base.shards import Route
 from kvstore.base.versions import ClusterVersion
 from kvstore.replica.cluster_time import ClusterTime
 from kvstore.replica.long_work import LongWork
-from kvstore.replica.slow import SlowLog
+from kvstore.replica.slow_requests import SlowLog
 from kvstore.storage.protocol import LogStore, StateStore
 
 if TYPE_CHECKING:

@@ -5,7 +5,7 @@ about the last half minute, and costs next to nothing, however busy the shard is
 
 Invariant: an operation is as likely to be taken among many as alone.
 Invariant: at most KEYS are kept, and none of a shard that is at rest.
-Called by: splits, reading (is_due, take); placement/reports (set_pace); placement/shard_split (keys).
+Called by: splits, reading (is_due, take); placement/reports (set_pace); placement/execution/shard_split (keys).
 """
 
 from __future__ import annotations

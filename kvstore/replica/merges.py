@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from kvstore.base.errors import Code
 from kvstore.base.operations import Failure
-from kvstore.replica import reshape
+from kvstore.replica import admin_command as reshape
 from kvstore.replica.part import Part
 from kvstore.replica.proposals import ProposedEntry
 from kvstore.replica.requests import ReplyTo, ReshapeRequest

@@ -25,13 +25,13 @@ from kvstore.base.operations import Delete, DeleteRange, Mutation, ReadOperation
 from kvstore.base.shards import Route, ShardDescriptor
 from kvstore.base.stream import LINEARIZABLE, Mutate, Read, Refused, Results
 from kvstore.base.versions import Feature
-from kvstore.replica import reading
+from kvstore.replica import read_executor as reading
 from kvstore.replica.environment import Environment
 from kvstore.replica.healing import Healing
 from kvstore.replica.membership import changed_descriptor, decode_context, was_removed
 from kvstore.replica.merges import Merges
 from kvstore.replica.proposals import Proposals, ProposedEntry
-from kvstore.replica.reads import Reads
+from kvstore.replica.read_queue import Reads
 from kvstore.replica.refusals import refuse_as_follower, refuse_here, refuse_route
 from kvstore.replica.requests import ReadRequest, ReplyTo, WriteRequest, refusal
 from kvstore.replica.routes import route_of
@@ -47,7 +47,7 @@ logger = logging.getLogger(__name__)
 
 HELD_TIMEOUTS_MAX = 10
 """Election timeouts that a merge waits for the neighbour's replica beside this one. That one holds all that it needs
-(placement/shard_merge) and needs a turn or two, unless its disk is damaged; then a snapshot of the whole is the
+(placement/execution/shard_merge) and needs a turn or two, unless its disk is damaged; then a snapshot of the whole is the
 cure."""
 
 

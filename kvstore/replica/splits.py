@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from kvstore.base.operations import Failure
 from kvstore.base.shards import ReplicaRole, Route, ShardDescriptor
-from kvstore.replica import reshape
+from kvstore.replica import admin_command as reshape
 from kvstore.replica.environment import Birth
 from kvstore.replica.key_sample import KeySample
 from kvstore.replica.part import Part

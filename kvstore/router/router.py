@@ -40,8 +40,8 @@ from kvstore.base.operations import (
 )
 from kvstore.base.shards import Route
 from kvstore.base.stream import LINEARIZABLE, Mutate, Read, Refused, Results, Routes
+from kvstore.host.driver import HostDriver
 from kvstore.replica.environment import Environment
-from kvstore.replica.host_driver import HostDriver
 from kvstore.replica.replica import Replica
 from kvstore.replica.requests import ReplyTo, answered, refusal
 from kvstore.replica.routes import routes_of_keys
@@ -59,7 +59,7 @@ STAMP_AGE_MS = 50  # nothing to the five seconds by which a client may be ahead
 
 
 class LeaderHere:
-    """A way to one shard, without a task. Fulfils `router.protocol.LeaderHere`."""
+    """A way to one shard, without a task. Fulfils `service.protocol.LeaderHere`."""
 
     __slots__ = ("_host", "_replica", "_route")
 
@@ -125,7 +125,7 @@ def _await_read(
 
 
 class ShardRouter:
-    """Fulfils `router.protocol.Router`."""
+    """Fulfils `service.protocol.Router`."""
 
     def __init__(self, host: HostDriver, environment: Environment, shard_map: ShardMap, forwarder: Forwarder) -> None:
         self._host = host

@@ -38,9 +38,9 @@ from kvstore.base.shards import (
 from kvstore.gossip.hint import Hint
 from kvstore.gossip.hint_table import HintTable
 from kvstore.gossip.leader_hints import LeaderHints
+from kvstore.host.core import HostCore
+from kvstore.meta.keyspace_names import Keyspaces
 from kvstore.replica.environment import NodeAddress
-from kvstore.replica.host_core import HostCore
-from kvstore.router.keyspaces import Keyspaces
 
 WATCHERS_MAX = CONNECTIONS_MAX
 WAKE_SECONDS = 0.02  # what many elections change at once is told once

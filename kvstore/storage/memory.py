@@ -19,13 +19,13 @@ from typing import Generic, TypeVar, cast
 import lmdb
 
 from kvstore.base.limits import KIB, LOG_CACHE_BYTES
-from kvstore.storage.journaled_env import LeftInJournal
-from kvstore.storage.log_store import EnvLogStore
+from kvstore.storage.log.journaled_env import LeftInJournal
+from kvstore.storage.log.memory_journal import MemoryFiles
+from kvstore.storage.log.store import EnvLogStore
 from kvstore.storage.memory_env import MemoryEnvironment, MemoryTransaction, PowerCut
-from kvstore.storage.memory_journal import MemoryFiles
 from kvstore.storage.pace import FreePacer
 from kvstore.storage.protocol import Done, OnFatal
-from kvstore.storage.state_store import EnvStateStore
+from kvstore.storage.state.store import EnvStateStore
 from kvstore.storage.writer import OnCommit
 
 Job = TypeVar("Job")

@@ -1,7 +1,7 @@
 """Where a node listens: aiohttp's site, without the connection that asyncio loses when it stops to listen.
 
 Invariant: each connection that was accepted is served, or closed.
-Called by: kvstore/node_http.py.
+Called by: kvstore/node/http.py.
 """
 
 from __future__ import annotations

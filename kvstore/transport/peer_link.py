@@ -9,7 +9,7 @@ noticed within milliseconds, and a cut network is not mistaken for it.
 Invariant: at most one connection per peer counts. A new one from the same node replaces the old one, as the peer
     dials only when it has lost it (or is a new process, told by its boot id).
 Invariant: nothing of the handler is called before `start` or after `close`.
-Called by: kvstore/node.py, which mounts `routes()`, names the node with `identify`, and passes it to the host.
+Called by: kvstore/node/node.py, which mounts `routes()`, names the node with `identify`, and passes it to the host.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ from aiohttp import web
 
 from kvstore.transport.backoff import Backoff
 from kvstore.transport.connection import LinkStats, PeerConnection
+from kvstore.transport.crash_detection import Reach, probe
 from kvstore.transport.dial import PATHS, Dialed, dial, let_go, set_socket_options
-from kvstore.transport.evidence import Reach, probe
 from kvstore.transport.frames import WEBSOCKET_BYTES_MAX
 from kvstore.transport.hello import Fault, HelloError, Identity, Purpose, WebSocket, greet_as_listener, refuse
 from kvstore.transport.protocol import GroupMessage, PeerHandler, PeerHello

@@ -17,8 +17,8 @@ from aiohttp import web
 from yarl import URL
 
 from kvstore.api.app import build_app
-from kvstore.api.body import BodyReader
 from kvstore.api.browser_guard import BrowserGuard
+from kvstore.api.rest.body import BodyReader
 from kvstore.api.server import ApiRunner
 from kvstore.base.limits import Limits
 from kvstore.base.metrics import Metrics

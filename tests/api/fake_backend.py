@@ -1,6 +1,6 @@
 """A router and an admin without a cluster: one dict with revisions, cut into shards wherever a test says so.
 
-It keeps the promises of router/protocol.py (reply exactly once, on the loop) and the rules of base/operations.py, in
+It keeps the promises of service/protocol.py (reply exactly once, on the loop) and the rules of base/operations.py, in
 the plainest way, so that it serves as an oracle too. What a test wants to go wrong it sets: `refuse`, `hold`, `fail`.
 """
 
@@ -13,6 +13,7 @@ from typing import Any
 
 import msgspec
 
+from kvstore.admin.event_log import Event
 from kvstore.base.errors import ERRORS, Code, KVError, NotFound, Overloaded, StaleRoute, Unavailable
 from kvstore.base.limits import Limits
 from kvstore.base.operations import (
@@ -40,13 +41,12 @@ from kvstore.base.operations import (
 )
 from kvstore.base.shards import Route, ShardDescriptor, keyspace_prefix
 from kvstore.base.stream import Mutate, Read, Refused, Results, Routes
-from kvstore.placement.wishes import check_name, checked_setting
-from kvstore.router.chronicle import Event
-from kvstore.router.protocol import ReplyTo
-from kvstore.storage.chunks import encode_chunk
+from kvstore.meta.desired_state import check_name, checked_setting
+from kvstore.service.protocol import ReplyTo
 from kvstore.storage.keys import DATA
 from kvstore.storage.protocol import Record, ShardImage
 from kvstore.storage.records import encode_data
+from kvstore.storage.state.chunks import encode_chunk
 
 STAMP_MS = 1_700_000_000_000
 NO_OPERATIONS = msgspec.Raw(b"\x90")
@@ -182,7 +182,7 @@ class DictShards:
 
 
 class FakeLeader:
-    """Fulfils `router.protocol.LeaderHere`."""
+    """Fulfils `service.protocol.LeaderHere`."""
 
     def __init__(self, router: FakeRouter) -> None:
         self._router = router
@@ -221,7 +221,7 @@ class FakeLeader:
 
 
 class FakeRouter:
-    """Fulfils `router.protocol.Router`."""
+    """Fulfils `service.protocol.Router`."""
 
     def __init__(self, *, limits: Limits | None = None, cuts: Sequence[bytes] = ()) -> None:
         self.limits = limits or Limits()
@@ -440,7 +440,7 @@ OPERATOR = {
 
 
 class FakePlacement:
-    """Fulfils `router.protocol.Placement`, for the members and the calls of a FakeAdmin."""
+    """Fulfils `service.protocol.Placement`, for the members and the calls of a FakeAdmin."""
 
     def __init__(self, admin: FakeAdmin) -> None:
         self._admin = admin
@@ -488,7 +488,7 @@ class FakePlacement:
 
 
 class FakeObservation:
-    """Fulfils `router.protocol.Observation`; a test sets what it answers, or `fail`."""
+    """Fulfils `service.protocol.Observation`; a test sets what it answers, or `fail`."""
 
     def __init__(self) -> None:
         self.fail: KVError | None = None
@@ -511,7 +511,7 @@ class FakeObservation:
 
 
 class FakeBackup:
-    """Fulfils `router.protocol.BackupSource`: a block with a key a piece, or what `fail` says instead of the last."""
+    """Fulfils `service.protocol.BackupSource`: a block with a key a piece, or what `fail` says instead of the last."""
 
     def __init__(self, backups: FakeBackups, keys: Sequence[bytes], start: bytes, end: bytes) -> None:
         self._backups = backups
@@ -537,7 +537,7 @@ class FakeBackup:
 
 
 class FakeBackups:
-    """Fulfils `router.protocol.Backups`."""
+    """Fulfils `service.protocol.Backups`."""
 
     def __init__(self) -> None:
         self.opened = 0
@@ -552,7 +552,7 @@ class FakeBackups:
 
 
 class FakeKeyspaces:
-    """Fulfils `router.protocol.KeyspaceActions`; remembers what it was asked for in a FakeAdmin."""
+    """Fulfils `service.protocol.KeyspaceActions`; remembers what it was asked for in a FakeAdmin."""
 
     def __init__(self, admin: FakeAdmin) -> None:
         self._admin = admin
@@ -566,7 +566,7 @@ class FakeKeyspaces:
 
 
 class FakeAdmin:
-    """Fulfils `router.protocol.Admin`; remembers what it was asked for."""
+    """Fulfils `service.protocol.Admin`; remembers what it was asked for."""
 
     def __init__(self) -> None:
         self.placement = FakePlacement(self)

@@ -8,9 +8,9 @@ from __future__ import annotations
 import random
 from typing import Any
 
+from kvstore.admin.event_log import Event, Kind, Level
 from kvstore.base.limits import Limits
 from kvstore.base.shards import Route
-from kvstore.router.chronicle import Event, Kind, Level
 from tests.api.fake_backend import FakeAdmin, FakeRouter
 
 BOUNDS = [0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0]

@@ -7,8 +7,8 @@ import gzip
 import msgspec
 import pytest
 
-from kvstore.api.body import decode_json
-from kvstore.api.encoding import encode_msgpack
+from kvstore.api.rest.body import decode_json
+from kvstore.api.rest.encoding import encode_msgpack
 from kvstore.base.errors import Invalid
 from kvstore.base.operations import Found
 from tests.api.conftest import Served

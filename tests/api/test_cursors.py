@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvstore.api.cursors import Piece, Span, encode_cursor, piece_of, prefix_end, rest_of, resume
+from kvstore.api.rest.cursors import Piece, Span, encode_cursor, piece_of, prefix_end, rest_of, resume
 from kvstore.base.errors import Invalid
 from kvstore.base.operations import Found, Page, Scan
 from kvstore.base.shards import Route

@@ -21,8 +21,8 @@ import uvloop
 from aiohttp import web
 
 from kvstore.api.app import build_app
+from kvstore.api.dashboard.warn_levels import WARN
 from kvstore.api.server import ApiRunner
-from kvstore.api.warn_levels import WARN
 from kvstore.base.limits import Limits
 from kvstore.base.metrics import Metrics
 from kvstore.base.operations import Put

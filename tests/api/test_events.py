@@ -15,13 +15,13 @@ from typing import Any
 import aiohttp
 import pytest
 
-from kvstore.api import events
-from kvstore.api.events import SUBSCRIBERS_MAX, WAITING_MAX, Subscriber
-from kvstore.api.snapshot import MapMaker, RateMeter, add_up, heat, quantile_ms
+from kvstore.admin.event_log import Event, Kind, Level
+from kvstore.api.dashboard import events
+from kvstore.api.dashboard.events import SUBSCRIBERS_MAX, WAITING_MAX, Subscriber
+from kvstore.api.dashboard.snapshot import MapMaker, RateMeter, add_up, heat, quantile_ms
 from kvstore.base.errors import Unavailable
 from kvstore.base.shards import Route
 from kvstore.base.stream import Routes
-from kvstore.router.chronicle import Event, Kind, Level
 from tests.api.conftest import Serve, Served
 
 N1, N2 = f"{1:032x}", f"{2:032x}"

@@ -18,9 +18,9 @@ from pathlib import Path
 import pytest
 from aiohttp import web
 
-from kvstore.api.body import BodyReader
 from kvstore.api.connection import BoundedHandler, Connection
-from kvstore.api.stream import StreamSession
+from kvstore.api.rest.body import BodyReader
+from kvstore.api.stream.session import StreamSession
 from kvstore.base.operations import Found
 from tests.api.conftest import Serve, Served, read_to_end
 from tests.api.test_stream_session import get, put

@@ -9,8 +9,8 @@ from typing import TypeVar
 import msgspec
 import pytest
 
-from kvstore.api import stream as stream_module
-from kvstore.api.stream import CloseCode, StreamSession, array_header
+from kvstore.api.stream import session as stream_module
+from kvstore.api.stream.session import CloseCode, StreamSession, array_header
 from kvstore.base import operations as ops
 from kvstore.base.errors import Code
 from kvstore.base.limits import (

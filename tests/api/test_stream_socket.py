@@ -14,7 +14,7 @@ import msgspec
 import pytest
 from aiohttp import WSMsgType
 
-from kvstore.api.stream_socket import STREAMS
+from kvstore.api.stream.socket import STREAMS
 from kvstore.base import operations as ops
 from kvstore.base.errors import Code
 from kvstore.base.operations import Found

@@ -23,10 +23,10 @@ from kvstore.backup.frames import (
 from kvstore.backup.manifest import Manifest
 from kvstore.backup.piece import PART, PieceInfo, PieceWriter
 from kvstore.base.shards import keyspace_prefix, keyspace_range
-from kvstore.storage.chunks import encode_chunk
 from kvstore.storage.keys import DATA
 from kvstore.storage.protocol import Record
 from kvstore.storage.records import encode_data
+from kvstore.storage.state.chunks import encode_chunk
 
 CLUSTER = "c0ffee"
 NOW_MS = 1_700_000_000_000

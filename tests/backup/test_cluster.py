@@ -20,6 +20,7 @@ from pathlib import Path
 import aiohttp
 import pytest
 
+from kvstore.admin.node_admin import NodeAdmin
 from kvstore.backup import manifest
 from kvstore.backup.files import BackupFiles
 from kvstore.backup.manifest import Manifest
@@ -30,7 +31,6 @@ from kvstore.base.operations import Item
 from kvstore.base.shards import Route
 from kvstore.cli.backup import NICENESS
 from kvstore.client import Client
-from kvstore.router.admin import NodeAdmin
 from kvstore.storage.keys import DATA
 from kvstore.storage.records import decode_data
 from kvstore.testing import LocalCluster

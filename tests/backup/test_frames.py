@@ -24,8 +24,8 @@ from kvstore.backup.frames import (
     encode_header,
 )
 from kvstore.backup.piece import PieceCheck
-from kvstore.storage.chunks import Pair
 from kvstore.storage.protocol import Record
+from kvstore.storage.state.chunks import Pair
 from tests.backup.pieces import blocks_of, frames_of, header, stream_of
 
 DATA = {

@@ -10,9 +10,9 @@ import asyncio
 import pytest
 
 from kvstore.base.errors import DamagedRecord, Forbidden, KVError, NotFound, Overloaded, StaleRoute, Unavailable
-from kvstore.replica.backup import OPEN_MAX, ShardBackup
-from kvstore.storage.chunks import decode_chunk
+from kvstore.host.backup import OPEN_MAX, ShardBackup
 from kvstore.storage.errors import SnapshotLost
+from kvstore.storage.state.chunks import decode_chunk
 from kvstore.testing import LocalCluster
 
 PREFIX = b"d\0\0\0\1"

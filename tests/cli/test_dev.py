@@ -21,7 +21,7 @@ import pytest
 
 from kvstore.cli import dev_processes
 from kvstore.cli.dev_processes import describe_exit, environment, plan_nodes, temporary_data
-from tests.ports import PORTS
+from kvstore.testing.ports import PORTS
 
 WAIT_SECONDS = 60.0
 

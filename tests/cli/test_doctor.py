@@ -1,6 +1,6 @@
 """What kvctl top, doctor and explain say of a cluster: on paper for each thing that may be wrong, and of a real one.
 
-Method: events as GET /v1/events sends them, made by the very code that makes them (kvstore/api/snapshot), changed in
+Method: events as GET /v1/events sends them, made by the very code that makes them (kvstore/api/dashboard/snapshot), changed in
 one place each; then kvctl against a real cluster.
 """
 
@@ -15,7 +15,7 @@ import orjson
 import pytest
 from rich.console import Console
 
-from kvstore.api.snapshot import MapMaker, RateMeter, heat, node_rows, totals
+from kvstore.api.dashboard.snapshot import MapMaker, RateMeter, heat, node_rows, totals
 from kvstore.cli.doctor import BAD, REMARK, WARNING, Evidence, diagnose
 from kvstore.cli.explain import Explained, histograms, lines_of
 from kvstore.cli.observed import Observed, Trouble

@@ -67,7 +67,7 @@ def test_disk_clock_broken_replica_and_a_mix_of_versions(own: ClusterThread, mon
     ctl = Kvctl(own.endpoints)
     ctl("put", "k", "v")
     assert until(own, ctl, lambda told: not told) == {}
-    monkeypatch.setattr("kvstore.node_gossip.__version__", "0.2.9")
+    monkeypatch.setattr("kvstore.node.gossip.__version__", "0.2.9")
     clocks: list[Any] = []
 
     async def begin(cluster: LocalCluster) -> None:

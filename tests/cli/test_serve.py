@@ -16,7 +16,7 @@ from pathlib import Path
 import orjson
 import pytest
 
-from tests.ports import free_port
+from kvstore.testing.ports import free_port
 
 WAIT_SECONDS = 30.0
 ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith("KVSTORE_")}
@@ -159,7 +159,7 @@ class FakeNode:
     def __init__(self, config):
         self.fatal = asyncio.get_running_loop().create_future()
         self.on_fatal = self.fatal.set_result
-        self.metrics = kvstore.node.Metrics(node="n1")
+        self.metrics = kvstore.node.node.Metrics(node="n1")
     async def start(self):
         if sys.argv[1] == "fatal":
             asyncio.get_running_loop().call_later(0.01, self.fatal.set_result, OSError("fsync failed"))

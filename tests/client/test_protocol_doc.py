@@ -19,7 +19,7 @@ import pytest
 
 import kvstore.base.operations as ops
 import kvstore.base.stream as frames
-from kvstore.api.stream import CloseCode
+from kvstore.api.stream.session import CloseCode
 from kvstore.base.errors import CODES
 from kvstore.base.limits import STREAM_PROTOCOL, Limits
 from kvstore.base.shards import ReplicaRole, Route

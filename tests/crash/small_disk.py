@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from jepsen.disk import Disk, lacking
-from jepsen.namespaces import leave_mounts
+from jepsen.real.disk import Disk, lacking
+from jepsen.real.namespaces import leave_mounts
 
 
 class SmallDisk(Disk):

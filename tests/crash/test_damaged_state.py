@@ -13,8 +13,8 @@ import pytest
 
 from kvstore.base.errors import KVError
 from kvstore.client import Client
+from kvstore.testing.process_cluster import ProcessCluster, until
 from tests.crash.files import flip, holds
-from tests.crash.processes import ProcessCluster, until
 
 MARK = b"a-value-that-is-nowhere-else-in-the-file-0123456789"
 ALL = ("n1", "n2", "n3")

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.crash.processes import NodeProcess, ProcessCluster
-from tests.ports import free_port
+from kvstore.testing.ports import free_port
+from kvstore.testing.process_cluster import NodeProcess, ProcessCluster
 
 ALL = ("n1", "n2", "n3")
 

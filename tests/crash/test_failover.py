@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.replica import haste
+from kvstore.host import campaign_scheduler as haste
 from kvstore.testing import LocalCluster
-from tests.crash.load import Load
-from tests.crash.processes import ProcessCluster
+from kvstore.testing.checked_load import Load
+from kvstore.testing.process_cluster import ProcessCluster
 
 KILLS = 5
 

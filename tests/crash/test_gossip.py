@@ -17,10 +17,10 @@ from pathlib import Path
 import aiohttp
 import pytest
 
+from kvstore.gossip.authentication import Seal
 from kvstore.gossip.member import INCARNATIONS_PER_BOOT
-from kvstore.gossip.seal import Seal
-from tests.crash.load import Load
-from tests.crash.processes import ProcessCluster, until
+from kvstore.testing.checked_load import Load
+from kvstore.testing.process_cluster import ProcessCluster, until
 
 QUICK = ("--gossip-ms", "200")
 OLD, NEW = "the old secret, long enough", "the new secret, long enough"

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.overload import UNTOUCHED, Line, Overload
-from tests.crash.processes import ProcessCluster
+from kvstore.testing.process_cluster import ProcessCluster
 
 FACTOR = 10
 ROUNDS_MAX = 4

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from kvstore.base.limits import MIB
-from tests.crash.load import Load
-from tests.crash.processes import ProcessCluster
+from kvstore.testing.checked_load import Load
+from kvstore.testing.process_cluster import ProcessCluster
 from tests.crash.small_disk import small_disk
 
 CUTS = 3

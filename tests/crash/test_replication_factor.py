@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from tests.crash.load import Load
-from tests.crash.processes import ProcessCluster, until
+from kvstore.testing.checked_load import Load
+from kvstore.testing.process_cluster import ProcessCluster, until
 
 CUTS = ("count-2", "increments", "unique-1", "unique-2")
 

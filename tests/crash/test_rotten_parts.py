@@ -14,7 +14,7 @@ import pytest
 
 from kvstore.base.errors import KVError
 from kvstore.client import Client
-from kvstore.storage.state_store import LmdbStateStore
+from kvstore.storage.state.store import LmdbStateStore
 from kvstore.testing import LocalCluster
 from tests.crash.files import flip
 

@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.crash.load import Load
-from tests.crash.processes import ProcessCluster
+from kvstore.testing.checked_load import Load
+from kvstore.testing.process_cluster import ProcessCluster
 
 SEED = int(os.environ.get("CRASH_SEED", "1"))
 ROUNDS = int(os.environ.get("CRASH_ROUNDS", "10"))

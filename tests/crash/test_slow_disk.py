@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from jepsen import preload
-from jepsen.preload import Preload
-from tests.crash.load import Load
-from tests.crash.processes import ProcessCluster, until
+from jepsen.real import preload
+from jepsen.real.preload import Preload
+from kvstore.testing.checked_load import Load
+from kvstore.testing.process_cluster import ProcessCluster, until
 
 SYNC_SECONDS = 8.0
 

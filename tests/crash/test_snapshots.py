@@ -16,12 +16,12 @@ import pytest
 from kvstore.base.errors import KVError
 from kvstore.base.limits import KIB
 from kvstore.client import Client
-from kvstore.replica import flush
-from kvstore.storage import chunks
-from kvstore.storage.snapshot_reader import LmdbSnapshot
+from kvstore.host import flush
+from kvstore.storage.state import chunks
+from kvstore.storage.state.snapshot_reader import LmdbSnapshot
 from kvstore.testing import LocalCluster
+from kvstore.testing.checked_load import Load
 from kvstore.transport.peer_link import WebSocketTransport
-from tests.crash.load import Load
 
 VALUE = b"v" * 1_000
 KEYS = 600

@@ -18,7 +18,7 @@ import pytest
 from prometheus_client import generate_latest
 from prometheus_client.metrics_core import Metric
 
-from kvstore.api.warn_levels import WARN
+from kvstore.api.dashboard.warn_levels import WARN
 from kvstore.base.metrics import Metrics
 
 ROOT = Path(__file__).parent.parent.parent

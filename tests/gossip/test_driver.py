@@ -16,11 +16,11 @@ import pytest
 
 from kvstore.base.errors import Invalid, StartRefused
 from kvstore.base.metrics import Metrics
+from kvstore.gossip.authentication import DATAGRAM_BYTES_MAX, Seal
 from kvstore.gossip.endpoint import WAITING_MAX, UdpEndpoint, bind_datagrams
 from kvstore.gossip.events import MemberChanged
 from kvstore.gossip.member import MemberState
 from kvstore.gossip.resolver import NAMES_MAX, text_of
-from kvstore.gossip.seal import DATAGRAM_BYTES_MAX, Seal
 from tests.gossip.rig import CLUSTER, FAST, IDS, Node, bind_both, start_all, stop_all, until, with_settings
 
 pytestmark = pytest.mark.usefixtures("nothing_left_behind")

@@ -9,11 +9,11 @@ from __future__ import annotations
 import random
 
 from benchmarks.gossip_sim import Network, SimNode, World
+from kvstore.gossip.authentication import PAYLOAD_BYTES_MAX
 from kvstore.gossip.driver import CARGO_PACKET_BYTES, CARGO_PACKETS_MAX
 from kvstore.gossip.hint import Hint
 from kvstore.gossip.leader_hints import LeaderHints
 from kvstore.gossip.member import Member
-from kvstore.gossip.seal import PAYLOAD_BYTES_MAX
 from kvstore.gossip.swim import Swim
 from tests.gossip.histories import Shard, even_shards
 

@@ -15,12 +15,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec import Raw
 
+from kvstore.gossip.authentication import PAYLOAD_BYTES_MAX
 from kvstore.gossip.hint import HINT_BYTES_MAX, Hint, encode
 from kvstore.gossip.hint_digests import PARTS_BYTES, HintDigests
 from kvstore.gossip.hint_queue import HintQueue
 from kvstore.gossip.leader_hints import BULK_ITEMS, QUEUE_MAX, LeaderHints
 from kvstore.gossip.packet import BUCKETS_BYTES_MAX, Gossip, encode_body, room
-from kvstore.gossip.seal import PAYLOAD_BYTES_MAX
 from tests.gossip.histories import History, Shard, even_shards, node_bytes
 from tests.gossip.test_hint_table import shard
 

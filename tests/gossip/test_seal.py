@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.gossip.seal import (
+from kvstore.gossip.authentication import (
     BOOTS_MAX,
     COUNTER_MAX,
     DATAGRAM_BYTES_MAX,

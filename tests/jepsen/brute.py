@@ -9,8 +9,8 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Sequence
 
-from jepsen.history import NEVER, Event, History, Operation, Outcome, Value, pair
-from jepsen.model import ILLEGAL, Model, State
+from jepsen.checker.history import NEVER, Event, History, Operation, Outcome, Value, pair
+from jepsen.checker.model import ILLEGAL, Model, State
 
 
 def linearizable(model: Model, operations: Sequence[Operation]) -> bool:

@@ -22,14 +22,14 @@ from typing import Any
 import pytest
 import uvloop
 
-from jepsen import cover, formats
-from jepsen.cluster import Cluster, until
-from jepsen.machine import Machine
-from jepsen.nemeses import NEMESES
-from jepsen.nemeses.administration import keys_to_cut_at
-from jepsen.nemeses.base import VOTERS, Attack, Nemesis
+from jepsen.checker import cover, formats
+from jepsen.real.cluster import Cluster, until
+from jepsen.real.machine import Machine
+from jepsen.real.nemeses import NEMESES
+from jepsen.real.nemeses.administration import keys_to_cut_at
+from jepsen.real.nemeses.base import VOTERS, Attack, Nemesis
+from jepsen.real.switch import Switch
 from jepsen.recorder import Recorder
-from jepsen.switch import Switch
 from jepsen.workloads import WORKLOADS
 from jepsen.workloads.base import Workload
 

@@ -14,12 +14,12 @@ from dataclasses import dataclass
 
 import pytest
 
-from jepsen.history import NEVER, History, Operation, Value
-from jepsen.linearizability import check
-from jepsen.model import ILLEGAL, Model
-from jepsen.models import model_named
-from jepsen.models.lock import HELD
-from jepsen.search import Answer
+from jepsen.checker.history import NEVER, History, Operation, Value
+from jepsen.checker.linearizability import check
+from jepsen.checker.model import ILLEGAL, Model
+from jepsen.checker.models import model_named
+from jepsen.checker.models.lock import HELD
+from jepsen.checker.search import Answer
 from tests.jepsen.brute import DECLINED, READS, Recorder, Refused, linearizable, spoiled
 
 CASES = 700

@@ -16,7 +16,7 @@ from jepsen.bugs.patch import Constant, Edit, StalePatch, all_applied
 from jepsen.bugs.search import confirm, search
 from jepsen.commands import jepsen
 from kvstore.base import limits
-from kvstore.replica import flush
+from kvstore.host import flush
 from kvstore.state.shard import ShardState
 
 MORE_SEEDS = 60

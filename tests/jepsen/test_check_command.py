@@ -14,11 +14,11 @@ from typing import Any
 import pytest
 from click.testing import CliRunner, Result
 
+from jepsen.checker.history import Event, History, pair
+from jepsen.checker.linearizability import check
+from jepsen.checker.models import model_named
+from jepsen.checker.search import Answer
 from jepsen.commands import jepsen
-from jepsen.history import Event, History, pair
-from jepsen.linearizability import check
-from jepsen.models import model_named
-from jepsen.search import Answer
 
 DATA = Path(__file__).parent / "data"
 HARD = 26

@@ -11,14 +11,14 @@ import random
 
 import pytest
 
-from jepsen import counterexample
-from jepsen.counterexample import explain, since, states_of, upto
-from jepsen.history import Event, Operation, Outcome, Value, pair
-from jepsen.linearizability import check
-from jepsen.model import ILLEGAL
-from jepsen.models import model_named
-from jepsen.narration import counterexample_lines, operation_text, value_text, verdict_lines
-from jepsen.search import Answer
+from jepsen.checker import counterexample
+from jepsen.checker.counterexample import explain, since, states_of, upto
+from jepsen.checker.history import Event, Operation, Outcome, Value, pair
+from jepsen.checker.linearizability import check
+from jepsen.checker.model import ILLEGAL
+from jepsen.checker.models import model_named
+from jepsen.checker.narration import counterexample_lines, operation_text, value_text, verdict_lines
+from jepsen.checker.search import Answer
 from tests.jepsen.brute import Recorder, linearizable
 from tests.jepsen.test_against_brute_force import KINDS, made_up
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from jepsen.cover import complaints
+from jepsen.checker.cover import complaints
 
 
 def shard(number: int, start: str, end: str, keyspace: str = "default") -> dict[str, Any]:

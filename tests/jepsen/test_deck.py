@@ -8,8 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from jepsen.deck import PACE_MIN, PAUSE_SECONDS, Deck
-from jepsen.nemeses.base import Nemesis
+from jepsen.faults.scheduler import PACE_MIN, PAUSE_SECONDS, Deck
+from jepsen.real.nemeses.base import Nemesis
 
 KINDS = 12
 

@@ -11,12 +11,12 @@ from pathlib import Path
 import orjson
 import pytest
 
-from jepsen import formats
-from jepsen.formats import edn
-from jepsen.formats.jsonl import HistoryWriter, Reader
-from jepsen.history import NEVER, Event, HistoryError, Outcome, pair
-from jepsen.linearizability import check
-from jepsen.models import model_named
+from jepsen.checker import formats
+from jepsen.checker.formats import edn
+from jepsen.checker.formats.jsonl import HistoryWriter, Reader
+from jepsen.checker.history import NEVER, Event, HistoryError, Outcome, pair
+from jepsen.checker.linearizability import check
+from jepsen.checker.models import model_named
 
 ETCD = """INFO  jepsen.util - 4\t:invoke\t:write\t3
 INFO  jepsen.util - 0   :invoke :cas    [3 4]

@@ -12,10 +12,10 @@ from dataclasses import replace
 
 import pytest
 
-from jepsen.cycles import RW, WR, WW, Graph, classify, components, find
-from jepsen.history import Event, History, Value, pair
-from jepsen.list_append import Lists, check, steps_of
-from jepsen.model import ModelError
+from jepsen.checker.cycles import RW, WR, WW, Graph, classify, components, find
+from jepsen.checker.history import Event, History, Value, pair
+from jepsen.checker.list_append import Lists, check, steps_of
+from jepsen.checker.model import ModelError
 from tests.jepsen.brute import Recorder, linearizable
 
 Step = tuple[str, Value, Value]

@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import pytest
 
-from jepsen.history import Event, History, Operation, Outcome, Value, pair
-from jepsen.linearizability import check
-from jepsen.model import ILLEGAL, Model, ModelError, State
-from jepsen.models import MODELS, guess, model_named
-from jepsen.models.lock import HELD
-from jepsen.models.register import OTHER
+from jepsen.checker.history import Event, History, Operation, Outcome, Value, pair
+from jepsen.checker.linearizability import check
+from jepsen.checker.model import ILLEGAL, Model, ModelError, State
+from jepsen.checker.models import MODELS, guess, model_named
+from jepsen.checker.models.lock import HELD
+from jepsen.checker.models.register import OTHER
 
 
 def operation(

@@ -11,14 +11,14 @@ from typing import Any
 
 import pytest
 
-from jepsen.cluster import ClusterError
-from jepsen.links import Network
-from jepsen.nemeses import GROUPS, NEMESES, storage
-from jepsen.nemeses.administration import MERGE_PATH, Merge, cuts, keys_to_cut_at, neighbours
-from jepsen.nemeses.base import Attack, Nemesis
-from jepsen.nemeses.network import PartitionOne, PartitionOneWay
-from jepsen.nemeses.processes import Restart
-from jepsen.nemeses.storage import BitFlip, FailedFsync, Truncate, Wipe
+from jepsen.real.cluster import ClusterError
+from jepsen.real.links import Network
+from jepsen.real.nemeses import GROUPS, NEMESES, storage
+from jepsen.real.nemeses.administration import MERGE_PATH, Merge, cuts, keys_to_cut_at, neighbours
+from jepsen.real.nemeses.base import Attack, Nemesis
+from jepsen.real.nemeses.network import PartitionOne, PartitionOneWay
+from jepsen.real.nemeses.processes import Restart
+from jepsen.real.nemeses.storage import BitFlip, FailedFsync, Truncate, Wipe
 
 RECORD = b"\x00key-1\x00[12,345,6,78]\x00"
 

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from jepsen import preload
-from jepsen.preload import Preload
+from jepsen.real import preload
+from jepsen.real.preload import Preload
 
 pytestmark = pytest.mark.skipif(preload.lacking() is not None, reason=str(preload.lacking()))
 HOUR = 3_600.0

@@ -13,12 +13,12 @@ from typing import Any
 
 import pytest
 
-from jepsen import formats
-from jepsen.counterexample import explain
-from jepsen.history import Outcome
-from jepsen.linearizability import Verdict, check
-from jepsen.model import Model
-from jepsen.models import guess, model_named
+from jepsen.checker import formats
+from jepsen.checker.counterexample import explain
+from jepsen.checker.history import Outcome
+from jepsen.checker.linearizability import Verdict, check
+from jepsen.checker.model import Model
+from jepsen.checker.models import guess, model_named
 
 DATA = Path(__file__).parent / "data"
 FOLDER = os.environ.get("KVSTORE_HISTORIES")

@@ -9,10 +9,10 @@ from typing import Any, Self
 
 import pytest
 
-from jepsen.cluster import Cluster, ClusterError
-from jepsen.nemeses import base
-from jepsen.outcome import Options
-from jepsen.run import Run
+from jepsen.real.cluster import Cluster, ClusterError
+from jepsen.real.nemeses import base
+from jepsen.real.outcome import Options
+from jepsen.real.run import Run
 from kvstore.base.errors import Unavailable
 from tests.jepsen.test_nemeses import Linked, Nodes
 

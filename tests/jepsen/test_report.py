@@ -16,12 +16,12 @@ from typing import Any
 
 import pytest
 
-from jepsen import formats
-from jepsen.counterexample import explain_all
-from jepsen.history import Event, History, Value, pair
-from jepsen.linearizability import check
-from jepsen.models import guess, model_named
-from jepsen.report import embedded, page, write
+from jepsen.checker import formats
+from jepsen.checker.counterexample import explain_all
+from jepsen.checker.history import Event, History, Value, pair
+from jepsen.checker.linearizability import check
+from jepsen.checker.models import guess, model_named
+from jepsen.checker.report import embedded, page, write
 
 DATA = Path(__file__).parent / "data" / "porcupine"
 BROWSER = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)

@@ -16,10 +16,10 @@ from pathlib import Path
 
 import pytest
 
-from jepsen import namespaces
-from jepsen.links import CLIENT, PORT
-from jepsen.namespaces import NetworkNamespace
-from jepsen.router import CLIENTS, OPERATORS, Router
+from jepsen.real import namespaces
+from jepsen.real.links import CLIENT, PORT
+from jepsen.real.namespaces import NetworkNamespace
+from jepsen.real.router import CLIENTS, OPERATORS, Router
 
 pytestmark = pytest.mark.skipif(namespaces.lacking() is not None, reason=str(namespaces.lacking()))
 QUIET_SECONDS = 0.1  # in which a cut link lets nothing through

@@ -17,10 +17,11 @@ import orjson
 import pytest
 from click.testing import CliRunner
 
-from jepsen import namespaces, run_command
-from jepsen.cluster import Cluster
-from jepsen.nemeses import NEMESES
-from jepsen.switch import Switch
+from jepsen import run_command
+from jepsen.real import namespaces
+from jepsen.real.cluster import Cluster
+from jepsen.real.nemeses import NEMESES
+from jepsen.real.switch import Switch
 from jepsen.workloads import WORKLOADS
 
 RUN_SECONDS_MAX = 120

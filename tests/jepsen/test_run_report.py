@@ -10,10 +10,10 @@ from typing import Any
 import orjson
 import pytest
 
-from jepsen import outages, plots, run_report
-from jepsen.history import Event, History, freeze, pair
-from jepsen.outages import NS
-from jepsen.outcome import Options, Outcome, Strikes
+from jepsen.checker.history import Event, History, freeze, pair
+from jepsen.real import outages, plots, run_report
+from jepsen.real.outages import NS
+from jepsen.real.outcome import Options, Outcome, Strikes
 from jepsen.workloads import WORKLOADS
 
 

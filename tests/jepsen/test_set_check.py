@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from jepsen.history import Event, History, Value, pair
-from jepsen.set_check import count
+from jepsen.checker.history import Event, History, Value, pair
+from jepsen.checker.set_check import count
 
 Done = tuple[str, str, Value]  # outcome, f, value: one after the other, each of its own process
 

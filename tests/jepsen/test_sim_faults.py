@@ -14,12 +14,12 @@ import pytest
 
 from jepsen.sim import swarm
 from jepsen.sim.cluster import ADMIN_SECONDS_MAX, Forget, SimCluster, SimulationError, until
+from jepsen.sim.convergence import missing
 from jepsen.sim.end import at_the_end
 from jepsen.sim.faults import FAULTS, Attack
+from jepsen.sim.invariants import Watch
 from jepsen.sim.loop import VirtualLoop
 from jepsen.sim.plan import Plan
-from jepsen.sim.watch import Watch
-from jepsen.sim.whole import missing
 from jepsen.sim.wire import dial
 from kvstore.base.errors import StorageFault, Unavailable
 from kvstore.base.ids import DEFAULT_SHARD, META_SHARD

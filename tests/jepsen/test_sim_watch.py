@@ -11,10 +11,10 @@ import pytest
 
 from jepsen.sim import swarm
 from jepsen.sim.cluster import SimCluster
+from jepsen.sim.invariants import Watch
 from jepsen.sim.loop import VirtualLoop
 from jepsen.sim.plan import Plan
 from jepsen.sim.ranges import Broken, Ranges
-from jepsen.sim.watch import Watch
 from kvstore.base.ids import DEFAULT_SHARD, META_SHARD
 from kvstore.base.shards import Replica, ShardDescriptor, keyspace_range
 

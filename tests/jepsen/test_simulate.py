@@ -37,7 +37,7 @@ from kvstore.base.clock import SystemClock
 from kvstore.base.errors import Code
 from kvstore.base.ids import META_SHARD
 from kvstore.base.operations import Failure
-from kvstore.replica.reads import Reads
+from kvstore.replica.read_queue import Reads
 from kvstore.state.command import Write
 from kvstore.state.shard import ShardState
 from raft import ReadState

@@ -14,8 +14,8 @@ from dataclasses import dataclass
 
 import pytest
 
-from jepsen.links import CLIENT
-from jepsen.switch import Switch
+from jepsen.real.links import CLIENT
+from jepsen.real.switch import Switch
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the switch asks Linux who owns a connection")
 QUIET_SECONDS = 0.15  # in which a cut link lets nothing through

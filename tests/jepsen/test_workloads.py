@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from jepsen.history import Event, History, freeze, pair
+from jepsen.checker.history import Event, History, freeze, pair
 from jepsen.workloads import WORKLOADS
 from jepsen.workloads.bank import ACCOUNTS, BALANCE
 

@@ -14,15 +14,15 @@ from urllib.parse import urlsplit
 import click
 import pytest
 
+from docs.manual import client_reference, commands, configuration, http_reference
+from docs.manual.assemble import MADE, PAPERS, ROOT, assemble, turned
 from kvstore import client
-from kvstore.api.openapi import openapi_document
+from kvstore.api.rest.openapi import openapi_document
 from kvstore.base.errors import Code
 from kvstore.base.limits import Limits
 from kvstore.cli.main import kvctl
 from kvstore.cli.settings import SETTINGS
-from kvstore.placement.thresholds import NAMES
-from manual import client_reference, commands, configuration, http_reference
-from manual.assemble import MADE, PAPERS, ROOT, assemble, turned
+from kvstore.meta.settings import NAMES
 
 DOCS = ROOT / "docs"
 
@@ -83,7 +83,7 @@ def test_the_client_reference_has_everything_that_is_exported_and_every_method()
 
 
 def test_links_are_turned_to_pages_of_the_site() -> None:
-    text = "[a](../README.md#glossary) [b](state.md#bytes) [c](../kvstore/node.py) [d](http://x) [e](../README.md#more)"
+    text = "[a](../README.md#glossary) [b](state.md#bytes) [c](../kvstore/node/node.py) [d](http://x) [e](../README.md#more)"
     turned_text = turned(text, DOCS)
     assert turned_text == "[a](glossary.md) [b](state.md#bytes) c [d](http://x) [e](index.md)"
 
@@ -99,7 +99,7 @@ def test_every_page_is_in_the_menu_and_every_entry_is_a_page(tmp_path: Path) -> 
 @pytest.mark.slow
 @pytest.mark.skipif(importlib.util.find_spec("mkdocs") is None, reason="mkdocs is not installed (make docs does so)")
 def test_the_site_builds_without_a_warning_and_loads_nothing_from_elsewhere() -> None:
-    built = subprocess.run([sys.executable, "-m", "manual"], cwd=ROOT, capture_output=True, text=True, timeout=120)
+    built = subprocess.run([sys.executable, "-m", "docs.manual"], cwd=ROOT, capture_output=True, text=True, timeout=120)
     assert (built.returncode, built.stdout, built.stderr) == (0, "", "")
     pages = list((ROOT / "site").glob("*.html"))
     assert len(pages) > 25

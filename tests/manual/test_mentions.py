@@ -12,12 +12,12 @@ from pathlib import Path
 import click
 import pytest
 
-from kvstore.api.openapi import openapi_document
+from docs.manual.assemble import ROOT
+from docs.manual.commands import commands
+from kvstore.api.rest.openapi import openapi_document
 from kvstore.base.limits import Limits
 from kvstore.cli.main import kvctl, kvstore
 from kvstore.cli.settings import resolve
-from manual.assemble import ROOT
-from manual.commands import commands
 from tests.deploy.test_files import sample_names
 
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]

@@ -8,16 +8,16 @@ import re
 
 import pytest
 
-from kvstore.api.arguments import STALENESS_MS_DEFAULT
-from kvstore.api.backup import BYTES_PER_SECOND_MAX
+from docs.manual.assemble import ROOT
+from docs.manual.configuration import default_of
+from kvstore.api.rest.arguments import STALENESS_MS_DEFAULT
+from kvstore.api.rest.backup import BYTES_PER_SECOND_MAX
 from kvstore.backup.directory import RESUME_MS_MAX
 from kvstore.base import limits
 from kvstore.base.limits import GIB, KIB, MIB
 from kvstore.cli.backup import NICENESS, RATE_MIB
 from kvstore.cli.settings import SETTINGS
-from kvstore.replica.backup import OPEN_MAX
-from manual.assemble import ROOT
-from manual.configuration import default_of
+from kvstore.host.backup import OPEN_MAX
 
 UNITS = {"KiB": KIB, "MiB": MIB, "GiB": GIB}
 SAID = {

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from manual.assemble import ROOT
+from docs.manual.assemble import ROOT
 from tests.cli.test_dev import dev
 from tests.cli.test_readme import Step, steps_of, surroundings, take
 

@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 from kvstore.base.errors import StartRefused
-from kvstore.replica.lifecycle import Lifecycle
+from kvstore.host.lifecycle import Lifecycle
 from kvstore.testing import LocalCluster, ThreadedCluster
 from tests.node.test_http import FAST, running, url
 

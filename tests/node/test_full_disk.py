@@ -14,7 +14,7 @@ from kvstore.base.limits import KIB, MIB
 from kvstore.node import Node
 from kvstore.storage.directory import DataDirectory
 from kvstore.storage.disk_watch import RESERVE
-from kvstore.storage.log_store import LmdbLogStore
+from kvstore.storage.log.store import LmdbLogStore
 from kvstore.storage.protocol import LogWrite
 from tests.storage.backends import durable, entries
 from tests.storage.small_fs import small_file_system

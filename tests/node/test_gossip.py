@@ -18,9 +18,9 @@ from kvstore.base.config import NodeConfig
 from kvstore.base.errors import StartRefused
 from kvstore.gossip.events import MemberChanged
 from kvstore.gossip.member import INCARNATIONS_PER_BOOT, Member, MemberState
+from kvstore.host.driver import HostDriver
 from kvstore.node import Node
 from kvstore.replica.environment import NodeAddress
-from kvstore.replica.host_driver import HostDriver
 from kvstore.storage import records
 from kvstore.storage.protocol import NodeIdentity
 from kvstore.testing import TEST_MAP_BYTES, FreePort, LocalCluster

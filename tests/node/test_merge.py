@@ -12,8 +12,8 @@ from typing import Any
 import aiohttp
 import pytest
 
+from kvstore.admin import merges as merge_admin
 from kvstore.client import Client
-from kvstore.router import merge_admin
 from kvstore.testing import LocalCluster
 from tests.node.test_http import running, url
 from tests.node.test_split import KEYS, WRITERS, Load, _holds, key_of

@@ -14,7 +14,7 @@ import pytest
 
 from kvstore.base.errors import Unavailable
 from kvstore.gossip.leader_hints import LeaderHints
-from kvstore.replica.host_driver import HostDriver
+from kvstore.host.driver import HostDriver
 from kvstore.testing import LocalCluster
 from kvstore.transport.protocol import GroupMessage
 from tests.node.test_http import FAST, running, url

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from kvstore.placement.operators import Plan, StepKind
-from kvstore.placement.thresholds import DEFAULTS, Thresholds
-from kvstore.placement.view import Health, NodeView, ShardView, View
+from kvstore.meta.settings import DEFAULTS, Thresholds
+from kvstore.placement.model.operators import Plan, StepKind
+from kvstore.placement.model.view import Health, NodeView, ShardView, View
 
 SHORT = {
     StepKind.ADD_LEARNER: "+",

@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from kvstore.placement.operators import Kind
+from kvstore.meta.settings import Thresholds
+from kvstore.placement.model.operators import Kind
 from kvstore.placement.schedulers.leaders import balance_leaders, leader_bounds
 from kvstore.placement.schedulers.load import balance_load
 from kvstore.placement.schedulers.replicas import balance_bytes, balance_replicas, replica_distances
-from kvstore.placement.thresholds import Thresholds
 from tests.placement.pictures import picture, plans, settle, told, with_shards
 
 MIB = 1 << 20

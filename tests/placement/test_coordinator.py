@@ -26,15 +26,15 @@ from kvstore.base.versions import ClusterVersion
 from kvstore.gossip.events import MemberView
 from kvstore.gossip.member import Member as GossipMember
 from kvstore.gossip.member import MemberState
+from kvstore.host.driver import HostDriver
+from kvstore.host.peer_set import Neighbours
+from kvstore.meta import members as member_records
+from kvstore.meta.member_status import Gossip
+from kvstore.meta.members import Member, MemberRecord, Records
 from kvstore.placement import coordinator as coordination
-from kvstore.placement import members as member_records
-from kvstore.placement.census import Gossip
 from kvstore.placement.coordinator import Coordinator
-from kvstore.placement.members import Member, MemberRecord, Records
-from kvstore.placement.office import PlacementOffice
+from kvstore.placement.service import PlacementOffice
 from kvstore.replica.environment import Environment, NodeAddress
-from kvstore.replica.host_driver import HostDriver
-from kvstore.replica.neighbours import Neighbours
 
 ALIVE, _, DEAD, LEFT = MemberState
 A, B, C, D = (letter * 32 for letter in "abcd")

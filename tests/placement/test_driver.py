@@ -15,13 +15,13 @@ import pytest
 from kvstore.base.errors import Conflict, Invalid, NotFound, Unavailable
 from kvstore.base.operations import Put
 from kvstore.base.shards import Replica, ReplicaRole, ShardDescriptor
+from kvstore.meta.desired_state import Wishes
+from kvstore.meta.members import MemberRecord
+from kvstore.meta.settings import Thresholds
 from kvstore.placement.driver import DECIDING_MAX, SILENT_SECONDS, TURN_SECONDS, WARM_UP_SECONDS, PlacementDriver
-from kvstore.placement.members import MemberRecord
-from kvstore.placement.operators import Operator
+from kvstore.placement.model.operators import Operator
+from kvstore.placement.model.view import UNEVEN_SECONDS
 from kvstore.placement.reports import NodeReport, ShardReport, pack, unpack_node
-from kvstore.placement.thresholds import Thresholds
-from kvstore.placement.view import UNEVEN_SECONDS
-from kvstore.placement.wishes import Wishes
 
 
 class Leaders:

@@ -17,12 +17,12 @@ from kvstore.base.errors import KVError, NotFound, Unavailable
 from kvstore.base.ids import META_SHARD
 from kvstore.base.operations import Found, Put
 from kvstore.base.stream import Results
+from kvstore.meta.desired_state import Wishes
+from kvstore.meta.members import MemberRecord
+from kvstore.meta.settings import Thresholds
 from kvstore.placement.driver import PlacementDriver
-from kvstore.placement.members import MemberRecord
-from kvstore.placement.replica_change import ReplicaChange
+from kvstore.placement.execution.replica_change import ReplicaChange
 from kvstore.placement.reports import Reporter, ShardReport, look_at
-from kvstore.placement.thresholds import Thresholds
-from kvstore.placement.wishes import Wishes
 from kvstore.replica.replica import Replica
 from tests.replica.world import FIRST_MORE, SHARD, SimNode, World, simulated
 

@@ -13,8 +13,8 @@ from kvstore.base.operations import Item
 from kvstore.placement import history
 from kvstore.placement.driver import PlacementDriver
 from kvstore.placement.history import ABANDONED, ABANDONED_WHY, SLOTS, History
-from kvstore.placement.moves import add
-from kvstore.placement.operators import Kind, Operator, State
+from kvstore.placement.model.moves import add
+from kvstore.placement.model.operators import Kind, Operator, State
 from tests.placement.pictures import picture, with_shards
 from tests.placement.test_driver import Leaders, Office
 

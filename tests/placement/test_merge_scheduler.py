@@ -14,11 +14,11 @@ from msgspec.structs import replace as changed
 
 from benchmarks.placement import PaperCluster, measure, uniform_cluster
 from kvstore.base.limits import MIB
-from kvstore.placement.operators import StepKind
-from kvstore.placement.safety import danger
+from kvstore.meta.settings import Thresholds
+from kvstore.placement.model.operators import StepKind
+from kvstore.placement.model.safety import danger
+from kvstore.placement.model.view import ShardView, View
 from kvstore.placement.schedulers.merge import MERGES_MAX, merge
-from kvstore.placement.thresholds import Thresholds
-from kvstore.placement.view import ShardView, View
 from tests.placement.pictures import picture, plans, told
 
 RULES = Thresholds(merge_after_seconds=600)

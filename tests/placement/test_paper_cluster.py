@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from benchmarks.placement import PaperCluster, measure, scenarios, uniform_cluster
-from kvstore.placement.thresholds import Thresholds
+from kvstore.meta.settings import Thresholds
 
 SMOOTHING = 1 / 16
 

@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 
+from kvstore.meta.settings import Thresholds
 from kvstore.placement.schedulers.drain import BLOCKED_MAX, drain, drain_state, work_left
 from kvstore.placement.schedulers.repair import LEARNER_SECONDS_MAX, repair
 from kvstore.placement.schedulers.split import split
 from kvstore.placement.schedulers.spread import spread
-from kvstore.placement.thresholds import Thresholds
 from tests.placement.pictures import picture, plans, told, with_shards
 
 

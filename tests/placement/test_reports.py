@@ -9,7 +9,7 @@ import pytest
 from kvstore.base.errors import Conflict, Invalid, Unavailable
 from kvstore.base.ids import META_SHARD
 from kvstore.base.stream import Results
-from kvstore.placement.replica_change import ReplicaChange
+from kvstore.placement.execution.replica_change import ReplicaChange
 from kvstore.placement.reports import Reporter, look_at, pack, unpack_node, unpack_shard
 from tests.replica.world import SHARD, SimNode, World, simulated
 

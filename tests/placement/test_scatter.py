@@ -13,13 +13,13 @@ from typing import Any
 import pytest
 
 from kvstore.base.errors import NotFound, Overloaded, Unavailable
+from kvstore.meta.settings import Thresholds
 from kvstore.placement.driver import SCATTERS_MAX
-from kvstore.placement.operators import Kind
+from kvstore.placement.model.operators import Kind
+from kvstore.placement.model.view import KEPT_SECONDS, SCATTER_SECONDS, View
 from kvstore.placement.schedulers.leaders import balance_leaders
 from kvstore.placement.schedulers.replicas import balance_replicas
 from kvstore.placement.schedulers.scatter import scatter
-from kvstore.placement.thresholds import Thresholds
-from kvstore.placement.view import KEPT_SECONDS, SCATTER_SECONDS, View
 from tests.placement.pictures import picture, plans, settle, with_shards
 from tests.placement.test_driver import Leaders, Office
 

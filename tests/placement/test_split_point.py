@@ -12,7 +12,7 @@ import pytest
 
 from kvstore.base.errors import Invalid, Unavailable
 from kvstore.base.key_groups import is_legal_cut
-from kvstore.placement.split_point import SAMPLE_KEYS_MIN, find_balance, find_middle, measure_left
+from kvstore.placement.execution.split_point import SAMPLE_KEYS_MIN, find_balance, find_middle, measure_left
 from kvstore.replica.long_work import LongWork
 from kvstore.storage.protocol import Record, StateStore
 from tests.state.fake_store import FakeStore

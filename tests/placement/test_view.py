@@ -10,13 +10,13 @@ from itertools import combinations
 import pytest
 
 from kvstore.base.shards import Replica, ReplicaRole, ShardDescriptor
-from kvstore.placement.filters import blocked_by, crowding_after, keeps_spread, targets, veto
-from kvstore.placement.moves import replace as replaced
-from kvstore.placement.moves import transfer
-from kvstore.placement.operators import Kind, Placement
-from kvstore.placement.shares import least_crowding, node_shares
-from kvstore.placement.thresholds import Thresholds
-from kvstore.placement.view import Health, ShardView, View, shard_view
+from kvstore.meta.settings import Thresholds
+from kvstore.placement.model.filters import blocked_by, crowding_after, keeps_spread, targets, veto
+from kvstore.placement.model.moves import replace as replaced
+from kvstore.placement.model.moves import transfer
+from kvstore.placement.model.operators import Kind, Placement
+from kvstore.placement.model.shares import least_crowding, node_shares
+from kvstore.placement.model.view import Health, ShardView, View, shard_view
 from tests.placement.pictures import picture, with_shards
 
 

@@ -21,9 +21,9 @@ from kvstore.recovery.survey import NotUsable, ReplicaSurvey, StoppedNode, stopp
 from kvstore.state.command import Split, Write, encode_payload
 from kvstore.state.shard_meta import ShardMeta, StateLimits, decode_meta, encode_meta
 from kvstore.storage.directory import DataDirectory
-from kvstore.storage.log_store import LmdbLogStore
+from kvstore.storage.log.store import LmdbLogStore
 from kvstore.storage.protocol import LogWrite, NodeIdentity, ReplicaIdentity, ShardImage
-from kvstore.storage.state_store import LmdbStateStore
+from kvstore.storage.state.store import LmdbStateStore
 from raft import Entry, EntryKind, HardState
 
 NODES = ("a" * 32, "b" * 32, "c" * 32)

@@ -17,7 +17,7 @@ from kvstore.base.errors import KVError
 from kvstore.base.ids import META_SHARD, SYSTEM_KEYSPACE
 from kvstore.base.shards import keyspace_range
 from kvstore.client import Client
-from kvstore.placement import keyspaces, shard_ids
+from kvstore.meta import keyspaces, shard_ids
 from kvstore.recovery.carry_out import carry_out
 from kvstore.recovery.plan import Fate, Plan, make_plan
 from kvstore.recovery.survey import NodeSurvey, NotUsable, StoppedNode, stopped_node, survey

@@ -6,9 +6,9 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+from kvstore.admin.merges import MergeAdmin
 from kvstore.base.errors import NotLeader, Unavailable
 from kvstore.replica.replica import Replica
-from kvstore.router.merge_admin import MergeAdmin
 from tests.replica.splits import leader_of
 from tests.replica.world import SimNode, World
 

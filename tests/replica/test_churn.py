@@ -13,8 +13,8 @@ import pytest
 from kvstore.base.errors import KVError
 from kvstore.base.operations import Found
 from kvstore.base.stream import Results
-from kvstore.placement.replica_change import ReplicaChange
-from kvstore.replica import flush as flush_module
+from kvstore.host import flush as flush_module
+from kvstore.placement.execution.replica_change import ReplicaChange
 from tests.replica.world import SHARD, SimNode, World, simulated
 from tests.state.fake_store import replicated
 

@@ -10,15 +10,15 @@ from typing import Any, cast
 import pytest
 from msgspec.structs import replace
 
+from kvstore.admin.consistency.operations import ConsistencyAdmin
+from kvstore.admin.peer_api import PeerClient
 from kvstore.base.errors import Invalid, Overloaded, Unavailable
 from kvstore.base.operations import Put
 from kvstore.base.shards import keyspace_prefix
 from kvstore.base.versions import ClusterVersion
-from kvstore.placement.replica_change import ReplicaChange
-from kvstore.replica.host_hashes import EXPIRY_SECONDS, JOBS_MAX, HostHashes
+from kvstore.host.hashes import EXPIRY_SECONDS, JOBS_MAX, HostHashes
+from kvstore.placement.execution.replica_change import ReplicaChange
 from kvstore.replica.state_hash import SCHEME, STEP_KEYS, StateHash
-from kvstore.router.consistency_admin import ConsistencyAdmin
-from kvstore.router.peer_api import PeerClient
 from kvstore.storage.keys import DATA
 from tests.replica.world import FIRST_MORE, SHARD, SimNode, World, simulated
 

@@ -15,11 +15,11 @@ import pytest
 from kvstore.base.errors import Code, Conflict, KVError
 from kvstore.base.operations import Found, Put, encode
 from kvstore.base.stream import Refused, Results
-from kvstore.placement import shard_merge
-from kvstore.placement.replica_change import ReplicaChange
-from kvstore.placement.shard_split import ShardSplit
-from kvstore.replica import flush
-from kvstore.replica.absorptions import Absorptions
+from kvstore.host import flush
+from kvstore.host.merge_apply import Absorptions
+from kvstore.placement.execution import shard_merge
+from kvstore.placement.execution.replica_change import ReplicaChange
+from kvstore.placement.execution.shard_split import ShardSplit
 from kvstore.state.command import CommitMerge, PrepareMerge, Write, encode_payload
 from kvstore.storage.protocol import SnapshotHeader
 from kvstore.transport.protocol import GroupMessage

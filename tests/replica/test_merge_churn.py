@@ -19,8 +19,8 @@ from typing import Any
 import pytest
 
 from kvstore.base.errors import DamagedRecord, KVError
-from kvstore.placement.replica_change import ReplicaChange
-from kvstore.replica import flush as flush_module
+from kvstore.host import flush as flush_module
+from kvstore.placement.execution.replica_change import ReplicaChange
 from kvstore.replica.replica import Replica
 from kvstore.state.merge import is_over, nodes_of
 from kvstore.storage.keys import DATA, LogKind, parse_log_key

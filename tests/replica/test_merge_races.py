@@ -13,10 +13,10 @@ import pytest
 from kvstore.base.errors import Code, KVError
 from kvstore.base.operations import Put
 from kvstore.base.stream import Refused, Results
-from kvstore.placement import shard_merge
-from kvstore.placement.replica_change import ReplicaChange
-from kvstore.replica import flush
-from kvstore.replica.backup import ShardBackups
+from kvstore.host import flush
+from kvstore.host.backup import ShardBackups
+from kvstore.placement.execution import shard_merge
+from kvstore.placement.execution.replica_change import ReplicaChange
 from kvstore.state.command import CommitMerge
 from tests.replica.merges import Mergers
 from tests.replica.splits import CHILD, check_ranges, covers_all, deaf_for, fill, mutate_shard, shards_of, split_at

@@ -10,8 +10,8 @@ import pytest
 
 from kvstore.base.operations import Found
 from kvstore.base.stream import Results
-from kvstore.placement.replica_change import ReplicaChange
-from kvstore.replica import flush, rollback
+from kvstore.host import flush, rollback
+from kvstore.placement.execution.replica_change import ReplicaChange
 from kvstore.storage.memory import MemoryDisk
 from raft import ConfState
 from tests.replica.splits import CHILD, check_ranges, deaf_for, fill, leader_of, replica_of, split_at

@@ -1,4 +1,4 @@
-"""replica/slow.py: what a slow request says it waited for.
+"""replica/slow_requests.py: what a slow request says it waited for.
 
 Method: the arithmetic on entries with known times; then real clusters whose disks are held up, seen by the log's lines.
 """
@@ -18,9 +18,9 @@ from kvstore.base.errors import KVError
 from kvstore.base.metrics import Metrics
 from kvstore.base.operations import Get, Mutation, Put
 from kvstore.replica.proposals import Proposals, ProposedEntry
-from kvstore.replica.reads import Round
+from kvstore.replica.read_queue import Round
 from kvstore.replica.requests import ReadRequest, WriteRequest
-from kvstore.replica.slow import LINES_MAX, SlowLog
+from kvstore.replica.slow_requests import LINES_MAX, SlowLog
 from kvstore.state.command import DecodedWrite, Write
 from kvstore.testing import LocalCluster
 
@@ -54,7 +54,7 @@ def entry(*, staged: int, proposed: int, durable: int, index: int = 7) -> Propos
 
 
 def told(caplog: pytest.LogCaptureFixture) -> list[dict[str, Any]]:
-    return [vars(record) for record in caplog.records if record.name == "kvstore.replica.slow"]
+    return [vars(record) for record in caplog.records if record.name == "kvstore.replica.slow_requests"]
 
 
 @pytest.mark.parametrize(

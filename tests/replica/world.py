@@ -22,10 +22,10 @@ from kvstore.base.operations import Delete, Get, Mutation, Put, encode
 from kvstore.base.shards import Replica as Place
 from kvstore.base.shards import ShardDescriptor, keyspace_range
 from kvstore.base.stream import LINEARIZABLE, Mutate, Read, Refused, Results
-from kvstore.placement.founding import Founders, founding_shards
-from kvstore.placement.replica_change import CATCH_UP_ENTRIES
+from kvstore.host.driver import HostDriver
+from kvstore.meta.bootstrap import Founders, founding_shards
+from kvstore.placement.execution.replica_change import CATCH_UP_ENTRIES
 from kvstore.replica.environment import Environment, NodeAddress
-from kvstore.replica.host_driver import HostDriver
 from kvstore.replica.replica import Replica
 from kvstore.router.forward import Forwarder
 from kvstore.router.router import ShardRouter

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.router.consistency_report import ReplicaResult, compare
-from kvstore.router.consistency_schedule import Schedule
+from kvstore.admin.consistency.report import ReplicaResult, compare
+from kvstore.admin.consistency.schedule import Schedule
 
 
 def results(text: str) -> list[ReplicaResult]:

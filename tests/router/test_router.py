@@ -32,10 +32,10 @@ from kvstore.base.errors import (
 from kvstore.base.operations import DeleteRange, Failure, Get, Put, Scan
 from kvstore.base.shards import Route
 from kvstore.base.stream import Mutate, Read, Refused, Results
+from kvstore.host.core import HostCore
+from kvstore.host.driver import HostDriver
 from kvstore.replica.cluster_time import ClusterTime
 from kvstore.replica.environment import Environment, NodeAddress, NodeAddresses
-from kvstore.replica.host_core import HostCore
-from kvstore.replica.host_driver import HostDriver
 from kvstore.replica.requests import refusal
 from kvstore.router.forward import Forwarder
 from kvstore.router.router import ShardRouter

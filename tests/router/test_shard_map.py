@@ -23,9 +23,9 @@ from kvstore.base.shards import Replica, Route, ShardDescriptor, keyspace_prefix
 from kvstore.client.routes import RouteTable
 from kvstore.gossip.hint import encode
 from kvstore.gossip.leader_hints import LeaderHints
-from kvstore.placement.keyspaces import KeyspaceRecord, encode_keyspace
+from kvstore.host.core import HostCore
+from kvstore.meta.keyspaces import KeyspaceRecord, encode_keyspace
 from kvstore.replica.environment import NodeAddress, NodeAddresses
-from kvstore.replica.host_core import HostCore
 from kvstore.router import shard_map as shard_map_module
 from kvstore.router.shard_map import ShardMap
 from tests.gossip.histories import History, Shard, even_shards, node_bytes

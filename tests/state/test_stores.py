@@ -15,7 +15,7 @@ import pytest
 
 from kvstore.state.command import DecodedWrite, decode_payload
 from kvstore.state.shard import ShardState
-from kvstore.storage.state_store import EnvStateStore
+from kvstore.storage.state.store import EnvStateStore
 from tests.state.fake_store import replicated
 from tests.state.machine import GROUP, Machine, descriptor
 from tests.state.random_log import LIMITS, random_log, replay

@@ -13,10 +13,10 @@ from pathlib import Path
 from typing import Any
 
 from kvstore.base.limits import MIB
-from kvstore.storage.log_store import EnvLogStore, LmdbLogStore
+from kvstore.storage.log.store import EnvLogStore, LmdbLogStore
 from kvstore.storage.memory import SETTLED_AT_ONCE, MemoryDisk, MemoryLogStore, MemoryStateStore
 from kvstore.storage.protocol import LogStore, ShardImage, StateStore
-from kvstore.storage.state_store import EnvStateStore, LmdbStateStore
+from kvstore.storage.state.store import EnvStateStore, LmdbStateStore
 from raft.types import Entry, EntryKind
 
 MAP_BYTES = 64 * MIB

@@ -17,8 +17,8 @@ import pytest
 
 from kvstore.base.limits import MIB
 from kvstore.storage.directory import DataDirectory
-from kvstore.storage.log_store import LmdbLogStore
-from kvstore.storage.state_store import LmdbStateStore
+from kvstore.storage.log.store import LmdbLogStore
+from kvstore.storage.state.store import LmdbStateStore
 from tests.storage.backends import image
 from tests.storage.small_fs import small_file_system
 from tests.storage.writer_process import GROUP, entry_at, key_of

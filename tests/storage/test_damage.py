@@ -17,10 +17,10 @@ from kvstore.base.errors import DamagedRecord, StartRefused
 from kvstore.base.limits import MIB
 from kvstore.storage.errors import DirectoryLost
 from kvstore.storage.lmdb_file import DATA_FILE
-from kvstore.storage.log_store import LmdbLogStore
+from kvstore.storage.log.store import LmdbLogStore
 from kvstore.storage.memory import MemoryDisk, MemoryLogStore
 from kvstore.storage.protocol import LogWrite, NodeIdentity, Record, ReplicaIdentity, ShardChange
-from kvstore.storage.state_store import LmdbStateStore
+from kvstore.storage.state.store import LmdbStateStore
 from raft.types import Entry, EntryKind, HardState
 from tests.storage.backends import durable, image
 

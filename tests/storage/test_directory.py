@@ -17,9 +17,9 @@ from kvstore.base.errors import StartRefused
 from kvstore.base.limits import FORMAT_VERSION, FORMAT_VERSION_AT_REST, MIB
 from kvstore.storage.directory import DataDirectory
 from kvstore.storage.errors import DirectoryLost
-from kvstore.storage.log_store import LmdbLogStore
+from kvstore.storage.log.store import LmdbLogStore
 from kvstore.storage.protocol import NodeIdentity
-from kvstore.storage.state_store import LmdbStateStore
+from kvstore.storage.state.store import LmdbStateStore
 
 MAP_BYTES = 16 * MIB
 

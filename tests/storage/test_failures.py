@@ -26,13 +26,13 @@ import pytest
 from kvstore.base.errors import StartRefused, StorageFault
 from kvstore.base.limits import KIB, MIB
 from kvstore.storage.errors import DirectoryLost, SnapshotLost
-from kvstore.storage.journal import JournalFiles
-from kvstore.storage.log_store import LmdbLogStore
+from kvstore.storage.log.journal import JournalFiles
+from kvstore.storage.log.store import LmdbLogStore
 from kvstore.storage.memory import MemoryDisk, MemoryLogStore, MemoryStateStore
 from kvstore.storage.protocol import LogWrite, Record, ShardChange
-from kvstore.storage.state_store import LmdbStateStore
+from kvstore.storage.state.store import LmdbStateStore
+from kvstore.testing.ports import free_port
 from raft.types import Entry, EntryKind
-from tests.ports import free_port
 from tests.storage.backends import durable, image, stored
 from tests.storage.small_fs import small_file_system
 

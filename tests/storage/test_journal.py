@@ -16,15 +16,16 @@ import pytest
 
 from kvstore.base.errors import StartRefused
 from kvstore.base.limits import KIB, MIB
-from kvstore.storage import journaled_env, records
+from kvstore.storage import records
 from kvstore.storage.errors import DirectoryLost
-from kvstore.storage.journal import BLOCK_BYTES, STAMP_BYTES, Found, Journal, recover
-from kvstore.storage.journal_files import FolderFiles
 from kvstore.storage.keys import LogKind, log_key
-from kvstore.storage.log_store import LmdbLogStore
-from kvstore.storage.log_writes import GroupWrite, WriteHead
+from kvstore.storage.log import journaled_env
+from kvstore.storage.log.journal import BLOCK_BYTES, STAMP_BYTES, Found, Journal, recover
+from kvstore.storage.log.journal_files import FolderFiles
+from kvstore.storage.log.memory_journal import MemoryFiles
+from kvstore.storage.log.store import LmdbLogStore
+from kvstore.storage.log.writes import GroupWrite, WriteHead
 from kvstore.storage.memory_env import PowerCut
-from kvstore.storage.memory_journal import MemoryFiles
 from kvstore.storage.protocol import LogWrite
 from raft.types import Entry, EntryKind
 from tests.storage.backends import durable, entries, stored

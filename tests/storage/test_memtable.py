@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
-from kvstore.storage import memtable
-from kvstore.storage.memtable import RUN_KEYS_MAX, TAIL_KEYS_MAX, MemTable
 from kvstore.storage.protocol import Record
+from kvstore.storage.state import memtable
+from kvstore.storage.state.memtable import RUN_KEYS_MAX, TAIL_KEYS_MAX, MemTable
 
 
 def record(number: int) -> Record:

@@ -17,7 +17,7 @@ from kvstore.base.errors import StartRefused
 from kvstore.node import Node
 from kvstore.storage.errors import DirectoryLost
 from kvstore.storage.os_limits import explain_limit
-from kvstore.storage.state_store import LmdbStateStore
+from kvstore.storage.state.store import LmdbStateStore
 from kvstore.testing import FreePort
 
 SERVE = """

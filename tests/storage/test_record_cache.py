@@ -6,7 +6,7 @@ from __future__ import annotations
 import random
 
 from kvstore.storage.protocol import Record
-from kvstore.storage.record_cache import ENTRY_OVERHEAD_BYTES, SPARING, STALE_MIN, WINDOW, RecordCache
+from kvstore.storage.state.record_cache import ENTRY_OVERHEAD_BYTES, SPARING, STALE_MIN, WINDOW, RecordCache
 
 EACH = ENTRY_OVERHEAD_BYTES + 4 + 10
 

@@ -15,9 +15,9 @@ from pathlib import Path
 
 from kvstore.base.limits import MIB
 from kvstore.storage.directory import DataDirectory
-from kvstore.storage.log_store import LmdbLogStore
+from kvstore.storage.log.store import LmdbLogStore
 from kvstore.storage.protocol import LogWrite, Record, ReplicaIdentity, ShardChange
-from kvstore.storage.state_store import LmdbStateStore
+from kvstore.storage.state.store import LmdbStateStore
 from raft.types import Entry, EntryKind, HardState
 from tests.storage.backends import image
 

@@ -13,13 +13,13 @@ from dataclasses import dataclass, field
 
 from aiohttp import web
 
+from kvstore.testing.ports import free_port
 from kvstore.transport.hello import Identity
 from kvstore.transport.listening import ListeningSite
 from kvstore.transport.peer_link import WebSocketTransport
 from kvstore.transport.protocol import GroupMessage
 from kvstore.transport.settings import TransportSettings
 from raft.types import Entry, Message, MessageType
-from tests.ports import free_port
 
 WAIT_SECONDS = 10.0
 FAST = TransportSettings(

@@ -13,8 +13,8 @@ from asyncio.subprocess import PIPE, Process
 
 import pytest
 
-from kvstore.transport.evidence import Reach, met_itself, probe
-from tests.ports import free_port
+from kvstore.testing.ports import free_port
+from kvstore.transport.crash_detection import Reach, met_itself, probe
 from tests.transport.rig import FAST, Node, heartbeat
 
 pytestmark = pytest.mark.usefixtures("nothing_left_behind")

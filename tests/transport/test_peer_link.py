@@ -15,10 +15,10 @@ import pytest
 from aiohttp import WSCloseCode, WSMsgType
 
 from kvstore.base.limits import KIB, MIB, PEER_MESSAGE_BYTES_MAX
+from kvstore.testing.ports import free_port
 from kvstore.transport.frames import PART_BYTES_MAX, WEBSOCKET_BYTES_MAX, encode
 from kvstore.transport.hello import Fault, HelloError, Identity, Purpose, greet_as_dialer
 from kvstore.transport.protocol import GroupMessage
-from tests.ports import free_port
 from tests.transport.proxy import Proxy
 from tests.transport.rig import (
     CLUSTER,

@@ -14,8 +14,8 @@ import random
 from collections.abc import Iterable
 
 from jepsen.sim.cluster import SimCluster, until
+from jepsen.sim.convergence import WHOLE_SECONDS_MAX, Floors, missing
 from jepsen.sim.node import SimNode
-from jepsen.sim.whole import WHOLE_SECONDS_MAX, Floors, missing
 from kvstore.base.ids import META_SHARD
 
 

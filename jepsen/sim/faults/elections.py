@@ -8,7 +8,7 @@ import random
 from jepsen.sim.cluster import POLL_SECONDS
 from jepsen.sim.faults.base import Attack, Fault
 from jepsen.sim.faults.network import both_ways
-from jepsen.sim.weather import Pair
+from jepsen.sim.latency_model import Pair
 from kvstore.base.ids import META_SHARD
 
 ELECTED_SECONDS_MAX = 5.0

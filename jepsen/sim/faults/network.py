@@ -8,8 +8,8 @@ from collections.abc import Iterable
 from itertools import permutations, product
 
 from jepsen.sim.faults.base import Attack, Fault
+from jepsen.sim.latency_model import Pair
 from jepsen.sim.network import CLIENTS
-from jepsen.sim.weather import Pair
 
 
 class Cut(Fault):

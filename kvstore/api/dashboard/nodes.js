@@ -1,4 +1,4 @@
-/* The sentence above everything, the sums beside the charts, and the table of nodes. WARN: kvstore/api/warn_levels.py. */
+/* The sentence above everything, the sums beside the charts, and the table of nodes. WARN: kvstore/api/dashboard/warn_levels.py. */
 function issues() {
   const found = [];
   const add = (level, text, action) => found.push({ level, text, action });

@@ -16,7 +16,7 @@ from importlib import resources
 
 from aiohttp import web
 
-from kvstore.api.warn_levels import WARN
+from kvstore.api.dashboard.warn_levels import WARN
 
 STYLES = ("theme.css", "page.css")
 SCRIPTS = (

@@ -21,7 +21,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
-from kvstore.placement.operators import Plan
+from kvstore.placement.model.operators import Plan
+from kvstore.placement.model.view import View
 from kvstore.placement.schedulers.drain import drain
 from kvstore.placement.schedulers.leaders import balance_leaders
 from kvstore.placement.schedulers.load import balance_load
@@ -31,7 +32,6 @@ from kvstore.placement.schedulers.replicas import balance_bytes, balance_replica
 from kvstore.placement.schedulers.scatter import scatter
 from kvstore.placement.schedulers.split import split
 from kvstore.placement.schedulers.spread import spread
-from kvstore.placement.view import View
 
 Scheduler = Callable[[View], Iterator[Plan]]
 

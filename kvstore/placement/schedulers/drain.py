@@ -12,11 +12,11 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from kvstore.base.errors import Unavailable
-from kvstore.placement.filters import BUSY, best_target, blocked_by, can_send, veto
-from kvstore.placement.moves import heir, replace, transfer
-from kvstore.placement.operators import Kind, Plan
-from kvstore.placement.safety import danger, has_quorum
-from kvstore.placement.view import Health, ShardView, View
+from kvstore.placement.model.filters import BUSY, best_target, blocked_by, can_send, veto
+from kvstore.placement.model.moves import heir, replace, transfer
+from kvstore.placement.model.operators import Kind, Plan
+from kvstore.placement.model.safety import danger, has_quorum
+from kvstore.placement.model.view import Health, ShardView, View
 
 BLOCKED_MAX = 10  # shards that a report names
 REPLICA_BYTES = 8 << 20  # an empty replica takes as long to replace as so many bytes more in a full one

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from kvstore.base.ids import META_SHARD
-from kvstore.placement.moves import transfer
-from kvstore.placement.operators import Kind, Plan
-from kvstore.placement.view import View
+from kvstore.placement.model.moves import transfer
+from kvstore.placement.model.operators import Kind, Plan
+from kvstore.placement.model.view import View
 
 STEP = 0.99
 STEP_UNDER_LOAD = 1.5  # lets hot shards be parted even where each node leads but a few

@@ -14,12 +14,12 @@ from collections.abc import Iterator
 from heapq import nsmallest
 
 from kvstore.base.ids import META_SHARD
-from kvstore.placement.filters import can_send, crowding_after, keeps_spread, veto
-from kvstore.placement.moves import make_plan, transfer
-from kvstore.placement.operators import Kind, Plan, Step, StepKind
+from kvstore.placement.model.filters import can_send, crowding_after, keeps_spread, veto
+from kvstore.placement.model.moves import make_plan, transfer
+from kvstore.placement.model.operators import Kind, Plan, Step, StepKind
+from kvstore.placement.model.view import ShardView, View
 from kvstore.placement.schedulers.leaders import leader_bounds
 from kvstore.placement.schedulers.replicas import Distance, in_bounds, replica_distances
-from kvstore.placement.view import ShardView, View
 
 MARGIN = 0.05  # of the mean load of a node
 MOVES_MAX = 500  # a shard with less than this part of what is too much is not worth a move

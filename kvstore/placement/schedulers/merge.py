@@ -14,11 +14,11 @@ from dataclasses import replace as changed
 from kvstore.base.errors import Unavailable
 from kvstore.base.ids import META_SHARD
 from kvstore.base.limits import MIB
-from kvstore.placement.filters import can_send, veto
-from kvstore.placement.moves import make_plan, replace
-from kvstore.placement.operators import Kind, Plan, Step, StepKind
-from kvstore.placement.safety import danger
-from kvstore.placement.view import ShardView, View
+from kvstore.placement.model.filters import can_send, veto
+from kvstore.placement.model.moves import make_plan, replace
+from kvstore.placement.model.operators import Kind, Plan, Step, StepKind
+from kvstore.placement.model.safety import danger
+from kvstore.placement.model.view import ShardView, View
 
 MERGES_MAX = 8
 """At once. Each holds up the callers of a shard for some milliseconds."""

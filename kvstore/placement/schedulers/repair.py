@@ -12,11 +12,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from kvstore.placement.filters import best_target, can_send
-from kvstore.placement.moves import add, promote, remove, replace, swap
-from kvstore.placement.operators import Kind, Plan
-from kvstore.placement.safety import danger, has_quorum
-from kvstore.placement.view import ShardView, View
+from kvstore.placement.model.filters import best_target, can_send
+from kvstore.placement.model.moves import add, promote, remove, replace, swap
+from kvstore.placement.model.operators import Kind, Plan
+from kvstore.placement.model.safety import danger, has_quorum
+from kvstore.placement.model.view import ShardView, View
 
 LEARNER_SECONDS_MAX = 30.0  # for an addition by hand; then a learner that nobody needs is taken back
 

@@ -11,10 +11,10 @@ from dataclasses import dataclass
 
 from kvstore.base.ids import META_SHARD
 from kvstore.base.limits import MIB
-from kvstore.placement.filters import can_send, keeps_spread, veto
-from kvstore.placement.moves import replace
-from kvstore.placement.operators import Kind, Plan
-from kvstore.placement.view import ShardView, View
+from kvstore.placement.model.filters import can_send, keeps_spread, veto
+from kvstore.placement.model.moves import replace
+from kvstore.placement.model.operators import Kind, Plan
+from kvstore.placement.model.view import ShardView, View
 
 PAIRS_MAX = 40  # pairs of nodes that are tried for one move: bounds the work of a round where nothing is possible
 SHARDS_MAX = 200  # shards that are tried for one pair

@@ -13,11 +13,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from kvstore.base.ids import META_SHARD
-from kvstore.placement.filters import can_send, keeps_spread, veto
-from kvstore.placement.moves import replace, transfer
-from kvstore.placement.operators import Kind, Plan
-from kvstore.placement.safety import danger
-from kvstore.placement.view import ShardView, View
+from kvstore.placement.model.filters import can_send, keeps_spread, veto
+from kvstore.placement.model.moves import replace, transfer
+from kvstore.placement.model.operators import Kind, Plan
+from kvstore.placement.model.safety import danger
+from kvstore.placement.model.view import ShardView, View
 
 PAIRS_MAX = 40  # pairs of nodes that are tried for one move, and shards for one pair: bounds a round's work
 SHARDS_MAX = 200

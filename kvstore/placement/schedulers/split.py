@@ -10,9 +10,9 @@ from collections.abc import Iterator
 
 from kvstore.base.ids import META_SHARD
 from kvstore.base.limits import MIB
-from kvstore.placement.moves import make_plan
-from kvstore.placement.operators import Kind, Plan, Step, StepKind
-from kvstore.placement.view import View
+from kvstore.placement.model.moves import make_plan
+from kvstore.placement.model.operators import Kind, Plan, Step, StepKind
+from kvstore.placement.model.view import View
 
 
 def split(view: View) -> Iterator[Plan]:

@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from kvstore.placement.filters import can_send, crowding_after, targets
-from kvstore.placement.moves import replace
-from kvstore.placement.operators import Kind, Plan
-from kvstore.placement.safety import danger
-from kvstore.placement.view import ShardView, View
+from kvstore.placement.model.filters import can_send, crowding_after, targets
+from kvstore.placement.model.moves import replace
+from kvstore.placement.model.operators import Kind, Plan
+from kvstore.placement.model.safety import danger
+from kvstore.placement.model.view import ShardView, View
 
 
 def spread(view: View) -> Iterator[Plan]:

@@ -1,6 +1,6 @@
 """Reads that share their rounds: the driver asks the peers' nodes whether they still support this one.
 
-The store's driver does so for all groups of a node (kvstore/replica/shared_rounds), this one for the one that there is.
+The store's driver does so for all groups of a node (kvstore/host/shared_rounds), this one for the one that there is.
 The questions are no messages of Raft's: they are lost, doubled and late in the same network.
 
 Called by: reads.py, replica.py.   Recipe: raft/support.py.

@@ -12,8 +12,8 @@ from typing import Any
 from hypothesis import strategies as st
 from hypothesis.stateful import initialize, invariant, rule
 
-from kvstore.storage.journal import BLOCK_BYTES
-from kvstore.storage.log_store import EnvLogStore
+from kvstore.storage.log.journal import BLOCK_BYTES
+from kvstore.storage.log.store import EnvLogStore
 from kvstore.storage.protocol import LogWrite, ReplicaIdentity
 from raft.types import Entry, EntryKind, HardState
 from tests.storage.conformance.machine import SETTINGS, StoreMachine

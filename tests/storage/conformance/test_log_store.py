@@ -10,8 +10,8 @@ import gc
 
 import pytest
 
-from kvstore.storage.journaled_env import SWEEP_PER_STORE
-from kvstore.storage.log_store import EnvLogStore
+from kvstore.storage.log.journaled_env import SWEEP_PER_STORE
+from kvstore.storage.log.store import EnvLogStore
 from kvstore.storage.protocol import LogWrite, NodeIdentity, ReplicaIdentity
 from raft.errors import LogCompacted, LogUnavailable
 from raft.types import ConfState, Entry, EntryKind, HardState, SnapshotMeta

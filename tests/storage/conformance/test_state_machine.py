@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import initialize, invariant, rule
 
 from kvstore.storage.protocol import Record, ShardChange, ShardImage, SnapshotHeader
-from kvstore.storage.state_store import EnvStateStore
+from kvstore.storage.state.store import EnvStateStore
 from tests.storage.backends import image
 from tests.storage.conformance.machine import SETTINGS, StoreMachine
 

@@ -13,11 +13,11 @@ from pathlib import Path
 import pytest
 
 from kvstore.base.errors import DamagedRecord
-from kvstore.storage.chunks import RECORDS_MAX, decode_chunk, encode_chunk
 from kvstore.storage.errors import SnapshotLost
 from kvstore.storage.protocol import Record, ShardChange, SnapshotHeader, StateStore
-from kvstore.storage.state_store import SOME_SESSIONS_BYTES, EnvStateStore
-from kvstore.storage.tables import LOOKED_KEYS_MAX
+from kvstore.storage.state.chunks import RECORDS_MAX, decode_chunk, encode_chunk
+from kvstore.storage.state.store import SOME_SESSIONS_BYTES, EnvStateStore
+from kvstore.storage.state.tables import LOOKED_KEYS_MAX
 from tests.storage.backends import Backend, LmdbBackend, durable, image
 
 START, END = b"k", b"l"

@@ -1,0 +1,105 @@
+"""Whether the cluster is whole: what is lost has been made anew elsewhere, and nothing is left over.
+
+Looked at from outside, in the nodes' own state: nobody is asked, so nothing is changed by it.
+"""
+
+from __future__ import annotations
+
+from jepsen.sim.cluster import SimCluster
+from kvstore.base.ids import META_SHARD
+from kvstore.meta.settings import meta_voters
+from kvstore.placement.replica_gc import LEADERLESS_SECONDS
+from kvstore.replica.replica import Replica
+from kvstore.storage import records
+from kvstore.storage.keys import LogKind, log_key
+
+WHOLE_SECONDS_MAX = LEADERLESS_SECONDS + 100.0
+"""A replica that was removed while it was away, and that nobody tells, asks only then; another may wait for its end."""
+FACTOR = 3
+Floors = dict[int, tuple[int, int]]
+"""By shard: what was applied when its members were first seen as they are (by `conf`)."""
+
+
+def missing(cluster: SimCluster, floors: Floors, *, exact: bool = False) -> str | None:
+    """What keeps it from being whole, for people; None: nothing.
+
+    All nodes serve; each shard has a leader and all its voters, none damaged, and each has all that was applied when it
+    was first asked about these members (`floors`). `exact`: there is nothing else either, no learner, no voter too
+    many.
+    """
+    away = [name for name in cluster.names if not cluster.machines[name].serves]
+    if away:  # with it, a shard of which nothing can be seen
+        return f"{away[0]} does not serve"
+    replicas = cluster.replicas()
+    running = {end for name in cluster.serving if (end := cluster.end_of(name)) is not None}
+    members = len(cluster.names)
+    for shard in sorted({replica.group for _, replica in replicas}):
+        leader = _leader(replicas, shard)
+        if leader is None:
+            if exact or any(replica.group == shard and replica.state is not None for _, replica in replicas):
+                return f"shard {shard} has no leader"
+            continue
+        wanted = meta_voters(members) if shard == META_SHARD else min(FACTOR, members)
+        if (why := _missing_of(leader, running, wanted, floors, exact)) is not None:
+            return f"shard {shard}: {why}"
+    for name, replica in replicas:
+        if _is_left_behind(replicas, replica):
+            continue
+        if not _known_for_good(cluster, name, replica, floors.get(replica.group, (0, 0))[1]):
+            return f"after a crash {name} would not know that shard {replica.group} is whole"
+        if replica.healing.damaged or replica.failed:
+            return f"{name} has a damaged replica of shard {replica.group}: {replica.failed}"
+    return None
+
+
+def _known_for_good(cluster: SimCluster, name: str, replica: Replica, index: int) -> bool:
+    """Whether it would know after a crash that so much is committed. Before the end of a joint configuration is, those
+    count who were to leave, and are gone."""
+    image = replica.environment.state_store.shards().get(replica.group)
+    if index <= (0 if image is None else image.applied_index):
+        return True
+    key = log_key(replica.group, LogKind.HARD_STATE)
+    raw = cluster.machines[name].disk.durable_log(key)
+    return raw is not None and records.is_sound(key, raw) and records.decode_hard_state(key, raw).commit >= index
+
+
+def _missing_of(leader: Replica, running: set[str], wanted: int, floors: Floors, exact: bool) -> str | None:
+    state = leader.state
+    assert state is not None
+    if leader.raw.conf_state.voters_outgoing:
+        return "its replicas are being changed"
+    if floors.get(leader.group, (0, 0))[0] != state.descriptor.conf:
+        floors[leader.group] = state.descriptor.conf, state.applied_index
+    floor = floors[leader.group][1]
+    progress = leader.raw.status().progress
+    voters = [one for one in state.descriptor.replicas if one.replica_id in leader.raw.conf_state.voters]
+    if any(one.node not in running for one in voters):
+        return "a voter is on a node that does not run"
+    if any(one.replica_id not in progress or progress[one.replica_id].match < floor for one in voters):
+        return "a voter has not caught up"
+    if len(voters) < min(wanted, len(running)):
+        return f"{len(voters)} voters of {wanted}"
+    if exact and len(state.descriptor.replicas) != wanted:
+        return f"{len(state.descriptor.replicas)} replicas where {wanted} are wanted"
+    return None
+
+
+def _leader(replicas: list[tuple[str, Replica]], shard: int) -> Replica | None:
+    led = [one for _, one in replicas if one.group == shard and one.is_leader and one.state is not None]
+    return max(led, key=lambda one: one.raw.term, default=None)
+
+
+def _is_left_behind(replicas: list[tuple[str, Replica]], replica: Replica) -> bool:
+    """Its shard's leader does not have it as a member. It has not been told yet, and nothing depends on it."""
+    leader = _leader(replicas, replica.group)
+    state = None if leader is None else leader.state
+    return state is not None and all(one.replica_id != replica.replica_id for one in state.descriptor.replicas)
+
+
+def too_much(cluster: SimCluster) -> str | None:
+    """A replica that its shard's leader does not know, so it was removed and is still there; None: there is none."""
+    replicas = cluster.replicas()
+    for name, replica in replicas:
+        if _is_left_behind(replicas, replica):
+            return f"replica {replica.replica_id} of shard {replica.group} on {name} was removed and is still there"
+    return None

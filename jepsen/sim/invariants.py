@@ -1,0 +1,223 @@
+"""What must hold in every state of the whole cluster, looked at from outside after each turn of each node.
+
+Invariant of the store, each named by what is broken:
+    two-leaders   a term of a shard has one leader.
+    state         replicas of a shard that have applied up to the same index are the same: position, revision, stamp,
+                  floor, sessions, descriptor, members; and, looked at now and then, every record and every answer.
+    consistency   the store's own consistency check never finds different hashes.
+    ranges        the newest descriptors of all shards cover each keyspace without gap or overlap; on a node no two
+                  ranges overlap; a descriptor's range and members follow from its epoch and its index.
+    risen         a replica that was removed never rises again: a node's replica ids of a shard rise.
+    bounds        nothing that waits grows beyond its bound.
+
+Nothing is asked of anybody: the nodes' objects are read, and nothing is changed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import Callable, Iterable
+from typing import cast
+
+from jepsen.sim.cluster import WATCH, SimCluster
+from jepsen.sim.node import SimNode
+from jepsen.sim.ranges import Broken, Ranges
+from kvstore.base.errors import DamagedRecord
+from kvstore.base.limits import CLIENT_FRAMES_MAX, PENDING_READS_MAX, STAGED_BYTES_MAX, UNCOMMITTED_BYTES_MAX
+from kvstore.host.driver import HostDriver
+from kvstore.replica.replica import Replica
+from kvstore.state.session import encode_session
+from kvstore.storage import records
+from kvstore.storage.keys import LogKind, log_key
+from kvstore.storage.protocol import Record
+from raft import Role
+
+LOOK_SECONDS = 1.0
+SCAN_KEYS = 100_000
+SCAN_BYTES = 1 << 30
+TASKS_MAX = 1_000
+"""Of all processes: some dozens a node, a few for each client."""
+
+
+class Watch:
+    """`check` raises what was seen first."""
+
+    def __init__(self, cluster: SimCluster) -> None:
+        self._cluster = cluster
+        self._ranges = Ranges()
+        self._leaders: dict[tuple[int, int], int] = {}  # (shard, term) -> replica id
+        self._states: dict[tuple[int, int], tuple[object, str]] = {}  # (shard, index) -> (what it was, on whom)
+        self._applied: dict[Replica, int] = {}  # as last looked at
+        self._digests: dict[tuple[int, int], tuple[str, str]] = {}  # (shard, index) -> (digest, on whom)
+        self._buried: dict[tuple[str, int], int] = {}  # (node id, shard) -> highest replica id that was removed
+        self._broken: Broken | None = None
+        self.digests = 0  # compared
+        self.states = 0
+        cluster.on_node = self._on_node
+
+    def check(self) -> None:
+        """Raises Broken."""
+        if self._broken is not None:
+            raise self._broken
+
+    def _note(self, broken: Broken) -> None:
+        self._broken = self._broken or broken
+        self._cluster.on_broken()
+
+    def _on_node(self, name: str, node: SimNode) -> None:
+        process = self._cluster.machines[name].process
+        assert process is not None
+        process.spawn(self._after_each_turn(name, node), f"{WATCH}{name}")
+        process.spawn(self._now_and_then(name, node), f"{WATCH}{name}")
+
+    async def _after_each_turn(self, name: str, node: SimNode) -> None:
+        def look() -> bool:
+            try:
+                self._look(name, node)
+            except Broken as error:
+                self._note(error)
+            return self._broken is None
+
+        _Looker(node.host, look).set_result(None)
+
+    async def _now_and_then(self, name: str, node: SimNode) -> None:
+        """Records and answers, where they have changed."""
+        looked: dict[Replica, int] = {}
+        while self._broken is None and not node.stopping:
+            for replica in list(node.host.core.replicas.values()):
+                state = replica.state
+                if state is not None and looked.get(replica) != state.applied_index and not replica.failed:
+                    looked[replica] = state.applied_index
+                    try:
+                        self.compare(name, node, replica)
+                    except Broken as error:
+                        self._note(error)
+            await asyncio.sleep(LOOK_SECONDS)
+
+    def _look(self, name: str, node: SimNode) -> None:
+        core = node.host.core
+        if node.metrics.consistency_mismatches:
+            raise Broken("consistency", f"{name} found different hashes: {node.admin.consistency.findings()}")
+        for group, buried in core.tombstones.items():
+            place = node.net.node, group
+            if buried > self._buried.get(place, 0) and self._is_durable(name, group):
+                self._buried[place] = buried
+        ranges_anew = False
+        for replica in core.replicas.values():
+            raw, state = replica.raw, replica.state
+            if raw.role == Role.LEADER:
+                leader = self._leaders.setdefault((replica.group, raw.term), replica.replica_id)
+                if leader != replica.replica_id:
+                    raise Broken(
+                        "two-leaders", f"shard {replica.group}, term {raw.term}: {leader}, {replica.replica_id}"
+                    )
+            if state is None or replica.failed or self._applied.get(replica) == state.applied_index:
+                continue
+            if replica not in self._applied:
+                buried = self._buried.get((node.net.node, replica.group), 0)
+                if buried >= replica.replica_id:
+                    raise Broken("risen", f"replica {replica.replica_id} of shard {replica.group} on {name}")
+            self._applied[replica] = state.applied_index
+            self._same_state(name, replica)
+            target = None if state.merging is None else state.merging.target
+            self._ranges.freeze(replica.group, state.applied_index, target)
+            ranges_anew |= self._ranges.see(name, state.descriptor, state.applied_index)
+        if ranges_anew:
+            self._ranges.check()
+            self._ranges.check_node(name, [one.state.descriptor for one in core.replicas.values() if one.state])
+
+    def _is_durable(self, name: str, group: int) -> bool:
+        """Whether the tombstone is on the disk: before that a crash may take it back."""
+        key = log_key(group, LogKind.REPLICA_IDENTITY)
+        raw = self._cluster.machines[name].disk.durable_log(key)
+        return raw is not None and records.is_sound(key, raw) and records.decode_identity(key, raw).tombstone
+
+    def _same_state(self, name: str, replica: Replica) -> None:
+        state = replica.state
+        assert state is not None
+        seen = (
+            state.applied_term,
+            state.revision,
+            state.stamp,
+            state.floor,
+            state.session_count,
+            state.answer_count,
+            state.descriptor,
+            state.conf_state,
+        )
+        key = replica.group, state.applied_index
+        before, other = self._states.setdefault(key, (seen, name))
+        self.states += other != name
+        if before != seen:
+            raise Broken("state", f"shard {key[0]} at {key[1]}: {before} on {other}, {seen} on {name}")
+
+    def compare(self, name: str, node: SimNode, replica: Replica) -> None:
+        """All that the replica holds with what another one held at the same index. Raises Broken."""
+        state = replica.state
+        assert state is not None
+        try:
+            digest = _digest(node, replica)
+        except DamagedRecord:
+            return  # it is found out when somebody reads it
+        key = replica.group, state.applied_index
+        before, other = self._digests.setdefault(key, (digest, name))
+        self.digests += other != name
+        if before != digest:
+            raise Broken("state", f"shard {key[0]} at {key[1]}: {other} and {name} hold different records or answers")
+
+    def look_at_bounds(self) -> None:
+        """Raises Broken."""
+        for name, replica in self._cluster.replicas():
+            proposals, reads = replica.proposals, replica.reads
+            for what, size, bound in (
+                ("staged bytes", proposals.staged_bytes, STAGED_BYTES_MAX),
+                ("proposed entries", len(proposals.proposed), CLIENT_FRAMES_MAX),
+                ("waiting reads", len(reads.waiting), PENDING_READS_MAX),
+                ("log bytes", replica.log.bytes_behind(replica.raw.commit), UNCOMMITTED_BYTES_MAX),
+            ):
+                if size > bound:
+                    raise Broken("bounds", f"{what} of shard {replica.group} on {name}: {size}, {bound} at most")
+        if (tasks := sum(not task.done() for task in asyncio.all_tasks())) > TASKS_MAX:
+            raise Broken("bounds", f"{tasks} tasks")
+
+
+class _Looker:
+    """What a host takes for somebody who waits for its next turn, each time anew: it looks within the turn. A task that
+    waits would be one callback more for each."""
+
+    def __init__(self, host: HostDriver, look: Callable[[], bool]) -> None:
+        """`look` says whether to go on."""
+        self._host = host
+        self._look = look
+
+    def done(self) -> bool:
+        return False
+
+    def set_result(self, _: None) -> None:
+        if self._look():
+            self._host._watchers.append(cast("asyncio.Future[None]", self))
+
+
+def _digest(node: SimNode, replica: Replica) -> str:
+    """Raises DamagedRecord."""
+    state = replica.state
+    assert state is not None
+    bounds = state.descriptor.start, state.descriptor.end
+    found, more = node.host.environment.state_store.scan(*bounds, limit=SCAN_KEYS, bytes_max=SCAN_BYTES)
+    assert not more
+    digest = hashlib.sha256()
+    digest.update(repr([_shown(key, record) for key, record in found]).encode())
+    for session_id, session in sorted(_sessions(replica)):
+        digest.update(session_id + session)
+    return digest.hexdigest()
+
+
+def _shown(key: bytes, record: Record) -> tuple[object, ...]:
+    return key, bytes(record.value), record.mod_revision, record.create_revision, record.version
+
+
+def _sessions(replica: Replica) -> Iterable[tuple[bytes, bytes]]:
+    assert replica.state is not None
+    table = replica.state._sessions.table  # nobody else needs to see it
+    return ((session_id, encode_session(session)) for session_id, session in table.items())

@@ -1,0 +1,151 @@
+"""One consistency check of one shard, run by its leader: collect a hash from every replica and publish the result.
+
+An idle shard is hashed at its current index and stays in hibernation. Otherwise each replica is asked to capture its
+state at the next empty log entry (the marker), which the leader then proposes. An empty entry changes no state, and
+costs nothing when the log is replayed.
+
+Invariant: the result is delivered locally first, so a leader in the minority stops before it can rebuild anyone else.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import msgspec
+
+from kvstore.admin.consistency.report import ReplicaResult, Report, compare
+from kvstore.base.errors import DamagedRecord, KVError, Unavailable
+from kvstore.base.limits import SNAPSHOT_SECONDS_MAX
+from kvstore.base.shards import Replica as Member
+from kvstore.host.driver import HostDriver
+from kvstore.host.hashes import Position, Progress
+from kvstore.replica.state_hash import SCHEME
+from raft import RaftError
+from raft.errors import LogCompacted, LogUnavailable
+
+HASH_SECONDS_MAX = SNAPSHOT_SECONDS_MAX  # both hold an LMDB read transaction open
+TRANSFER_SECONDS_MAX = 5.0
+
+Call = Callable[[str, str, dict[str, Any]], Awaitable[dict[str, Any]]]
+"""(node id, operation, arguments) -> reply. Raises KVError."""
+
+
+class ShardCheck:
+    def __init__(self, host: HostDriver, shard: int, check: str, call: Call) -> None:
+        """`check` is a unique id. Raises NotLeader."""
+        self._host = host
+        self._call = call
+        self._arguments = {"shard": shard, "check": check}
+        self._replica = host.led(shard)
+        assert self._replica.state is not None
+        self._state = self._replica.state
+        self._descriptor = self._state.descriptor
+        self._conf = self._state.conf_state
+        self._errors: dict[str, KVError] = {}  # by node id: replicas that have dropped out
+        self._progress: dict[str, Progress] = {}
+        self._forked: set[str] = set()
+
+    async def run(self) -> Report:
+        """Collect and compare the hashes."""
+        await self._capture()
+        clock = self._host.environment.clock
+        deadline_ms = clock.boot_ms() + HASH_SECONDS_MAX * 1_000
+        # Finished replicas are polled too: this keeps their jobs alive, and shows that the majority is still running.
+        while True:
+            await asyncio.gather(*map(self._poll, self._nodes()))
+            pending = [node for node in self._nodes() if not self._progress[node].done]
+            if not pending or clock.boot_ms() > deadline_ms:
+                break
+        self._errors |= dict.fromkeys(pending, Unavailable(f"hashing took more than {HASH_SECONDS_MAX} s"))
+        stable = self._state.descriptor == self._descriptor and not self._conf.voters_outgoing
+        results = [self._result(member) for member in self._descriptor.replicas]
+        return compare(self._descriptor.id, results, may_rebuild=stable and self._may_propose())
+
+    async def publish(self, report: Report) -> None:
+        """Send the result to every replica. One that misses it is dealt with by the next check."""
+        own, document = self._host.environment.node, msgspec.to_builtins(report)
+        await self._ask(own, "hash_finish", report=document)
+        others = [member.node for member in self._descriptor.replicas if member.node != own]
+        await asyncio.gather(*(self._ask(node, "hash_finish", report=document) for node in others))
+
+    async def _capture(self) -> None:
+        raw = self._replica.raw
+        if raw.last_index == self._state.applied_index:
+            indexes = await asyncio.gather(*(self._start(node, None) for node in self._nodes()))
+            if len(set(indexes) - {None}) <= 1:
+                return
+        await asyncio.gather(*(self._start(node, raw.last_index) for node in self._nodes()))
+        with contextlib.suppress(TimeoutError, Unavailable):  # Raft refuses proposals during a leadership transfer
+            async with asyncio.timeout(TRANSFER_SECONDS_MAX):
+                await self._host.until(lambda: not raw.status().transfer_target)
+        if self._may_propose():
+            with contextlib.suppress(RaftError):
+                raw.propose_many([b""])
+                self._host.mark(self._replica)
+                return
+        self._errors |= dict.fromkeys(self._nodes(), Unavailable("the shard is merging, overloaded or changing leader"))
+
+    def _may_propose(self) -> bool:
+        replica = self._replica
+        return replica.is_leader and replica.state is self._state and not replica.merges.holds_requests
+
+    def _nodes(self) -> list[str]:
+        return [member.node for member in self._descriptor.replicas if member.node not in self._errors]
+
+    async def _start(self, node: str, after: int | None) -> int | None:
+        """Start the node's job. Returns its applied index, or None if its hash will not be compared."""
+        try:
+            position = msgspec.convert(await self._ask(node, "hash_start", after=after, scheme=SCHEME), Position)
+        except msgspec.ValidationError as error:
+            self._errors.setdefault(node, Unavailable(f"malformed reply: {error}"))
+            return None
+        if not self._has_forked(position):
+            return position.applied_index
+        self._forked.add(node)
+        if after is not None:  # it would never reach the marker
+            await self._start(node, None)
+        return None
+
+    def _has_forked(self, position: Position) -> bool:
+        """Leader completeness: a leader has every entry that was committed in its own or an earlier term."""
+        raw = self._replica.raw
+        if not self._may_propose() or max(position.term, position.applied_term) > raw.term:
+            return False
+        if position.applied_index > raw.last_index:
+            return True
+        if position.applied_index > raw.durable_index:
+            return False
+        try:
+            return self._replica.log.term(position.applied_index) != position.applied_term
+        except (LogCompacted, LogUnavailable, DamagedRecord):
+            return False
+
+    async def _poll(self, node: str) -> None:
+        try:
+            self._progress[node] = msgspec.convert(await self._ask(node, "hash_poll"), Progress)
+        except msgspec.ValidationError as error:
+            self._errors[node] = Unavailable(f"malformed reply: {error}")
+
+    async def _ask(self, node: str, operation: str, **arguments: Any) -> dict[str, Any]:
+        try:
+            return await self._call(node, operation, self._arguments | arguments)
+        except KVError as error:
+            self._errors[node] = error
+            return {}
+
+    def _result(self, member: Member) -> ReplicaResult:
+        address, error = self._host.environment.address_of(member.node), self._errors.get(member.node)
+        progress = self._progress[member.node] if error is None else Progress()
+        return ReplicaResult(
+            node=member.node if address is None else address.name,
+            replica_id=member.replica_id,
+            voter=member.replica_id in self._conf.voters,
+            index=progress.index,
+            hash=None if member.node in self._forked else progress.hash,
+            forked=member.node in self._forked,
+            corrupt=progress.corrupt,
+            error=None if error is None else error.message,
+        )

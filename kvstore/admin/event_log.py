@@ -1,0 +1,218 @@
+"""What has happened lately, as this node saw it: leaders, splits, merges, replicas, members. For people.
+
+It compares what the routes and the members are with what they were at the last look. What happens and is undone between
+two looks is not seen; many changes of one kind (a node dies that led thousands of shards) are told as one event.
+
+Pure: time, routes and members come in as arguments.
+
+Invariant: events are numbered from 1 without a gap, and at most EVENTS_MAX are kept, the newest.
+Invariant: what is seen for the first time is no event: a node that has just started knows nothing of before.
+Called by: admin/observation, once a second.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Sequence
+from enum import StrEnum
+
+import msgspec
+
+from kvstore.base.shards import ReplicaRole, Route
+
+EVENTS_MAX = 500
+SHARDS_NAMED_MAX = 8  # in one event; `count` has how many there are
+
+
+class Kind(StrEnum):
+    LEADER = "leader"  # another one than before
+    LEADERLESS = "leaderless"
+    SPLIT = "split"
+    MERGE = "merge"
+    REPLICAS = "replicas"
+    MEMBER = "member"
+
+
+class Level(StrEnum):
+    GOOD = "good"
+    INFO = "info"
+    WARNING = "warning"
+    BAD = "bad"
+
+
+class Event(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+    number: int
+    at_ms: int  # wall clock of the node that tells
+    kind: Kind
+    level: Level
+    text: str
+    node: str = ""  # name of the node that it is mostly about
+    shards: tuple[int, ...] = ()
+    count: int = 0  # of shards
+
+
+class MemberSeen(msgspec.Struct, frozen=True):
+    node: str  # id
+    name: str
+    state: str  # alive, suspect, dead, left
+    boots: int  # another number: it has been started again
+
+
+_STATES = {
+    "alive": (Level.GOOD, "is alive again"),
+    "suspect": (Level.WARNING, "is suspected: it does not answer probes"),
+    "dead": (Level.BAD, "is dead"),
+    "left": (Level.INFO, "has left"),
+}
+
+
+class Chronicle:
+    """See the module."""
+
+    def __init__(self) -> None:
+        self._events: deque[Event] = deque(maxlen=EVENTS_MAX)
+        self._number = 0
+        self._now_ms = 0
+        self._routes: dict[int, Route] = {}  # by shard, as last seen
+        self._leaders: dict[int, str] = {}  # by shard: the last leader that was known
+        self._members: dict[str, MemberSeen] | None = None  # by id; None = there was no look yet
+
+    def since(self, number: int) -> list[Event]:
+        """The events after that one, oldest first; 0 = all that are kept."""
+        return [event for event in self._events if event.number > number]
+
+    def look(self, now_ms: int, changed: Sequence[Route], members: Iterable[MemberSeen]) -> None:
+        """`changed`: at least the routes that are other ones than at the last look."""
+        self._now_ms = now_ms
+        self._look_at_members({one.node: one for one in members})
+        if changed:
+            self._look_at_ranges(changed)
+            self._look_at_leaders(changed)
+            self._look_at_replicas(changed)
+            self._routes |= {route.id: route for route in changed}
+
+    # -- members ---------------------------------------------------------------------------------------------------
+
+    def _look_at_members(self, members: dict[str, MemberSeen]) -> None:
+        before, self._members = self._members, members
+        if before is None:
+            return
+        for node, seen in members.items():
+            old = before.get(node)
+            if old is None and seen.state in ("alive", "suspect"):
+                self._tell(Kind.MEMBER, Level.GOOD, f"{seen.name} has joined", node=seen.name)
+            elif old is not None and old.boots != seen.boots and seen.state == "alive":
+                self._tell(Kind.MEMBER, Level.INFO, f"{seen.name} was started again", node=seen.name)
+            elif old is not None and old.state != seen.state:
+                level, what = _STATES[seen.state]
+                self._tell(Kind.MEMBER, level, f"{seen.name} {what}", node=seen.name)
+
+    # -- shards ----------------------------------------------------------------------------------------------------
+
+    def _look_at_ranges(self, changed: Sequence[Route]) -> None:
+        for route in changed:
+            old = self._routes.get(route.id)
+            if old is None or (old.start, old.end) == (route.start, route.end):
+                continue
+            if _covers(old, route):
+                self._tell_split(old, route, changed)
+            elif _covers(route, old):
+                self._tell_merge(old, route)
+
+    def _tell_split(self, old: Route, route: Route, changed: Sequence[Route]) -> None:
+        cut = route.end if route.end != old.end else route.start
+        others = [one.id for one in changed if one.id != route.id and _covers(old, one)]
+        other = f", the other half is shard {others[0]}" if others else ""
+        text = f"shard {route.id} was split at {key_text(cut)}{other}"
+        self._tell(Kind.SPLIT, Level.INFO, text, node=route.leader or "", shards=[route.id, *others])
+
+    def _tell_merge(self, old: Route, route: Route) -> None:
+        absorbed = [one.id for one in self._routes.values() if one.id != route.id and _covers(route, one)]
+        for shard in absorbed:
+            del self._routes[shard]
+            self._leaders.pop(shard, None)
+        what = f"shard {absorbed[0]}" if len(absorbed) == 1 else f"{len(absorbed)} shards"
+        text = f"shard {route.id} has taken in {what}"
+        self._tell(Kind.MERGE, Level.INFO, text, node=route.leader or "", shards=[route.id, *absorbed])
+
+    def _look_at_leaders(self, changed: Sequence[Route]) -> None:
+        lost: dict[str, list[int]] = {}  # by the last leader
+        won: dict[tuple[str, str], list[int]] = {}  # by (leader now, the last one)
+        for route in changed:
+            last = self._leaders.get(route.id)
+            old = self._routes.get(route.id)
+            if route.leader is None:
+                if old is not None and old.leader is not None:
+                    lost.setdefault(old.leader, []).append(route.id)
+                continue
+            self._leaders[route.id] = route.leader
+            if last is not None and (last != route.leader or (old is not None and old.leader is None)):
+                won.setdefault((route.leader, last), []).append(route.id)
+        for last, shards in lost.items():
+            has = "has" if len(shards) == 1 else "have"
+            text = f"{_shards_text(shards)} {has} no leader; the last one was {last}"
+            self._tell(Kind.LEADERLESS, Level.BAD, text, node=last, shards=shards)
+        for (leader, last), shards in won.items():
+            after = f" after {last}" if leader != last else " again"
+            text = f"{leader} leads {_shards_text(shards)}{after}"
+            self._tell(Kind.LEADER, Level.INFO, text, node=leader, shards=shards)
+
+    def _look_at_replicas(self, changed: Sequence[Route]) -> None:
+        moves: dict[tuple[tuple[str, ...], tuple[str, ...]], list[int]] = {}  # by (gained, lost)
+        for route in changed:
+            old = self._routes.get(route.id)
+            if old is None or not old.replicas or not route.replicas or old.conf == route.conf:
+                continue
+            before, after = _voters(old), _voters(route)
+            gained = tuple([name for name in after if name not in before])
+            lost = tuple([name for name in before if name not in after])
+            if gained or lost:
+                moves.setdefault((gained, lost), []).append(route.id)
+        for (gained, lost), shards in moves.items():
+            what = f"{_shards_text(shards)}: "
+            if gained and lost:
+                what += f"a replica moved from {', '.join(lost)} to {', '.join(gained)}"
+            elif gained:
+                what += f"a replica came to {', '.join(gained)}"
+            else:
+                what += f"a replica left {', '.join(lost)}"
+            self._tell(Kind.REPLICAS, Level.INFO, what, node=(gained or lost)[0], shards=shards)
+
+    def _tell(self, kind: Kind, level: Level, text: str, *, node: str, shards: Sequence[int] = ()) -> None:
+        self._number += 1
+        self._events.append(
+            Event(
+                number=self._number,
+                at_ms=self._now_ms,
+                kind=kind,
+                level=level,
+                text=text,
+                node=node,
+                shards=tuple(shards[:SHARDS_NAMED_MAX]),
+                count=len(shards),
+            )
+        )
+
+
+def key_text(key: bytes) -> str:
+    """A key for people, cut."""
+    try:
+        text = repr(key.decode())
+    except UnicodeDecodeError:
+        text = "0x" + key.hex()
+    return text if len(text) <= 48 else text[:45] + "..."
+
+
+def _shards_text(shards: Sequence[int]) -> str:
+    return f"shard {shards[0]}" if len(shards) == 1 else f"{len(shards)} shards"
+
+
+def _voters(route: Route) -> list[str]:
+    return [name for name, _, role in route.replicas if role == ReplicaRole.VOTER]
+
+
+def _covers(outer: Route, inner: Route) -> bool:
+    """Whether the whole range of `inner` lies in that of `outer`; an end of b"" is the keyspace's."""
+    if outer.keyspace != inner.keyspace or inner.start < outer.start:
+        return False
+    return not outer.end or (bool(inner.end) and inner.end <= outer.end)

@@ -1,0 +1,238 @@
+"""Keyspaces on request: created and listed through any node, founded on the nodes that their records name.
+
+Invariant: a keyspace that was answered for is there, and a majority of its founders has its first shard durably.
+Invariant: created twice, by somebody who got no answer, it is one keyspace, and the answer says the same.
+Called by: admin/node_admin; the driver (found), router (find).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any, Protocol
+
+import msgspec
+
+from kvstore.admin.peer_api import PeerClient
+from kvstore.base.errors import Conflict, Invalid, KVError, NotFound, Unavailable
+from kvstore.base.ids import DEFAULT_KEYSPACE_NAME, META_SHARD
+from kvstore.base.operations import Batch, Cas, Delete, Get, Mutation, Put, Result
+from kvstore.base.versions import Feature
+from kvstore.host.driver import HostDriver
+from kvstore.meta.desired_state import FACTOR_PREFIX, checked_setting, encode_setting, setting_key
+from kvstore.meta.keyspace_names import Keyspaces
+from kvstore.meta.keyspaces import (
+    KEYSPACES_MAX,
+    KeyspaceRecord,
+    LateFounding,
+    choose_founders,
+    encode_keyspace,
+    keyspace_key,
+    numbers_of,
+    read_keyspaces,
+    take_next_number,
+)
+from kvstore.meta.shard_ids import take_next
+from kvstore.placement.service import PlacementOffice
+from kvstore.replica.replica import Replica
+from kvstore.state.shard import ShardState
+
+logger = logging.getLogger(__name__)
+
+META_SECONDS_MAX = 6.0
+FOUND_SECONDS_MAX = 5.0
+TELL_SECONDS_MAX = 1.0
+ASK_SECONDS = 1.0  # between two times that the meta group is asked for a name that is not known here
+
+
+class NodeAccess(Protocol):
+    """What `admin.node_admin.NodeAdmin` lends."""
+
+    async def at_leader(
+        self, shard: int, operation: str, arguments: dict[str, Any], *, seconds: float
+    ) -> dict[str, Any]: ...
+    async def bind_founders(self) -> None: ...
+    async def write_meta(self, operation: Mutation) -> Result: ...
+    def led(self, shard: int) -> Replica: ...
+
+
+class KeyspaceAdmin:
+    """See the module."""
+
+    def __init__(
+        self,
+        host: HostDriver,
+        node: NodeAccess,
+        keyspaces: Keyspaces,
+        peers: PeerClient,
+        *,
+        office: Callable[[], PlacementOffice],
+    ) -> None:
+        self._host = host
+        self._node = node
+        self._keyspaces = keyspaces
+        self._peers = peers
+        self._office = office
+        self._founding = LateFounding(host)
+        self._ask_at = 0.0
+        self.operations: Mapping[str, Callable[..., Awaitable[dict[str, Any]]]] = {
+            "keyspaces": self._list_here,
+            "create_keyspace": self._create_here,
+            "found_shard": self._found_here,
+            "learn_keyspaces": self._learn_here,
+        }
+
+    # -- for people, on any node -----------------------------------------------------------------------------------
+
+    async def all(self) -> list[dict[str, Any]]:
+        """name, number, replication_factor of each."""
+        answer = await self._node.at_leader(META_SHARD, "keyspaces", {}, seconds=META_SECONDS_MAX)
+        rows: list[dict[str, Any]] = answer["keyspaces"]
+        self._keyspaces.learn({row["name"]: row["number"] for row in rows}, certain=True)
+        return rows
+
+    async def create(self, name: str, factor: int | None) -> dict[str, Any]:
+        """name, number, replication_factor, created (False: it was there)."""
+        arguments = {"name": name, "factor": factor}
+        answer = await self._node.at_leader(META_SHARD, "create_keyspace", arguments, seconds=2 * META_SECONDS_MAX)
+        self._keyspaces.learn({name: answer["number"]})
+        return answer
+
+    async def find(self, name: str) -> int:
+        """The number of a keyspace that is not known here: the meta group is asked, not more often than each second.
+        Raises NotFound; Unavailable where that is not certain."""
+        now = asyncio.get_running_loop().time()
+        if now >= self._ask_at:
+            self._ask_at = now + ASK_SECONDS
+            try:
+                await self.all()
+            except KVError as error:
+                logger.debug("keyspaces: %s", error.message)
+        number = self._keyspaces.numbers().get(name)
+        if number is None and not self._keyspaces.certain:
+            raise Unavailable(
+                f"this node does not know all keyspaces yet, and none is named {name!r} of those it knows"
+            )
+        if number is None:
+            raise NotFound(f"there is no keyspace {name!r}")
+        return number
+
+    # -- where the meta group is led -------------------------------------------------------------------------------
+
+    def _meta(self) -> ShardState:
+        state = self._node.led(META_SHARD).state
+        assert state is not None
+        return state
+
+    async def _list_here(self) -> dict[str, Any]:
+        wishes = self._office().wishes()
+        numbers = numbers_of(read_keyspaces(self._meta()))
+        default = wishes.thresholds.replication_factor
+        rows = [
+            {"name": name, "number": number, "replication_factor": wishes.factors.get(number, default)}
+            for name, number in sorted(numbers.items())
+        ]
+        return {"keyspaces": rows}
+
+    async def _create_here(self, *, name: str, factor: int | None) -> dict[str, Any]:
+        await self._node.bind_founders()
+        state = self._meta()
+        records = read_keyspaces(state)
+        known = next((record for record in records if record.name == name), None)
+        created = known is None and name != DEFAULT_KEYSPACE_NAME
+        if created:
+            if len(records) >= KEYSPACES_MAX:
+                raise Invalid(f"there are {KEYSPACES_MAX} keyspaces already")
+            version = self._host.environment.cluster_version
+            if not version.allows(Feature.KEYSPACES):
+                raise Unavailable(version.refusal(Feature.KEYSPACES))
+            known = await self._write(state, name, factor)
+        (row,) = [row for row in (await self._list_here())["keyspaces"] if row["name"] == name]
+        if factor not in (None, row["replication_factor"]):
+            text = f"kvctl settings set {FACTOR_PREFIX}{name}={factor} changes that"
+            raise Conflict(f"keyspace {name} has a replication factor of {row['replication_factor']}; {text}")
+        if known is not None:
+            await self._see_founded(known)
+            await self._tell_name(known)
+        done: dict[str, Any] = {**row, "created": created}
+        return done
+
+    async def _write(self, state: ShardState, name: str, factor: int | None) -> KeyspaceRecord:
+        office = self._office()
+        if not office.driver.ready:
+            raise Unavailable("the placement driver has just begun and hears the nodes first; try again")
+        wanted = office.wishes().thresholds.replication_factor if factor is None else factor
+        number, next_number = take_next_number(state)
+        shard, next_shard = take_next(state)
+        record = KeyspaceRecord(name, number, shard, tuple(choose_founders(office.driver.view, wanted)))
+        writes: list[Put | Delete | Cas | Get] = [
+            next_number,
+            next_shard,
+            Cas(0, keyspace_key(name), encode_keyspace(record), 0),
+        ]
+        if factor is not None:
+            setting = f"{FACTOR_PREFIX}{number}"
+            writes.append(Cas(0, setting_key(setting), encode_setting(checked_setting(setting, factor)), 0))
+        await self._node.write_meta(Batch(0, writes))
+        logger.info("keyspace %s is number %d, and begins with shard %d", name, number, shard)
+        return record
+
+    async def _see_founded(self, record: KeyspaceRecord) -> None:
+        """Unless it was founded long ago. Raises Unavailable where a majority does not answer; the driver goes on."""
+        office = self._office()
+        if record.shard in office.driver.view.shards:
+            return
+        done = await self.found(record)
+        if done <= len(record.founders) // 2:
+            text = "its first shard begins as soon as more of the nodes that are to hold it are up"
+            raise Unavailable(f"keyspace {record.name} is there, and {text}")
+
+    async def found(self, record: KeyspaceRecord) -> int:
+        """Tell all founders, the first one last, which then campaigns; how many have their replica."""
+        first, *others = record.founders
+        done = sum(await asyncio.gather(*(self._tell(node, record) for node in others)))
+        return done + await self._tell(first, record)
+
+    async def _tell(self, node: str, record: KeyspaceRecord) -> bool:
+        arguments = {"record": encode_keyspace(record).hex()}
+        try:
+            if node == self._host.environment.node:
+                await self._found_here(**arguments)
+                return True
+            place = self._host.environment.address_of(node)
+            if place is None:
+                return False
+            await self._peers.admin(place.address, "found_shard", arguments, seconds=FOUND_SECONDS_MAX)
+        except KVError as error:
+            logger.info("keyspace %s: %s: %s", record.name, node[:8], error.message)
+            return False
+        return True
+
+    async def _tell_name(self, record: KeyspaceRecord) -> None:
+        """To the other nodes, so that it can be used through any of them at once. Whom this does not reach hears
+        of it with the answer to a report.
+        """
+        own = self._host.environment.node
+        addresses = [place.address for node, place in self._host.environment.addresses.items() if node != own]
+        told = {"numbers": {record.name: record.number}}
+        calls = [self._peers.admin(address, "learn_keyspaces", told, seconds=TELL_SECONDS_MAX) for address in addresses]
+        for error in await asyncio.gather(*calls, return_exceptions=True):
+            if isinstance(error, Exception) and not isinstance(error, KVError):
+                raise error
+
+    async def _learn_here(self, *, numbers: dict[str, int]) -> dict[str, Any]:
+        self._keyspaces.learn(numbers)
+        return {}
+
+    # -- at a founder ----------------------------------------------------------------------------------------------
+
+    async def _found_here(self, *, record: str) -> dict[str, Any]:
+        try:
+            known = msgspec.msgpack.decode(bytes.fromhex(record), type=KeyspaceRecord)
+        except (ValueError, msgspec.MsgspecError) as error:
+            raise Invalid(f"a malformed record of a keyspace: {error}") from None
+        self._keyspaces.learn({known.name: known.number})
+        await self._founding.found(known)
+        self._founding.campaign(known)
+        return {}

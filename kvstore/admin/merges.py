@@ -1,0 +1,215 @@
+"""Merging two neighbours on request: from any node, to the leader of the right one, which is to be over.
+
+Invariant: a frozen shard that is led here is always somebody's task: it ends taken in, or thawed.
+Called by: admin/node_admin.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any, Protocol, TypeVar
+
+import msgspec
+
+from kvstore.base.errors import Conflict, Invalid, NotLeader, Unavailable
+from kvstore.base.limits import KEYSPACE_PREFIX_BYTES
+from kvstore.base.shards import Route, ShardDescriptor
+from kvstore.host.driver import HostDriver
+from kvstore.placement.execution import shard_merge
+from kvstore.placement.execution.shard_merge import ShardMerge
+from kvstore.replica.replica import Replica
+from kvstore.state.command import CommitMerge, PrepareMerge
+from kvstore.state.merge import nodes_of
+from kvstore.state.shard_meta import Merging
+
+logger = logging.getLogger(__name__)
+
+MERGE_SECONDS_MAX = 20.0
+TARGET_SECONDS_MAX = 3.0
+TAKE_IN_SECONDS_MAX = 3.0
+LOOK_SECONDS = 0.1
+REMEMBERED_MAX = 16_000
+"""Clients and answers that a shard may remember when it is merged. To make one of two such tables takes some 50 ms, in
+which the whole node does nothing else; ten times as many are possible."""
+
+_encode = msgspec.msgpack.Encoder().encode
+_Kind = TypeVar("_Kind")
+
+
+class NodeAccess(Protocol):
+    """What `admin.node_admin.NodeAdmin` lends."""
+
+    async def at_leader(
+        self, shard: int, operation: str, arguments: dict[str, Any], *, seconds: float
+    ) -> dict[str, Any]: ...
+    def led(self, shard: int) -> Replica: ...
+
+
+class MergeAdmin:
+    """See the module. It is the `Neighbour` of the merges that are driven here."""
+
+    def __init__(self, host: HostDriver, node: NodeAccess) -> None:
+        self._host = host
+        self._node = node
+        self._tasks: dict[int, asyncio.Task[bool | None]] = {}  # by source
+        self._freezing: set[int] = set()  # sources whose task is begun as soon as they are frozen
+        host.on_frozen = self._look
+        self.operations: Mapping[str, Callable[..., Awaitable[dict[str, Any]]]] = {
+            "merge": self._merge_here,
+            "merge_target": self._target_here,
+            "take_in": self._take_in_here,
+            "bar_merge": self._bar_here,
+        }
+
+    # -- from any node -------------------------------------------------------------------------------------------
+
+    async def merge(self, target: Route, source: Route) -> dict[str, Any]:
+        """Both as this node knows them: on other epochs it is refused. Raises KVError. Ends as soon as they are known
+        to be one: who leads the source may have no time to say so."""
+        arguments = {
+            "shard": source.id,
+            "version": source.version,
+            "target": target.id,
+            "target_version": target.version,
+        }
+        asked = asyncio.ensure_future(self._node.at_leader(source.id, "merge", arguments, seconds=MERGE_SECONDS_MAX))
+        try:
+            while not asked.done() and not self._are_one(target, source):
+                await asyncio.wait((asked,), timeout=LOOK_SECONDS)
+            if self._are_one(target, source):
+                return {"shard": target.id, "absorbed": source.id}
+            return await asked
+        finally:
+            asked.cancel()
+            del asked  # its error, if it has one, leads back to this frame
+
+    def _are_one(self, target: Route, source: Route) -> bool:
+        (found, *_) = self._host.environment.find_routes(source.keyspace, [source.start]) or (source,)
+        return found.id == target.id and found.version > max(target.version, source.version)
+
+    # -- where the source is led ---------------------------------------------------------------------------------
+
+    async def _merge_here(self, *, shard: int, version: int, target: int, target_version: int) -> dict[str, Any]:
+        if shard in self._freezing:
+            raise Conflict(f"shard {shard} is being merged already")
+        state = self._node.led(shard).state
+        if state is not None and state.merging is not None and state.merging.target == target:
+            return await self._end_of(self._start(shard), shard, target)
+        self._freezing.add(shard)
+        try:
+            found = await self._node.at_leader(target, "merge_target", {"shard": target}, seconds=TARGET_SECONDS_MAX)
+            left = msgspec.convert(found["descriptor"], ShardDescriptor)
+            right = self._descriptor(shard)
+            _check(left, right, version=version, target_version=target_version)
+            merge = self._merge_of(shard)
+            prepare = PrepareMerge(right.version, right.conf, left.id, left.start, left.version, left.conf)
+            await merge.freeze(prepare)
+            task = self._start(shard)
+        finally:
+            self._freezing.discard(shard)
+        return await self._end_of(task, shard, target)
+
+    async def _end_of(self, task: asyncio.Task[bool | None], shard: int, target: int) -> dict[str, Any]:
+        taken_in = await asyncio.shield(task)
+        if taken_in is None:
+            raise Unavailable(f"the leadership of shard {shard} has moved; its merge goes on there")
+        if not taken_in:
+            raise Conflict(f"shard {target} could not take shard {shard} in; both go on as before, try again")
+        return {"shard": target, "absorbed": shard}
+
+    def _look(self) -> None:
+        """Something is frozen here: go on with what is led here and nobody goes on with."""
+        for group, replica in self._host.core.frozen.items():
+            if group not in self._tasks and group not in self._freezing and replica.leads is not None:
+                self._start(group)
+
+    def _start(self, shard: int) -> asyncio.Task[bool | None]:
+        task = self._tasks.get(shard)
+        if task is None:
+            task = self._tasks[shard] = asyncio.create_task(self._finish(shard), name=f"merge-{shard}")
+            task.add_done_callback(lambda _: self._tasks.pop(shard))
+        return task
+
+    async def _finish(self, shard: int) -> bool | None:
+        """None: the next leader goes on."""
+        try:
+            return await self._merge_of(shard).finish()
+        except (NotLeader, Unavailable) as error:
+            logger.info("group %d: its merge is left to the next leader: %s", shard, error)
+            return None
+
+    def _merge_of(self, shard: int) -> ShardMerge:
+        rng = self._host.environment.rng
+        return ShardMerge(self._host, shard, self, jitter=lambda: rng.uniform(0.5, 1.5))
+
+    def _descriptor(self, shard: int) -> ShardDescriptor:
+        """Of one that can be merged now."""
+        replica = self._node.led(shard)
+        descriptor, state = replica.leads, replica.state
+        if descriptor is None or state is None:  # its log may hold a split or a merge that is not applied yet
+            raise NotLeader(f"the leadership of shard {shard} has just begun here")
+        remembered = state.session_count + state.answer_count
+        if remembered > REMEMBERED_MAX:
+            raise Conflict(
+                f"shard {shard} remembers {remembered:,} clients and answers to them, too many for a merge: "
+                f"at most {REMEMBERED_MAX:,}; try again when they are forgotten, in ten minutes at the latest"
+            )
+        return descriptor
+
+    # -- the target, wherever it is led --------------------------------------------------------------------------
+
+    async def take_in(self, target: int, commit: CommitMerge) -> None:
+        arguments = {"shard": target, "commit": _encode(commit).hex()}
+        await self._node.at_leader(target, "take_in", arguments, seconds=TAKE_IN_SECONDS_MAX)
+
+    async def bar(self, merging: Merging, source: ShardDescriptor) -> bool:
+        start = merging.target_start[KEYSPACE_PREFIX_BYTES:]
+        routes = self._host.environment.find_routes(source.keyspace, [start])
+        if not routes:
+            raise Unavailable(f"nobody is known to hold the start of shard {merging.target}")
+        arguments = {
+            "shard": routes[0].id,
+            "merging": _encode(merging).hex(),
+            "source": _encode(source).hex(),
+        }
+        done = await self._node.at_leader(routes[0].id, "bar_merge", arguments, seconds=TAKE_IN_SECONDS_MAX)
+        return bool(done["taken_in"])
+
+    async def _target_here(self, *, shard: int) -> dict[str, Any]:
+        return {"descriptor": msgspec.to_builtins(self._descriptor(shard))}
+
+    async def _take_in_here(self, *, shard: int, commit: str) -> dict[str, Any]:
+        command = _decode(commit, CommitMerge)
+        await shard_merge.step(self._host, self._node.led(shard), command)
+        return {"shard": shard, "absorbed": command.source.id}
+
+    async def _bar_here(self, *, shard: int, merging: str, source: str) -> dict[str, Any]:
+        replica = self._node.led(shard)
+        told = await shard_merge.bar(self._host, replica, _decode(merging, Merging), _decode(source, ShardDescriptor))
+        return {"taken_in": told}
+
+    async def close(self) -> None:
+        """Leave what is under way to the next leaders."""
+        tasks = list(self._tasks.values())
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+
+def _check(left: ShardDescriptor, right: ShardDescriptor, *, version: int, target_version: int) -> None:
+    """Raises Conflict, Invalid."""
+    if (left.version, right.version) != (target_version, version):
+        raise Conflict(f"shard {left.id} or {right.id} has changed since this was decided; look, and ask again")
+    if left.keyspace != right.keyspace or left.end != right.start:
+        raise Invalid(f"shard {right.id} is not the right neighbour of shard {left.id}")
+    if nodes_of(left) != nodes_of(right):
+        raise Conflict(f"shards {left.id} and {right.id} do not have their replicas on the same nodes")
+
+
+def _decode(text: str, kind: type[_Kind]) -> _Kind:
+    try:
+        return msgspec.msgpack.decode(bytes.fromhex(text), type=kind)
+    except (ValueError, msgspec.MsgspecError) as error:
+        raise Invalid(f"malformed {kind.__name__}: {error}") from None

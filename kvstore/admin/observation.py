@@ -1,0 +1,203 @@
+"""What people look at: every node's pulse, the placement driver's census, and what has happened lately.
+
+Pulse and census are made when somebody asks, and nobody asks unless a page is open (api/dashboard/events). Only the chronicle is
+kept all the time: an O(1) look at the routes and one at each member, a second.
+
+Invariant: nothing here decides anything; what can't be had is told as absent.
+Invariant: a pulse's `reads` and `writes` only rise, as long as `boot` is the same.
+Called by: admin/node_admin (operations of other nodes), api (through router.protocol.Admin), node (run).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any, Protocol
+
+from kvstore import __version__
+from kvstore.admin.event_log import Chronicle, Event, MemberSeen
+from kvstore.admin.peer_api import PeerClient
+from kvstore.base.errors import Code, KVError
+from kvstore.base.ids import META_SHARD
+from kvstore.gossip.member import INCARNATIONS_PER_BOOT
+from kvstore.host.driver import HostDriver
+from kvstore.meta.member_status import Gossip
+from kvstore.placement.service import PlacementOffice
+from kvstore.replica.environment import Environment
+from kvstore.router.router import ShardRouter
+
+LOOK_SECONDS = 1.0
+PULSES_MAX = 128  # nodes that are asked at once
+ENDED_TOLD_MAX = 30  # operators that have ended; GET /v1/operators has more
+SLOWEST_MAX = 0.5  # seconds that an answer is waited for
+
+
+class NodeAccess(Protocol):
+    """What `admin.node_admin.NodeAdmin` lends."""
+
+    async def at_leader(
+        self, shard: int, operation: str, arguments: dict[str, Any], *, seconds: float = ...
+    ) -> dict[str, Any]: ...
+
+
+class Tally:
+    """Operations of the shards led here, ever. From counters of each shard, which go wherever its leader goes."""
+
+    def __init__(self) -> None:
+        self.reads = 0
+        self.writes = 0
+        self._seen: dict[int, tuple[int, int, int]] = {}  # shard -> (term, operations read, revision)
+
+    def look(self, host: HostDriver) -> tuple[int, int]:
+        """Count on; how many shards are led here, how many replicas there are."""
+        before, self._seen = self._seen, {}
+        replicas = host.core.replicas
+        for group, replica in replicas.items():
+            state = replica.state
+            if state is None or not replica.is_leader:
+                continue
+            now = replica.raw.term, replica.operations_read, state.revision
+            self._seen[group] = now
+            known = before.get(group)
+            if known is not None and known[0] == now[0]:
+                self.reads += max(0, now[1] - known[1])
+                self.writes += max(0, now[2] - known[2])
+        return len(self._seen), len(replicas)
+
+
+class Observation:
+    """Fulfils `service.protocol.Observation`."""
+
+    def __init__(
+        self,
+        host: HostDriver,
+        environment: Environment,
+        router: ShardRouter,
+        peers: PeerClient,
+        *,
+        gossip: Gossip,
+        node: NodeAccess,
+        office: Callable[[], PlacementOffice],
+        started_ms: int,
+    ) -> None:
+        """`started_ms`: on the boot clock."""
+        self._host = host
+        self._environment = environment
+        self._router = router
+        self._peers = peers
+        self._gossip = gossip
+        self._node = node
+        self._office = office
+        self._started_ms = started_ms
+        self._tally = Tally()
+        self._chronicle = Chronicle()
+        self._version = 0  # of the routes at the last look
+        self.operations: Mapping[str, Callable[..., Awaitable[dict[str, Any]]]] = {
+            "pulse": self._pulse_here,
+            "census": self._census_here,
+        }
+
+    async def run(self) -> None:
+        """Keeps the chronicle, for ever."""
+        while True:
+            self.look()
+            await asyncio.sleep(LOOK_SECONDS)
+
+    def look(self) -> None:
+        routing = self._router.routing(self._version)
+        self._version = routing.version
+        members = [
+            MemberSeen(
+                view.member.node,
+                view.member.name,
+                view.member.state.name.lower(),
+                view.member.incarnation // INCARNATIONS_PER_BOOT,
+            )
+            for view in self._gossip.members()
+        ]
+        self._chronicle.look(self._environment.clock.wall_ms(), routing.routes, members)
+
+    # -- for people, on any node -----------------------------------------------------------------------------------
+
+    def events(self, after: int) -> list[Event]:
+        return self._chronicle.since(after)
+
+    async def census(self) -> dict[str, Any]:
+        return await self._node.at_leader(META_SHARD, "census", {}, seconds=SLOWEST_MAX)
+
+    async def pulses(self) -> dict[str, dict[str, Any] | None]:
+        own = self._environment.node
+        others = [
+            view.member for view in self._gossip.members() if not view.member.is_gone and view.member.node != own
+        ][:PULSES_MAX]
+        answers = await asyncio.gather(*(self._ask(member.address) for member in others))
+        return {own: await self._pulse_here()} | {
+            member.node: answer for member, answer in zip(others, answers, strict=True)
+        }
+
+    async def _ask(self, address: str) -> dict[str, Any] | None:
+        clock = self._environment.clock
+        began_ms = clock.wall_ms()
+        try:
+            pulse = await self._peers.admin(address, "pulse", {}, seconds=SLOWEST_MAX)
+        except KVError as error:
+            # Whoever refuses lives: a node of an earlier version does not know the question.
+            return None if error.code == Code.UNAVAILABLE else {}
+        # Half of the round trip may be on either side of the moment at which it looked at its clock.
+        return pulse | {"clock_ms": pulse["wall_ms"] - (began_ms + clock.wall_ms()) // 2}
+
+    # -- what is answered ------------------------------------------------------------------------------------------
+
+    async def _pulse_here(self) -> dict[str, Any]:
+        environment, metrics = self._environment, self._environment.metrics
+        leaders, replicas = self._tally.look(self._host)
+        now_ms = environment.clock.boot_ms()
+        return {
+            "boot": environment.boot,
+            "at_ms": now_ms,
+            "wall_ms": environment.clock.wall_ms(),
+            "clock_ms": 0,  # the asking node's clock is behind by so much; it fills this in
+            "uptime_ms": now_ms - self._started_ms,
+            "version": __version__,
+            "reads": self._tally.reads,
+            "writes": self._tally.writes,
+            "leaders": leaders,
+            "replicas": replicas,
+            "commit": list(metrics.commit_seconds.counts),
+            "fsync": list(metrics.fsync_seconds.counts),
+            "stall": list(metrics.loop_stall_seconds.counts),
+            "bounds": list(metrics.commit_seconds.bounds),
+            "failed": [one.group for one in self._host.core.replicas.values() if one.failed][:ENDED_TOLD_MAX],
+            "damaged": [one.group for one in self._host.core.replicas.values() if one.healing.damaged][:ENDED_TOLD_MAX],
+            "disk_full": environment.disk_full,
+            "disk_slow": environment.disk_slow,
+        }
+
+    async def _census_here(self) -> dict[str, Any]:
+        """Raises NotLeader where the placement driver is not."""
+        driver = self._office().driver
+        view = driver.view
+        shards = list(view.shards.values())
+        operators = driver.describe(ended_max=ENDED_TOLD_MAX)
+        running = [one for one in operators if one["state"] == "running"]
+        ended = [one for one in operators if one["state"] != "running"]
+        return {
+            "driver": self._environment.config.name,
+            "ready": driver.ready,
+            "nodes": {
+                node.id: {
+                    "draining": node.draining,
+                    "disk_full": node.disk_full,
+                    "capacity_bytes": node.capacity_bytes,
+                    "used_bytes": node.used_bytes,
+                }
+                for node in view.nodes.values()
+            },
+            "shards": {
+                "id": [shard.id for shard in shards],
+                "data_bytes": [shard.data_bytes for shard in shards],
+                "reads": [shard.reads for shard in shards],
+                "writes": [shard.writes for shard in shards],
+            },
+            "operators": running + ended,
+        }

@@ -1,0 +1,362 @@
+"""What a node does for the placement driver and for those who talk to it: steps of operators, drains, settings.
+
+People's wishes are records of the meta group and survive every driver; operators are asked of the driver itself.
+
+Invariant: a wish is answered once its record is committed; carrying it out is the driver's business.
+Called by: admin/node_admin (operations), api (through router.protocol.Admin), placement/driver (as its Actions).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from typing import Any, Protocol
+
+from kvstore.admin.keyspaces import KeyspaceAdmin
+from kvstore.base.errors import Invalid, NotFound, NotLeader, Unavailable
+from kvstore.base.ids import META_SHARD
+from kvstore.base.operations import Batch, Cas, Delete, Get, Mutation, Put, Result
+from kvstore.base.versions import Feature
+from kvstore.host.driver import HostDriver
+from kvstore.meta.desired_state import (
+    FACTOR_PREFIX,
+    check_name,
+    checked_setting,
+    draining_key,
+    encode_setting,
+    setting_key,
+)
+from kvstore.meta.keyspace_names import Keyspaces
+from kvstore.meta.keyspaces import KeyspaceRecord
+from kvstore.meta.members import MemberRecord, Records
+from kvstore.meta.settings import DEFAULTS, NAMES
+from kvstore.placement.driver import JUST_BEGUN
+from kvstore.placement.execution.replica_change import ReplicaChange
+from kvstore.placement.large_groups import LargeGroups
+from kvstore.placement.model.safety import relies_on
+from kvstore.placement.reports import Answer, ShardReport, look_at, pack, unpack_node, unpack_shard
+from kvstore.placement.service import PlacementOffice
+from kvstore.replica.replica import Replica
+
+CHANGE_SECONDS_MAX = 60.0
+CATCH_UP_SECONDS_MAX = 5.0  # of one request; a snapshot may take longer than somebody wants what comes after it
+META_SECONDS_MAX = 6.0
+SETTINGS_MAX = 100  # that one request changes
+
+
+class NodeAccess(Protocol):
+    """What `admin.node_admin.NodeAdmin` lends."""
+
+    async def at_leader(
+        self, shard: int, operation: str, arguments: dict[str, Any], *, seconds: float
+    ) -> dict[str, Any]: ...
+    @property
+    def known_keyspaces(self) -> Keyspaces: ...
+    @property
+    def keyspaces(self) -> KeyspaceAdmin: ...
+    async def bind_founders(self) -> None: ...
+    async def write_meta(self, operation: Mutation) -> Result: ...
+    def led(self, shard: int) -> Replica: ...
+    def led_records(self) -> Records: ...
+    async def transfer(self, shard: int, node: str) -> dict[str, Any]: ...
+    async def split(
+        self, shard: int, key: bytes | None, version: int | None = None, *, by_load: bool = False
+    ) -> dict[str, Any]: ...
+    async def merge(self, shard: int, absorb: int | None = None, *, apart: bool = True) -> dict[str, Any]: ...
+
+
+class PlacementAdmin:
+    """See the module. `office` is set before anything is asked."""
+
+    office: PlacementOffice
+
+    def __init__(self, host: HostDriver, node: NodeAccess) -> None:
+        self._host = host
+        self._node = node
+        self.operations: Mapping[str, Callable[..., Awaitable[dict[str, Any]]]] = {
+            "report": self._report_here,
+            "operators": self._operators_here,
+            "cancel_operator": self._cancel_here,
+            "scatter": self._scatter_here,
+            "take_off": self._take_off_here,
+            "merge_apart": self._merge_apart_here,
+            "drain": self._drain_here,
+            "undrain": self._undrain_here,
+            "drain_progress": self._progress_here,
+            "settings": self._settings_here,
+            "set_settings": self._set_settings_here,
+            "add_learner": self._add_learner_here,
+            "promote": self._promote_here,
+            "remove": self._remove_here,
+        }
+        self.large_groups = LargeGroups(host.core.replicas)
+        host.environment.metrics.add_gauge("kvstore_key_group_bytes", self.large_groups.sizes)
+
+    # -- for people, on any node -----------------------------------------------------------------------------------
+
+    async def operators(self) -> list[dict[str, Any]]:
+        """Those under way and lately ended, newest first."""
+        operators: list[dict[str, Any]] = (await self._at_driver("operators"))["operators"]
+        return operators
+
+    async def cancel_operator(self, operator: int) -> dict[str, Any]:
+        return await self._at_driver("cancel_operator", operator=operator)
+
+    async def scatter(self, shards: Sequence[int], keyspace: str | None) -> dict[str, Any]:
+        """Spread these shards, or those of a keyspace, over all nodes: shards, and the operators under way for it."""
+        return await self._at_driver("scatter", shards=list(shards), keyspace=keyspace)
+
+    async def take_off(self, shard: int, node: str) -> tuple[bool, int | None]:
+        """Where another node can take this replica's place, see to it that one does, and wait for that. False: none
+        can, or more are there than are wanted; that holds on the membership (`conf`) that is told with it, if one is.
+        Raises Unavailable."""
+        try:
+            answer = await self._follow("take_off", shard=shard, node=node)
+        except Invalid:
+            if self._host.environment.cluster_version.at_least("0.2.0"):
+                raise
+            return False, None  # an older driver does not know how
+        return answer["begun"], answer.get("conf")
+
+    async def merge_apart(self, source: int, target: int) -> None:
+        """Merge two neighbours whose replicas are on different nodes: the right one's are moved first. Raises
+        Unavailable."""
+        await self._follow("merge_apart", shard=source, target=target)
+
+    async def _follow(self, request: str, **arguments: Any) -> dict[str, Any]:
+        """Ask the driver for an operator, and again until that has done its work. The last answer, and whether there
+        was one (`begun`). Raises Unavailable."""
+        loop, operator = asyncio.get_running_loop(), 0
+        until = loop.time() + CHANGE_SECONDS_MAX - META_SECONDS_MAX
+        while True:
+            answer = await self._at_driver(request, **arguments, operator=operator)
+            if not answer["operator"]:
+                return answer | {"begun": operator > 0}
+            operator = answer["operator"]
+            if loop.time() > until:
+                raise Unavailable(f"operator {operator} still moves shard {arguments['shard']}: see kvctl operators")
+            await asyncio.sleep(self._host.environment.rng.uniform(0.1, 0.3))
+
+    async def drain(self, name: str) -> dict[str, Any]:
+        """From now on the node gets nothing, and what it has goes elsewhere; answers with the progress."""
+        await self._at_driver("drain", name=name)
+        return await self._at_driver("drain_progress", name=name)
+
+    async def undrain(self, name: str) -> dict[str, Any]:
+        return await self._at_driver("undrain", name=name)
+
+    async def drain_progress(self, name: str) -> dict[str, Any]:
+        return await self._at_driver("drain_progress", name=name)
+
+    async def settings(self) -> dict[str, Any]:
+        return await self._at_driver("settings")
+
+    async def set_settings(self, changes: Mapping[str, Any]) -> dict[str, Any]:
+        """A value of None goes back to the default. All or nothing."""
+        return await self._at_driver("set_settings", changes=dict(changes))
+
+    async def send_report(self, report: str) -> Answer:
+        known = self._node.known_keyspaces
+        arguments: dict[str, Any] = {"report": report}
+        if self._host.environment.cluster_version.allows(Feature.KEYSPACES):
+            # An older leader would refuse the argument.
+            arguments["keyspaces"] = len(known.numbers())
+        answer = await self._at_driver("report", **arguments)
+        known.learn(answer.get("keyspaces") or {}, certain="keyspaces" in answer)
+        gone = tuple((int(shard), int(replica_id)) for shard, replica_id in answer.get("gone", ()))
+        rate = int(answer.get("snapshot_bytes_per_second", 0))
+        return Answer(bool(answer.get("full")), gone, str(answer.get("version", "")), rate)
+
+    async def _at_driver(self, operation: str, **arguments: Any) -> dict[str, Any]:
+        return await self._node.at_leader(META_SHARD, operation, arguments, seconds=META_SECONDS_MAX)
+
+    # -- where the meta group is led -------------------------------------------------------------------------------
+
+    async def _report_here(self, *, report: str, keyspaces: int = 0) -> dict[str, Any]:
+        """`keyspaces`: how many the node knows; it is told where there are others."""
+        answer = self.office.on_report(unpack_node(report))
+        numbers = self._node.known_keyspaces.numbers()
+        return {
+            "full": answer.full,
+            "gone": [list(one) for one in answer.gone],
+            "version": answer.version,
+            "snapshot_bytes_per_second": answer.snapshot_bytes_per_second,
+            "keyspaces": {} if keyspaces == len(numbers) else numbers,
+        }
+
+    async def _operators_here(self) -> dict[str, Any]:
+        return {"operators": self.office.driver.describe()}
+
+    async def _cancel_here(self, *, operator: int) -> dict[str, Any]:
+        return self.office.driver.cancel(operator)
+
+    async def _scatter_here(self, *, shards: list[int], keyspace: str | None) -> dict[str, Any]:
+        numbers = self._node.known_keyspaces.numbers()
+        if keyspace is not None and keyspace not in numbers:
+            raise NotFound(f"there is no keyspace {keyspace!r}")
+        return self.office.driver.scatter(shards, None if keyspace is None else numbers[keyspace])
+
+    async def _take_off_here(self, *, shard: int, node: str, operator: int) -> dict[str, Any]:
+        member = self._node.led_records().named(node)  # or an id, of a replica whose member is gone
+        begun, conf = self.office.driver.take_off(shard, member.record.node if member else node, operator)
+        return {"operator": begun, "conf": conf}
+
+    async def _merge_apart_here(self, *, shard: int, target: int, operator: int) -> dict[str, Any]:
+        return {"operator": self.office.driver.merge(shard, target, operator)}
+
+    async def _drain_here(self, *, name: str) -> dict[str, Any]:
+        await self._node.bind_founders()
+        node = self._member(name)
+        draining = set(self.office.wishes().draining.values())
+        staying = [one.record.node for one in self._node.led_records().members if one.record.node not in draining]
+        if staying == [node]:
+            raise Invalid(f"{name} is the last node that is not drained")
+        await self._node.write_meta(Put(0, draining_key(name), node.encode()))
+        return {"draining": name}
+
+    async def _undrain_here(self, *, name: str) -> dict[str, Any]:
+        self._member(name)
+        await self._node.write_meta(Delete(0, draining_key(name)))
+        return {"draining": None, "node": name}
+
+    async def _progress_here(self, *, name: str) -> dict[str, Any]:
+        node = self._member(name)
+        wished = node in self.office.wishes().draining.values()
+        return self.office.driver.drain_progress(node) | {"node": name, "draining": wished}
+
+    def check_removal(self, member: MemberRecord, removed: Collection[str]) -> None:
+        """Of a node that seems to be up, and ends when it is removed. Raises Invalid where a shard would lose its
+        majority by that, for good. `removed`: who has been before."""
+        driver = self.office.driver
+        if not driver.ready and not self._is_cut_off(member.node):
+            raise Unavailable(JUST_BEGUN)
+        shard = relies_on(driver.view, member.node, removed)
+        if shard is not None:
+            raise Invalid(
+                f"shard {shard.id} would lose its majority with {member.name}, for good; "
+                f"drain it first: kvctl node drain {member.name} --wait"
+            )
+
+    def _is_cut_off(self, node: str) -> bool:
+        """Whether it has a replica of the meta group and no connection with the leader: it has just died, mostly, and
+        gossip takes some seconds to believe that."""
+        connected = node != self._host.environment.node and node in self._node.led(META_SHARD).node_of.values()
+        return connected and not self._host.core.liveness.is_alive(node)
+
+    def may_give_up(self, node: str) -> bool:
+        """See the driver, which is here."""
+        return self.office.driver.may_give_up(node)
+
+    def _member(self, name: str) -> str:
+        """Its node id. Raises NotFound."""
+        known = self._node.led_records().named(name)
+        if known is None:
+            raise NotFound(f"there is no member {name}")
+        return known.record.node
+
+    async def _settings_here(self) -> dict[str, Any]:
+        wishes = self.office.wishes()
+        rows = [
+            {
+                "name": name,
+                "value": getattr(wishes.thresholds, name),
+                "default": getattr(DEFAULTS, name),
+                "changed": name in wishes.set_names,
+            }
+            for name in NAMES
+        ]
+        rows += [
+            {
+                "name": f"{FACTOR_PREFIX}{self._node.known_keyspaces.name(keyspace)}",
+                "value": factor,
+                "default": wishes.thresholds.replication_factor,
+                "changed": True,
+            }
+            for keyspace, factor in sorted(wishes.factors.items())
+        ]
+        return {"settings": rows}
+
+    async def _set_settings_here(self, *, changes: dict[str, Any]) -> dict[str, Any]:
+        if not changes or len(changes) > SETTINGS_MAX:
+            raise Invalid(f"between 1 and {SETTINGS_MAX} settings can be changed at once")
+        writes: list[Put | Delete | Cas | Get] = []
+        for name, value in changes.items():
+            key = self._key_of(name)
+            if value is None:
+                check_name(key)
+                writes.append(Delete(0, setting_key(key)))
+            else:
+                writes.append(Put(0, setting_key(key), encode_setting(checked_setting(key, value))))
+        await self._node.write_meta(Batch(0, writes))
+        return await self._settings_here()
+
+    def _key_of(self, name: str) -> str:
+        """A setting's record: a keyspace is named by people and numbered there."""
+        if not name.startswith(FACTOR_PREFIX):
+            return name
+        keyspace = name.removeprefix(FACTOR_PREFIX)
+        return f"{FACTOR_PREFIX}{self._node.known_keyspaces.numbers().get(keyspace, keyspace)}"
+
+    # -- the driver's actions, wherever the shard is led -----------------------------------------------------------
+
+    async def add_learner(self, shard: int, node: str, conf: int) -> ShardReport | None:
+        return await self._at_shard("add_learner", shard, node=node, conf=conf)
+
+    async def promote(self, shard: int, node: str, conf: int, *, other: str) -> ShardReport | None:
+        return await self._at_shard("promote", shard, node=node, conf=conf, other=other)
+
+    async def remove(self, shard: int, node: str, conf: int) -> ShardReport | None:
+        return await self._at_shard("remove", shard, node=node, conf=conf)
+
+    async def transfer(self, shard: int, node: str) -> ShardReport | None:
+        await self._node.transfer(shard, node)
+        return None  # the one that leads now will report
+
+    async def merge(self, source: int, target: int) -> ShardReport | None:
+        await self._node.merge(target, absorb=source, apart=False)
+        return None  # the target's leader will report
+
+    async def split(self, shard: int, version: int, *, by_load: bool) -> ShardReport | None:
+        await self._node.split(shard, None, version, by_load=by_load)
+        return None  # both halves will be reported
+
+    async def found(self, record: KeyspaceRecord) -> None:
+        await self._node.keyspaces.found(record)
+
+    async def remember(self, writes: Sequence[Put | Cas]) -> None:
+        await self._node.write_meta(Batch(0, list(writes)))
+
+    async def _at_shard(self, operation: str, shard: int, **arguments: Any) -> ShardReport | None:
+        arguments["shard"] = shard
+        answer = await self._node.at_leader(shard, operation, arguments, seconds=CHANGE_SECONDS_MAX)
+        return unpack_shard(answer["seen"]) if answer.get("seen") else None
+
+    # -- at the shard's leader -------------------------------------------------------------------------------------
+
+    async def _add_learner_here(self, *, shard: int, node: str, conf: int) -> dict[str, Any]:
+        await self._change(shard, conf, CHANGE_SECONDS_MAX).add_learner(node)
+        return self._seen(shard)
+
+    async def _promote_here(self, *, shard: int, node: str, conf: int, other: str) -> dict[str, Any]:
+        """Done or not: the driver asks again as long as its operator runs. No request that it has left behind, because
+        that was cancelled, should move anything much later."""
+        with contextlib.suppress(TimeoutError):
+            await self._change(shard, conf, CATCH_UP_SECONDS_MAX).promote(node, other=other or None)
+        return self._seen(shard)
+
+    async def _remove_here(self, *, shard: int, node: str, conf: int) -> dict[str, Any]:
+        await self._change(shard, conf, CHANGE_SECONDS_MAX).remove(node)
+        return self._seen(shard)
+
+    def _change(self, shard: int, conf: int, seconds: float) -> ReplicaChange:
+        return ReplicaChange(self._host, shard, timeout_seconds=seconds, conf=conf)
+
+    def _seen(self, shard: int) -> dict[str, Any]:
+        """With its load: one that counted as idle until the next report would draw others to its leader."""
+        reads, writes = self.office.load(shard)
+        try:
+            report = look_at(self._node.led(shard), reads=reads, writes=writes)
+        except NotLeader:
+            report = None
+        return {"seen": pack(report) if report is not None else ""}

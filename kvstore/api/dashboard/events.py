@@ -1,0 +1,274 @@
+"""`GET /v1/events`: what a page about the cluster shows, as server-sent events.
+
+One task makes one snapshot a second for everybody who looks, as bytes that all of them share; it runs only while
+somebody does. Events: `hello` at the beginning, `map` when a shard's route has changed, `beat` each second.
+
+Invariant: without a subscriber nothing is asked or computed.
+Invariant: at most SUBSCRIBERS_MAX look; one that lets WAITING_MAX messages wait is cut off, so that what waits for a
+           subscriber is bounded and no message is left out.
+Invariant: what is slow or broken elsewhere does not hold a beat up for longer than GATHER_SECONDS_MAX; what was last
+           known is told then, with its age.
+Called by: app.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections import deque
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Any, Generic, TypeVar
+
+import msgspec
+from aiohttp import web
+
+from kvstore import __version__
+from kvstore.api.dashboard.snapshot import Json, MapMaker, RateMeter, heat, node_rows, totals
+from kvstore.api.rest.arguments import query_of
+from kvstore.api.sockets import reset
+from kvstore.base.clock import SystemClock
+from kvstore.base.errors import KVError, Overloaded
+from kvstore.service.protocol import Admin, Router
+
+logger = logging.getLogger(__name__)
+
+SUBSCRIBERS_MAX = 64
+WAITING_MAX = 6  # messages; about as many seconds
+BEAT_SECONDS = 1.0
+MAP_SECONDS = 0.2  # between two maps; with many shards longer, see _map_pause
+MAP_SHARDS_A_SECOND = 10_000
+GATHER_SECONDS_MAX = 0.6  # census and pulses stop waiting earlier by themselves
+SERIES_MAX = 300  # points of the charts that a new subscriber gets
+RETRY_MS = 1_000  # what a browser waits before it connects again
+
+T = TypeVar("T")
+_encode = msgspec.json.Encoder().encode
+
+
+def message(event: str, body: Any) -> bytes:
+    """JSON has no line break in it, so one `data` line holds it."""
+    return b"event: %s\ndata: %s\n\n" % (event.encode(), _encode(body))
+
+
+class Source(Generic[T]):
+    """Something that is asked for each beat, and may fail or take too long."""
+
+    def __init__(self, ask: Callable[[], Awaitable[T]], empty: T) -> None:
+        self._ask = ask
+        self.value = empty
+        self.error = ""  # why the value is not of the last beat; "" = it is
+
+    async def refresh(self) -> None:
+        try:
+            async with asyncio.timeout(GATHER_SECONDS_MAX):
+                self.value = await self._ask()
+            self.error = ""
+        except KVError as error:
+            self.error = error.message
+        except TimeoutError:
+            self.error = "no answer in time"
+
+
+class Subscriber:
+    """One page that looks."""
+
+    def __init__(self, first: Sequence[bytes], on_slow: Callable[[], None]) -> None:
+        """`on_slow` ends a connection whose other side does not read."""
+        self._waiting: deque[bytes] = deque(first)
+        self._on_slow = on_slow
+        self._news = asyncio.Event()
+        self._news.set()
+
+    def put(self, data: bytes) -> None:
+        if len(self._waiting) >= WAITING_MAX:
+            self.end()
+            self._on_slow()
+        else:
+            self._waiting.append(data)
+            self._news.set()
+
+    def end(self) -> None:
+        self._waiting.clear()
+        self._news.set()
+
+    async def take(self) -> bytes:
+        """What waits, at least one message; b"" = the end."""
+        await self._news.wait()
+        self._news.clear()
+        data = b"".join(self._waiting)
+        self._waiting.clear()
+        return data
+
+
+class EventFeed:
+    """Makes the messages while somebody looks."""
+
+    def __init__(self, router: Router, admin: Admin, *, hello: Mapping[str, Any]) -> None:
+        self._router = router
+        self._admin = admin
+        self._hello = dict(hello)
+        self._subscribers: dict[Subscriber, None] = {}
+        self._task: asyncio.Task[None] | None = None
+        self._closed = False
+        self._clock = SystemClock()
+        self._maps = MapMaker()
+        self._meter = RateMeter()
+        self._members: Source[list[Json]] = Source(admin.members, [])
+        self._census: Source[Json] = Source(admin.observation.census, {})
+        self._pulses: Source[dict[str, Json | None]] = Source(admin.observation.pulses, {})
+        self._series: deque[Json] = deque(maxlen=SERIES_MAX)
+        self._told = 0  # number of the last event of the chronicle
+        self._version = -1  # of the map that was made last
+        self._shard_ids: list[int] = []  # in its order
+        self._last: list[bytes] = []  # the last map and beat, for whoever comes next
+
+    @property
+    def subscribers(self) -> int:
+        return len(self._subscribers)
+
+    def subscribe(self, on_slow: Callable[[], None]) -> Subscriber:
+        """Raises Overloaded."""
+        if self._closed or len(self._subscribers) >= SUBSCRIBERS_MAX:
+            raise Overloaded(f"{SUBSCRIBERS_MAX} pages look at this node already", retry_after_ms=5_000)
+        if self._task is None:
+            self._begin()
+        elif self._last:
+            self._send_map()  # the last one may be older than what this page's user has just done
+        hello = {
+            **self._hello,
+            "at_ms": self._clock.wall_ms(),
+            "series": list(self._series),
+            "events": [event for event in self._admin.observation.events(0) if event.number <= self._told],
+        }
+        first = [b"retry: %d\n\n" % RETRY_MS, message("hello", hello), *self._last]
+        subscriber = Subscriber(first, on_slow)
+        self._subscribers[subscriber] = None
+        return subscriber
+
+    def unsubscribe(self, subscriber: Subscriber) -> None:
+        self._subscribers.pop(subscriber, None)
+        if not self._subscribers and self._task is not None:
+            self._task.cancel()
+            self._task = None
+
+    def close(self) -> None:
+        """The node stops."""
+        self._closed = True
+        for subscriber in list(self._subscribers):
+            subscriber.end()
+
+    def _begin(self) -> None:
+        self._last.clear()
+        self._version = -1
+        self._meter.forget()
+        events = self._admin.observation.events(0)
+        self._told = events[-1].number if events else 0
+        self._task = asyncio.get_running_loop().create_task(self._run(), name="events")
+
+    async def _run(self) -> None:
+        try:
+            while True:
+                await self._beat_and_wait()
+        except Exception:
+            logger.exception("bug in the event feed")
+            for subscriber in list(self._subscribers):
+                subscriber.end()  # a page connects again, which begins anew
+            self._task = None
+            raise
+
+    async def _beat_and_wait(self) -> None:
+        """One beat, then maps as the routes change until the next one is due."""
+        loop = asyncio.get_running_loop()
+        due = loop.time() + BEAT_SECONDS
+        await asyncio.gather(self._members.refresh(), self._census.refresh(), self._pulses.refresh())
+        self._send_map()
+        self._send_beat()
+        while (left := due - loop.time()) > 0:
+            pause = self._map_pause()
+            if left <= pause:
+                await asyncio.sleep(left)
+                return
+            await asyncio.sleep(pause)
+            with contextlib.suppress(KVError):  # too many wait: the next beat will look
+                await self._router.wait_routes(self._version, due - loop.time())
+            self._send_map()
+
+    def _map_pause(self) -> float:
+        return max(MAP_SECONDS, len(self._shard_ids) / MAP_SHARDS_A_SECOND)
+
+    # -- the messages ----------------------------------------------------------------------------------------------
+
+    def _send_map(self) -> None:
+        routing = self._router.routing(self._version if self._version >= 0 else 0)
+        if routing.version == self._version:
+            return
+        routing = self._router.routing()
+        self._version = routing.version
+        self._shard_ids = [route.id for route in routing.routes]
+        data = message("map", self._maps.make(routing))
+        self._last = [data]
+        self._send(data)
+
+    def _send_beat(self) -> None:
+        pulses, census, now_ms = self._pulses.value, self._census.value, self._clock.wall_ms()
+        rates = {node: self._meter.take(node, pulse) for node, pulse in pulses.items()}
+        point = totals(pulses, rates, at_ms=now_ms)
+        self._series.append(point)
+        events = self._admin.observation.events(self._told)
+        if events:
+            self._told = events[-1].number
+        data = message(
+            "beat",
+            {
+                **point,
+                "version": self._version,
+                "driver": None if self._census.error else census.get("driver"),
+                "driver_ready": bool(census.get("ready")) and not self._census.error,
+                "driver_error": self._census.error,
+                "members_error": self._members.error,
+                "nodes": node_rows(self._members.value, pulses, census, rates),
+                "heat": heat(self._shard_ids, census),
+                "operators": census.get("operators", []),
+                "events": events,
+            },
+        )
+        del self._last[1:]
+        self._last.append(data)
+        self._send(data)
+
+    def _send(self, data: bytes) -> None:
+        for subscriber in list(self._subscribers):
+            subscriber.put(data)
+
+
+class EventsEndpoint:
+    """One request is one page that looks."""
+
+    def __init__(self, router: Router, admin: Admin, *, node_name: str, cluster_id: str, writes: bool) -> None:
+        hello = {"node": node_name, "cluster": cluster_id, "version": __version__, "writes": writes}
+        self.feed = EventFeed(router, admin, hello=hello)
+
+    async def handle(self, request: web.Request) -> web.StreamResponse:
+        query_of(request, frozenset())
+        transport = request.transport
+        subscriber = self.feed.subscribe(lambda: None if transport is None else reset(transport))
+        try:
+            response = web.StreamResponse(
+                headers={
+                    "Content-Type": "text/event-stream",
+                    "Cache-Control": "no-store",
+                    "X-Accel-Buffering": "no",  # nginx would keep events back
+                }
+            )
+            response.force_close()
+            with contextlib.suppress(ConnectionError):  # a page that is closed is the usual end
+                await response.prepare(request)
+                while data := await subscriber.take():
+                    await response.write(data)
+            return response
+        finally:
+            self.feed.unsubscribe(subscriber)
+
+    async def close(self, _: web.Application) -> None:
+        self.feed.close()

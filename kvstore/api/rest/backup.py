@@ -1,0 +1,151 @@
+"""GET /v1/shards/{id}/backup: a shard at one moment, as a stream of frames. POST /v1/restore/{keyspace}: records back.
+
+The stream's frames are those of kvstore/backup/frames. A stream that breaks off has no end frame; where the node itself
+can't go on, a last frame says why.
+
+Invariant: the loop is never held for longer than one chunk takes, and all backups of a node share BYTES_PER_SECOND_MAX.
+Invariant: a stream ends after SNAPSHOT_SECONDS_MAX, done or not: until then LMDB can't use freed pages again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+
+import msgspec
+from aiohttp import web
+
+from kvstore.api.rest.admin import shard_of
+from kvstore.api.rest.arguments import decode_name, query_of, segment_of, timeout_of
+from kvstore.api.rest.backup_relay import FORWARD_HEADER, BackupRelay
+from kvstore.api.rest.body import BodyReader, decode_body
+from kvstore.api.rest.encoding import bytes_field, document
+from kvstore.api.rest.kv import single
+from kvstore.api.rest.openapi_schemas import BACKUP
+from kvstore.backup.frames import Kind, PieceEnd, PieceHeader, encode_end, encode_frame, encode_header
+from kvstore.base.errors import DamagedRecord, Invalid, NotFound, TooLarge
+from kvstore.base.limits import KEY_BYTES_MAX, MIB, SNAPSHOT_CHUNK_BYTES, SNAPSHOT_SECONDS_MAX, Limits
+from kvstore.base.operations import Item, Restore, Restored, check_restore
+from kvstore.service.protocol import Backups, BackupSource, Router
+from kvstore.storage.errors import SnapshotLost
+from kvstore.storage.state.chunks import decode_chunk
+from kvstore.transport.rate_limit import TokenBucket
+
+logger = logging.getLogger(__name__)
+
+BYTES_PER_SECOND_MAX = 64 * MIB
+
+
+class RestoreBody(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
+    """MessagePack, as the operation Restore without its seq."""
+
+    key: bytes
+    revision: int
+    records: list[Item]
+
+
+_bodies = msgspec.msgpack.Decoder(RestoreBody)
+
+
+class BackupEndpoint:
+    def __init__(
+        self,
+        router: Router,
+        backups: Backups,
+        *,
+        limits: Limits,
+        bodies: BodyReader,
+        node_name: str,
+        cluster_id: str,
+    ) -> None:
+        self._router = router
+        self._backups = backups
+        self._limits = limits
+        self._bodies = bodies
+        self._node_name = node_name
+        self._cluster_id = cluster_id
+        self._stopping = False
+        self._relay = BackupRelay()
+        self._bucket = TokenBucket(rate=BYTES_PER_SECOND_MAX, burst=SNAPSHOT_CHUNK_BYTES)
+
+    async def backup(self, request: web.Request) -> web.StreamResponse:
+        shard = shard_of(request)
+        query = query_of(request, frozenset({"start", "end"}))
+        start, end = query.get("start", b""), query.get("end", b"")
+        if len(start) > KEY_BYTES_MAX or len(end) > KEY_BYTES_MAX:
+            raise TooLarge(f"a bound of the range has more than {KEY_BYTES_MAX} bytes")
+        if end and start >= end:
+            raise Invalid("the range's start lies behind its end, or at it")
+        try:
+            source = await self._backups.open(shard, start, end)
+        except NotFound:
+            routes = self._router.routes()[2] if request.headers.get(FORWARD_HEADER) == "true" else []
+            addresses = [address for route in routes if route.id == shard for _, address, _ in route.replicas]
+            if not addresses:
+                raise
+            return await self._relay.relay(request, addresses, shard, start, end)
+        try:
+            response = web.StreamResponse(headers={"Content-Type": BACKUP})
+            await response.prepare(request)
+            try:
+                async with asyncio.timeout(SNAPSHOT_SECONDS_MAX):
+                    await self._stream(source, response)
+            except (DamagedRecord, SnapshotLost, TimeoutError) as error:
+                reason = str(error) or f"not done within {SNAPSHOT_SECONDS_MAX} s"
+                logger.warning("group %d: a backup of it ends early: %s", shard, reason)
+                await response.write(encode_frame(Kind.FAILED, reason.encode()))
+            await response.write_eof()
+        finally:
+            source.close()
+        return response
+
+    async def _stream(self, source: BackupSource, response: web.StreamResponse) -> None:
+        await response.write(encode_header(self._header(source)))
+        loop = asyncio.get_running_loop()
+        blocks = records = size = 0
+        while (chunk := source.chunk(blocks)) is not None:
+            if self._stopping:
+                raise SnapshotLost("the node is stopping")
+            blocks += 1
+            flat = decode_chunk(chunk).flat
+            records += len(flat) // 2
+            size += sum(map(len, flat))
+            await response.write(encode_frame(Kind.BLOCK, chunk))
+            await asyncio.sleep(self._bucket.reserve(len(chunk), now=loop.time()))
+        await response.write(encode_end(PieceEnd(blocks, records, size)))
+
+    def _header(self, source: BackupSource) -> PieceHeader:
+        descriptor = source.descriptor
+        names = {number: name for name, number in self._router.routes()[1].items()}
+        return PieceHeader(
+            cluster=self._cluster_id,
+            node=self._node_name,
+            keyspace=descriptor.keyspace,
+            keyspace_name=names.get(descriptor.keyspace, str(descriptor.keyspace)),
+            start=source.start,
+            end=source.end,
+            shard=descriptor.id,
+            version=descriptor.version,
+            revision=source.revision,
+            index=source.image.applied_index,
+            term=source.image.applied_term,
+            stamp=source.stamp,
+            taken_ms=time.time_ns() // 1_000_000,
+        )
+
+    async def close(self, _: web.Application) -> None:
+        """The node stops: streams end at their next block, and say so."""
+        self._stopping = True
+        await self._relay.close()
+
+    async def restore(self, request: web.Request) -> web.Response:
+        keyspace = decode_name(segment_of(request, 3), "keyspace")
+        timeout_ms = timeout_of(request, query_of(request, frozenset({"timeout_ms"})), self._limits)
+        body = await self._bodies.read(request, self._limits.request_bytes_max, "restore")
+        given = decode_body(_bodies.decode, body, "restore")
+        operation = Restore(0, given.key, given.revision, given.records)
+        check_restore(operation, self._limits)
+        result = single(await self._router.execute(keyspace, [operation], timeout_ms=timeout_ms))
+        assert type(result) is Restored, f"a restore was answered by {type(result).__name__}"
+        return document(request, {"revision": result.revision, **bytes_field("end", result.end)})

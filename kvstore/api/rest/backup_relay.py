@@ -1,0 +1,73 @@
+"""Streams a shard's backup from another node, for callers that can reach only this one.
+
+Invariant: only addresses from this node's own routes are contacted, and the request that is passed on does not ask
+           for forwarding, so it takes one hop.
+Invariant: bytes are copied unchanged. A stream that breaks has no end frame, which the caller detects.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from urllib.parse import quote_from_bytes
+
+import aiohttp
+from aiohttp import web
+
+from kvstore.api.rest.openapi_schemas import BACKUP
+from kvstore.base.errors import Overloaded, Unavailable
+from kvstore.base.limits import SNAPSHOT_SECONDS_MAX
+from kvstore.router.forward import CONNECT_SECONDS
+
+FORWARD_HEADER = "Kvstore-Forward"  # not a query parameter, because 0.2 nodes refuse unknown ones
+STREAMS_MAX = 4
+READ_SECONDS = 40.0  # a replica may wait for a flush before it answers
+
+
+class BackupRelay:
+    def __init__(self) -> None:
+        self._sessions: set[aiohttp.ClientSession] = set()
+        self._turn = 0
+
+    async def relay(
+        self, request: web.Request, addresses: Sequence[str], shard: int, start: bytes, end: bytes
+    ) -> web.StreamResponse:
+        """From the first address that serves it. Raises Overloaded or Unavailable."""
+        if len(self._sessions) >= STREAMS_MAX:
+            raise Overloaded(f"this node is already forwarding {STREAMS_MAX} backups")
+        path = f"/v1/shards/{shard}/backup?start={quote_from_bytes(start, '')}&end={quote_from_bytes(end, '')}"
+        self._turn += 1  # a retry starts at another replica
+        first = self._turn % len(addresses)
+        problems = []
+        timeout = aiohttp.ClientTimeout(total=SNAPSHOT_SECONDS_MAX, connect=CONNECT_SECONDS, sock_read=READ_SECONDS)
+        async with aiohttp.ClientSession(timeout=timeout) as session:
+            self._sessions.add(session)
+            try:
+                for address in (*addresses[first:], *addresses[:first]):
+                    if session.closed:
+                        raise Unavailable("the node is stopping")
+                    try:
+                        source = await session.get(f"http://{address}{path}", allow_redirects=False)
+                    except (aiohttp.ClientError, OSError) as error:
+                        problems.append(f"{address}: {error}")
+                        continue
+                    async with source:
+                        if source.status == 200:
+                            return await _copy(source, request)
+                        problems.append(f"{address}: HTTP {source.status}")
+            finally:
+                self._sessions.discard(session)
+        raise Unavailable(f"no replica served shard {shard}: {'; '.join(problems)}")
+
+    async def close(self) -> None:
+        for session in list(self._sessions):
+            await session.close()
+
+
+async def _copy(source: aiohttp.ClientResponse, request: web.Request) -> web.StreamResponse:
+    response = web.StreamResponse(headers={"Content-Type": BACKUP})
+    await response.prepare(request)
+    with suppress(aiohttp.ClientError, OSError):
+        async for data in source.content.iter_any():
+            await response.write(data)
+    return response

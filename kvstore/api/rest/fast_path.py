@@ -1,0 +1,264 @@
+"""One key at a time without a task: what is asked of a leader on this node goes from request_scanner straight to the
+replica, and its answer from there to the connection.
+
+    parser -> begin -> router.leader_here         (none: False, aiohttp's handler and kv.KeyEndpoint do it all)
+                       replica, one turn of the loop later -> reply -> the connection
+
+Most requests are plain: a key, perhaps a value, no conditions. For them the way through a task, a Request, a middleware
+and a Response costs several times what the store itself does. Whatever is not plain, or is to be forwarded, or is
+malformed, takes that way, so everything that is hard is written down once, there.
+
+Invariant: a request that begins here gets the answer that KeyEndpoint would give, byte for byte but for the time (a
+           test compares them).
+Invariant: `begin` gives False only if nothing was done.
+Invariant: what begins is answered once, within its deadline, and counted as the middleware counts.
+Called by: connection.Connection.   Read next: kv, router.router.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable
+
+from aiohttp import web
+
+from kvstore.api.browser_guard import GUARD_HEADERS, BrowserGuard
+from kvstore.api.in_flight import UnderWay
+from kvstore.api.middleware import Fatal, problem_for
+from kvstore.api.request_scanner import ScannedRequest
+from kvstore.api.rest.arguments import (
+    IDEMPOTENCY_HEADER,
+    ISSUED_AT_HEADER,
+    NO_SESSION,
+    TIMEOUT_HEADER,
+    Session,
+    decode_percent,
+    session_of,
+    timeout_of,
+)
+from kvstore.api.rest.conditions import UNSUPPORTED_ON_WRITES
+from kvstore.api.rest.kv import mismatch, single
+from kvstore.api.rest.rendered import (
+    ABSENT,
+    HeadEnd,
+    Rendered,
+    delete_answer,
+    found_answer,
+    put_answer,
+    refused_answer,
+    rendered,
+)
+from kvstore.base.errors import Code, KVError
+from kvstore.base.limits import DEADLINE_MS_DEFAULT, Limits
+from kvstore.base.metrics import Metrics
+from kvstore.base.operations import Delete, Found, Get, Mismatch, Put, check_key
+from kvstore.base.stream import Refused, Results
+from kvstore.router.attempts import settles
+from kvstore.router.idempotency import checked_result
+from kvstore.service.protocol import LeaderHere, Router
+
+logger = logging.getLogger(__name__)
+
+PREFIX = "/v1/kv/"
+ROUTE = "/v1/kv/{keyspace}/{key}"
+
+OWN_HEADERS = frozenset({TIMEOUT_HEADER, IDEMPOTENCY_HEADER, ISSUED_AT_HEADER})
+SLOW_HEADERS = frozenset(
+    {"If-Match", "If-None-Match", "Content-Encoding", "Expect", "Upgrade", "Origin", *UNSUPPORTED_ON_WRITES}
+)
+"""A request with one of these is left to aiohttp, as is one whose `Accept` is not `*/*`."""
+WANTED_HEADERS = {name.lower().encode(): name for name in (*OWN_HEADERS, *SLOW_HEADERS, *GUARD_HEADERS, "Accept")}
+"""The only headers that `begin` can see."""
+
+Send = Callable[[bytes, bool], None]
+"""(answer, whether it is OVERLOADED)"""
+
+
+class KeyRequest:
+    """One that has begun."""
+
+    __slots__ = ("began", "keyspace", "method", "operation", "path", "send", "session", "timeout_ms")
+
+    def __init__(
+        self,
+        path: DataPath,
+        method: str,
+        keyspace: str,
+        operation: Put | Delete | Get,
+        session: Session,
+        timeout_ms: int,
+        send: Send,
+        began: float,
+    ) -> None:
+        self.path = path
+        self.method = method
+        self.keyspace = keyspace
+        self.operation = operation
+        self.session = session
+        self.timeout_ms = timeout_ms
+        self.send: Send | None = send  # None once answered
+        self.began = began  # by the data path's clock
+
+    def reply(self, answer: Results | Refused) -> None:
+        self.path.on_reply(self, answer)
+
+
+class DataPath:
+    """Of one node."""
+
+    def __init__(
+        self,
+        router: Router,
+        *,
+        limits: Limits,
+        metrics: Metrics,
+        under_way: UnderWay,
+        fatal: Fatal,
+        guard: BrowserGuard | None = None,
+        now: Callable[[], float] = time.perf_counter,
+    ) -> None:
+        self._guard = guard or BrowserGuard()
+        self._router = router
+        self._limits = limits
+        self._metrics = metrics
+        self._under_way = under_way
+        self._fatal = fatal
+        self._end = HeadEnd()
+        self._now = now
+        self._tasks: set[asyncio.Task[None]] = set()  # what goes on elsewhere
+
+    def begin(self, message: ScannedRequest, send: Send) -> bool:
+        """Whether the answer will be given to `send`, now or later."""
+        method = message.method
+        if method == "PUT":
+            if len(message.body) > self._limits.value_bytes_max:
+                return False
+        elif (method != "GET" and method != "DELETE") or message.body:
+            return False
+        path = message.path
+        if not path.startswith(PREFIX) or "?" in path or "#" in path:
+            return False
+        headers = message.headers
+        if not SLOW_HEADERS.isdisjoint(headers) or headers.get("Accept", "*/*") != "*/*":
+            return False
+        keyspace, _, text = path[len(PREFIX) :].partition("/")
+        session, timeout_ms = NO_SESSION, DEADLINE_MS_DEFAULT
+        try:
+            self._guard.check(headers)
+            key = decode_percent(text, "key")
+            check_key(key)
+            if not OWN_HEADERS.isdisjoint(headers):
+                timeout_ms = timeout_of(message, {}, self._limits)
+                if method != "GET":
+                    session = session_of(message, keyspace)
+        except KVError:
+            return False
+        leader = self._router.leader_here(keyspace, key)
+        if leader is None:
+            return False
+        if session.id and not session.issued_at:
+            session = session._replace(issued_at=leader.stamp_ms())
+        operation: Put | Delete | Get
+        if method == "PUT":
+            operation = Put(session.seq, key, message.body)
+        else:
+            operation = Get(0, key) if method == "GET" else Delete(session.seq, key)
+        self._start(KeyRequest(self, method, keyspace, operation, session, timeout_ms, send, self._now()), leader)
+        return True
+
+    def _start(self, request: KeyRequest, leader: LeaderHere) -> None:
+        self._under_way.enter()
+        operation, session = request.operation, request.session
+        try:
+            if isinstance(operation, Get):
+                leader.read(operation, timeout_ms=request.timeout_ms, reply=request.reply)
+            else:
+                leader.mutate(
+                    operation,
+                    timeout_ms=request.timeout_ms,
+                    session=session.id,
+                    low=session.low,
+                    issued_at=session.issued_at,
+                    reply=request.reply,
+                )
+        except Exception as error:
+            self._answer(request, self._problem(request, error))
+
+    def on_reply(self, request: KeyRequest, answer: Results | Refused) -> None:
+        if settles(answer, repeatable=type(request.operation) is Get or bool(request.session.id)):
+            self._finish(request, answer)
+            return
+        task = asyncio.get_running_loop().create_task(self._go_on(request, answer))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _go_on(self, request: KeyRequest, answer: Results | Refused) -> None:
+        """As a node does that does not lead the shard."""
+        left_ms = request.timeout_ms - int((self._now() - request.began) * 1_000)
+        session = request.session
+        try:
+            last = await self._router.go_on(
+                request.keyspace,
+                request.operation,
+                answer,
+                timeout_ms=max(1, left_ms),
+                session=session.id,
+                low=session.low,
+                issued_at=session.issued_at,
+            )
+        except Exception as error:
+            self._answer(request, self._problem(request, error))
+        else:
+            self._finish(request, last)
+
+    def _finish(self, request: KeyRequest, answer: Results | Refused) -> None:
+        try:
+            done = self._rendered(request, answer)
+        except Exception as error:
+            done = self._problem(request, error)
+        self._answer(request, done)
+
+    def _rendered(self, request: KeyRequest, answer: Results | Refused) -> Rendered:
+        """Raises the KVError of one that was refused by itself."""
+        if type(answer) is Refused:
+            return refused_answer(answer)
+        assert type(answer) is Results
+        result = single(answer.results)
+        if type(request.operation) is Get:
+            if result is None:
+                return ABSENT
+            assert type(result) is Found, f"a get was answered by {type(result).__name__}"
+            return found_answer(result)
+        if type(result) is not int and not isinstance(request.operation, Get):
+            result = single([checked_result(request.operation, result)])
+        if type(result) is Mismatch:
+            raise mismatch(result)
+        assert type(result) is int, f"a write was answered by {type(result).__name__}"
+        return put_answer(result) if type(request.operation) is Put else delete_answer(result)
+
+    def _problem(self, request: KeyRequest, error: Exception) -> Rendered:
+        """Raises a broken invariant on."""
+        try:
+            return rendered(problem_for(error, f"{request.method} {PREFIX}{request.keyspace}", self._fatal))
+        except BaseException:
+            self._under_way.leave()
+            raise
+
+    def _answer(self, request: KeyRequest, done: Rendered) -> None:
+        send = request.send
+        assert send is not None, "a request was answered twice"
+        request.send = None
+        self._under_way.leave()
+        self._metrics.count_http(
+            method=request.method,
+            route=ROUTE,
+            status=done.status,
+            code=done.code,
+            seconds=self._now() - request.began,
+        )
+        send(b"".join((done.head, self._end.now(), done.body)), done.code == Code.OVERLOADED.name)
+
+
+DATA_PATH = web.AppKey("data_path", DataPath)

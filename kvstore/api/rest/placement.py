@@ -1,0 +1,78 @@
+"""What people ask of the placement driver: drains, settings, and an end of operators."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+import msgspec
+from aiohttp import web
+
+from kvstore.api.rest.arguments import NAME_PATTERN, decode_name, integer, query_of, segment_of
+from kvstore.api.rest.body import BodyReader, decode_json
+from kvstore.api.rest.encoding import document
+from kvstore.base.errors import Invalid
+from kvstore.base.limits import KIB
+from kvstore.service.protocol import Placement
+
+_BODY_BYTES_MAX = 64 * KIB
+_ID_MAX = (1 << 63) - 1
+_SHARDS_MAX = 4_096
+_decode_changes = msgspec.json.Decoder(dict[str, bool | int | float | None]).decode
+
+
+class ScatterBody(msgspec.Struct, forbid_unknown_fields=True):
+    """Which shards: by their numbers, or all of a keyspace."""
+
+    shards: Annotated[list[int | float], msgspec.Meta(max_length=_SHARDS_MAX)] = []  # 2.0 is an integer in JSON
+    keyspace: Annotated[str, msgspec.Meta(pattern=NAME_PATTERN)] | None = None
+
+
+_decode_scatter = msgspec.json.Decoder(ScatterBody).decode
+
+
+class PlacementEndpoint:
+    def __init__(self, placement: Placement, *, bodies: BodyReader) -> None:
+        self._placement = placement
+        self._bodies = bodies
+
+    async def drain(self, request: web.Request) -> web.Response:
+        return document(request, await self._placement.drain(_member_of(request)))
+
+    async def undrain(self, request: web.Request) -> web.Response:
+        return document(request, await self._placement.undrain(_member_of(request)))
+
+    async def drain_progress(self, request: web.Request) -> web.Response:
+        return document(request, await self._placement.drain_progress(_member_of(request)))
+
+    async def settings(self, request: web.Request) -> web.Response:
+        query_of(request, frozenset())
+        return document(request, await self._placement.settings())
+
+    async def set_settings(self, request: web.Request) -> web.Response:
+        query_of(request, frozenset())
+        data = await self._bodies.read(request, _BODY_BYTES_MAX, "body")
+        changes: dict[str, Any] = decode_json(_decode_changes, data, "body")
+        if not changes:
+            raise Invalid("no setting is named")
+        return document(request, await self._placement.set_settings(changes))
+
+    async def scatter(self, request: web.Request) -> web.Response:
+        query_of(request, frozenset())
+        data = await self._bodies.read(request, _BODY_BYTES_MAX, "body")
+        body = decode_json(_decode_scatter, data, "body")
+        if bool(body.shards) == (body.keyspace is not None):
+            raise Invalid("name either shards or a keyspace")
+        shards = [int(shard) for shard in body.shards]
+        if shards != body.shards or not all(0 < shard <= _ID_MAX for shard in shards):
+            raise Invalid("malformed body: a shard's id is a whole number, from 1")
+        return document(request, await self._placement.scatter(shards, body.keyspace))
+
+    async def cancel_operator(self, request: web.Request) -> web.Response:
+        query_of(request, frozenset())
+        operator = integer(segment_of(request, 3), "the operator's id", low=1, high=_ID_MAX)
+        return document(request, await self._placement.cancel_operator(operator))
+
+
+def _member_of(request: web.Request) -> str:
+    query_of(request, frozenset())
+    return decode_name(segment_of(request, 3), "member")

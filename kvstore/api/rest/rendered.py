@@ -1,0 +1,98 @@
+"""Answers as the bytes that go out, for those that are not worth the way through aiohttp's Response.
+
+Invariant: status line and header fields are what aiohttp makes of the same Response on a connection that stays open (a
+           test compares them).
+Called by: data_path.
+"""
+
+from __future__ import annotations
+
+import time
+from email.utils import formatdate
+from functools import lru_cache
+from typing import NamedTuple
+
+from aiohttp import web
+from aiohttp.http import SERVER_SOFTWARE
+
+from kvstore.api.browser_guard import RESPONSE_HEADERS
+from kvstore.api.rest.problems import ProblemResponse, problem, problem_of
+from kvstore.base.errors import CODES, Code
+from kvstore.base.operations import Found
+from kvstore.base.stream import Refused
+from kvstore.router.attempts import error_of
+
+
+class Rendered(NamedTuple):
+    """All but the end of the head, which tells the time."""
+
+    status: int
+    code: str  # of the error, or OK: for the request counters
+    head: bytes
+    body: bytes
+
+
+class HeadEnd:
+    """The last fields of each head and the empty line."""
+
+    __slots__ = ("_bytes", "_second")
+
+    def __init__(self) -> None:
+        self._second = -1
+        self._bytes = b""
+
+    def now(self) -> bytes:
+        second = int(time.time())
+        if second != self._second:
+            self._second = second
+            date = formatdate(second, usegmt=True)
+            common = "".join(f"{name}: {value}\r\n" for name, value in RESPONSE_HEADERS.items())
+            self._bytes = f"Date: {date}\r\nServer: {SERVER_SOFTWARE}\r\n{common}\r\n".encode()
+        return self._bytes
+
+
+def rendered(response: web.Response) -> Rendered:
+    """Of a whole body."""
+    body = response.body
+    assert isinstance(body, bytes)
+    lines = [f"HTTP/1.1 {response.status} {response.reason}"]
+    lines += [f"{name}: {value}" for name, value in response.headers.items()]
+    head = "\r\n".join(lines) + f"\r\nContent-Length: {len(body)}\r\n"
+    code = response.code.name if isinstance(response, ProblemResponse) else "OK"
+    return Rendered(response.status, code, head.encode(), body)
+
+
+def found_answer(found: Found) -> Rendered:
+    """A value as its own bytes."""
+    head = (
+        b'HTTP/1.1 200 OK\r\nETag: "%d"\r\nKv-Mod-Revision: %d\r\nKv-Create-Revision: %d\r\nKv-Version: %d\r\n'
+        b"Vary: Accept\r\nContent-Type: application/octet-stream\r\nContent-Length: %d\r\n"
+    ) % (found.mod_revision, found.mod_revision, found.create_revision, found.version, len(found.value))
+    return Rendered(200, "OK", head, found.value)
+
+
+def put_answer(revision: int) -> Rendered:
+    body = b'{"revision":%d}' % revision
+    head = b'HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nETag: "%d"\r\nContent-Length: %d\r\n'
+    return Rendered(200, "OK", head % (revision, len(body)), body)
+
+
+def delete_answer(revision: int) -> Rendered:
+    body = b'{"deleted":%s,"revision":%d}' % (b"true" if revision else b"false", revision)
+    head = b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: %d\r\n"
+    return Rendered(200, "OK", head % len(body), body)
+
+
+ABSENT = rendered(problem(CODES[Code.NOT_FOUND], "the key does not exist"))
+
+
+def refused_answer(refused: Refused) -> Rendered:
+    """To refuse must be cheaper than to serve: what is said again and again is made once."""
+    if refused.routes:
+        return rendered(problem_of(error_of(refused)))
+    return _refused_answer(refused.code, refused.message, refused.definite, refused.retry_after_ms)
+
+
+@lru_cache(maxsize=64)
+def _refused_answer(code: int, message: str, definite: bool, retry_after_ms: int) -> Rendered:
+    return rendered(problem_of(error_of(Refused(0, 0, code, message, definite, retry_after_ms))))

@@ -1,0 +1,170 @@
+"""A shard for a backup: everything in a range of it at one applied index, from any replica.
+
+A read index is asked for first, as for a linearizable read, so that whatever was acknowledged before the request is in
+it; then a flush that reaches that index is waited for, and one LMDB read transaction gives the rest. The loop reads a
+chunk at a time; a follower does this as well as the leader.
+
+Invariant: the range, the revision and the data are of one flushed image.
+Invariant: at most OPEN_MAX transactions are held open here (LMDB can't use pages again that one may still read), each
+           until its owner closes it, which has to bound its time.
+Called by: the node, for kvstore/api/rest/backup.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+
+from kvstore.base.errors import ERRORS, Code, DamagedRecord, Forbidden, NotFound, Overloaded, StaleRoute, Unavailable
+from kvstore.base.ids import SYSTEM_KEYSPACE
+from kvstore.base.shards import ShardDescriptor, keyspace_prefix, keyspace_range
+from kvstore.base.stream import LINEARIZABLE, Refused, Results
+from kvstore.host.driver import HostDriver
+from kvstore.replica.replica import Replica
+from kvstore.replica.requests import ReadRequest, ReplyTo
+from kvstore.state.shard_meta import ShardMeta, decode_meta
+from kvstore.storage.protocol import ShardImage, SnapshotReader
+
+OPEN_MAX = 4
+BARRIER_MS = 5_000
+FLUSH_SECONDS_MAX = 30.0
+
+
+@dataclass(frozen=True, slots=True)
+class _Opened:
+    reader: SnapshotReader
+    meta: ShardMeta
+
+
+class ShardBackup:
+    """One moment of [start, end), full keys, of a shard. Close it."""
+
+    def __init__(self, owner: ShardBackups, replica: Replica, opened: _Opened) -> None:
+        self._owner = owner
+        self._replica = replica
+        self._reader = opened.reader
+        self.descriptor: ShardDescriptor = opened.meta.descriptor
+        self.revision = opened.meta.revision
+        self.stamp = opened.meta.stamp
+        self.start = opened.reader.header.start
+        self.end = opened.reader.header.end
+        self.image: ShardImage = opened.reader.header.image
+
+    def chunk(self, number: int) -> bytes | None:
+        """See SnapshotReader. Raises SnapshotLost, and DamagedRecord after the replica was stopped for it."""
+        try:
+            return self._reader.chunk(number)
+        except DamagedRecord as error:
+            self._owner.stop(self._replica, error)
+            raise
+
+    def close(self) -> None:
+        self._reader.close()
+        self._owner.closed()
+
+
+class ShardBackups:
+    """Those that are open at one node."""
+
+    def __init__(self, host: HostDriver) -> None:
+        self._host = host
+        self.open_count = 0
+
+    async def open(self, shard: int, start: bytes, end: bytes) -> ShardBackup:
+        """Of the user's keys from `start`, which must lie in the shard, to `end` (b"" = all) or the shard's end.
+        Raises KVError."""
+        if self.open_count >= OPEN_MAX:
+            raise Overloaded(f"{OPEN_MAX} backups of shards are under way at this node")
+        self.open_count += 1
+        try:
+            replica = self._replica(shard)
+            barrier = await self._barrier(replica)
+            opened = await self._flushed(replica, barrier, start, end)
+        except BaseException:
+            self.open_count -= 1
+            raise
+        return ShardBackup(self, replica, opened)
+
+    def closed(self) -> None:
+        self.open_count -= 1
+
+    def stop(self, replica: Replica, error: DamagedRecord) -> None:
+        """With this state nobody should be served any more: let it be made anew from a sound one."""
+        if self._lives(replica):
+            replica.rot(error)
+            self._host.mark(replica)
+
+    def _replica(self, shard: int) -> Replica:
+        replica = self._host.core.replicas.get(shard)
+        if replica is None or replica.state is None:
+            raise NotFound(f"no replica of shard {shard} is here")
+        if replica.state.descriptor.keyspace == SYSTEM_KEYSPACE:
+            raise Forbidden("the system keyspace is the store's own")
+        return replica
+
+    def _lives(self, replica: Replica) -> bool:
+        return self._host.core.replicas.get(replica.group) is replica and not replica.failed
+
+    async def _barrier(self, replica: Replica) -> int:
+        """An applied index that is at least what was committed when this was asked for."""
+        state = replica.state
+        if not self._lives(replica) or state is None:
+            raise Unavailable("the replica is not to be used at the moment")
+
+        version = state.descriptor.version
+
+        def stage(reply: ReplyTo) -> ReadRequest:
+            request = ReadRequest(
+                frame_id=0,
+                reply=reply,
+                deadline_ms=replica.deadline(BARRIER_MS),
+                version=version,
+                max_staleness_ms=LINEARIZABLE,
+                operations=(),
+            )
+            if not replica.reads.add(request):
+                raise Overloaded("too many reads wait")
+            return request
+
+        answer = await self._host.answer_of(replica, stage)
+        if isinstance(answer, Refused):
+            if answer.code == Code.NOT_LEADER:  # need not lead, but must know who does
+                raise Unavailable(f"this replica can't tell what is committed: {answer.message}")
+            raise ERRORS[Code(answer.code)](answer.message, detail=answer.routes)
+        assert isinstance(answer, Results)
+        return 0 if replica.state is None else replica.state.applied_index
+
+    async def _flushed(self, replica: Replica, barrier: int, start: bytes, end: bytes) -> _Opened:
+        opened: list[_Opened] = []
+
+        def reached() -> bool:
+            if not self._lives(replica) or replica.installing:
+                raise Unavailable("the replica went away")
+            one = self._open_at(replica, barrier, start, end)
+            if one is None:
+                self._host.environment.flush_wanted = True
+                return False
+            opened.append(one)
+            return True
+
+        try:
+            async with asyncio.timeout(FLUSH_SECONDS_MAX):
+                await self._host.until(reached)
+        except TimeoutError:
+            raise Unavailable(f"no flush within {FLUSH_SECONDS_MAX:g} s: is the disk too slow?") from None
+        return opened[0]
+
+    def _open_at(self, replica: Replica, barrier: int, start: bytes, end: bytes) -> _Opened | None:
+        """None: not flushed so far yet, or a flush ends just now. Raises StaleRoute."""
+        store = self._host.environment.state_store
+        image = store.shards().get(replica.group)
+        if image is None or image.applied_index < barrier:
+            return None
+        meta = decode_meta(image.meta)
+        descriptor = meta.descriptor
+        low = keyspace_prefix(descriptor.keyspace) + start
+        high = keyspace_prefix(descriptor.keyspace) + end if end else keyspace_range(descriptor.keyspace)[1]
+        if not descriptor.covers(low) or low >= high:
+            raise StaleRoute("the range is not, or not any more, this shard's")
+        reader = store.open_snapshot(replica.group, low, min(high, descriptor.end), sessions=False)
+        return None if reader is None else _Opened(reader, meta)

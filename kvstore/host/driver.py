@@ -1,0 +1,467 @@
+"""The one loop that drives all replicas of a node: timers, the pump, the disk's answers, the network's messages.
+
+A turn: everything that arrived marks replicas dirty and schedules one pump; the pump sends messages, hands one
+transaction to the log thread, and then applies what is committed while disk and peers work.
+
+Invariant: at most one pump is scheduled at a time, and it never runs inside a handler.
+Invariant: two ticks of a replica are never closer than tick_ms, however late the loop runs (a lease promise counts
+           ticks as time that has really passed).
+Called by: kvstore/node/node.py.   Read first: host_core.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import AsyncIterator, Callable
+
+from kvstore.base.errors import DamagedRecord, NotLeader, Unavailable
+from kvstore.host.campaign_scheduler import CAMPAIGNS_PER_STEP, STEP_MS, Campaign, Haste, Reason
+from kvstore.host.commit_piggyback import DELAY_SECONDS
+from kvstore.host.core import HostCore, Persisted, removal_linger_ms
+from kvstore.host.fail_stop import Whole
+from kvstore.host.flush import Flusher
+from kvstore.host.lifecycle import Lifecycle
+from kvstore.host.outbox import Outbox
+from kvstore.host.read_rounds import ASK_ALL_MS
+from kvstore.host.slow_disk import SlowDisk
+from kvstore.host.snapshots import Snapshots
+from kvstore.replica.environment import Environment
+from kvstore.replica.replica import Replica
+from kvstore.replica.requests import Answer, ReplyTo, Request, answered
+from kvstore.transport.protocol import GroupMessage, PeerTransport
+from raft import Role
+
+logger = logging.getLogger(__name__)
+
+TRANSFER_SECONDS_MAX = 3.0
+
+
+class HostDriver:
+    """Runs a HostCore on the current event loop. It is the node's PeerHandler."""
+
+    def __init__(self, environment: Environment, *, on_fatal: Callable[[BaseException], None]) -> None:
+        self.environment = environment
+        self.core = HostCore(environment)
+        self.lifecycle = Lifecycle(self.core, environment)
+        self.flusher = Flusher(self.core, environment, self.lifecycle.absorptions)
+        self.snapshots = Snapshots(self.core, environment, self.lifecycle, self.flusher, self.schedule_pump)
+        self._slow_disk = SlowDisk(self.core, environment)
+        self.on_fatal = on_fatal
+        self.on_leads_anew: Callable[[], None] = lambda: None  # what is led here has changed
+        self.on_routes_anew: Callable[[], None] = lambda: None  # `core.routes_anew` holds something
+        self.on_frozen: Callable[[], None] = lambda: None  # in each turn in which `core.frozen` holds something
+        self.on_neighbours_anew: Callable[[], None] = lambda: None  # there is a node to be connected with
+        self._haste = Haste(environment.rng)
+        self._haste_handle: asyncio.TimerHandle | None = None
+        self._news_handle: asyncio.TimerHandle | None = None  # runs while commit indexes wait to be told
+        self._reads_scheduled = False
+        self._repeat_handle: asyncio.TimerHandle | None = None  # runs while rounds of reads may have to be repeated
+        self._watchers: list[asyncio.Future[None]] = []  # who waits for something that a turn may bring
+        self._loop = asyncio.get_running_loop()
+        self._whole = Whole(self._loop, self._on_broken)
+        self.after_turn = self._whole.after
+        self._pump_scheduled = False
+        self._tick_handle: asyncio.TimerHandle | None = None
+        self._tick_due = 0.0
+        self._repeat_due = 0.0
+        self._closed = False
+        self._transport: PeerTransport | None = None
+
+    # -- start and end ---------------------------------------------------------------------------------------------
+
+    def attach(self, transport: PeerTransport) -> None:
+        self._transport = transport
+        self.snapshots.transport = transport
+
+    def start(self) -> None:
+        """Load what the disk holds and begin to tick."""
+        self.lifecycle.load_all()
+        self._schedule_tick()
+        self.schedule_pump()
+
+    def campaign_if_alone(self) -> None:
+        """A group whose only voter is here need not wait for an election timeout."""
+        for replica in self.core.replicas.values():
+            if replica.raw.conf_state.voters == (replica.replica_id,) and not replica.raw.conf_state.voters_outgoing:
+                replica.raw.campaign()
+                self.core.mark(replica)
+        self.schedule_pump()
+
+    async def hand_over(self) -> None:
+        """Before a graceful stop: give every leadership away, and wait until it is taken (bounded)."""
+        handed: list[Replica] = []
+        for replica in list(self.core.replicas.values()):
+            if replica.transfer_away():
+                handed.append(replica)
+                self.core.mark(replica)
+        self.schedule_pump()
+        with contextlib.suppress(TimeoutError, Unavailable):  # Unavailable: the node ends already
+            async with asyncio.timeout(TRANSFER_SECONDS_MAX):
+                await self.until(lambda: all(map(_is_taken, handed)))
+
+    async def until(self, true: Callable[[], bool]) -> None:
+        """Wait until it holds, looking after every turn. Raises what `true` raises; Unavailable at the node's stop."""
+        while not true():
+            if self._closed:
+                raise Unavailable("the node is stopping")
+            watcher: asyncio.Future[None] = self._loop.create_future()
+            self._watchers.append(watcher)
+            await watcher
+
+    def halt(self) -> None:
+        """Do nothing any more, from this moment on (a crash, as far as others can tell)."""
+        self._closed = True
+        self._wake_watchers()
+        for handle in (self._tick_handle, self._haste_handle, self._news_handle, self._repeat_handle):
+            if handle is not None:
+                handle.cancel()
+
+    async def close(self) -> None:
+        """Stop ticking and pumping. Requests that wait are answered. The stores are closed by who opened them."""
+        self.halt()
+        await self.snapshots.close()
+        for replica in self.core.replicas.values():
+            replica.stop("the node is stopping")
+
+    def _on_broken(self, error: BaseException) -> None:
+        self.halt()
+        self.on_fatal(error)
+
+    def _wake_watchers(self) -> None:
+        watchers, self._watchers = self._watchers, []
+        for watcher in watchers:
+            if not watcher.done():
+                watcher.set_result(None)
+
+    # -- the pump --------------------------------------------------------------------------------------------------
+
+    def schedule_pump(self) -> None:
+        if not self._pump_scheduled and not self._closed:
+            self._pump_scheduled = True
+            self._loop.call_soon(self._pump)
+
+    def mark(self, replica: Replica) -> None:
+        """The replica has something to do."""
+        self.core.mark(replica)
+        self.schedule_pump()
+
+    def mark_reading(self, replica: Replica) -> None:
+        """Reads wait at the replica: a round begins with `begin_reads`."""
+        self.core.read_rounds.want(replica)
+
+    def begin_reads(self) -> None:
+        """Now."""
+        if self.core.read_rounds.due and not self._closed:
+            with self._whole:
+                self._read_on()
+
+    def begin_reads_soon(self) -> None:
+        """When all that this turn brings have come."""
+        if not self._reads_scheduled and not self._closed:
+            self._reads_scheduled = True
+            self._loop.call_soon(self._on_reads)
+
+    def track(self, request: Request) -> None:
+        """Bound the request's stay by its deadline."""
+        self.core.deadlines.add(request)
+
+    async def answer_of(self, replica: Replica, stage: Callable[[ReplyTo], Request | None]) -> Answer:
+        """Stage a request at the replica and wait for its answer."""
+
+        def ask(reply: ReplyTo) -> None:
+            request = stage(reply)
+            if request is not None:
+                self.track(request)
+                self.mark(replica)
+
+        return await answered(ask)
+
+    def _pump(self) -> None:
+        self._pump_scheduled = False
+        if self._closed:
+            return
+        with self._whole:
+            self._turn()
+
+    def _turn(self) -> None:
+        effects = self.core.pump()
+        self._send(effects.outbox)
+        if effects.writes:
+            persisted = effects.persisted
+            self.environment.log_store.submit(effects.writes, lambda: self._on_durable(persisted))
+        for node, group, replica_id in effects.removed:
+            assert self._transport is not None
+            self._transport.send_removed(node, group, replica_id)
+        self.core.apply(effects)
+        if self.core.news and self._news_handle is None:
+            self._news_handle = self._loop.call_later(DELAY_SECONDS, self._tell_news)
+        self._bear()
+        for replica, message in effects.snapshots:
+            self.snapshots.send(replica, message)
+        self._admit_strangers()
+        self._rebuild_rotten()
+        leaders, self.core.leaders = self.core.leaders, {}
+        for group, term in leaders.items():
+            self.snapshots.on_leader(group, term)
+        if self.core.leads_anew:
+            self.core.leads_anew = False
+            self.on_leads_anew()
+        if self.core.routes_anew:
+            self.on_routes_anew()
+        if self.core.frozen:
+            self.on_frozen()
+        if self.core.neighbours.anew:
+            self.on_neighbours_anew()
+        self._read_on()
+        self._wake_watchers()
+
+    def _on_reads(self) -> None:
+        self._reads_scheduled = False
+        self.begin_reads()
+
+    def _read_on(self) -> None:
+        """Begin the rounds that are due, and send what waits for no pump."""
+        core = self.core
+        if core.read_rounds.due:
+            core.reader.begin()
+            self._arm_repeat()
+        if core.outbox:
+            outbox, core.outbox = core.outbox, {}
+            self._send(outbox)
+        if core.has_work:
+            self.schedule_pump()
+
+    def _arm_repeat(self) -> None:
+        """One timer at most, or there were twice as many with each turn of a leader that has no majority."""
+        if self._repeat_handle is not None or not self.core.read_rounds.any_under_way:
+            return
+        self._repeat_due = self._loop.time() + self.core.read_rounds.answer_time.late_ms / 1_000
+        self._repeat_handle = self._loop.call_at(self._repeat_due, self._repeat_reads)
+
+    def _repeat_reads(self) -> None:
+        self._repeat_handle = None
+        if self._closed:
+            return
+        # A loop that is late itself may find the answers there, unread.
+        if self._loop.time() - self._repeat_due < ASK_ALL_MS / 1_000:
+            with self._whole:
+                self.core.reader.repeat()
+                self._read_on()
+        self._arm_repeat()
+
+    def _tell_news(self) -> None:
+        self._news_handle = None
+        if self._closed:
+            return
+        with self._whole:
+            self.core.tell_news()
+        self.schedule_pump()
+
+    def _bear(self) -> None:
+        """Make the children of the splits that were applied in this turn."""
+        births, self.environment.births = self.environment.births, []
+        for birth in births:
+            try:
+                child = self.lifecycle.births.bear(birth, self.mark)
+            except AssertionError as error:  # it would be so again on the next start: as with a failure to apply
+                logger.exception("group %d: the child of its split can't be made", birth.parent.group)
+                birth.parent.fail(f"split at {birth.index}: {error!r}")
+                continue
+            if child is not None and child.raw.role == Role.CANDIDATE:
+                self._haste.on_undecided(Campaign(child.group, Reason.EVIDENCE), now=self._loop.time())
+        if births:
+            self._schedule_haste(0.0)
+
+    def _on_durable(self, persisted: list[Persisted]) -> None:
+        if self._closed:
+            return
+        with self._whole:
+            self._send(self.core.on_durable(persisted))
+        self.schedule_pump()
+
+    def _send(self, outbox: Outbox) -> None:
+        transport = self._transport
+        if transport is None:
+            return
+        metrics = self.environment.metrics
+        for node, messages in outbox.items():
+            if transport.send(node, messages, at_once=True):
+                metrics.raft_messages_sent += len(messages)
+            else:
+                metrics.raft_messages_dropped += len(messages)
+
+    def _admit_strangers(self) -> None:
+        strangers, self.core.strangers = self.core.strangers, []
+        for node, envelope in strangers:
+            self.lifecycle.births.on_stranger(node, envelope)
+
+    def _destroy_removed(self, now_ms: int) -> None:
+        """Not at once, see `removal_linger_ms`; and none under which a snapshot is being written."""
+        linger_ms = removal_linger_ms(self.environment.config)
+        over = [
+            replica
+            for replica in self.core.removed.values()
+            if replica.removed
+            and not (replica.is_leader or replica.installing)
+            and now_ms - replica.removed_at_ms >= linger_ms
+        ]
+        for replica in over:
+            if self.lifecycle.is_needed_by_replay(replica.group):
+                continue
+            shard = replica.state.descriptor if replica.state is not None else None
+            if shard is None or not self.lifecycle.is_flushed_first([replica], shard.start, shard.end):
+                self.lifecycle.destroy(replica)
+
+    def _rebuild_rotten(self) -> None:
+        curable, self.core.curable = self.core.curable, []
+        for replica in curable:
+            if self.core.replicas.get(replica.group) is replica:
+                self.lifecycle.rebuild(replica)
+
+    # -- time ------------------------------------------------------------------------------------------------------
+
+    def _schedule_tick(self) -> None:
+        delay = self.environment.config.tick_ms / 1_000
+        self._tick_due = self.environment.clock.perf() + delay
+        self._tick_handle = self._loop.call_later(delay, self._tick)
+
+    def _tick(self) -> None:
+        if self._closed:
+            return
+        self.environment.metrics.loop_stall_seconds.observe(max(0.0, self.environment.clock.perf() - self._tick_due))
+        now_ms = self.environment.clock.boot_ms()
+        heard = self._transport.heard if self._transport is not None else _nothing_heard
+        with self._whole:
+            silent = self.core.tick(now_ms, heard)
+            self.flusher.tick(now_ms)
+            self._slow_disk.tick(now_ms)
+            self._destroy_removed(now_ms)
+            if not self.flusher.under_way:
+                self.lifecycle.births.delete_unwanted()
+        for node in silent:
+            logger.info("nothing is heard from %s", self._name(node))
+        self._schedule_tick()  # counted from now: a late tick is not made up for
+        self.schedule_pump()
+
+    # -- the network (PeerHandler) ---------------------------------------------------------------------------------
+
+    def on_messages(self, node: str, messages: list[GroupMessage]) -> None:
+        if self._closed:
+            return
+        core = self.core
+        with self._whole:
+            core.on_messages(node, messages)
+            self._read_on()
+        if core.strangers or core.removed_notices or core.curable or core.leaders:
+            self.schedule_pump()
+
+    def on_removed(self, node: str, group: int, replica_id: int) -> None:
+        """A replica id is no member any more, for good: a peer has buried the one that we wrote to (Raft's own answer,
+        none, is enough for safety), or has applied the removal of ours, which was not listening then."""
+        replica = self.core.replicas.get(group)
+        if self._closed or replica is None or replica.replica_id != replica_id:
+            logger.info("group %d: replica %d is gone from node %s", group, replica_id, node)
+            if replica is not None:
+                replica.peers_gone = True
+        elif not replica.removed:
+            logger.info("group %d: %s says that replica %d was removed", group, self._name(node), replica_id)
+            replica.on_removed()
+            self.mark(replica)
+
+    def on_peer_up(self, node: str, boot: str, wall_ms: int) -> None:
+        logger.info("connected with %s", self._name(node))
+        self.environment.cluster_time.on_told(node, wall_ms)
+        if self._closed:
+            return
+        with self._whole:
+            orphans = self.core.peer_up(node, boot)
+            founded = self.core.founded()
+        self._haste.on_founded(founded, now=self._loop.time())
+        self._hasten_later(orphans, node)
+
+    def on_peer_gone(self, node: str) -> None:
+        if self._closed:
+            return
+        with self._whole:
+            orphans = self.core.peer_gone(node)
+        self._hasten_later(orphans, node)
+
+    def _hasten_later(self, orphans: list[tuple[int, int]], node: str) -> None:
+        if orphans:
+            logger.info("%s, which leads %d groups, is gone", self._name(node), len(orphans))
+            self._haste.on_evidence(orphans, now=self._loop.time())
+        self._schedule_haste(0.0)
+        self.schedule_pump()
+
+    def _schedule_haste(self, seconds_min: float) -> None:
+        due = self._haste.next_due
+        if self._haste_handle is not None:
+            self._haste_handle.cancel()
+            self._haste_handle = None
+        if due is not None:
+            self._haste_handle = self._loop.call_at(max(due, self._loop.time() + seconds_min), self._hasten)
+
+    def _hasten(self) -> None:
+        """Begin some of the campaigns that are due."""
+        if self._closed:
+            return
+        now = self._loop.time()
+        begun = 0
+        with self._whole:
+            while begun < CAMPAIGNS_PER_STEP and self.core.turns.has_room:
+                campaign = self._haste.pop_due(now)
+                if campaign is None:
+                    break
+                if self.core.hasten(campaign):
+                    begun += 1
+                    self._haste.on_undecided(campaign, now=now)
+        self._schedule_haste(STEP_MS / 1_000)
+        self.schedule_pump()
+
+    async def on_snapshot(self, node: str, header: bytes, chunks: AsyncIterator[tuple[int, bytes]]) -> None:
+        await self.snapshots.receive(node, header, chunks)
+
+    def snapshot_resume_at(self, node: str, header: bytes) -> int:
+        return self.snapshots.resume_at(header)
+
+    def _name(self, node: str) -> str:
+        place = self.environment.address_of(node)
+        return place.name if place is not None else node
+
+    def on_damage(self, error: DamagedRecord) -> None:
+        """Somebody who looked into a shard's data came upon damage: its replica stops, and is made anew once another
+        one leads. Raises the error if it is in nobody's data."""
+        for replica in self.core.replicas.values():
+            state = replica.state
+            if state is not None and error.data_key is not None and state.descriptor.covers(error.data_key):
+                replica.rot(error)
+                self.mark(replica)
+                return
+        raise error
+
+    # -- what there is ---------------------------------------------------------------------------------------------
+
+    def leads(self, group: int) -> bool:
+        replica = self.core.replicas.get(group)
+        return replica is not None and replica.is_leader
+
+    def led(self, group: int) -> Replica:
+        """Its replica, which leads and has a state. Raises NotLeader."""
+        replica = self.core.replicas.get(group)
+        if replica is None or not replica.is_leader or replica.state is None:
+            raise NotLeader(f"this node does not lead shard {group}")
+        return replica
+
+
+def _nothing_heard(_node: str) -> int:
+    return 0
+
+
+def _is_taken(handed: Replica) -> bool:
+    """Whether the leadership that was handed over has been taken, or was kept. To have stepped down is not enough: the
+    successor may need the vote of this very replica."""
+    if handed.is_leader:
+        return not handed.raw.status().transfer_target
+    return bool(handed.failed or handed.removed or handed.raw.leader_id)

@@ -1,0 +1,208 @@
+"""When applied state goes to disk, and when the log behind it may go.
+
+A flush is a consistent cut: the tables of all shards are frozen in one step, with every changed shard's image at its
+applied index. It is written only once the local log holds all that it contains, which a barrier in the log thread's
+queue tells (applying runs ahead of the local disk).
+
+What a shard remembers of its clients, up to 200,000 answers, is frozen with the rest and encoded by the state's thread
+while it writes.
+
+Invariant: one flush at a time.
+Invariant: both halves of a split are in the same flush, the first one after it; so are a shard that has taken its
+           neighbour in, and the end of that neighbour.
+Invariant: the log is compacted only up to a flushed index, and not past what the receiver of a snapshot needs, unless
+           it has grown longer than the data themselves, and than SNAPSHOT_LOG_KEEP_BYTES.
+Called by: host_driver.
+"""
+
+from __future__ import annotations
+
+import logging
+from bisect import bisect_left
+from collections.abc import Mapping
+
+from kvstore.base.errors import DamagedRecord
+from kvstore.base.limits import (
+    LOG_KEEP_BYTES,
+    MEMTABLE_BYTES_MAX,
+    MEMTABLE_COMMANDS_MAX,
+    MIB,
+    SNAPSHOT_LOG_KEEP_BYTES,
+)
+from kvstore.host.core import HostCore
+from kvstore.host.merge_apply import Absorptions
+from kvstore.replica.environment import Environment
+from kvstore.replica.membership import image_conf_state
+from kvstore.replica.replica import Replica
+from kvstore.state.shard import ShardState
+from kvstore.storage.protocol import LogWrite, ShardChange
+from raft import SnapshotMeta
+
+logger = logging.getLogger(__name__)
+
+FLUSH_BYTES = MEMTABLE_BYTES_MAX // 2
+FLUSH_COMMANDS = MEMTABLE_COMMANDS_MAX // 2
+TRIMMED_LOG_BYTES = MIB  # replaces LOG_KEEP_BYTES when disk space is reclaimed
+PUT_OFF_INTERVALS = 5
+"""By so many flush intervals a flush comes later that will write less for it: changed keys lie anywhere, and each page
+of 4 KiB is written once, however many of them are on it."""
+LOOK_MS = 1_000
+GROWTH_FRACTION = 256
+"""It waits only as long as this part of what there is comes within LOOK_MS. When writes cease, the time to flush is
+now, while nobody needs the machine."""
+
+
+class Flusher:
+    """Flushes and compacts for one host."""
+
+    def __init__(self, core: HostCore, environment: Environment, absorptions: Absorptions) -> None:
+        self.core = core
+        self.absorptions = absorptions
+        self.environment = environment
+        self.under_way = False
+        self.pins: dict[int, list[int]] = {}  # group -> indexes behind which receivers of snapshots need the log
+        self._next_ms = environment.clock.boot_ms() + environment.config.flush_interval_ms
+        self._look_ms = 0  # when it is looked next at how the tables grow
+        self._looked_at = 0  # changes that they held then
+
+    def tick(self, now_ms: int) -> None:
+        """Flush when the tables are large, or now and then when there is anything."""
+        if self.under_way:
+            return
+        environment = self.environment
+        if self._is_due(now_ms):
+            self._next_ms = now_ms + environment.config.flush_interval_ms
+            environment.flush_wanted = False  # who has to wait all the same will say so again
+            self.begin()
+
+    def _is_due(self, now_ms: int) -> bool:
+        environment = self.environment
+        store = environment.state_store
+        if environment.flush_wanted or store.table_bytes > FLUSH_BYTES or store.table_commands > FLUSH_COMMANDS:
+            return True
+        late_ms = now_ms - self._next_ms
+        if late_ms < 0:
+            return False
+        put_off_ms = PUT_OFF_INTERVALS * environment.config.flush_interval_ms
+        return late_ms >= put_off_ms or not store.shares_pages or self._writes_cease(now_ms, store.table_commands)
+
+    def _writes_cease(self, now_ms: int, changes: int) -> bool:
+        if now_ms < self._look_ms:
+            return False
+        grown, self._looked_at = changes - self._looked_at, changes
+        is_recent = now_ms < self._look_ms + LOOK_MS  # else the last look was before the last flush
+        self._look_ms = now_ms + LOOK_MS
+        return is_recent and grown < changes // GROWTH_FRACTION
+
+    def begin(self) -> bool:
+        """Start a flush of everything that changed; False when there is nothing or one is under way."""
+        environment = self.environment
+        store = environment.state_store
+        changed = [
+            replica
+            for replica in self.core.replicas.values()
+            if replica.state is not None and not replica.installing and replica.state.dirty
+        ]
+        nothing = not changed and not self.absorptions.to_drop()
+        if self.under_way or store.flushing or nothing:
+            return False
+        self.under_way = True
+        began = environment.clock.perf()
+        store.freeze()
+        states = {replica.group: replica.state for replica in changed if replica.state is not None}
+        changes = {group: state.change() for group, state in states.items()}
+        drop = self.absorptions.to_drop()
+
+        def written() -> None:
+            environment.metrics.flush_seconds.observe(environment.clock.perf() - began)
+            self.under_way = False
+            self.absorptions.on_flushed(drop)
+            self._take_findings(states, changes)
+            self._on_flushed(changed, changes)
+
+        # The barrier: what was applied was submitted to the log before, so it is durable when this runs.
+        environment.log_store.submit([], lambda: store.write_frozen(changes, written, drop=drop))
+        return True
+
+    def _take_findings(self, states: Mapping[int, ShardState], changes: Mapping[int, ShardChange]) -> None:
+        """What only the flush has found out: by how much the shards have grown, and damage where they were to."""
+        store = self.environment.state_store
+        flushed = store.shards()
+        for group, state in states.items():
+            before, after = changes[group].image, flushed.get(group)
+            if after is not None and after.applied_index == before.applied_index:
+                state.grow((after.data_bytes or 0) - (before.data_bytes or 0))
+        for key in store.take_damaged():
+            for replica in self.core.replicas.values():
+                if replica.state is not None and replica.state.descriptor.covers(key):
+                    replica.rot(DamagedRecord(f"the data record {key!r} does not match its checksum", data_key=key))
+                    self.core.mark(replica)
+
+    def _on_flushed(self, replicas: list[Replica], changes: dict[int, ShardChange]) -> None:
+        writes = []
+        for replica in replicas:
+            if self.core.replicas.get(replica.group) is not replica or replica.state is None:
+                continue
+            image = changes[replica.group].image
+            known = replica.log.snapshot()
+            if known is not None and known.index >= image.applied_index:
+                continue  # a snapshot was installed meanwhile; the store has left this image out
+            replica.log.set_snapshot(SnapshotMeta(image.applied_index, image.applied_term, image_conf_state(image)))
+            compact_to = self._compact_to(replica, image.applied_index)
+            if compact_to >= replica.log.first_index() and self._may_begin_behind(replica, compact_to):
+                writes.append(LogWrite(group=replica.group, compact_to=compact_to))
+        if writes:
+            self.environment.log_store.submit(writes, lambda: None)
+
+    def trim_logs(self) -> None:
+        """Compact every log to a short tail. The usual tails add up, and still hold the values of deleted keys."""
+        writes = []
+        for group, image in self.environment.state_store.shards().items():
+            replica = self.core.replicas.get(group)
+            if replica is None or replica.state is None or replica.installing or replica.failed:
+                continue
+            compact_to = self._compact_to(replica, min(image.applied_index, replica.log.last_index()), trim=True)
+            if compact_to >= replica.log.first_index() and self._may_begin_behind(replica, compact_to):
+                writes.append(LogWrite(group=replica.group, compact_to=compact_to))
+        if writes:
+            self.environment.log_store.submit(writes, lambda: None)
+
+    def _compact_to(self, replica: Replica, flushed: int, *, trim: bool = False) -> int:
+        """Keep a tail for followers that are a little behind; beyond it they get a snapshot. What is written while that
+        is sent grows with the data: with a fixed bound, a large shard's would never be new enough."""
+        log, state = replica.log, replica.state
+        assert state is not None
+        behind = log.bytes_behind(flushed)
+        keep_bytes = TRIMMED_LOG_BYTES if trim else LOG_KEEP_BYTES
+        if behind <= keep_bytes:
+            return 0
+        entries = flushed - log.first_index() + 1
+        kept = entries * (keep_bytes // 2) // behind
+        compact_to = flushed - kept
+        if trim:  # the estimate above assumes entries of equal size
+            compact_to = bisect_left(range(flushed), behind - keep_bytes, key=log.bytes_behind)
+        pins = self.pins.get(replica.group)
+        if pins and behind <= max(SNAPSHOT_LOG_KEEP_BYTES, state.data_bytes):
+            compact_to = min(compact_to, min(pins))
+        return compact_to
+
+    def _may_begin_behind(self, replica: Replica, index: int) -> bool:
+        """The log keeps the term of the entry that it begins behind. If that one is damaged, which does no harm to what
+        is flushed, the next flush chooses another."""
+        try:
+            replica.log.term(index)
+        except DamagedRecord as error:
+            self.environment.metrics.damaged_records += 1
+            logger.warning("group %d: the log is not compacted to %d: %s", replica.group, index, error)
+            return False
+        return True
+
+    def pin(self, group: int, index: int) -> None:
+        """A snapshot at `index` is under way: its receiver needs what comes behind it, until `unpin`."""
+        self.pins.setdefault(group, []).append(index)
+
+    def unpin(self, group: int, index: int) -> None:
+        pins = self.pins[group]
+        pins.remove(index)
+        if not pins:
+            del self.pins[group]

@@ -1,0 +1,6 @@
+"""The composition root: builds one node from all the other packages."""
+
+from kvstore.base.config import NodeConfig
+from kvstore.node.node import Node, NodeServer, NodeStores, NodeTransport
+
+__all__ = ["Node", "NodeConfig", "NodeServer", "NodeStores", "NodeTransport"]

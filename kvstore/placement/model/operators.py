@@ -1,0 +1,203 @@
+"""What is to be done about one shard: a plan of steps, and the operator that is a plan being carried out.
+
+A step is done when the *observed* shard shows it, whoever did it, and never because a request was answered: the
+answer may be lost, and the placement driver may be another one by then.
+
+Invariant: the steps of a plan, done in order, lead from the observed shard to `placement`.
+Invariant: an operator that has ended never changes again.
+
+A driver remembers hundreds of operators, so Python's collector of cycles is to pass them by (`gc=False`).
+"""
+
+from __future__ import annotations
+
+from enum import StrEnum
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+if TYPE_CHECKING:
+    from kvstore.placement.model.view import ShardView, View
+
+
+class StepKind(StrEnum):
+    ADD_LEARNER = "add learner"
+    PROMOTE = "promote"  # the learner, once it has caught up
+    SWAP = "swap"  # promote the learner and remove another voter, in one joint change
+    REMOVE = "remove"
+    TRANSFER = "transfer leader"
+    SPLIT = "split"
+    MERGE = "merge"  # into its left neighbour; then the shard is over
+
+
+STEP_SECONDS_MAX = {
+    StepKind.ADD_LEARNER: 60.0,
+    StepKind.PROMOTE: 1_800.0,  # a snapshot of a large shard at the rate limit, behind others
+    StepKind.SWAP: 1_800.0,
+    StepKind.REMOVE: 60.0,
+    StepKind.TRANSFER: 30.0,
+    StepKind.SPLIT: 60.0,
+    StepKind.MERGE: 60.0,
+}
+
+
+class Kind(StrEnum):
+    """Which scheduler wants it; earlier ones matter more."""
+
+    REPAIR = "repair"
+    DRAIN = "drain"
+    SPREAD = "spread"
+    SPLIT = "split"
+    SPLIT_LOAD = "split by load"
+    SCATTER = "scatter"
+    MERGE = "merge"
+    REPLICAS = "balance replicas"
+    LEADERS = "balance leaders"
+    LOAD = "balance load"
+
+
+class Step(msgspec.Struct, frozen=True, gc=False):
+    """`node`: whom it concerns (the newcomer of a swap); `other`: the voter that a swap removes; `target`: the shard
+    that takes this one in."""
+
+    kind: StepKind
+    node: str = ""
+    other: str = ""
+    target: int = 0
+
+    def is_done(self, shard: ShardView, plan: Plan) -> bool:
+        kind = self.kind
+        if kind == StepKind.ADD_LEARNER:
+            return self.node in shard.nodes
+        if kind == StepKind.PROMOTE:
+            return self.node in shard.voters and not shard.joint
+        if kind == StepKind.SWAP:
+            return self.node in shard.voters and self.other not in shard.nodes and not shard.joint
+        if kind == StepKind.REMOVE:
+            return self.node not in shard.nodes and not shard.joint
+        if kind == StepKind.TRANSFER:
+            return shard.leader == self.node
+        if kind == StepKind.MERGE:
+            return False  # then there is no shard to be seen
+        assert kind == StepKind.SPLIT
+        return shard.version > plan.version
+
+    def nodes_after(self, nodes: frozenset[str]) -> frozenset[str]:
+        """Where the shard has replicas once it is done."""
+        kind = self.kind
+        if kind == StepKind.ADD_LEARNER:
+            return nodes | {self.node}
+        if kind == StepKind.SWAP:
+            return nodes - {self.other}
+        if kind == StepKind.REMOVE:
+            return nodes - {self.node}
+        return nodes
+
+
+class Placement(msgspec.Struct, frozen=True, gc=False):
+    """Where a shard's replicas and its leader are, by node id."""
+
+    nodes: tuple[str, ...]
+    leader: str | None
+
+
+class Plan(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+    """Made by a scheduler from the view; `version` and `conf` are those of the shard that it saw."""
+
+    kind: Kind
+    shard: int
+    version: int
+    conf: int
+    steps: tuple[Step, ...]
+    placement: Placement  # once it is done
+    sender: str | None  # the node that leads the shard and sends the snapshot
+    reason: str
+
+    @property
+    def receivers(self) -> tuple[str, ...]:
+        return tuple(step.node for step in self.steps if step.kind == StepKind.ADD_LEARNER)
+
+    @property
+    def target(self) -> int:
+        """The shard that takes this one in at the end; 0 = none does."""
+        return self.steps[-1].target
+
+    @property
+    def only_transfers(self) -> bool:
+        return all(step.kind == StepKind.TRANSFER for step in self.steps)
+
+
+class State(StrEnum):
+    RUNNING = "running"
+    DONE = "done"
+    FAILED = "failed"
+    CANCELLED = "cancelled"
+
+
+class Operator(msgspec.Struct, gc=False):
+    """A plan under way. Times are seconds on the driver's clock."""
+
+    id: int
+    plan: Plan
+    began: float
+    nodes: frozenset[str] = frozenset()  # that have replicas before the step under way, by what was done so far
+    state: State = State.RUNNING
+    done_steps: int = 0
+    step_began: float = 0.0
+    ended: float = 0.0
+    error: str = ""  # why it failed, or what the last attempt at its step was refused with
+    history: list[tuple[float, str]] = []
+
+    @property
+    def step(self) -> Step | None:
+        """The one to be done now."""
+        return self.plan.steps[self.done_steps] if self.state == State.RUNNING else None
+
+    def observe(self, shard: ShardView, now: float) -> bool:
+        """Go on past every step that the shard shows to be done; returns whether any was."""
+        before = self.done_steps
+        while self.state == State.RUNNING and self.plan.steps[self.done_steps].is_done(shard, self.plan):
+            self.nodes = self.plan.steps[self.done_steps].nodes_after(self.nodes)
+            self.history.append((now, f"{self.plan.steps[self.done_steps].kind} done"))
+            self.done_steps += 1
+            self.step_began, self.error = now, ""
+            if self.done_steps == len(self.plan.steps):
+                self.end(State.DONE, now)
+        return self.done_steps > before
+
+    def is_overtaken(self, shard: ShardView) -> bool:
+        """Whether somebody else has changed the replicas: what was decided about other ones may do harm now."""
+        step = self.step
+        return step is not None and frozenset(shard.nodes) not in (self.nodes, step.nodes_after(self.nodes))
+
+    def end(self, state: State, now: float, error: str = "") -> None:
+        assert self.state == State.RUNNING, "it has ended"
+        assert state != State.RUNNING
+        self.state, self.ended = state, now
+        self.error = error or self.error
+        self.history.append((now, f"{state}: {error}" if error else str(state)))
+
+    def told(self, view: View) -> dict[str, Any]:
+        """For people."""
+        plan = self.plan
+        end = view.now if self.state == State.RUNNING else self.ended
+        return {
+            "id": self.id,
+            "kind": plan.kind.value,
+            "shard": plan.shard,
+            "reason": plan.reason,
+            "state": self.state.value,
+            "error": self.error,
+            "seconds": round(end - self.began, 1),
+            "age_seconds": round(view.now - self.began, 1),
+            "steps": [
+                {
+                    "kind": step.kind.value,
+                    "node": view.name(step.node) if step.node else "",
+                    **({"other": view.name(step.other)} if step.other else {}),
+                    "done": number < self.done_steps,
+                }
+                for number, step in enumerate(plan.steps)
+            ],
+            "history": [{"seconds": round(at - self.began, 1), "event": event} for at, event in self.history],
+        }

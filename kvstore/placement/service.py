@@ -1,0 +1,238 @@
+"""The placement driver's office on a node: every node reports to it, and where the meta group is led it is open.
+
+Invariant: a driver serves one term of the meta group's leader here; when that ends, it is closed before anything else
+           is done. Two nodes may believe for a moment that they lead: what the older one asks for is decided by Raft
+           like everything, on the membership that it names.
+Invariant: a report that did not arrive, or was not understood, is followed by a full one.
+Called by: coordinator (round), node (report), admin/placement (driver, on_report).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+
+from msgspec.structs import replace
+
+from kvstore import __version__
+from kvstore.base.errors import KVError, NotLeader
+from kvstore.base.ids import META_SHARD
+from kvstore.base.operations import Cas
+from kvstore.base.versions import Feature
+from kvstore.host.driver import HostDriver
+from kvstore.meta.cluster_version import Upgrades, read_version
+from kvstore.meta.desired_state import Wishes, WishReader
+from kvstore.meta.keyspaces import KeyspaceRecord, read_keyspaces
+from kvstore.meta.member_status import Gossip
+from kvstore.meta.members import Records
+from kvstore.placement.driver import Actions, PlacementDriver
+from kvstore.placement.history import History
+from kvstore.placement.replica_gc import LeftBehind
+from kvstore.placement.reports import Answer, NodeReport, Reporter, pack
+from kvstore.replica.environment import Environment
+from kvstore.state.shard import ShardState
+
+logger = logging.getLogger(__name__)
+
+REPORT_SECONDS = 1.0
+UNHEARD_SECONDS = 30.0  # without a report that has arrived, before that is told; again after as long
+PAUSE_SECONDS = 0.1  # between two reports, where leaders or members change in quick succession
+IDS_A_TERM = 1_000_000  # operators' ids rise from driver to driver
+
+
+class PlacementOffice:
+    """See the module."""
+
+    def __init__(
+        self,
+        host: HostDriver,
+        environment: Environment,
+        actions: Actions,
+        *,
+        gossip: Gossip,
+        space: Callable[[], tuple[int, int]],
+        send: Callable[[str], Awaitable[Answer]],
+        set_snapshot_rate: Callable[[int], None] = lambda bytes_per_second: None,
+    ) -> None:
+        """`space`: (free, total) bytes of the disk. `send`: a packed report to the meta group's leader elsewhere, with
+        its answer; raises KVError. `set_snapshot_rate`: of this node, as the cluster's settings have it."""
+        self._host = host
+        self._environment = environment
+        self._actions = actions
+        self._gossip = gossip
+        self._send = send
+        self._set_snapshot_rate = set_snapshot_rate
+        self._reporter = Reporter(
+            environment.node,
+            host.core.replicas,
+            space,
+            disk_full=lambda: environment.disk_full,
+            disk_slow=lambda: environment.disk_slow,
+        )
+        self._left_behind = LeftBehind(host.core.replicas)
+        self._news = asyncio.Event()
+        self._wishes = WishReader()
+        self._records: list[KeyspaceRecord] = []  # as read at
+        self._read: tuple[object, int] = (None, -1)
+        self._driver: PlacementDriver | None = None
+        self._term = 0  # of the meta group, that the driver serves
+        self._upgrades = Upgrades()
+        self._upgrading: asyncio.Task[None] | None = None
+
+    # -- the driver's side -----------------------------------------------------------------------------------------
+
+    @property
+    def driver(self) -> PlacementDriver:
+        """Raises NotLeader where it is not, or not yet."""
+        if self._driver is None or not self._host.leads(META_SHARD):
+            raise NotLeader("the placement driver is not on this node")
+        return self._driver
+
+    def counts(self) -> dict[str, float]:
+        """Operators by state, for the metrics; all 0 where the driver is not."""
+        return dict(self._driver.counts()) if self._driver is not None else {}
+
+    def shard_counts(self) -> dict[str, float]:
+        """Shards by how they are, for the metrics; nothing where the driver is not."""
+        return dict(self._driver.shard_counts()) if self._driver is not None else {}
+
+    def wishes(self) -> Wishes:
+        """Of the meta group's replica here. Raises NotLeader where it is not led."""
+        replica = self._host.core.replicas.get(META_SHARD)
+        if replica is None or replica.state is None or not replica.is_leader:
+            raise NotLeader("the placement driver is not on this node")
+        return self._wishes.read(replica.state)
+
+    def _keyspaces(self) -> list[KeyspaceRecord]:
+        replica = self._host.core.replicas.get(META_SHARD)
+        if replica is None or replica.state is None:
+            return []
+        if self._read != (replica.state, replica.state.revision):
+            self._records = read_keyspaces(replica.state)
+            self._read = (replica.state, replica.state.revision)
+        return self._records
+
+    def on_report(self, report: NodeReport) -> Answer:
+        """Raises NotLeader."""
+        driver = self.driver
+        self._upgrades.hear(report.node, report.version)
+        rate = self.wishes().thresholds.snapshot_bytes_per_second
+        return Answer(driver.hear(report), driver.gone(report), self._environment.cluster_version.text, rate)
+
+    async def round(self, records: Records | None) -> None:
+        """Look, decide, act; or leave, when the meta group is led elsewhere."""
+        replica = self._host.core.replicas.get(META_SHARD)
+        term = replica.raw.term if replica is not None and replica.leads is not None else 0
+        if term != self._term:
+            await self.close()
+            if term:
+                assert replica is not None
+                assert replica.state is not None
+                history = History.read(replica.state, self._environment.clock.wall_ms)
+                first_id = term * IDS_A_TERM + 1
+                self._driver = PlacementDriver(
+                    self._actions, now=self._now(), first_id=first_id, history=history, clock=self._now
+                )
+                self._upgrades = Upgrades()
+                self._reporter.forget()
+                logger.info("this node is the placement driver, in term %d", term)
+            self._term = term  # last: what is read of the meta group may be damaged
+        if self._driver is None or records is None or not records.members:
+            return  # nobody has announced itself yet; the first one binds all founders
+        assert replica is not None
+        assert replica.state is not None
+        self._upgrade(records, replica.state)
+        silences = {view.member.node: self._gossip.now() - view.since for view in self._gossip.members()}
+        self._driver.round(
+            self._now(),
+            members=[member.record for member in records.members],
+            removed=records.removed,
+            wishes=self._possible(self.wishes()),
+            keyspaces=self._keyspaces(),
+            down=lambda node: None if self._gossip.alive(node) else silences.get(node, 0.0),
+        )
+
+    def _upgrade(self, records: Records, meta: ShardState) -> None:
+        """Write what members run, and what all of them do, where that is news."""
+        self._learn(read_version(meta))
+        writes = self._upgrades.writes(records, meta)
+        if writes and (self._upgrading is None or self._upgrading.done()):
+            self._upgrading = asyncio.get_running_loop().create_task(self._write(writes), name="versions")
+
+    async def _write(self, writes: Sequence[Cas]) -> None:
+        try:
+            await self._actions.remember(writes)
+        except KVError as error:
+            logger.debug("versions: %s", error.message)  # the next round looks again
+        else:
+            self.wake()
+
+    def _possible(self, wishes: Wishes) -> Wishes:
+        """Nothing is planned that would be refused."""
+        if self._environment.cluster_version.allows(Feature.MERGE):
+            return wishes
+        return dataclasses.replace(wishes, thresholds=replace(wishes.thresholds, merge_bytes=0))
+
+    async def close(self) -> None:
+        """Ends the driver, if there is one."""
+        driver, self._driver, self._term = self._driver, None, 0
+        upgrading, self._upgrading = self._upgrading, None
+        if upgrading is not None:
+            upgrading.cancel()
+            await asyncio.gather(upgrading, return_exceptions=True)
+        if driver is not None:
+            await driver.close()
+
+    def _now(self) -> float:
+        return self._environment.clock.boot_ms() / 1_000
+
+    # -- every node's side -----------------------------------------------------------------------------------------
+
+    def load(self, shard: int) -> tuple[int, int]:
+        """(reads, writes) a second where it is led here; (0, 0) elsewhere."""
+        return self._reporter.load(shard)
+
+    def wake(self) -> None:
+        """What is led here has changed: worth a report ahead of time."""
+        self._news.set()
+
+    async def report(self) -> None:
+        """For ever."""
+        rng = self._environment.rng
+        heard_at = self._now()
+        while True:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(REPORT_SECONDS * rng.uniform(0.8, 1.2)):
+                    await self._news.wait()
+            self._news.clear()
+            try:
+                now = self._now()
+                report = self._reporter.collect(now)
+                await self._tell(replace(report, orphans=self._left_behind.look(now), version=__version__))
+                heard_at = now
+            except KVError as error:
+                logger.debug("report: %s", error.message)
+                self._reporter.forget()
+                if now - heard_at >= UNHEARD_SECONDS:
+                    heard_at = now
+                    logger.warning("no placement driver has heard of this node for a while: %s", error.message)
+            await asyncio.sleep(PAUSE_SECONDS)
+
+    async def _tell(self, report: NodeReport) -> None:
+        answer = self.on_report(report) if self._host.leads(META_SHARD) else await self._send(pack(report))
+        for shard, replica_id in answer.gone:
+            self._host.on_removed("the placement driver", shard, replica_id)
+        self._learn(answer.version)
+        if answer.snapshot_bytes_per_second > 0:
+            self._set_snapshot_rate(answer.snapshot_bytes_per_second)
+        if answer.full:
+            self._reporter.forget()
+            self.wake()
+
+    def _learn(self, version: str) -> None:
+        """Of the cluster."""
+        if self._environment.cluster_version.learn(version):
+            logger.info("every member of the cluster runs version %s or later", version)

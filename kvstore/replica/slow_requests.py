@@ -1,0 +1,138 @@
+"""Requests that took long, told in the log with what they waited for.
+
+    write   arrival -- queue --> proposed -- fsync --> on this disk -- consensus --> committed -- apply --> answered
+    read    arrival -- queue --> round began -- consensus --> index confirmed -- apply --> index applied, answered
+
+The parts add up to the whole. Disk and peers work at the same time: where a quorum had the entry before this disk did,
+the disk was not what was waited for, and all of that time is consensus.
+
+Invariant: what is not slow costs a subtraction an entry, or a round of reads, and one clock reading for each batch that
+           became durable; nothing is measured per operation. So the times are those of the oldest frame of its entry.
+Invariant: at most LINES_MAX lines a second; how many were left out is told by the next one.
+Times are milliseconds on the boot clock.   Called by: replica, host_core.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+
+from kvstore.base.clock import Clock
+from kvstore.base.metrics import Metrics
+from kvstore.base.operations import first_key
+
+if TYPE_CHECKING:
+    from kvstore.replica.proposals import ProposedEntry
+    from kvstore.replica.read_queue import Round
+    from kvstore.replica.replica import Replica
+
+logger = logging.getLogger(__name__)
+
+LINES_MAX = 10
+"""A second. A disk that hangs makes every request slow, and a log on the same disk would add to it."""
+KEY_CHARACTERS_MAX = 80
+
+
+class SlowLog:
+    """One for each node."""
+
+    def __init__(self, threshold_ms: int, clock: Clock, metrics: Metrics) -> None:
+        """`threshold_ms`: 0 = nothing is slow."""
+        self._threshold_ms = threshold_ms or 1 << 62
+        self._clock = clock
+        self._metrics = metrics
+        self.turn_ms = 0  # when the turn began that applies now: what it applies is known to be committed since then
+        self._window_ms = 0  # second that `_lines` counts
+        self._lines = 0
+        self._untold = 0
+
+    def on_write(self, group: int, entry: ProposedEntry) -> None:
+        """The entry has been applied, its requests are about to be answered."""
+        now_ms = self._clock.boot_ms()
+        began_ms = entry.staged_ms or entry.proposed_ms
+        if now_ms - began_ms < self._threshold_ms:
+            return
+        self._metrics.slow_requests += len(entry.requests)
+        committed_ms = max(self.turn_ms, entry.proposed_ms)
+        durable_ms = entry.durable_ms if 0 < entry.durable_ms <= committed_ms else entry.proposed_ms
+        operations = [one for request in entry.requests for one in request.write.operations]
+        self._tell(
+            "slow write",
+            now_ms,
+            {
+                "shard": group,
+                "index": entry.index,
+                "total_ms": now_ms - began_ms,
+                "queue_ms": entry.proposed_ms - began_ms,
+                "fsync_ms": durable_ms - entry.proposed_ms,
+                "consensus_ms": committed_ms - durable_ms,
+                "apply_ms": now_ms - committed_ms,
+                "frames": len(entry.requests),
+                "operations": len(operations),
+                "bytes": sum(request.bytes for request in entry.requests),
+                "key": _shown(first_key(operations[0])) if operations else "",
+            },
+        )
+
+    def on_reads(self, group: int, round_: Round) -> None:
+        """The round's index is applied, its requests are about to be answered."""
+        now_ms = self._clock.boot_ms()
+        began_ms = round_.since_ms or round_.began_ms
+        if now_ms - began_ms < self._threshold_ms or not round_.requests:
+            return
+        self._metrics.slow_requests += len(round_.requests)
+        confirmed_ms = max(round_.confirmed_ms, round_.began_ms)
+        operations = [one for request in round_.requests for one in request.operations]
+        self._tell(
+            "slow read",
+            now_ms,
+            {
+                "shard": group,
+                "index": round_.index,
+                "total_ms": now_ms - began_ms,
+                "queue_ms": round_.began_ms - began_ms,
+                "consensus_ms": confirmed_ms - round_.began_ms,
+                "apply_ms": now_ms - confirmed_ms,
+                "frames": len(round_.requests),
+                "operations": len(operations),
+                "key": _shown(first_key(operations[0])) if operations else "",
+            },
+        )
+
+    def on_expired(self, writes: int, replicas: Iterable[Replica]) -> None:
+        """So many writes got no answer within their deadline: what the oldest of each shard waits for."""
+        now_ms = self._clock.boot_ms()
+        self._metrics.slow_requests += writes
+        for replica in replicas:
+            if not replica.proposals.proposed:
+                continue
+            head = replica.proposals.proposed[0]
+            self._tell(
+                "writes without an answer",
+                now_ms,
+                {
+                    "shard": replica.group,
+                    "index": head.index,
+                    "total_ms": now_ms - (head.staged_ms or head.proposed_ms),
+                    "entries": len(replica.proposals.proposed),
+                    "waits_for": "a quorum" if head.durable_ms else "this disk, or a quorum",
+                },
+            )
+
+    def _tell(self, message: str, now_ms: int, fields: dict[str, object]) -> None:
+        if now_ms - self._window_ms >= 1_000:
+            self._window_ms, self._lines = now_ms, 0
+        if self._lines >= LINES_MAX:
+            self._untold += 1
+            return
+        self._lines += 1
+        if self._untold:
+            fields["left_out_before"] = self._untold
+            self._untold = 0
+        logger.warning(message, extra=fields)
+
+
+def _shown(key: bytes) -> str:
+    text = key.decode("utf-8", "backslashreplace")
+    return text if len(text) <= KEY_CHARACTERS_MAX else text[: KEY_CHARACTERS_MAX - 3] + "..."

@@ -1,0 +1,395 @@
+"""An LMDB environment for logs with a journal before it: the journal makes writes durable, LMDB gets them later.
+
+Invariant: one batch is one record of the journal for all groups; its order is that of submission.
+Invariant: LMDB holds exactly what was submitted up to the record that its JOURNAL key names; a start applies the rest.
+Invariant: LMDB is given whole records only, and the journal takes no segment back before LMDB has what is in it.
+Invariant: what the journal has and LMDB does not is bounded; what comes beyond that waits, and is done in its order.
+Called by: log_store.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from itertools import chain
+from typing import Protocol
+
+import lmdb
+import msgspec
+
+from kvstore.base.errors import DamagedRecord, StartRefused
+from kvstore.base.limits import JOURNAL_BYTES_MAX
+from kvstore.storage import records
+from kvstore.storage.defrag import DefragJob
+from kvstore.storage.keys import NODE, LogKind, log_key
+from kvstore.storage.lmdb_env import grow_map, load_failure, write_failure
+from kvstore.storage.log.journal import STAMP_BYTES, Journal, JournalFiles, recover
+from kvstore.storage.log.writes import GroupWrite, Sweep, apply_all, destroyed_groups, garbage_of, sweep_some
+from kvstore.storage.pace import Pace
+from kvstore.storage.protocol import Done, OnFatal, nobody_waits
+from kvstore.storage.writer import OnCommit, Writer, WriterThread
+
+SWEEP_PER_STORE = 64  # garbage entries that go with a transaction at least
+SWEEP_WHEN_IDLE = 2_000
+SWEEP_IDLE_SECONDS = 1.0
+
+_STAMP_KEY = log_key(NODE, LogKind.STAMP)
+_JOURNAL_KEY = log_key(NODE, LogKind.JOURNAL)
+
+
+class _Submission(msgspec.Struct, gc=False, eq=False):
+    """What one `submit` asked for. The journal's thread sets `record` and `journal_bytes`."""
+
+    writes: tuple[GroupWrite, ...]
+    entry_bytes: int
+    submitted_at: float  # the loop's time
+    record: int = 0
+    journal_bytes: int = 0  # of the whole record, with the first submission in it
+
+
+@dataclass(frozen=True, slots=True)
+class _Store:
+    """What LMDB is to get: everything up to a record of the journal."""
+
+    submissions: Sequence[_Submission]
+    record: int
+    journal_bytes: int
+
+
+_StoreJob = _Store | DefragJob
+
+
+@dataclass(frozen=True, slots=True)
+class LeftInJournal:
+    """What a start finds in the journal and not in LMDB."""
+
+    stamp: bytes
+    epoch: int  # of the journal; 0 = there never was one
+    writes: list[GroupWrite]
+
+    @classmethod
+    def read(cls, env: lmdb.Environment, files: JournalFiles) -> LeftInJournal:
+        """Raises DirectoryLost, DamagedRecord."""
+        with env.begin() as txn:
+            raw, stamp = txn.get(_JOURNAL_KEY), txn.get(_STAMP_KEY)
+        stamp = (b"" if stamp is None else records.unseal(_STAMP_KEY, stamp)).ljust(STAMP_BYTES, b"-")
+        if raw is None:  # files that are there were made when the process ended
+            return cls(stamp, 0, [])
+        epoch, stored = records.decode_struct(_JOURNAL_KEY, raw, tuple[int, int])
+        found = recover(files, stamp=stamp, epoch=epoch, stored=stored)
+        return cls(stamp, epoch, [write for record in found for write in record.writes])
+
+    def apply(self, txn: lmdb.Transaction[bytes]) -> int:
+        """All of it, and that another journal begins; that one's epoch."""
+        groups = {write.head.group for write in self.writes}
+        sweeps = {group: sweep for group in groups if (sweep := garbage_of(txn, group)) is not None}
+        apply_all(txn, self.writes, sweeps, _go_on)
+        txn.put(_JOURNAL_KEY, records.encode_struct(_JOURNAL_KEY, (self.epoch + 1, 0)))
+        return self.epoch + 1
+
+
+class Writers(Protocol):
+    """The two threads of the store, or what stands for them."""
+
+    def journal(self, commit: Callable[[Sequence[_Submission]], None], on_fatal: OnFatal) -> Writer[_Submission]: ...
+    def store(
+        self, commit: Callable[[Sequence[_StoreJob]], None], on_fatal: OnFatal, idle: Callable[[], bool]
+    ) -> Writer[_StoreJob]: ...
+
+
+class JournaledEnv:
+    """`where` names it in errors. `on_stored` is told, on the loop, of the writes that LMDB has got."""
+
+    def __init__(
+        self,
+        env: lmdb.Environment,
+        files: JournalFiles,
+        where: object,
+        *,
+        loop: asyncio.AbstractEventLoop,
+        on_fatal: OnFatal,
+        on_stored: Callable[[list[GroupWrite]], None],
+        writers: Writers,
+        pacer: Pace,
+        segment_bytes: int,
+        store_bytes: int,
+    ) -> None:
+        """LMDB has everything that was durable once this returns. Raises StartRefused, DirectoryLost."""
+        self.env = env
+        self._files = files
+        self._where = where
+        self._loop = loop
+        self._on_fatal = on_fatal
+        self._on_stored = on_stored
+        self._pacer = pacer
+        self._store_bytes = store_bytes
+        self._queued_bytes = 0
+        self._pending: deque[_Submission] = deque()  # with the journal's thread
+        self._pending_bytes = 0
+        self._held: deque[tuple[_Submission, Done]] = deque()  # until LMDB has got more of the journal
+        self._unstored: list[_Submission] = []  # durable, and not on their way into LMDB yet
+        self._unstored_bytes = 0  # of the journal; those on their way into LMDB included
+        self._storing = False
+        self._defrags: list[DefragJob] = []  # wait until the journal's content is queued for LMDB
+        self._closed = False
+        self._failed = False
+        try:
+            self._journal = self._replay(segment_bytes)
+            with self.env.begin() as txn:
+                self._sweeps = destroyed_groups(txn)  # the storing thread's
+        except BaseException as error:
+            self._files.close()
+            self.env.close()
+            if isinstance(error, lmdb.Error | DamagedRecord):
+                raise load_failure(where, error) from error
+            raise
+        self._writer = writers.journal(self._append, self._fail)
+        self._storer = writers.store(self._store, self._fail, self._idle)
+
+    # -- the loop
+
+    def submit(self, writes: tuple[GroupWrite, ...], done: Done, *, entry_bytes: int = 0) -> None:
+        """`done` runs on the loop once they are durable."""
+        self._queued_bytes += entry_bytes
+        self._submit(_Submission(writes, entry_bytes, self._loop.time()), done)
+
+    def put_now(self, key: bytes, value: bytes) -> None:
+        """Into LMDB, in a transaction of its own beside the journal; blocks until durable. Raises StorageFault."""
+        self._pacer.suspend()  # the other thread may have LMDB's lock, and wait for the loop
+        try:
+            while True:
+                try:
+                    with self.env.begin(write=True) as txn:
+                        txn.put(key, value)
+                    return
+                except lmdb.MapFullError:
+                    self._grow()
+        except lmdb.Error as error:
+            raise write_failure(self._where, error) from error
+        finally:
+            self._pacer.resume()
+
+    async def queue_defrag(self, job: DefragJob) -> None:
+        """Have the job run once LMDB holds everything submitted so far, log compactions included."""
+        durable = asyncio.Event()
+        self.submit((), durable.set)
+        await durable.wait()
+        self._defrags.append(job)
+        if not self._storing:
+            self._store_if_due()
+
+    @property
+    def queued_bytes(self) -> int:
+        return self._queued_bytes
+
+    @property
+    def wait_seconds(self) -> float:
+        """See `protocol.LogStore.wait_seconds`."""
+        if not self._pending and not self._held:
+            return 0.0
+        oldest = self._pending[0] if self._pending else self._held[0][0]
+        return self._loop.time() - oldest.submitted_at
+
+    @property
+    def journal_bytes(self) -> int:
+        """Of the journal, what LMDB does not have yet."""
+        return self._unstored_bytes
+
+    @property
+    def journal_file_bytes(self) -> int:
+        return self._journal.file_bytes
+
+    def close(self) -> None:
+        """Everything goes into LMDB, so that a program that knows no journal finds all of it there."""
+        if not self._closed:
+            for submission, _ in self._held:
+                self._pending.append(submission)
+                self._writer.submit(submission, nobody_waits)
+            self._closed = True
+            self._writer.close()
+            rest = [*self._unstored, *self._pending]
+            if rest and not (self._writer.failed or self._storer.failed):
+                self._storer.submit(self._take_unstored(rest), nobody_waits)
+        self._pacer.release()
+        self._storer.close()
+        self._files.close()
+        self.env.close()
+
+    @property
+    def all_stored(self) -> bool:
+        """After `close`: whether LMDB has everything."""
+        return self._closed and not (self._writer.failed or self._storer.failed)
+
+    def _fail(self, error: BaseException) -> None:
+        """One of the two threads has given up: nothing is told from here on."""
+        if not self._failed:
+            self._failed = True
+            self._on_fatal(error)
+
+    def _submit(self, submission: _Submission, done: Done) -> None:
+        """To the journal, unless LMDB is too far behind it: then it waits, and whatever comes after it."""
+        assert not self._closed, "work was submitted to a closed store"
+        if self._failed:
+            return
+        if self._held or self._pending_bytes + self._unstored_bytes > JOURNAL_BYTES_MAX:
+            self._held.append((submission, done))
+            return
+        self._pending.append(submission)
+        self._pending_bytes += submission.entry_bytes
+        self._writer.submit(submission, partial(self._durable, done))
+
+    def _durable(self, done: Done) -> None:
+        if self._failed:
+            return
+        submission = self._pending.popleft()
+        self._queued_bytes -= submission.entry_bytes
+        self._pending_bytes -= submission.entry_bytes
+        self._unstored.append(submission)
+        self._unstored_bytes += submission.journal_bytes
+        if self._unstored_bytes >= self._store_bytes and not self._storing:
+            self._storing = True
+            # Behind the other submissions of its record: a record goes into LMDB as a whole.
+            self._loop.call_soon(self._store_unstored)
+        done()
+
+    def _store_unstored(self) -> None:
+        if self._closed:
+            return
+        store = self._take_unstored(self._unstored)
+        self._unstored = []
+        self._storer.submit(store, partial(self._stored, store))
+
+    def _take_unstored(self, submissions: Sequence[_Submission]) -> _Store:
+        return _Store(submissions, submissions[-1].record, sum(one.journal_bytes for one in submissions))
+
+    def _stored(self, store: _Store) -> None:
+        self._storing = False
+        self._unstored_bytes -= store.journal_bytes
+        self._journal.release(store.record)
+        self._on_stored([write for submission in store.submissions for write in submission.writes])
+        held, self._held = self._held, deque()
+        for submission, done in held:
+            self._submit(submission, done)
+        self._store_if_due()
+
+    def _store_if_due(self) -> None:
+        if self._unstored_bytes >= self._store_bytes or (self._defrags and self._unstored):
+            self._storing = True
+            self._store_unstored()
+        while self._defrags and not self._closed:
+            job = self._defrags.pop(0)
+            self._storer.submit(job, job.finish)
+
+    def _switch(self, job: DefragJob) -> None:
+        if not self._closed and job.is_current(self.env):
+            self.env = job.replace(self.env)
+
+    # -- the threads
+
+    def _append(self, batch: Sequence[_Submission]) -> None:
+        """The journal's: make the batch durable."""
+        writes = list(chain.from_iterable(submission.writes for submission in batch))
+        if writes:
+            try:
+                batch[0].journal_bytes = self._journal.append(writes)
+            except OSError as error:
+                raise write_failure(self._where, error) from error
+        for submission in batch:
+            submission.record = self._journal.number
+
+    def _store(self, batch: Sequence[_StoreJob]) -> None:
+        """The other one's: LMDB gets what the journal holds."""
+        if stores := [job for job in batch if isinstance(job, _Store)]:
+            self._transact(partial(self._write_stores, stores))
+        for job in batch:
+            if isinstance(job, DefragJob):
+                while self._idle():  # delete compacted entries instead of copying them
+                    pass
+                job.run(self.env, partial(self._storer.on_loop, partial(self._switch, job)))
+
+    def _write_stores(self, batch: Sequence[_Store], txn: lmdb.Transaction[bytes], sweeps: dict[int, Sweep]) -> None:
+        submissions = chain.from_iterable(store.submissions for store in batch)
+        writes = chain.from_iterable(submission.writes for submission in submissions)
+        count = apply_all(txn, writes, sweeps, self._pacer.checkpoint)
+        if sweeps:
+            # At least as many go as came, or the garbage would outgrow the log.
+            sweep_some(txn, sweeps, SWEEP_PER_STORE + 2 * count, self._pacer.checkpoint)
+        txn.put(_JOURNAL_KEY, records.encode_struct(_JOURNAL_KEY, (self._epoch, batch[-1].record)))
+
+    def _idle(self) -> bool:
+        if self._sweeps:
+            self._transact(lambda txn, sweeps: sweep_some(txn, sweeps, SWEEP_WHEN_IDLE, self._pacer.checkpoint))
+        return bool(self._sweeps)
+
+    def _transact(self, work: Callable[[lmdb.Transaction[bytes], dict[int, Sweep]], None]) -> None:
+        """Runs `work` in one durable transaction, in slices; anew, when the map had to grow (nothing was written)."""
+        while True:
+            sweeps = dict(self._sweeps)
+            try:
+                with self.env.begin(write=True) as txn:
+                    self._pacer.start()
+                    try:
+                        work(txn, sweeps)
+                    finally:
+                        self._pacer.stop()
+            except lmdb.MapFullError:
+                self._storer.on_loop(self._grow)
+                continue
+            except lmdb.Error as error:
+                raise write_failure(self._where, error) from error
+            self._sweeps = sweeps
+            return
+
+    def _grow(self) -> None:
+        # The loop reads in transactions that end within one step, so none is open here.
+        grow_map(self.env)
+
+    # -- the start
+
+    def _replay(self, segment_bytes: int) -> Journal:
+        """LMDB gets what only the journal has, and another journal begins. Raises StartRefused, DirectoryLost."""
+        left = LeftInJournal.read(self.env, self._files)
+        try:
+            # Its files are there before LMDB counts on them; what the last one has left in them stays until then.
+            journal = Journal(self._files, stamp=left.stamp, epoch=left.epoch + 1, segment_bytes=segment_bytes)
+            while True:
+                try:
+                    with self.env.begin(write=True) as txn:
+                        self._epoch = left.apply(txn)
+                    return journal
+                except lmdb.MapFullError:
+                    self._grow()
+        except (lmdb.CorruptedError, lmdb.PageNotFoundError, lmdb.InvalidError):
+            raise  # it is what was read that is wrong
+        except (lmdb.Error, OSError) as error:  # nothing is lost: the journal still has it
+            raise StartRefused(f"{write_failure(self._where, error)}") from error
+
+
+class WriterThreads:
+    """Fulfils `Writers`."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, on_commit: OnCommit | None) -> None:
+        self._loop = loop
+        self._on_commit = on_commit
+
+    def journal(self, commit: Callable[[Sequence[_Submission]], None], on_fatal: OnFatal) -> Writer[_Submission]:
+        return WriterThread("kvstore-log", loop=self._loop, commit=commit, on_fatal=on_fatal, on_commit=self._on_commit)
+
+    def store(
+        self, commit: Callable[[Sequence[_StoreJob]], None], on_fatal: OnFatal, idle: Callable[[], bool]
+    ) -> Writer[_StoreJob]:
+        return WriterThread(
+            "kvstore-log-store",
+            loop=self._loop,
+            commit=commit,
+            on_fatal=on_fatal,
+            idle=idle,
+            idle_seconds=SWEEP_IDLE_SECONDS,
+        )
+
+
+def _go_on() -> None:
+    """Nobody shares the time at the start."""

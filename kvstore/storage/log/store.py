@@ -1,0 +1,340 @@
+"""The durable logs of all groups of the node: what is open, what it looks like, what becomes of a write.
+
+Invariant: what a group's view (`group_log`) shows as its log is what a reader of the disk finds once everything queued
+           is in LMDB. Entries at and below START are garbage whatever they hold, and are swept at leisure.
+Invariant: an entry that no view has in its memory is in LMDB (`journaled_env` says when it is).
+Called by: the node, which opens it, and the host, which submits.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from abc import ABC, abstractmethod
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from types import MappingProxyType
+from typing import Any
+
+import lmdb
+import msgspec
+
+from kvstore.base.errors import DamagedRecord
+from kvstore.base.limits import JOURNAL_STORE_BYTES, LMDB_MAP_BYTES, LOG_CACHE_BYTES
+from kvstore.storage import records
+from kvstore.storage.defrag import DefragJob
+from kvstore.storage.directory import LOG, DataDirectory
+from kvstore.storage.errors import DirectoryLost
+from kvstore.storage.keys import NODE, LogKind, log_key, parse_log_key
+from kvstore.storage.lmdb_env import load_failure, open_environment, sizes
+from kvstore.storage.log.group_log import GroupLogView
+from kvstore.storage.log.journal import SEGMENT_BYTES, JournalFiles
+from kvstore.storage.log.journal_files import FolderFiles
+from kvstore.storage.log.journaled_env import JournaledEnv, Writers, WriterThreads
+from kvstore.storage.log.writes import (
+    GroupWrite,
+    Sweep,
+    WriteHead,
+    garbage_of,
+    group_numbers,
+    is_destroyed,
+    iterate_entries,
+)
+from kvstore.storage.pace import Pace, Pacer
+from kvstore.storage.protocol import Done, LogWrite, NodeIdentity, OnFatal, ReplicaIdentity, nobody_waits
+from kvstore.storage.writer import OnCommit
+from raft.types import Entry
+
+_NODE_KEY = log_key(NODE, LogKind.NODE_IDENTITY)
+
+
+class EnvLogStore(ABC):
+    """`protocol.LogStore` over an open environment and the files of a journal; `where` names it in errors."""
+
+    def __init__(
+        self,
+        env: lmdb.Environment,
+        files: JournalFiles,
+        where: object,
+        *,
+        loop: asyncio.AbstractEventLoop,
+        on_fatal: OnFatal,
+        writers: Writers,
+        pacer: Pace,
+        cache_bytes_max: int,
+        segment_bytes: int,
+        store_bytes: int,
+    ) -> None:
+        """Raises StartRefused, DirectoryLost."""
+        self._where = where
+        self._cache_bytes_max = cache_bytes_max
+        self._views: dict[int, GroupLogView] = {}
+        self.journaled = JournaledEnv(
+            env,
+            files,
+            where,
+            loop=loop,
+            on_fatal=on_fatal,
+            on_stored=self._stored,
+            writers=writers,
+            pacer=pacer,
+            segment_bytes=segment_bytes,
+            store_bytes=store_bytes,
+        )
+        try:
+            self._identities = self._load_identities()
+        except BaseException as error:
+            self.journaled.close()
+            if isinstance(error, lmdb.Error):
+                raise load_failure(where, error) from error
+            raise
+
+    @property
+    def _env(self) -> lmdb.Environment:
+        return self.journaled.env  # replaced by defragmentation
+
+    # -- the node
+
+    def node_identity(self) -> NodeIdentity | None:
+        with self._env.begin() as txn:
+            raw = txn.get(_NODE_KEY)
+        if raw is None:
+            return None
+        try:
+            return records.decode_struct(_NODE_KEY, raw, NodeIdentity)
+        except DamagedRecord as error:
+            raise DirectoryLost(f"{self._where}: the node's identity is damaged") from error
+
+    def set_node_identity(self, identity: NodeIdentity) -> None:
+        self.journaled.put_now(_NODE_KEY, records.encode_struct(_NODE_KEY, identity))
+
+    def groups(self) -> Mapping[int, ReplicaIdentity]:
+        return MappingProxyType(self._identities)
+
+    # -- opening a group
+
+    def open_group(self, group: int, *, verify_from: int) -> GroupLogView:
+        """See `protocol.LogStore.open_group`. Raises DirectoryLost when the hard state or the start is damaged."""
+        assert group != NODE
+        view = self._views.get(group)
+        if view is not None:
+            return view
+        view = GroupLogView(group, self, cache_bytes_max=self._cache_bytes_max)
+        view.identity = self._identities.get(group, view.identity)
+        with self._env.begin(buffers=True) as txn:
+            start, start_term = self._load_fixed(txn, view)
+            if is_destroyed(start, start_term):
+                view.load(start=0, start_term=0)  # its sweep, begun at the store's start, is still under way
+                last_found = 0
+            else:
+                view.load(start=start, start_term=start_term)
+                last_found = self._load_entries(txn, view, verify_from)
+            garbage = None if is_destroyed(start, start_term) else garbage_of(txn, group)
+        lost = max(last_found, view.hard_state.commit)
+        # What is flushed needs no log: losing entries up to there, or a commit index up to there, is no damage. The
+        # last one of these is looked at all the same: what goes on from it is asked for its term.
+        damaged_at = lost if lost > max(verify_from, view.last_index()) else 0
+        self._views[group] = view
+        if damaged_at or last_found > view.last_index():
+            self._drop_tail(view, last_found, damaged_at)
+        if garbage is not None:
+            write = self._prepare(view, LogWrite(group))
+            write.head.sweep = garbage
+            self.journaled.submit((write,), nobody_waits)
+        return view
+
+    def _load_fixed(self, txn: lmdb.Transaction[memoryview], view: GroupLogView) -> tuple[int, int]:
+        """Loads the hard state; (start, its term)."""
+        group = view.group
+        try:
+            key = log_key(group, LogKind.HARD_STATE)
+            raw = txn.get(key)
+            if raw is not None:
+                view.hard_state = records.decode_hard_state(key, bytes(raw))
+            key = log_key(group, LogKind.START)
+            raw = txn.get(key)
+            start, term = records.decode_struct(key, bytes(raw), tuple[int, int]) if raw is not None else (0, 0)
+        except DamagedRecord as error:
+            raise DirectoryLost(
+                f"{self._where}: the hard state of group {group} is damaged; its vote is lost: the node must join anew"
+            ) from error
+        return start, term
+
+    def _load_entries(self, txn: lmdb.Transaction[memoryview], view: GroupLogView, verify_from: int) -> int:
+        """Load positions up to the first bad record; the index of the last entry on the disk."""
+        found = view.last_index()
+        sound = True
+        for key, raw in iterate_entries(txn, view.group, found + 1):
+            _, _, index = parse_log_key(key)
+            found = index
+            if not sound:
+                continue
+            sound = index == view.last_index() + 1 and len(raw) >= records.ENTRY_OVERHEAD_BYTES
+            sound = sound and (index < verify_from or records.is_sound(key, raw))
+            if sound:
+                term = int.from_bytes(raw[:8], "big")
+                view.load_entry(index=index, term=term, data_bytes=len(raw) - records.ENTRY_OVERHEAD_BYTES)
+        return found
+
+    def _drop_tail(self, view: GroupLogView, last_found: int, damaged_at: int) -> None:
+        """Delete what lies behind the last sound entry and persist the damage (0 = none), before all that comes now."""
+        identity = None
+        if damaged_at:
+            identity = msgspec.structs.replace(view.identity, damaged_at=max(view.identity.damaged_at, damaged_at))
+        write = self._prepare(view, LogWrite(view.group, identity=identity))
+        write.head.stale = (view.last_index() + 1, last_found + 1)
+        self.journaled.submit((write,), nobody_waits)
+
+    # -- writing, loop thread
+
+    def submit(self, writes: Sequence[LogWrite], done: Done) -> None:
+        prepared: list[GroupWrite] = []
+        size = 0
+        for write in writes:
+            view = self._views.get(write.group) or self.open_group(write.group, verify_from=0)
+            prepared.append(self._prepare(view, write))
+            for entry in write.entries:
+                size += len(entry.data)
+        self.journaled.submit(tuple(prepared), done, entry_bytes=size)
+
+    def _prepare(self, view: GroupLogView, write: LogWrite) -> GroupWrite:
+        first, last = view.first_index(), view.last_index()
+        head = WriteHead(write.group, identity=write.identity, destroy=write.destroy)
+        head.stale = view.apply(write)
+        if write.identity is not None:
+            self._identities[write.group] = write.identity
+        elif write.group not in self._identities:
+            self._identities[write.group] = view.identity
+        if write.destroy:
+            head.start = (last, 0)
+            head.sweep = Sweep(first, last + 1, then_start=True)
+        elif view.first_index() != first or write.reset is not None:
+            start = view.first_index() - 1
+            head.start = (start, view.term(start))
+            if first <= min(start, last):
+                head.sweep = Sweep(first, min(start, last) + 1, then_start=False)
+        if write.hard_state is not None:
+            state = write.hard_state
+            head.hard_state = (state.term, state.vote, state.commit)
+        if write.entries:
+            head.first = write.entries[0].index
+        return GroupWrite(head, tuple(write.entries))
+
+    def _stored(self, writes: list[GroupWrite]) -> None:
+        for group, count in Counter(write.head.group for write in writes).items():
+            self._views[group].stored(count)
+
+    @property
+    def queued_bytes(self) -> int:
+        return self.journaled.queued_bytes
+
+    @property
+    def wait_seconds(self) -> float:
+        return self.journaled.wait_seconds
+
+    @abstractmethod
+    def sizes(self) -> Mapping[str, int]: ...
+
+    def close(self) -> None:
+        self.journaled.close()
+
+    # -- EntryReader, loop thread
+
+    def read_term(self, group: int, index: int) -> int:
+        key = log_key(group, LogKind.ENTRY, index)
+        with self._env.begin(buffers=True) as txn:
+            raw = txn.get(key)
+            if raw is None:
+                raise DamagedRecord(f"group {group}: entry {index} is missing from the log")
+            return records.entry_term(key, raw)
+
+    def read_entries(self, group: int, *, low: int, high: int, bytes_max: int) -> list[Entry]:
+        found: list[Entry] = []
+        size = 0
+        with self._env.begin(buffers=True) as txn:
+            for key, raw in iterate_entries(txn, group, low):
+                index = low + len(found)
+                if index == high:
+                    break
+                stored = bytes(key)
+                if parse_log_key(stored)[2] != index:
+                    break
+                entry = records.decode_entry(stored, raw, index)
+                found.append(entry)
+                size += len(entry.data)
+                if size >= bytes_max:
+                    return found
+        if low + len(found) < high:
+            raise DamagedRecord(f"group {group}: entry {low + len(found)} is missing from the log")
+        return found
+
+    # -- the start, loop thread
+
+    def _load_identities(self) -> dict[int, ReplicaIdentity]:
+        found: dict[int, ReplicaIdentity] = {}
+        with self._env.begin() as txn:
+            for group in group_numbers(txn):
+                key = log_key(group, LogKind.REPLICA_IDENTITY)
+                raw = txn.get(key)
+                try:
+                    found[group] = records.decode_identity(key, raw) if raw is not None else ReplicaIdentity(0)
+                except DamagedRecord as error:
+                    raise DirectoryLost(f"{self._where}: the replica identity of group {group} is damaged") from error
+        return found
+
+
+class LmdbLogStore(EnvLogStore):
+    """The log of a real node: files, LMDB, and two threads that write."""
+
+    def __init__(
+        self,
+        path: Path,
+        *,
+        loop: asyncio.AbstractEventLoop,
+        on_fatal: OnFatal,
+        map_bytes: int = LMDB_MAP_BYTES,
+        cache_bytes_max: int = LOG_CACHE_BYTES,
+        segment_bytes: int = SEGMENT_BYTES,
+        store_bytes: int = JOURNAL_STORE_BYTES,
+        on_commit: OnCommit | None = None,
+    ) -> None:
+        """Opens or creates `path`. Raises StartRefused, DirectoryLost."""
+        self._path = Path(path)
+        super().__init__(
+            open_environment(self._path, map_bytes=map_bytes),
+            FolderFiles(self._path),
+            self._path,
+            loop=loop,
+            on_fatal=on_fatal,
+            writers=WriterThreads(loop, on_commit),
+            pacer=Pacer(loop),
+            cache_bytes_max=cache_bytes_max,
+            segment_bytes=segment_bytes,
+            store_bytes=store_bytes,
+        )
+
+        self._directory: DataDirectory | None = None
+
+    @classmethod
+    def open_in(cls, directory: DataDirectory, *, loop: asyncio.AbstractEventLoop, **options: Any) -> LmdbLogStore:
+        """The directory's log; its FORMAT says whether a program without a journal could go on. Raises as the class."""
+        directory.begins(LOG)
+        store = cls(directory.log_path, loop=loop, **options)
+        store._directory = directory
+        return store
+
+    def close(self) -> None:
+        super().close()
+        directory, self._directory = self._directory, None
+        if directory is not None and self.journaled.all_stored:
+            directory.is_at_rest(LOG)
+
+    def sizes(self) -> Mapping[str, int]:
+        found = sizes(self._env, self._path)
+        return found | {"file_bytes": found["file_bytes"] + self.journaled.journal_file_bytes}
+
+    async def defragment(self, *, only_if_wasteful: bool = False) -> int:
+        """Rewrite the LMDB file without its free pages and compacted entries; see `DefragJob.result`."""
+        job = DefragJob(self._path, only_if_wasteful=only_if_wasteful)
+        await self.journaled.queue_defrag(job)
+        return await job.result()

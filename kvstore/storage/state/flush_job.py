@@ -1,0 +1,215 @@
+"""A flush: first all of it at once, then each record into its place.
+
+    write     one transaction: images, sessions, and what has changed as a *run*: records in order, one behind the other
+    settle    transactions of bounded size: some records of the run into their places, and out of the run
+
+Changed keys lie anywhere: among a million, 100,000 of them lie on nearly as many pages. In one transaction LMDB would
+hold all of these in memory, 4 KiB each, and never give that back. So the run makes the flush durable, and whole; the
+pages come after it, a few thousand at a time. Few keys need no run.
+
+Invariant: while there is a run, LMDB alone is no state: the loop has the frozen table over it, and no snapshot begins.
+Invariant: what is left of a run is settled before anything else is written; by the next start, if the process ends.
+Invariant: to settle a part again does no harm: a run holds whole records.
+Invariant: with the run the frozen table has no blind put any more (but of damaged records): from then on it does not
+           matter that the base has begun to move.
+Called by: state_store, on its writer thread, and when it opens.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import islice
+
+import lmdb
+import msgspec
+
+from kvstore.base.errors import DamagedRecord
+from kvstore.base.limits import KIB
+from kvstore.storage import records
+from kvstore.storage.keys import DATA, RUN, run_key, session_prefix
+from kvstore.storage.protocol import BlindPut, ShardChange, ShardImage
+from kvstore.storage.state.jobs import LARGE_VALUE_BYTES, STEP_KEYS, StateWork, drop_shard, put_image
+from kvstore.storage.state.memtable import MemTable
+
+SETTLED_AT_ONCE = 4_096
+"""Keys that one transaction puts into their places: 16 MiB of pages, if each has its own."""
+PART_BYTES = 64 * KIB  # of a run: what is read at a time
+IN_PLACE_BYTES = 4 * KIB  # a record from this size on has pages of its own anyway, and is written once
+
+Stored = tuple[bytes, bytes | None]
+"""A key and its record as they are to be stored; None = deleted."""
+
+_BEHIND_ALL = b"\xff" * 512  # no key is as long
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(list[Stored]).decode
+
+
+@dataclass(slots=True)
+class FlushJob:
+    """The frozen table, images and sessions of all shards. `drop`: shards that a merge ended."""
+
+    table: MemTable
+    changes: Mapping[int, ShardChange]
+    drop: Sequence[int]
+    settled_at_once: int = SETTLED_AT_ONCE
+    images: dict[int, ShardImage] = field(default_factory=dict)  # as they were written
+    damaged: list[bytes] = field(default_factory=list)  # full keys, see `StateStore.take_damaged`
+    _is_durable: bool = False
+    _grown: Counter[int] = field(default_factory=Counter)  # by shard: bytes of keys and values
+
+    def run(self, work: StateWork) -> None:
+        by_run = len(self.table.data) > self.settled_at_once
+        if not self._is_durable:  # else the map was full while pages were written
+            self._write(work, by_run=by_run)
+            self._is_durable = True
+        if by_run:
+            settle(work, at_once=self.settled_at_once)
+
+    def _write(self, work: StateWork, *, by_run: bool) -> None:
+        checkpoint = work.pacer.checkpoint
+        self.damaged.clear()
+        self._grown.clear()
+        with work.transaction(paced=bool(self.table.data) or any(c.sessions for c in self.changes.values())) as txn:
+            self._write_changes(txn, checkpoint, by_run=by_run)
+            for group in self.drop:
+                drop_shard(txn, group, checkpoint)
+            for group, change in self.changes.items():
+                self.images[group] = image = _grown_by(change.image, self._grown[group])
+                put_image(txn, group, image)
+                _write_sessions(txn, group, change.sessions, checkpoint)
+
+    def _write_changes(self, txn: lmdb.Transaction[bytes], checkpoint: Callable[[], None], *, by_run: bool) -> None:
+        if by_run:
+            self._write_run(txn, checkpoint)
+            return
+        for some in self._changed(txn):
+            _put_all(txn, some)
+            checkpoint()
+
+    def _changed(self, txn: lmdb.Transaction[bytes]) -> Iterator[list[Stored]]:
+        """What has changed, in order, a tenth of a millisecond's work at a time; counts what it makes the data grow."""
+        data, grown = self.table.data, self._grown
+        ranges = iter(sorted((one.start, one.end, group) for group, one in self.changes.items() if one.start < one.end))
+        start, end, group = next(ranges, (_BEHIND_ALL, _BEHIND_ALL, 0))
+        some: list[Stored] = []
+        for keys in self.table.ordered_chunks(STEP_KEYS * 8):
+            for key in keys:
+                if key not in data:
+                    continue  # taken back
+                while key >= end:
+                    start, end, group = next(ranges, (_BEHIND_ALL, _BEHIND_ALL, 0))
+                stored = DATA + key
+                old = txn.get(stored)
+                try:
+                    raw = self._settled(key, stored, old)
+                except DamagedRecord:
+                    self.damaged.append(key)
+                    continue
+                if key >= start:
+                    grown[group] += records.data_bytes(key, raw) - records.data_bytes(key, old)
+                some.append((stored, raw))
+                if len(some) >= STEP_KEYS or (raw is not None and len(raw) >= LARGE_VALUE_BYTES):
+                    yield some
+                    some = []
+        yield some
+
+    def _settled(self, key: bytes, stored: bytes, old: bytes | None) -> bytes | None:
+        """The key's record as it is to be stored. Raises DamagedRecord where that depends on the old one."""
+        record = self.table.data[key]
+        if type(record) is BlindPut:
+            record = self.table.data[key] = record.on(None if old is None else records.decode_data(stored, old))
+        return None if record is None else records.encode_data(stored, record)
+
+    def _write_run(self, txn: lmdb.Transaction[bytes], checkpoint: Callable[[], None]) -> None:
+        part: list[Stored] = []
+        number = size = 0
+        for some in self._changed(txn):
+            for stored, raw in some:
+                if raw is not None and len(raw) >= IN_PLACE_BYTES:
+                    txn.put(stored, raw)
+                    continue
+                part.append((stored, raw))
+                size += len(stored) + len(raw or b"")
+            if size >= PART_BYTES:
+                _put_part(txn, number, part)
+                number += 1
+                part, size = [], 0
+            checkpoint()
+        _put_part(txn, number, part)
+
+
+def _grown_by(image: ShardImage, grown: int) -> ShardImage:
+    if image.data_bytes is None:
+        return image
+    return msgspec.structs.replace(image, data_bytes=image.data_bytes + grown)
+
+
+def _put_part(txn: lmdb.Transaction[bytes], number: int, part: list[Stored]) -> None:
+    key = run_key(number)
+    txn.put(key, records.seal(key, _encode(part)))
+
+
+def has_run(txn: lmdb.Transaction[bytes]) -> bool:
+    return _first_part(txn) is not None
+
+
+def settle(work: StateWork, *, at_once: int = SETTLED_AT_ONCE) -> None:
+    """Put what is left of a run into its places. Raises DamagedRecord."""
+    more = True
+    while more:
+        with work.transaction(paced=True) as txn:
+            more = _settle_some(txn, at_once, work.pacer.checkpoint)
+
+
+def _settle_some(txn: lmdb.Transaction[bytes], count: int, checkpoint: Callable[[], None]) -> bool:
+    """About so many keys; whether more are left."""
+    while count > 0:
+        found = _first_part(txn)
+        if found is None:
+            return False
+        key, sealed = found
+        try:
+            part = _decode(records.unseal(key, sealed))
+        except msgspec.DecodeError as error:
+            raise DamagedRecord(f"a part of a flush can't be read: {error}") from error
+        for at in range(0, len(part), STEP_KEYS):
+            _put_all(txn, part[at : at + STEP_KEYS])
+            checkpoint()
+        txn.delete(key)
+        count -= len(part)
+    return has_run(txn)
+
+
+def _first_part(txn: lmdb.Transaction[bytes]) -> tuple[bytes, bytes] | None:
+    cursor = txn.cursor()
+    if not cursor.set_range(RUN):
+        return None
+    for key, sealed in islice(cursor.iternext(), 1):
+        return (key, sealed) if key.startswith(RUN) else None
+    return None
+
+
+def _put_all(txn: lmdb.Transaction[bytes], changes: Sequence[Stored]) -> None:
+    put, delete = txn.put, txn.delete
+    for stored, raw in changes:
+        if raw is None:
+            delete(stored)
+        else:
+            put(stored, raw)
+
+
+def _write_sessions(
+    txn: lmdb.Transaction[bytes], group: int, sessions: Mapping[bytes, bytes | None], checkpoint: Callable[[], None]
+) -> None:
+    prefix = session_prefix(group)
+    for number, (session, answers) in enumerate(sessions.items()):
+        key = prefix + session
+        if answers is None:
+            txn.delete(key)
+        else:
+            txn.put(key, records.seal(key, answers))
+        if number % STEP_KEYS == 0:
+            checkpoint()

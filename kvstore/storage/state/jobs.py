@@ -1,0 +1,164 @@
+"""What the state thread does beside flushing (flush_job): install, destroy, free memory; each job in transactions of
+its own, in slices (`pace`).
+
+Invariant: `run` may be started anew from its beginning after MapFullError: every step overwrites or deletes, and a step
+           that has been committed does no harm when repeated.
+Invariant: the mark of an unfinished range is durable before the first key of the range changes.
+Called by: state_store, on its writer thread.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Protocol
+
+import lmdb
+
+from kvstore.base.limits import KIB
+from kvstore.storage import records
+from kvstore.storage.keys import image_key, incomplete_key, session_end, session_prefix
+from kvstore.storage.pace import Pace
+from kvstore.storage.protocol import ShardImage
+from kvstore.storage.state.chunks import Pair, stored_ranges
+
+STEP_KEYS = 32  # between two looks at the clock: about 0.1 ms
+LARGE_VALUE_BYTES = 16 * KIB  # values from this size on are looked after one by one
+CLEAR_KEYS_PER_COMMIT = 10_000
+
+
+class StateWork:
+    """The thread's tools: transactions, paced."""
+
+    def __init__(self, environment: lmdb.Environment, pacer: Pace) -> None:
+        self._env = environment
+        self.pacer = pacer
+        self.committed_id = 0  # of the last transaction; the loop reads it once the job is told of
+
+    @contextmanager
+    def transaction(self, *, paced: bool) -> Iterator[lmdb.Transaction[bytes]]:
+        """A durable transaction. `paced`: its body calls `pacer.checkpoint`; the commit runs beside the loop."""
+        with self._env.begin(write=True) as txn:
+            if paced:
+                self.pacer.start()
+            try:
+                yield txn
+            finally:
+                if paced:
+                    self.pacer.stop()
+        with self._env.begin() as committed:  # LMDB gives the id of a transaction that changed nothing to the next one
+            self.committed_id = committed.id()
+
+    def clear(self, ranges: Sequence[Pair]) -> None:
+        """Delete the stored keys of the ranges, in transactions of bounded size."""
+        for low, high in ranges:
+            more = True
+            while more:
+                with self.transaction(paced=True) as txn:
+                    more = delete_some(txn, low, high, count=CLEAR_KEYS_PER_COMMIT, checkpoint=self.pacer.checkpoint)
+
+
+class StateJob(Protocol):
+    def run(self, work: StateWork) -> None: ...
+
+
+def delete_some(
+    txn: lmdb.Transaction[bytes], low: bytes, high: bytes, *, count: int, checkpoint: Callable[[], None]
+) -> bool:
+    """Delete up to `count` keys of [low, high); whether more are left."""
+    cursor = txn.cursor()
+    if not cursor.set_range(low):
+        return False
+    for number in range(count):
+        key = cursor.key()
+        if not key or key >= high:  # an empty key: the cursor stands behind the last one
+            return False
+        cursor.delete()
+        if number % STEP_KEYS == 0:
+            checkpoint()
+    return bool(cursor.key()) and cursor.key() < high
+
+
+def _delete_all(txn: lmdb.Transaction[bytes], low: bytes, high: bytes, checkpoint: Callable[[], None]) -> None:
+    while delete_some(txn, low, high, count=CLEAR_KEYS_PER_COMMIT, checkpoint=checkpoint):
+        pass
+
+
+def put_image(txn: lmdb.Transaction[bytes], group: int, image: ShardImage) -> None:
+    key = image_key(group)
+    txn.put(key, records.encode_struct(key, image))
+
+
+def drop_shard(txn: lmdb.Transaction[bytes], group: int, checkpoint: Callable[[], None]) -> None:
+    txn.delete(image_key(group))
+    _delete_all(txn, session_prefix(group), session_end(group), checkpoint)
+
+
+@dataclass(frozen=True, slots=True)
+class InstallBegin:
+    group: int
+    start: bytes
+    end: bytes
+
+    def run(self, work: StateWork) -> None:
+        key = incomplete_key(self.group)
+        with work.transaction(paced=False) as txn:
+            txn.put(key, records.encode_struct(key, (self.start, self.end)))
+            txn.delete(image_key(self.group))
+        work.clear(stored_ranges(self.group, self.start, self.end))
+
+
+@dataclass(frozen=True, slots=True)
+class InstallChunk:
+    pairs: Sequence[Pair]
+
+    def run(self, work: StateWork) -> None:
+        with work.transaction(paced=True) as txn:
+            for number, (key, raw) in enumerate(self.pairs):
+                txn.put(key, raw)
+                if number % STEP_KEYS == 0 or len(raw) >= LARGE_VALUE_BYTES:
+                    work.pacer.checkpoint()
+
+
+@dataclass(frozen=True, slots=True)
+class InstallFinish:
+    """`drop`: shards that the snapshot's shard has absorbed."""
+
+    group: int
+    image: ShardImage
+    drop: Sequence[int]
+
+    def run(self, work: StateWork) -> None:
+        with work.transaction(paced=True) as txn:
+            for group in self.drop:
+                drop_shard(txn, group, work.pacer.checkpoint)
+            put_image(txn, self.group, self.image)
+            txn.delete(incomplete_key(self.group))
+
+
+@dataclass(frozen=True, slots=True)
+class DestroyJob:
+    group: int
+    start: bytes
+    end: bytes
+
+    def run(self, work: StateWork) -> None:
+        InstallBegin(self.group, self.start, self.end).run(work)
+        with work.transaction(paced=False) as txn:
+            txn.delete(incomplete_key(self.group))
+
+
+@dataclass(frozen=True, slots=True)
+class DismantleJob:
+    """Frees the memory of what the loop has let go of. `steps`: each frees a little."""
+
+    steps: Iterator[None]
+
+    def run(self, work: StateWork) -> None:
+        work.pacer.start()
+        try:
+            for _ in self.steps:
+                work.pacer.checkpoint()
+        finally:
+            work.pacer.stop()

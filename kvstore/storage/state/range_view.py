@@ -1,0 +1,85 @@
+"""A read-only view of a key range at one moment, including changes that are not flushed yet.
+
+The view is an LMDB read transaction plus copies of the in-memory tables, so writes and flushes continue while it is
+read. Values are shared with the tables, not copied.
+
+Invariant: the transaction is opened before the tables are copied. A flush resolves the frozen table's blind puts before
+           it commits, so a blind put in the copy is never applied on top of its own result.
+"""
+
+from __future__ import annotations
+
+import heapq
+from bisect import bisect_left
+from collections.abc import Callable, Iterator, Sequence
+from itertools import count, groupby
+
+from kvstore.storage.keys import DATA
+from kvstore.storage.protocol import ABSENT, BlindPut, Held, Record, SnapshotReader, dismantled
+from kvstore.storage.records import decode_data
+from kvstore.storage.state.chunks import decode_chunk
+from kvstore.storage.state.memtable import MemTable
+
+LOOKUP_COST = 8
+"""Looking up one key costs about as much as copying this many entries with `dict.copy`."""
+
+
+class LayeredView:
+    """Implements `protocol.RangeView`."""
+
+    def __init__(
+        self, flushed: SnapshotReader, tables: Sequence[MemTable], free: Callable[[Iterator[None]], None]
+    ) -> None:
+        """`tables`: oldest first. `free`: see `StateStore.free`."""
+        self._flushed = flushed
+        self._free = free
+        self._runs: list[Iterator[bytes]] = []
+        self._layers = [self._copy(table) for table in tables]
+
+    def _copy(self, table: MemTable) -> dict[bytes, Held]:
+        header, data = self._flushed.header, table.data
+        runs = map(tuple, table.ordered_runs())  # copies only the tail, which is the one mutable run
+        spans = [(run, range(bisect_left(run, header.start), bisect_left(run, header.end))) for run in runs]
+        self._runs += [map(run.__getitem__, span) for run, span in spans]
+        if LOOKUP_COST * sum(len(span) for _, span in spans) > len(data):
+            return data.copy()
+        return {key: data.get(key, ABSENT) for run, span in spans for key in run[span.start : span.stop]}
+
+    def __iter__(self) -> Iterator[tuple[bytes, Record | None]]:
+        changed = (key for key, _ in groupby(heapq.merge(*self._runs)))
+        pending = next(changed, None)
+        for key, record in self._flushed_records():
+            while pending is not None and pending < key:
+                yield pending, self._resolve(pending, None)
+                pending = next(changed, None)
+            if pending == key:
+                yield key, self._resolve(key, record)
+                pending = next(changed, None)
+            else:
+                yield key, record
+        while pending is not None:
+            yield pending, self._resolve(pending, None)
+            pending = next(changed, None)
+
+    def _flushed_records(self) -> Iterator[tuple[bytes, Record]]:
+        for number in count():
+            chunk = self._flushed.chunk(number)
+            if chunk is None:
+                return
+            for stored, raw in decode_chunk(chunk).pairs():
+                yield stored[len(DATA) :], decode_data(stored, raw)
+
+    def _resolve(self, key: bytes, record: Record | None) -> Record | None:
+        for layer in self._layers:
+            held = layer.get(key, ABSENT)
+            if isinstance(held, BlindPut):
+                record = held.on(record)
+            elif held is not ABSENT:
+                record = held
+        return record
+
+    def close(self) -> None:
+        self._flushed.close()
+        while self._layers:
+            if layer := self._layers.pop():
+                self._free(dismantled(layer))

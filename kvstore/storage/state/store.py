@@ -1,0 +1,546 @@
+"""The data of all shards: in-memory tables before one LMDB environment, written by one thread.
+
+Invariant: readers see (active table, frozen table, one LMDB read transaction) as one unit: the loop's transaction is
+           renewed in the very step that drops the frozen table, and nowhere is one of them newer than the others.
+Invariant: a flush becomes durable in one step: data of all shards, images, sessions. A crash shows all or nothing.
+Invariant: while a range is being installed or destroyed, its mark is on the disk before the first key changes and goes
+           in the transaction that ends the work.
+Called by: the node, which opens it; the host; the state machine (`get`, `put`, `delete`, `scan`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from itertools import islice
+from pathlib import Path
+from types import MappingProxyType
+from typing import Any
+
+import lmdb
+
+from kvstore.base.errors import DamagedRecord
+from kvstore.base.limits import LMDB_MAP_BYTES, MIB, RECORD_CACHE_BYTES
+from kvstore.storage import records
+from kvstore.storage.defrag import DefragJob
+from kvstore.storage.directory import STATE, DataDirectory
+from kvstore.storage.keys import DATA, IMAGE, INCOMPLETE, prefix_end, session_end, session_prefix, shard_of
+from kvstore.storage.lmdb_env import grow_map, load_failure, open_environment, sizes, write_failure
+from kvstore.storage.pace import FreePacer, Pace, Pacer
+from kvstore.storage.protocol import (
+    ABSENT,
+    BlindPut,
+    Done,
+    Held,
+    OnFatal,
+    Record,
+    ShardChange,
+    ShardImage,
+    SnapshotHeader,
+    dismantled,
+    nobody_waits,
+)
+from kvstore.storage.state.chunks import InstallProgress
+from kvstore.storage.state.flush_job import SETTLED_AT_ONCE, FlushJob, has_run, settle
+from kvstore.storage.state.jobs import (
+    DestroyJob,
+    DismantleJob,
+    InstallBegin,
+    InstallChunk,
+    InstallFinish,
+    StateJob,
+    StateWork,
+)
+from kvstore.storage.state.memtable import MemTable
+from kvstore.storage.state.range_view import LayeredView
+from kvstore.storage.state.record_cache import RecordCache
+from kvstore.storage.state.snapshot_reader import LmdbSnapshot
+from kvstore.storage.state.tables import Tables
+from kvstore.storage.writer import OnCommit, Writer, WriterThread
+
+SOME_SESSIONS_BYTES = MIB  # from here on no more of them are read at once
+PAGE_SHARED_BY = 4  # leaf pages for each changed key: from here on it is likely enough that two lie on one
+WINDOW_STEP = 16  # records that are taken from LMDB at once, some of which may lie behind the page that is asked for
+
+_Submitted = tuple[StateJob | DefragJob, list[int]]
+"""A job, and where the thread leaves the id of the job's last transaction."""
+MakeWriter = Callable[[Callable[[Sequence[_Submitted]], None]], Writer[_Submitted]]
+
+
+class EnvStateStore(ABC):
+    """`protocol.StateStore` over an open environment; `where` names it in errors."""
+
+    forgotten_at_once = 16_384
+    """Changes of a range that may be forgotten in one step: some 10 ms."""
+
+    def __init__(
+        self,
+        env: lmdb.Environment,
+        where: object,
+        *,
+        pacer: Pace,
+        make_writer: MakeWriter,
+        settled_at_once: int = SETTLED_AT_ONCE,
+    ) -> None:
+        """Raises StartRefused, DirectoryLost."""
+        self._env = env
+        self._where = where
+        self._tables = Tables(self._find)
+        self._damaged: list[bytes] = []
+        self._cache = RecordCache(RECORD_CACHE_BYTES)
+        self._snapshots: set[LmdbSnapshot] = set()
+        self._installs: dict[int, InstallProgress] = {}
+        self._settled_at_once = settled_at_once
+        try:
+            self._end_flush()
+            self._images, self._incomplete = self._load()
+        except (lmdb.Error, DamagedRecord) as error:
+            self._env.close()
+            raise load_failure(where, error) from error
+        self._txn = self._env.begin()
+        self._taken_over_id = self._txn.id()  # the last transaction whose effects the loop knows of
+        self._pacer = pacer
+        self._work = StateWork(self._env, pacer)
+        self._writer = make_writer(self._commit)
+
+    def _end_flush(self) -> None:
+        """That the end of a process has cut off. Raises DamagedRecord."""
+        while self._has_run():
+            try:
+                settle(StateWork(self._env, FreePacer()), at_once=self._settled_at_once)
+            except lmdb.MapFullError:
+                grow_map(self._env)
+
+    def _has_run(self) -> bool:
+        with self._env.begin() as txn:
+            return has_run(txn)
+
+    def _load(self) -> tuple[dict[int, ShardImage], dict[int, tuple[bytes, bytes]]]:
+        images: dict[int, ShardImage] = {}
+        incomplete: dict[int, tuple[bytes, bytes]] = {}
+        with self._env.begin() as txn:
+            for key, raw in _iterate(txn, IMAGE, prefix_end(IMAGE)):
+                images[shard_of(key)] = records.decode_image(key, raw)
+            for key, raw in _iterate(txn, INCOMPLETE, prefix_end(INCOMPLETE)):
+                incomplete[shard_of(key)] = records.decode_struct(key, raw, tuple[bytes, bytes])
+        for group in incomplete:
+            images.pop(group, None)
+        return images, incomplete
+
+    # -- data
+
+    def get(self, key: bytes) -> Record | None:
+        """Raises DamagedRecord."""
+        tables = self._tables
+        held = tables.active.data.get(key, ABSENT)
+        if held is ABSENT and tables.frozen is not None:
+            held = tables.frozen.data.get(key, ABSENT)
+        if held is ABSENT:
+            record = self._cache.records.get(key, ABSENT)
+            return record if record is not ABSENT else self._find(key)
+        return tables.settle(key) if type(held) is BlindPut else held
+
+    def _find(self, key: bytes) -> Record | None:
+        """What LMDB says. Raises DamagedRecord."""
+        stored = DATA + key
+        try:
+            raw = self._txn.get(stored)
+        except lmdb.Error as error:
+            raise DamagedRecord(f"the data record {key!r} can't be read: {error}") from error
+        return None if raw is None else records.decode_data(stored, raw)
+
+    def get_many(self, keys: Sequence[bytes]) -> list[Record | None]:
+        """Raises DamagedRecord. These are kept at hand; what `get` looks at is mostly about to be overwritten."""
+        tables = self._tables
+        active = tables.active.data
+        frozen = tables.frozen.data if tables.frozen is not None else None
+        cache = self._cache
+        cached = cache.records
+        missed = 0
+        found: list[Record | None] = []
+        for key in keys:
+            held = active.get(key, ABSENT)
+            if held is ABSENT and frozen is not None:
+                held = frozen.get(key, ABSENT)
+            if type(held) is BlindPut:
+                record = tables.settle(key)
+            elif held is not ABSENT:
+                record = held
+            else:
+                record = cached.get(key, ABSENT)
+                if record is ABSENT:
+                    record = self._find(key)
+                    missed += 1
+                    cache.countdown -= 1
+                    if cache.countdown <= 0:
+                        cache.countdown = cache.every
+                        cache.add(key, record)
+            found.append(record)
+        cache.note(len(keys), missed)
+        return found
+
+    def put(self, key: bytes, record: Record) -> Held:
+        if self._cache.records:
+            self._cache.forget(key)
+        return self._tables.active.put(key, record)
+
+    def put_blind(self, key: bytes, value: bytes, revision: int) -> Held:
+        cached = self._cache.records
+        if cached and (known := cached.get(key, ABSENT)) is not ABSENT:  # neither table knows the key, then
+            return self.put(key, BlindPut(value, revision, revision, 1).on(known))
+        return self._tables.active.put_blind(key, value, revision)
+
+    def delete(self, key: bytes) -> Held:
+        if self._cache.records:
+            self._cache.forget(key)
+        return self._tables.active.put(key, None)
+
+    def take_back(self, key: bytes, held: Held) -> None:
+        self._tables.active.take_back(key, held)
+
+    def scan(
+        self, start: bytes, end: bytes, *, limit: int, bytes_max: int, reverse: bool = False
+    ) -> tuple[list[tuple[bytes, Record]], bool]:
+        """Raises DamagedRecord."""
+        pairs, bound = self._scan(start, end, limit=limit, bytes_max=bytes_max, reverse=reverse, patient=True)
+        return pairs, bound is not None
+
+    def page(
+        self, start: bytes, end: bytes, *, limit: int, bytes_max: int, reverse: bool = False
+    ) -> tuple[list[tuple[bytes, Record]], bytes | None]:
+        """Raises DamagedRecord."""
+        return self._scan(start, end, limit=limit, bytes_max=bytes_max, reverse=reverse, patient=False)
+
+    def _scan(
+        self, start: bytes, end: bytes, *, limit: int, bytes_max: int, reverse: bool, patient: bool
+    ) -> tuple[list[tuple[bytes, Record]], bytes | None]:
+        try:
+            return self._tables.scan(
+                self._window, start, end, limit=limit, bytes_max=bytes_max, reverse=reverse, patient=patient
+            )
+        except lmdb.Error as error:
+            raise DamagedRecord(f"the range from {start!r} to {end!r} can't be read: {error}") from error
+
+    def _window(
+        self, start: bytes, end: bytes, count: int, bytes_max: int, reverse: bool
+    ) -> tuple[list[tuple[bytes, bytes]], bool]:
+        """Stored pairs of [start, end), up to `count` and about bytes_max, at least one; and whether that is all."""
+        found: list[tuple[bytes, bytes]] = []
+        if start >= end:
+            return found, True
+        low, high = DATA + start, DATA + end
+        cursor = self._txn.cursor()
+        if reverse:
+            positioned = cursor.prev() if cursor.set_range(high) else cursor.last()
+            pairs = cursor.iterprev() if positioned else iter(())
+        else:
+            pairs = cursor.iternext() if cursor.set_range(low) else iter(())
+        size = step = 0
+        while len(found) < count and size <= bytes_max:
+            step = min(2 * step + 1, WINDOW_STEP, count - len(found))  # some of them may be large
+            some = list(islice(pairs, step))
+            found += some
+            if len(some) < step or (some[-1][0] < low if reverse else some[-1][0] >= high):
+                while found and (found[-1][0] < low if reverse else found[-1][0] >= high):
+                    found.pop()
+                return found, True
+            size += sum([len(stored) + len(raw) for stored, raw in some])
+        return found, False
+
+    # -- shards
+
+    def shards(self) -> Mapping[int, ShardImage]:
+        return MappingProxyType(self._images)
+
+    def sessions(self, group: int) -> Mapping[bytes, bytes]:
+        """Raises DamagedRecord."""
+        prefix = session_prefix(group)
+        return {
+            key[len(prefix) :]: records.unseal(key, raw) for key, raw in _iterate(self._txn, prefix, session_end(group))
+        }
+
+    def some_sessions(self, group: int, *, after: bytes, count: int) -> dict[bytes, bytes]:
+        """Raises DamagedRecord."""
+        prefix = session_prefix(group)
+        start = prefix + after + b"\0" if after else prefix
+        pairs = _iterate(self._txn, start, session_end(group), count=count, bytes_max=SOME_SESSIONS_BYTES)
+        return {key[len(prefix) :]: records.unseal(key, raw) for key, raw in pairs}
+
+    def create_shard(self, group: int, image: ShardImage, done: Done) -> None:
+        assert group not in self._incomplete, f"shard {group} is being installed or destroyed"
+
+        def created() -> None:
+            if group not in self._incomplete:
+                self._images[group] = image
+
+        self._submit(FlushJob(MemTable(), {group: ShardChange(image)}, ()), created, done)
+
+    # -- flush
+
+    @property
+    def table_bytes(self) -> int:
+        return self._tables.size_bytes
+
+    @property
+    def cached_bytes(self) -> int:
+        """Of the records that were read lately."""
+        return self._cache.bytes
+
+    @property
+    def table_commands(self) -> int:
+        return self._tables.commands
+
+    @property
+    def shares_pages(self) -> bool:
+        keys = len(self._tables.active.data)
+        return keys > self._settled_at_once and PAGE_SHARED_BY * keys > int(self._env.stat()["leaf_pages"])
+
+    @property
+    def flushing(self) -> bool:
+        return self._tables.frozen is not None
+
+    def freeze(self) -> None:
+        self._tables.freeze()
+
+    def write_frozen(self, changes: Mapping[int, ShardChange], done: Done, *, drop: Sequence[int] = ()) -> None:
+        table, kept = self._tables.take_frozen(changes)
+        job = FlushJob(table, kept, tuple(drop), self._settled_at_once)
+
+        def flushed() -> None:
+            self._tables.drop_frozen()
+            for group in drop:
+                self._images.pop(group, None)
+            for group in kept:
+                # A range that was given up meanwhile stays given up; its record is cleared by the job behind this one.
+                if group not in self._incomplete:
+                    self._images[group] = job.images[group]
+            self._damaged += job.damaged
+            self.free(table.dismantle())
+
+        self._submit(job, flushed, done)
+
+    def take_damaged(self) -> list[bytes]:
+        damaged, self._damaged = self._damaged, []
+        return damaged
+
+    # -- snapshots
+
+    def open_snapshot(self, group: int, start: bytes, end: bytes, *, sessions: bool = True) -> LmdbSnapshot | None:
+        image = self._images.get(group)
+        if image is None:
+            return None
+        txn = self._env.begin()
+        if self._tables.frozen_queued and txn.id() != self._taken_over_id:
+            # The thread has committed a part of the flush, or all, and the loop's images are still the ones before it.
+            txn.abort()
+            return None
+        header = SnapshotHeader(group, image, start, end)
+        snapshot = LmdbSnapshot(txn, header, sessions=sessions, on_close=self._snapshots.discard)
+        self._snapshots.add(snapshot)
+        return snapshot
+
+    def open_view(self, header: SnapshotHeader) -> LayeredView:
+        flushed = LmdbSnapshot(self._env.begin(), header, sessions=False, on_close=self._snapshots.discard)
+        self._snapshots.add(flushed)
+        tables = [table for table in (self._tables.frozen, self._tables.active) if table is not None]
+        return LayeredView(flushed, tables, self.free)
+
+    def may_forget(self, start: bytes, end: bytes) -> bool:
+        return self._tables.count_unflushed(start, end) <= self.forgotten_at_once
+
+    def install_begin(self, header: SnapshotHeader, done: Done, *, clear_to: bytes = b"") -> None:
+        group, start, end = header.group, header.start, max(header.end, clear_to)
+        self._give_up(group, start, end)
+        self._installs[group] = InstallProgress(group, start, header.end)
+        self._submit(InstallBegin(group, start, end), nobody_waits, done)
+
+    def install_chunk(self, group: int, data: bytes, done: Done) -> None:
+        progress = self._installs.get(group)
+        assert progress is not None, f"shard {group}: a chunk without install_begin"
+        pairs = progress.accept(data)
+        self._submit(InstallChunk(pairs), nobody_waits, done)
+
+    def install_finish(self, header: SnapshotHeader, done: Done, *, drop: Sequence[int] = ()) -> None:
+        group = header.group
+        progress = self._installs.get(group)
+        assert progress is not None, f"shard {group}: install_finish without install_begin"
+        progress.assert_complete()
+        del self._installs[group]
+        mark = self._incomplete[group]
+
+        def finished() -> None:
+            self._forget_what_was_read()
+            for absorbed in drop:
+                self._images.pop(absorbed, None)
+            if self._incomplete.get(group) is mark:  # else the range was given up again meanwhile
+                del self._incomplete[group]
+                self._images[group] = header.image
+
+        self._submit(InstallFinish(group, header.image, tuple(drop)), finished, done)
+
+    def destroy_shard(self, group: int, start: bytes, end: bytes, done: Done) -> None:
+        mark = self._give_up(group, start, end)
+        self._installs.pop(group, None)
+
+        def destroyed() -> None:
+            self._forget_what_was_read()
+            if self._incomplete.get(group) is mark:  # else another snapshot began to be installed
+                del self._incomplete[group]
+
+        self._submit(DestroyJob(group, start, end), destroyed, done)
+
+    def _give_up(self, group: int, start: bytes, end: bytes) -> tuple[bytes, bytes]:
+        """The shard is none any more; gives the mark, which stays the same object as long as nobody begins anew."""
+        assert start < end
+        if forgotten := self._tables.forget_shard(group, start, end):
+            self.free(dismantled(forgotten))
+        self._forget_what_was_read()
+        self._images.pop(group, None)
+        self._incomplete[group] = mark = (start, end)
+        return mark
+
+    def _forget_what_was_read(self) -> None:
+        if held := self._cache.clear():
+            self.free(dismantled(held))
+
+    def free(self, steps: Iterator[None]) -> None:
+        self._writer.submit((DismantleJob(steps), []), nobody_waits)
+
+    def incomplete(self) -> Mapping[int, tuple[bytes, bytes]]:
+        return MappingProxyType(self._incomplete)
+
+    @abstractmethod
+    def sizes(self) -> Mapping[str, int]: ...
+
+    def close(self) -> None:
+        self._pacer.release()
+        self._close_readers()
+        self._writer.close()
+        self._env.close()
+
+    # -- between loop and thread
+
+    def _submit(self, job: StateJob | DefragJob, moved_on: Callable[[], None], done: Done) -> None:
+        """`moved_on` runs in the step in which readers move on to what the job has written, `done` behind it."""
+
+        committed_id: list[int] = []  # set by the thread before it tells the loop
+
+        def finish() -> None:
+            self._txn.abort()
+            self._txn = self._env.begin()
+            self._taken_over_id = committed_id[0]
+            moved_on()
+            done()
+
+        self._writer.submit((job, committed_id), finish)
+
+    def _commit(self, batch: Sequence[_Submitted]) -> None:
+        for job, committed_id in batch:
+            while True:
+                try:
+                    if isinstance(job, DefragJob):
+                        job.run(self._env, partial(self._writer.on_loop, partial(self._switch, job)))
+                    else:
+                        job.run(self._work)
+                    committed_id.append(self._work.committed_id)
+                    break
+                except lmdb.MapFullError:
+                    # Nothing of the transaction was written; jobs of several transactions may begin anew.
+                    self._writer.on_loop(self._grow)
+                except lmdb.Error as error:
+                    raise write_failure(self._where, error) from error
+
+    def _grow(self) -> None:
+        """On the loop: no reader may be open while the map moves. Snapshots can't be resumed after it."""
+        closing = self._pacer.released
+        self._close_readers()
+        try:
+            grow_map(self._env)
+        finally:  # without a transaction, reads would report intact records as damaged
+            if not closing:
+                self._txn = self._env.begin()
+
+    def _switch(self, job: DefragJob) -> None:
+        """On the loop: continue on the defragmented copy. Open snapshots are lost, as when the map grows."""
+        if self._pacer.released or not job.is_current(self._env):
+            return
+        self._close_readers()
+        self._env = job.replace(self._env)
+        self._txn = self._env.begin()
+        self._work = StateWork(self._env, self._pacer)
+        self._work.committed_id = self._txn.id()
+        self._taken_over_id = -1  # ids restart in the copy, so the old one could match by accident
+
+    def _close_readers(self) -> None:
+        self._txn.abort()
+        for snapshot in tuple(self._snapshots):
+            snapshot.close()
+
+
+class LmdbStateStore(EnvStateStore):
+    """The state of a real node: LMDB, and a thread that writes in slices."""
+
+    def __init__(
+        self,
+        path: Path,
+        *,
+        loop: asyncio.AbstractEventLoop,
+        on_fatal: OnFatal,
+        map_bytes: int = LMDB_MAP_BYTES,
+        on_commit: OnCommit | None = None,
+        settled_at_once: int = SETTLED_AT_ONCE,
+    ) -> None:
+        """Opens or creates `path`. Raises StartRefused, DirectoryLost."""
+        self._path = Path(path)
+        super().__init__(
+            open_environment(self._path, map_bytes=map_bytes),
+            self._path,
+            pacer=Pacer(loop),
+            make_writer=lambda commit: WriterThread(
+                "kvstore-state", loop=loop, commit=commit, on_fatal=on_fatal, on_commit=on_commit
+            ),
+            settled_at_once=settled_at_once,
+        )
+        self._directory: DataDirectory | None = None
+
+    @classmethod
+    def open_in(cls, directory: DataDirectory, *, loop: asyncio.AbstractEventLoop, **options: Any) -> LmdbStateStore:
+        """The directory's state; its FORMAT says whether an older program could go on. Raises as the class."""
+        directory.begins(STATE)
+        store = cls(directory.state_path, loop=loop, **options)
+        store._directory = directory
+        return store
+
+    def close(self) -> None:
+        super().close()
+        directory, self._directory = self._directory, None
+        if directory is not None and not self._writer.failed:  # then every flush was ended
+            directory.is_at_rest(STATE)
+
+    def sizes(self) -> Mapping[str, int]:
+        return sizes(self._env, self._path)
+
+    async def defragment(self, *, only_if_wasteful: bool = False) -> int:
+        """Rewrite the file without its free pages; see `DefragJob.result`."""
+        job = DefragJob(self._path, only_if_wasteful=only_if_wasteful)
+        self._submit(job, nobody_waits, job.finish)
+        return await job.result()
+
+
+def _iterate(
+    txn: lmdb.Transaction[bytes], start: bytes, end: bytes, *, count: int = sys.maxsize, bytes_max: int = sys.maxsize
+) -> list[tuple[bytes, bytes]]:
+    """Stored pairs of [start, end), until one of the bounds is reached."""
+    cursor = txn.cursor()
+    found: list[tuple[bytes, bytes]] = []
+    size = 0
+    if cursor.set_range(start):
+        for key, raw in cursor.iternext():
+            if key >= end or len(found) >= count or size >= bytes_max:
+                break
+            found.append((key, raw))
+            size += len(raw)
+    return found

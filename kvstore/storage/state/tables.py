@@ -1,0 +1,182 @@
+"""The in-memory tables before a base of flushed records, read as one: active over frozen over base.
+
+Invariant: what a reader sees of (active, frozen, base) changes in one step of the loop: `freeze` moves active to
+           frozen, `drop_frozen` happens in the same step in which the base moves on to the flushed state.
+Invariant: a flush never writes over what an install or destruction, begun after its freeze, has put there:
+           `forget_shard` takes the range out of both tables and remembers the shard until the next freeze.
+Called by: state_store, which adds the base.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Mapping
+
+from kvstore.storage.keys import DATA
+from kvstore.storage.protocol import ABSENT, BlindPut, Held, Record, ShardChange
+from kvstore.storage.records import decode_pairs
+from kvstore.storage.state.memtable import MemTable
+
+LOOKED_KEYS_MAX = 2_048
+"""What one page of a scan looks at, deleted keys included, and most of one step: some milliseconds."""
+
+Pairs = list[tuple[bytes, Record]]
+Window = Callable[[bytes, bytes, int, int, bool], tuple[list[tuple[bytes, bytes]], bool]]
+"""(start, end, count, bytes_max, reverse) -> pairs as stored, in the order asked for, and whether those are all."""
+
+
+class Tables:
+    def __init__(self, find: Callable[[bytes], Record | None]) -> None:
+        """`find`: what the base says of a key. Raises DamagedRecord."""
+        self._find = find
+        self.active = MemTable()
+        self.frozen: MemTable | None = None
+        self.frozen_queued = False  # the writer owns it from then on
+        self._forgotten: set[int] = set()  # shards whose install or destruction began since the freeze
+
+    @property
+    def size_bytes(self) -> int:
+        return self.active.bytes + (self.frozen.bytes if self.frozen is not None else 0)
+
+    @property
+    def commands(self) -> int:
+        return self.active.commands + (self.frozen.commands if self.frozen is not None else 0)
+
+    def settle(self, key: bytes) -> Record | None:
+        """The record of a key of which one of the tables has a blind put. Raises DamagedRecord."""
+        frozen = self.frozen
+        below = frozen.data.get(key, ABSENT) if frozen is not None else ABSENT
+        if type(below) is BlindPut:
+            assert frozen is not None
+            below = frozen.data[key] = below.on(self._find(key))
+        above = self.active.data.get(key, ABSENT)
+        if type(above) is BlindPut:
+            above = self.active.data[key] = above.on(self._find(key) if below is ABSENT else below)
+        return below if above is ABSENT else above
+
+    def freeze(self) -> None:
+        assert self.frozen is None, "freeze while a flush is under way"
+        self.active.seal()
+        self.frozen = self.active
+        self.active = MemTable()
+        self._forgotten.clear()
+
+    def take_frozen(self, changes: Mapping[int, ShardChange]) -> tuple[MemTable, dict[int, ShardChange]]:
+        """What a flush may write: the frozen table, and the changes of shards not forgotten since the freeze."""
+        assert self.frozen is not None, "write_frozen without freeze"
+        assert not self.frozen_queued, "write_frozen twice"
+        self.frozen_queued = True
+        return self.frozen, {group: change for group, change in changes.items() if group not in self._forgotten}
+
+    def drop_frozen(self) -> None:
+        assert self.frozen_queued
+        self.frozen = None
+        self.frozen_queued = False
+
+    @property
+    def _unflushed(self) -> list[MemTable]:
+        """Those that no flush has taken up yet. What is queued is written before what a caller of `forget_shard` is
+        about to queue, which clears the range anyway."""
+        return [self.active] if self.frozen is None or self.frozen_queued else [self.active, self.frozen]
+
+    def count_unflushed(self, start: bytes, end: bytes) -> int:
+        """How many changed keys of a range `forget_shard` would have to forget, or a few more."""
+        return sum([table.count(start, end) for table in self._unflushed])
+
+    def forget_shard(self, group: int, start: bytes, end: bytes) -> list[object]:
+        """What it held, for somebody else to free."""
+        self._forgotten.add(group)
+        forgotten: list[object] = []
+        for table in self._unflushed:
+            forgotten += table.forget_range(start, end)
+        return forgotten
+
+    def scan(
+        self,
+        window: Window,
+        start: bytes,
+        end: bytes,
+        *,
+        limit: int,
+        bytes_max: int,
+        reverse: bool,
+        patient: bool = True,
+    ) -> tuple[Pairs, bytes | None]:
+        """See StateStore.scan, and `page` for one that is not patient: what was found, and the key up to which that is
+        all, None = all of the range. Goes from window to window; a window ends where the first cut source ends."""
+        assert limit > 0
+        items: Pairs = []
+        bytes_left = bytes_max
+        looked = step = 0
+        while True:
+            room = limit - len(items)
+            count = max(room + 1, step)
+            pairs, bound = self._merged(window, start, end, count, max(bytes_left, 1), reverse)
+            taken = pairs[:room]
+            bytes_left -= sum([len(key) + len(record.value) for key, record in taken])
+            items += taken
+            if bytes_left < 0 and len(items) > 1:
+                items = _cut(items, bytes_max)
+                return items, items[-1][0]
+            if len(pairs) > room:
+                return items, items[-1][0]
+            # What was deleted, and is still below, may be any number of keys: they are passed in growing steps.
+            step = min(4 * count, LOOKED_KEYS_MAX) if 4 * len(pairs) < count else 0
+            looked += count
+            if bound is None or (looked > LOOKED_KEYS_MAX and not patient):
+                return items, bound
+            if reverse:
+                end = bound
+            else:
+                start = bound + b"\0"
+
+    def _merged(
+        self, window: Window, start: bytes, end: bytes, count: int, bytes_max: int, reverse: bool
+    ) -> tuple[Pairs, bytes | None]:
+        """Live records from one end of the range on, in the order asked for; and the key up to which those are all:
+        None = all of the range. There may be fewer than `count`, or none."""
+        flushed, complete = window(start, end, count, bytes_max, reverse)
+        bound = None
+        if not complete:  # of what is not flushed, no more is needed
+            bound = flushed[-1][0][len(DATA) :]
+            start, end = (bound, end) if reverse else (start, bound + b"\0")
+        dirty, nearer = self._dirty(start, end, count, reverse)
+        if not dirty:
+            return decode_pairs(flushed, dirty), bound
+        records: dict[bytes, Record | None] = dict(decode_pairs(flushed, dirty))
+        records.update(dirty)
+        keys = sorted(records)
+        if nearer is not None:
+            bound = nearer
+            keys = keys[bisect_left(keys, bound) :] if reverse else keys[: bisect_right(keys, bound)]
+        if reverse:
+            keys.reverse()
+        return [(key, record) for key in keys if (record := records[key]) is not None], bound
+
+    def _dirty(
+        self, start: bytes, end: bytes, count: int, reverse: bool
+    ) -> tuple[dict[bytes, Record | None], bytes | None]:
+        """What the tables say of a range from one of its ends on, and the key up to which that is all they say."""
+        found: dict[bytes, Held] = {}
+        bounds: list[bytes] = []
+        for table in (self.frozen, self.active):  # what is newer comes last
+            if table is None or not table.data:
+                continue
+            keys, complete = table.window(start, end, count=count, reverse=reverse)
+            found.update(zip(keys, map(table.data.__getitem__, keys), strict=True))
+            if not complete:
+                bounds.append(keys[0] if reverse else keys[-1])
+        dirty = {key: self.settle(key) if type(held) is BlindPut else held for key, held in found.items()}
+        if not bounds:
+            return dirty, None
+        return dirty, max(bounds) if reverse else min(bounds)
+
+
+def _cut(items: Pairs, bytes_max: int) -> Pairs:
+    """As many of them as fit, one at least."""
+    size = 0
+    for place, (key, record) in enumerate(items):
+        size += len(key) + len(record.value)
+        if size > bytes_max and place > 0:
+            return items[:place]
+    raise AssertionError("they fit all")

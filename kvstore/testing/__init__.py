@@ -1,0 +1,5 @@
+"""Clusters for tests, in this process or as real processes."""
+
+from kvstore.testing.local_cluster import START_SECONDS_MAX, TEST_MAP_BYTES, FreePort, LocalCluster, ThreadedCluster
+
+__all__ = ["START_SECONDS_MAX", "TEST_MAP_BYTES", "FreePort", "LocalCluster", "ThreadedCluster"]

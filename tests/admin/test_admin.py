@@ -1,0 +1,41 @@
+"""What is asked of a shard's leader, from a node that does not lead it."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from jepsen.sim.loop import simulated
+from kvstore.admin.node_admin import META_TIMEOUT_MS, NodeAdmin
+from kvstore.base.errors import Unavailable
+
+
+@pytest.mark.parametrize("seconds", [0.5, 3.0, 60.0])
+def test_a_leader_that_cannot_be_reached_is_asked_within_the_time_that_is_left(seconds: float) -> None:
+    @simulated
+    async def body() -> None:
+        loop = asyncio.get_running_loop()
+        began = loop.time()
+        asked: list[float] = []
+
+        async def ask(address: str, operation: str, arguments: dict[str, Any], *, seconds: float) -> dict[str, Any]:
+            asked.append(loop.time() + seconds)
+            raise Unavailable("nobody listens")
+
+        node: Any = SimpleNamespace(
+            _host=SimpleNamespace(leads=lambda shard: False),
+            _leader_of=lambda shard: "n1:1",
+            _peers=SimpleNamespace(admin=ask),
+            _environment=SimpleNamespace(rng=random.Random(1)),
+        )
+        with pytest.raises(Unavailable, match="nobody listens"):
+            await NodeAdmin.at_leader(node, 2, "take_in", {}, seconds=seconds)
+        assert len(asked) > 3
+        assert asked == pytest.approx([began + seconds] * len(asked))
+        assert loop.time() - began < min(seconds, META_TIMEOUT_MS / 1_000) + 0.2
+
+    body()

@@ -1,0 +1,84 @@
+"""Goal: a commit index costs no message of its own while another one follows, and comes soon where none does.
+
+Method: whole hosts on virtual time, their counts of messages and what the followers have applied, when.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+from jepsen.sim.loop import simulated
+from kvstore.base.stream import Results
+from kvstore.host.commit_piggyback import DELAY_SECONDS, CommitNews
+from raft import Entry, EntryKind
+from tests.replica.world import SHARD, World
+
+QUIET = {"tick_ms": 5_000, "heartbeat_ms": 10_000, "election_ms": 60_000}
+"""No heartbeats of the tick disturb the count: the elections of the founding come at once."""
+HOP_SECONDS = 0.02  # more than a message takes
+
+
+def sent(world: World) -> int:
+    return sum(node.environment.metrics.raft_messages_sent for node in world.nodes.values())
+
+
+@simulated
+async def test_puts_in_a_row_tell_each_others_commit() -> None:
+    """An append and its answer for each follower and put, and one telling at the end."""
+    async with World(**QUIET) as world:
+        leader = await world.leader()
+        assert isinstance(await leader.put(b"k", b"first"), Results)
+        await asyncio.sleep(1.0)
+        before = sent(world)
+        for number in range(20):
+            assert isinstance(await leader.put(b"k", b"%d" % number), Results)
+        await asyncio.sleep(1.0)
+        assert sent(world) - before == 20 * 4 + 2
+
+
+@simulated
+async def test_a_follower_hears_soon_of_what_nothing_follows() -> None:
+    async with World(**QUIET) as world:
+        leader = await world.leader()
+        assert isinstance(await leader.put(b"k", b"v"), Results)
+        index = leader.replica.raw.commit
+        await asyncio.sleep(DELAY_SECONDS + HOP_SECONDS)
+        for node in world.others(leader):
+            state = node.replica.state
+            assert state is not None
+            assert state.applied_index == index
+
+
+@simulated
+async def test_a_stale_read_does_not_wait_for_the_news() -> None:
+    """It asks the leader for an index, which comes behind the commit index that it rests on."""
+    async with World(**QUIET) as world:
+        leader = await world.leader()
+        (follower, _) = world.others(leader)
+        loop = asyncio.get_running_loop()
+        assert isinstance(await leader.put(b"k", b"v"), Results)
+        began = loop.time()
+        answer = await follower.get(b"k", max_staleness_ms=0)
+        assert isinstance(answer, Results)
+        assert loop.time() - began < DELAY_SECONDS
+        assert answer.applied == leader.replica.raw.commit
+
+
+@simulated
+async def test_what_somebody_waits_for_is_told_at_once() -> None:
+    """The first entry of a term, and a change of the shard; of a write the followers hear later."""
+    async with World(**QUIET) as world:
+        leader = await world.leader()
+        news = CommitNews()
+        replica = leader.replica
+        write = Entry(term=1, index=replica.raw.commit, data=b"x")
+        assert not news.on_committed(replica, [write])
+        assert news
+        assert news.on_committed(replica, [Entry(term=1, index=2)])
+        assert news.on_committed(replica, [write, Entry(term=1, index=2, kind=EntryKind.CONF_CHANGE, data=b"x")])
+        (follower, _) = world.others(leader)
+        assert not news.on_committed(follower.replica, [Entry(term=1, index=2)])  # it has nobody to tell
+        assert news.tell() == [replica]
+        assert not news
+        assert not news.tell()
+    assert replica.group == SHARD

@@ -1,0 +1,144 @@
+"""Flushes of whole hosts in simulation, where the disk has gone bad or something else goes on."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from kvstore.base.operations import Put
+from kvstore.base.shards import keyspace_prefix
+from kvstore.base.stream import Results
+from kvstore.host import flush as flush_module
+from kvstore.storage.keys import DATA, LogKind, log_key
+from kvstore.storage.protocol import nobody_waits
+from tests.replica.world import SHARD, SimNode, World, simulated
+
+
+async def write(node: SimNode, count: int) -> None:
+    """Each an entry of its own."""
+    for number in range(count):
+        assert isinstance(await node.mutate(Put(0, b"%d" % number, b"v" * 100)), Results)
+
+
+async def flush(world: World, node: SimNode) -> None:
+    assert node.host.flusher.begin()
+    await world.until(lambda: not node.host.flusher.under_way)
+
+
+@simulated
+async def test_a_flush_is_put_off_while_that_saves_pages() -> None:
+    """For some intervals, while writes come, and not where somebody waits for it."""
+    async with World(nodes=1, flush_interval_ms=10_000) as world:
+        (node,) = world.founders
+        await world.leader()
+        flushes = node.environment.metrics.flush_seconds
+
+        async def flushed_within(seconds: float) -> bool:
+            before = flushes.count
+            await asyncio.sleep(seconds)
+            return flushes.count > before
+
+        await write(node, 100)
+        await flush(world, node)
+        await write(node, 5)
+        assert await flushed_within(11.0), "few keys have a page each, now or later"
+
+        async def write_on() -> None:
+            while True:
+                await write(node, 90)
+                await asyncio.sleep(0.5)
+
+        writing = asyncio.create_task(write_on())
+        assert not await flushed_within(40.0)
+        assert await flushed_within(25.0)
+        node.environment.flush_wanted = True
+        assert await flushed_within(1.0)
+        assert not await flushed_within(20.0)
+        writing.cancel()
+        assert await flushed_within(3.0), "nothing more comes, so there is nothing to wait for"
+
+
+@simulated
+async def test_damage_under_a_put_is_found_when_that_is_flushed() -> None:
+    """A put does not look at what it replaces. Without it, it can't be told which version of the key this one is."""
+    async with World() as world:
+        leader = await world.leader()
+        node = world.others(leader)[0]
+        key = keyspace_prefix(node.replica.state.descriptor.keyspace) + b"0"
+
+        def same() -> bool:
+            replica = node.host.core.replicas.get(SHARD)  # None while it is made anew
+            healthy = replica is not None and not replica.failed and not replica.installing
+            return healthy and node.states.get(key) == leader.states.get(key) is not None
+
+        await write(leader, 60)
+        await world.until(same)
+        await flush(world, node)
+        node.disk.state_env.flip(DATA + key, -1)
+        await write(leader, 1)
+        await world.until(lambda: node.replica.state.applied_index == leader.replica.state.applied_index)
+        assert node.environment.metrics.damaged_records == 0
+        await flush(world, node)
+        assert node.environment.metrics.damaged_records == 1
+        await world.until(same)
+        assert node.states.get(key).version == 2
+
+
+@simulated
+async def test_a_damaged_entry_puts_the_compaction_of_its_log_off_and_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
+    """What is flushed does not need it. The compaction broke off, and with it whatever the same commit was to tell."""
+    async with World(nodes=1) as world:
+        (node,) = world.founders
+        await world.leader()
+        await write(node, 60)
+        await flush(world, node)
+        flushed = node.replica.log.last_index()
+        await node.crash()
+        node.disk.settle()
+        for index in range(node.replica.log.first_index(), flushed):
+            node.disk.log_env.flip(log_key(SHARD, LogKind.ENTRY, index), -1)
+        monkeypatch.setattr(flush_module, "LOG_KEEP_BYTES", 2_000)
+        await node.boot()
+        await world.leader()
+        await write(node, 1)
+        await flush(world, node)
+        assert node.replica.log.first_index() < flushed
+        assert node.environment.metrics.damaged_records == 1
+        await write(node, 60)
+        await flush(world, node)
+        assert node.replica.log.first_index() > flushed
+        assert not node.replica.failed
+        assert not node.fatal
+
+
+@simulated
+async def test_a_flush_writes_nothing_of_a_shard_that_gives_way_to_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its index would not be in the flush: after a crash the same entries would be done again, on what they made."""
+    monkeypatch.setattr(flush_module, "LOG_KEEP_BYTES", 2_000)
+    async with World() as world:
+        leader = await world.leader()
+        node = world.others(leader)[0]
+        key = keyspace_prefix(node.replica.state.descriptor.keyspace) + b"0"
+        await write(leader, 1)
+        await world.until(lambda: node.states.get(key) is not None)
+        world.isolate(node)
+        await write(leader, 60)
+        await flush(world, leader)
+        await asyncio.sleep(10.0)  # its connections end, and with them what was under way
+        mark = node.host.lifecycle.absorptions.mark
+
+        def mark_and_flush(*arguments: Any) -> None:
+            node.log.submit([], nobody_waits)  # what comes now waits for the same commit
+            mark(*arguments)
+            assert node.host.flusher.begin()
+
+        monkeypatch.setattr(node.host.lifecycle.absorptions, "mark", mark_and_flush)
+        node.disk.latency = lambda: 0.1
+        commits = node.disk.state_env.last_id
+        world.network.heal()
+        await world.until(lambda: node.disk.state_env.last_id > commits)
+        await node.crash()
+        node.open()
+        assert node.states.get(key) is None or SHARD in node.states.incomplete()

@@ -1,0 +1,201 @@
+"""Replicas that were removed while they were away, and whom no member can tell it.
+
+Goal: such a replica goes, and one that is only cut off stays. Method: `gone` as a table, the watch on replicas that are
+values, and simulated nodes of which one is cut off from all peers and reaches the placement driver alone.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass, field, replace
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from kvstore.base.ids import META_SHARD
+from kvstore.base.shards import ShardDescriptor
+from kvstore.placement import replica_gc as left_behind
+from kvstore.placement.execution.replica_change import ReplicaChange
+from kvstore.placement.model.ranges import Ranges
+from kvstore.placement.model.view import ShardView
+from kvstore.placement.replica_gc import AGAIN_SECONDS, LEADERLESS_SECONDS, LeftBehind, Orphan, gone
+from kvstore.placement.reports import Answer, unpack_node
+from kvstore.placement.service import PlacementOffice
+from tests.placement.test_driver import Leaders
+from tests.placement.test_service import Beliefs, leader_of
+from tests.replica.world import SHARD, SimNode, World, simulated
+
+
+@pytest.mark.parametrize(
+    ("why", "known", "expected"),
+    [
+        ("removed since", {"voters": ("a", "b"), "conf": 6}, True),
+        ("cut off, and still a member", {"voters": ("a", "b", "n"), "conf": 6}, False),
+        ("a learner now", {"voters": ("a", "b"), "learners": ("n",), "conf": 6}, False),
+        ("what is known is from before it was added", {"voters": ("a", "b"), "conf": 4}, False),
+        ("what is known is as old as what it knows", {"voters": ("a", "b"), "conf": 5}, False),
+        ("what is known is from before a split that it knows", {"voters": ("a", "b"), "conf": 6, "version": 1}, False),
+        ("split since", {"voters": ("a", "b"), "conf": 6, "version": 3}, True),
+    ],
+)
+def test_who_is_gone(why: str, known: dict[str, Any], expected: bool) -> None:
+    shard = ShardView(**{"id": 7, "keyspace": 1, "version": 2} | known)
+    found = gone("n", [Orphan(7, 1_003, 2, 5, b"a"), Orphan(8, 1_004, 1, 1, b"b")], {7: shard}, Ranges({}))
+    assert found == ([(7, 1_003)] if expected else []), why
+
+
+def test_whose_shard_is_over_is_gone() -> None:
+    whole = ShardView(id=6, keyspace=1, version=9, conf=1, voters=("a", "b"), start=b"a", end=b"m")
+    ranges = Ranges({6: whole})
+    ranges.add(whole)
+    orphans = [Orphan(7, 1, 8, 5, b"c"), Orphan(8, 1, 9, 5, b"d"), Orphan(9, 1, 8, 5, b"m"), Orphan(6, 1, 8, 1, b"a")]
+    assert gone("n", orphans, {6: whole}, ranges) == [(7, 1)]
+    assert gone("b", orphans, {6: whole}, ranges) == [], "the whole's replica there takes it in"
+
+
+@dataclass
+class Fake:
+    """What is looked at of a Replica."""
+
+    hears: bool = False
+    asleep: bool = False
+    replica_id: int = 3
+    failed: str = ""
+    installing: bool = False
+    removed: bool = False
+    barred: bool = False
+    peers_gone: bool = False
+    state: Any = field(default_factory=lambda: SimpleNamespace(descriptor=ShardDescriptor(7, 1, b"a", b"b", 2, 5, ())))
+
+    @property
+    def raw(self) -> Any:
+        return SimpleNamespace(asleep=self.asleep, hears_leader=self.hears, barred=self.barred)
+
+
+@pytest.mark.parametrize(
+    "replica",
+    [
+        Fake(hears=True), Fake(asleep=True), Fake(installing=True), Fake(removed=True),
+    ],
+)  # fmt: skip
+def test_who_is_not_named(replica: Fake) -> None:
+    watch = LeftBehind({7: replica})  # type: ignore[dict-item]
+    assert all(watch.look(float(now)) == () for now in range(0, 1_000, 5))
+
+
+@pytest.mark.parametrize("replica", [Fake(failed="broken"), Fake(failed="broken", hears=True, asleep=True)])
+def test_one_that_was_stopped_is_named_and_goes_once_it_was_removed(replica: Fake) -> None:
+    """It hears nobody, whatever it heard last: a node kept one that had been replaced elsewhere, and its range."""
+    watch = LeftBehind({7: replica})  # type: ignore[dict-item]
+    told = [watch.look(float(now)) for now in range(0, int(LEADERLESS_SECONDS) + 5, 5)]
+    assert not any(told[:-1])
+    (orphan,) = told[-1]
+    shard = ShardView(id=7, keyspace=1, version=2, conf=6, voters=("a", "b"), leader="a")
+    assert gone("n", [orphan], {7: shard}, Ranges({})) == [(7, 3)]
+    for known in (replace(shard, conf=5), replace(shard, voters=("a", "n"))):
+        assert gone("n", [orphan], {7: known}, Ranges({})) == []
+
+
+def test_one_without_a_state_is_named_and_goes_where_its_shard_is_led_without_it() -> None:
+    watch = LeftBehind({7: Fake(state=None)})  # type: ignore[dict-item]
+    told = [watch.look(float(now)) for now in range(0, int(LEADERLESS_SECONDS) + 5, 5)]
+    (orphan,) = told[-1]
+    assert orphan == Orphan(7, 3, 0, 0, b"")
+    shard = ShardView(id=7, keyspace=1, version=2, conf=4, voters=("a", "b"), leader="a")
+    assert gone("n", [orphan], {7: shard}, Ranges({})) == [(7, 3)]
+    for known in (replace(shard, leader=None), replace(shard, voters=("a", "n")), replace(shard, learners=("n",))):
+        assert gone("n", [orphan], {7: known}, Ranges({})) == []
+
+
+@pytest.mark.parametrize(("replica", "seconds"), [(Fake(barred=True), 15), (Fake(barred=True, state=None), 300)])
+def test_one_that_has_lost_log_records_is_named_soon(replica: Fake, seconds: int) -> None:
+    """It never asks for votes, so no member tells it; meanwhile the child of a split that it has lost was not made
+    here, and its shard had a replica too few for five minutes."""
+    watch = LeftBehind({7: replica})  # type: ignore[dict-item]
+    assert next(now for now in range(0, 1_000, 5) if watch.look(float(now))) == seconds
+
+
+@simulated
+async def test_one_whose_peers_are_gone_is_named_soon() -> None:
+    """It was removed while it was down, and its shard taken in by a neighbour right after: whomever it asked for a vote
+    said that nobody was there, and it kept its range here for five minutes."""
+    async with World() as world:
+        leader = await world.leader()
+        away = world.others(leader)[0]
+        world.isolate(away)
+        await world.until(lambda: not away.replica.raw.hears_leader)
+        watch = LeftBehind(away.host.core.replicas)
+        away.host.on_removed(leader.node, SHARD, leader.replica.replica_id)
+        assert not away.replica.removed
+        named = {now: [one.shard for one in watch.look(float(now))] for now in range(0, 20, 5)}
+        assert named == {0: [], 5: [], 10: [], 15: [SHARD]}
+
+
+def test_who_is_named_and_when() -> None:
+    replica = Fake()
+    watch = LeftBehind({7: replica, 8: Fake(hears=True)})  # type: ignore[dict-item]
+    named = [now for now in range(0, 500, 5) if watch.look(float(now)) == (Orphan(7, 3, 2, 5, b"a"),)]
+    assert named == list(range(int(LEADERLESS_SECONDS), 500, int(AGAIN_SECONDS)))
+    replica.hears = True
+    assert watch.look(600.0) == ()
+    replica.hears = False
+    assert watch.look(700.0) == ()  # from here on it is counted anew
+    assert watch.look(699.0 + LEADERLESS_SECONDS) == ()
+    replica.replica_id = 4  # another one, of whom nothing is known yet
+    assert watch.look(705.0 + LEADERLESS_SECONDS) == ()
+
+
+@pytest.mark.parametrize("stopped", [False, True])
+def test_a_replica_that_nobody_tells_asks_and_goes(stopped: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    _asks_and_goes(monkeypatch, stopped=stopped)
+
+
+@simulated
+async def _asks_and_goes(monkeypatch: pytest.MonkeyPatch, *, stopped: bool) -> None:
+    monkeypatch.setattr(left_behind, "LEADERLESS_SECONDS", 8.0)
+    monkeypatch.setattr(left_behind, "AGAIN_SECONDS", 2.0)
+    async with World(flush_interval_ms=500) as world:
+        driver_node = await leader_of(world)
+        away = next(node for node in world.nodes.values() if node is not driver_node)
+        offices: dict[str, PlacementOffice] = {}
+
+        class Way:
+            """Of reports: over HTTP, which the cut of the peers' connections leaves alone."""
+
+            async def send(self, report: str) -> Answer:
+                return offices[driver_node.name].on_report(unpack_node(report))
+
+        for node in world.nodes.values():
+            offices[node.name] = PlacementOffice(
+                node.host, node.environment, Leaders("abc"), gossip=Beliefs(world),
+                space=lambda: (50 << 30, 100 << 30), send=Way().send,
+            )  # fmt: skip
+        await offices[driver_node.name].round(None)
+        tasks = [asyncio.get_running_loop().create_task(office.report()) for office in offices.values()]
+        if stopped:
+            away.host.core.replicas[SHARD].fail("for a reason that no leader can mend")
+            away.host.core.replicas[META_SHARD].fail("the same")
+        else:
+            world.isolate(away)
+        others = world.others(away)
+        leader = await world.leader(among=others)
+        await ReplicaChange(leader.host, SHARD, timeout_seconds=20).remove(away.node)
+        await world.until(lambda: _knows(offices[driver_node.name], away))
+        assert not away.host.core.replicas[SHARD].removed
+        await world.until(lambda: SHARD not in away.host.core.replicas, seconds=60.0)
+        assert away.host.core.tombstones[SHARD]
+        kept = away.host.core.replicas[META_SHARD]  # it is cut off just as long
+        assert kept.failed or not kept.raw.hears_leader
+        await asyncio.sleep(20.0)
+        assert away.host.core.replicas[META_SHARD] is kept
+        assert not kept.removed
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        await offices[driver_node.name].close()
+
+
+def _knows(office: PlacementOffice, away: SimNode) -> bool:
+    known = office.driver.view.shards.get(SHARD)
+    return known is not None and away.node not in known.nodes
