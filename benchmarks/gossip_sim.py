@@ -264,7 +264,7 @@ class World:
     # --- the machinery
 
     def _swim(self, member: Member, rng: random.Random) -> Swim:
-        return Swim(member, settings=self.settings, rng=rng, now=self.now, cargo=NoCargo(), budget=self.budget)
+        return Swim(member, settings=self.settings, rng=rng, now=self.now, piggyback=NoCargo(), budget=self.budget)
 
     def _settle(self, node: SimNode) -> None:
         """After each call to a core: carry out what it wants, and set its alarm."""

@@ -121,7 +121,7 @@ class StreamLane(Lane):
         self._operations = operations
         self._buffer = b""
         self._id = 0
-        self._under_way: dict[int, tuple[int, int]] = {}  # frame -> (count, arrival)
+        self._in_flight: dict[int, tuple[int, int]] = {}  # frame -> (count, arrival)
         self.routes: Routes | None = None
         self._upgraded = False
 
@@ -179,7 +179,7 @@ class StreamLane(Lane):
         now, tally = time.perf_counter_ns(), self.tally()
         for reply in decode_replies(payload):
             if isinstance(reply, Results | Refused):
-                count, arrival = self._under_way.pop(reply.id)
+                count, arrival = self._in_flight.pop(reply.id)
                 refused = isinstance(reply, Refused)
                 code = Code(reply.code).name if isinstance(reply, Refused) else "OK"
                 tally.count(code, count, now - arrival, hint=refused and reply.retry_after_ms > 0)  # type: ignore[union-attr]
@@ -193,12 +193,12 @@ class StreamLane(Lane):
     def offer(self, count: int, now: int) -> bool:
         transport, route = self.transport, self._route
         assert route is not None
-        if transport is None or len(self._under_way) >= UNDER_WAY_MAX:
+        if transport is None or len(self._in_flight) >= UNDER_WAY_MAX:
             return False
         if transport.get_write_buffer_size() > UNSENT_BYTES:
             return False
         self._id += 1
-        self._under_way[self._id] = (count, now)
+        self._in_flight[self._id] = (count, now)
         batch = [next(self._operations) for _ in range(count)]
         raw = msgspec.Raw(ops.encode(batch))
         self._send([Mutate(self._id, route.id, route.version, TIMEOUT_MS, b"", 0, 0, raw)])

@@ -19,7 +19,7 @@ from dataclasses import dataclass, replace
 from kvstore.base.ids import META_SHARD
 from kvstore.base.limits import GIB, MIB
 from kvstore.meta.settings import Thresholds
-from kvstore.placement.execution.controller import NEEDS_TARGET, OperatorBoard
+from kvstore.placement.execution.controller import NEEDS_TARGET, OperatorController
 from kvstore.placement.model.operators import Operator, Step, StepKind
 from kvstore.placement.model.safety import has_quorum
 from kvstore.placement.model.view import Health, NodeView, ShardView, View
@@ -47,7 +47,7 @@ class PaperCluster:
 
     def __init__(self, rules: Thresholds = RULES) -> None:
         self.view = View(rules)
-        self.board = OperatorBoard(self.view)
+        self.controller = OperatorController(self.view)
         self.replica_moves = 0
         self.leader_moves = 0
         self.merges = 0
@@ -82,18 +82,18 @@ class PaperCluster:
         view = self.view
         view.now += 1.0
         self._elect()
-        for operator in list(self.board.running.values()):
+        for operator in list(self.controller.running.values()):
             if operator.step is not None:
                 self._carry_out(operator, operator.step)
-        self.board.observe()
-        self.failed += sum(one.state == "failed" and one.ended == view.now for one in self.board.ended)
-        return len(self.board.decide())
+        self.controller.observe()
+        self.failed += sum(one.state == "failed" and one.ended == view.now for one in self.controller.ended)
+        return len(self.controller.decide())
 
     def rest(self) -> int:
         """Until nothing has run or begun for so long that no shard rests any more; returns the rounds up to then."""
         last = 0
         for number in range(ROUNDS_MAX):
-            if self.round() or self.board.running:
+            if self.round() or self.controller.running:
                 last = number
             elif number - last > self.view.thresholds.rest_seconds:
                 return last
@@ -161,7 +161,7 @@ class PaperCluster:
             source.reads + target.reads,
             source.writes + target.writes,
         )
-        self.board.on_over(source.id, target.id)
+        self.controller.on_over(source.id, target.id)
         self.view.drop_shard(source.id)
         whole = replace(target, version=version, end=source.end, data_bytes=size, reads=reads, writes=writes)
         self.view.put_shard(whole)

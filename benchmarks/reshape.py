@@ -57,7 +57,7 @@ class Nowhere:
     def delete(self, key: bytes) -> Held:
         return None
 
-    def take_back(self, key: bytes, held: Held) -> None: ...
+    def undo(self, key: bytes, held: Held) -> None: ...
     def scan(
         self, start: bytes, end: bytes, *, limit: int, bytes_max: int, reverse: bool = False
     ) -> tuple[list[tuple[bytes, Record]], bool]:

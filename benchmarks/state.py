@@ -54,7 +54,7 @@ class DictData:
     def delete(self, key: bytes) -> Held:
         return self.records.pop(key)
 
-    def take_back(self, key: bytes, held: Held) -> None:
+    def undo(self, key: bytes, held: Held) -> None:
         if isinstance(held, Record):
             self.records[key] = held
         else:

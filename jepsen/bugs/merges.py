@@ -41,12 +41,12 @@ BUGS = (
         seen="classic (TiKV's CommitMerge carries the source's last entries for it)",
         patches=(
             Edit(
-                "kvstore.host.merge_apply:Absorptions.hand_over",
+                "kvstore.host.merge_apply:MergeApply.hand_over",
                 "if source.state.applied_index < commit.index:",
                 "if False:",
             ),
             Edit(
-                "kvstore.host.merge_apply:Absorptions.hand_over",
+                "kvstore.host.merge_apply:MergeApply.hand_over",
                 "assert source.state.merging is not None,",
                 "assert True,",
             ),
@@ -108,9 +108,9 @@ BUGS = (
         says="A node that was started again has the shard that was taken in as well as the whole.",
         seen="classic (two records that are one fact)",
         patches=(
-            Edit("kvstore.host.merge_apply:Absorptions.to_drop", "return tuple(self._unflushed)", "return ()"),
+            Edit("kvstore.host.merge_apply:MergeApply.to_drop", "return tuple(self._unflushed)", "return ()"),
             Edit(
-                "kvstore.host.merge_apply:Absorptions._take_out",
+                "kvstore.host.merge_apply:MergeApply._take_out",
                 "self.environment.log_store.submit([LogWrite(group=group, identity=identity)], nobody_waits)",
                 "pass",
             ),

@@ -26,7 +26,7 @@ STRIKE_SECONDS = 8.0
 PACE_MIN = 0.25
 
 
-class Deck:
+class FaultScheduler:
     """`slots` faults at once, for so many seconds; `minority`: how many nodes may be struck at a time. Those named
     `first` go before others that have struck as seldom, until they have struck."""
 

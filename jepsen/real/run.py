@@ -22,7 +22,7 @@ from typing import Any
 
 from jepsen.checker import formats
 from jepsen.checker.cover import bound
-from jepsen.faults.scheduler import Deck
+from jepsen.faults.scheduler import FaultScheduler
 from jepsen.real import outages, run_report
 from jepsen.real.cluster import Cluster, ClusterError
 from jepsen.real.machine import Machine
@@ -152,10 +152,10 @@ class Run:
                 process = await recorder.run(process, workload.next(), lambda op: workload.apply(client, op))
                 await asyncio.sleep(pause * rng.uniform(0.0, 2.0))
 
-    def _deck(self, nemeses: Sequence[Nemesis]) -> Deck:
+    def _deck(self, nemeses: Sequence[Nemesis]) -> FaultScheduler:
         options = self._options
         rng = random.Random(f"{options.seed} deck")
-        deck = Deck(
+        deck = FaultScheduler(
             nemeses,
             rng,
             seconds=options.seconds,
@@ -166,7 +166,7 @@ class Run:
         self._outcome.strikes = deck.strikes
         return deck
 
-    async def _slot(self, deck: Deck) -> None:
+    async def _slot(self, deck: FaultScheduler) -> None:
         """One fault after the other; each is mended, the last, too."""
         await self._pause(deck.pause_seconds())
         while not self._stopped.is_set():
@@ -181,7 +181,7 @@ class Run:
                     deck.put_back(nemesis, struck=struck)
             await self._pause(deck.pause_seconds() if struck else IN_VAIN_SECONDS)
 
-    async def _strike(self, nemesis: Nemesis, deck: Deck) -> bool:
+    async def _strike(self, nemesis: Nemesis, deck: FaultScheduler) -> bool:
         """Whether there was something to do."""
         strikes = deck.strikes[nemesis.name]
         began = time.monotonic()

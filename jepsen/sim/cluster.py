@@ -26,7 +26,7 @@ from kvstore.base.errors import KVError
 from kvstore.base.ids import META_SHARD
 from kvstore.client import Client
 from kvstore.replica.replica import Replica
-from kvstore.transport.memory import Weather
+from kvstore.transport.memory import LatencyModel
 from kvstore.transport.settings import TransportSettings
 
 PORT = 7_001
@@ -73,13 +73,13 @@ class SimCluster:
         self.loop = loop
         self.swarm = swarm
         self.rng = rng
-        self.weather = Weather(
+        self.latency_model = LatencyModel(
             latency_seconds_min=swarm.latency_seconds[0], latency_seconds_max=swarm.latency_seconds[1], loss=swarm.loss
         )
         settings = TransportSettings.for_elections(swarm.election_ms)
         self.chance = Chance(loop, swarm.seed)
         self.network = Network(
-            loop, random.Random(rng.getrandbits(64)), self.chance, weather=self.weather, settings=settings
+            loop, random.Random(rng.getrandbits(64)), self.chance, latency_model=self.latency_model, settings=settings
         )
         self.crashes: list[str] = []
         self.on_broken: Callable[[], None] = lambda: None  # it is, whatever comes now

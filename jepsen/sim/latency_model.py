@@ -13,7 +13,7 @@ import random
 from zlib import crc32
 
 from jepsen.sim.loop import VirtualLoop
-from kvstore.transport.memory import MemoryNetwork, Weather
+from kvstore.transport.memory import LatencyModel, MemoryNetwork
 from kvstore.transport.settings import TransportSettings
 
 Pair = tuple[str, str]
@@ -42,27 +42,29 @@ class Chance:
         return bounds[0] + (bounds[1] - bounds[0]) * self.of(name)
 
 
-class WeatheredNetwork(MemoryNetwork):
+class ModelledNetwork(MemoryNetwork):
     """Of Raft's connections; what else there is asks it for its weather."""
 
-    def __init__(self, chance: Chance, rng: random.Random, *, weather: Weather, settings: TransportSettings) -> None:
-        super().__init__(rng, weather=weather, settings=settings)
+    def __init__(
+        self, chance: Chance, rng: random.Random, *, latency_model: LatencyModel, settings: TransportSettings
+    ) -> None:
+        super().__init__(rng, latency_model=latency_model, settings=settings)
         self._chance = chance
         self._slower: dict[Pair, dict[object, float]] = {}  # seconds more at most, by whoever wants it
         self._lossier: dict[Pair, dict[object, float]] = {}
 
     def latency(self, source: str, target: str) -> float:
-        weather = self.weather
+        latency_model = self.latency_model
         pair = source, target
-        most = weather.latency_seconds_max
+        most = latency_model.latency_seconds_max
         if self._slower and (more := self._slower.get(pair)):
             most += sum(more.values())
-        least = weather.latency_seconds_min
+        least = latency_model.latency_seconds_min
         return least + (most - least) * self._chance.of(pair)
 
     def loses(self, source: str, target: str, attempt: int = 0) -> bool:
         pair = source, target
-        loss = self.weather.loss
+        loss = self.latency_model.loss
         if self._lossier and (more := self._lossier.get(pair)):
             loss = max(loss, *more.values())
         return loss > 0 and self._chance.of(pair, 1 + attempt % 255) < loss
@@ -78,7 +80,7 @@ class WeatheredNetwork(MemoryNetwork):
     def clear(self, who: object) -> None:
         """What this one wanted is over."""
         for links in (self._slower, self._lossier):
-            for pair in [pair for pair, wishes in links.items() if who in wishes]:
+            for pair in [pair for pair, desired in links.items() if who in desired]:
                 del links[pair][who]
                 if not links[pair]:
                     del links[pair]

@@ -56,7 +56,7 @@ class Process:
         if self.paused and not self.dead:
             self.paused = False
             del self._loop.watched[self]
-            self._loop.take_back(self.held)
+            self._loop.undo(self.held)
 
     def kill(self) -> None:
         """Not one of its callbacks runs any more. They are kept until the loop is closed: what is freed runs `finally`
@@ -203,7 +203,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
             future.set_exception(error)
         return future
 
-    def take_back(self, handles: deque[asyncio.Handle]) -> None:
+    def undo(self, handles: deque[asyncio.Handle]) -> None:
         self._ready.extend(handles)
         handles.clear()
 
@@ -248,7 +248,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         on the way is of no interest any more."""
         for process in list(self.watched):
             process.paused = process.dead = False
-            self.take_back(process.held)
+            self.undo(process.held)
         self.watched.clear()
         left = [task for task in asyncio.all_tasks(self) if not task.done()]
         for task in sorted(left, key=hash):

@@ -17,10 +17,10 @@ from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any
 
-from jepsen.sim.latency_model import Chance, Pair, WeatheredNetwork
+from jepsen.sim.latency_model import Chance, ModelledNetwork, Pair
 from jepsen.sim.loop import Process, VirtualLoop
 from kvstore.base.errors import KVError, Unavailable
-from kvstore.transport.memory import Weather
+from kvstore.transport.memory import LatencyModel
 from kvstore.transport.settings import TransportSettings
 
 CLIENTS = "clients"
@@ -62,14 +62,14 @@ class Network:
         rng: random.Random,
         chance: Chance,
         *,
-        weather: Weather,
+        latency_model: LatencyModel,
         settings: TransportSettings,
     ) -> None:
         """`rng` decides what does not depend on the moment: how long whoever is refused waits before it tries again."""
         self.loop = loop
-        self.weather = weather
+        self.latency_model = latency_model
         self.chance = chance
-        self.raft = WeatheredNetwork(chance, rng, weather=weather, settings=settings)
+        self.raft = ModelledNetwork(chance, rng, latency_model=latency_model, settings=settings)
         self._hosts: dict[str, Host] = {}  # by address
         self.holding: dict[Pipe, None] = {}  # those in which a cut holds something, also of processes that are dead
         self._cuts: Counter[Pair] = Counter()

@@ -26,7 +26,7 @@ from jepsen.sim.wire import SimForwarder, SimPeers, SimServer
 from kvstore.admin.peer_api import PeerClient
 from kvstore.base.config import NodeConfig
 from kvstore.base.errors import KVError
-from kvstore.gossip.push_pull import PushPull, Tale, Teller
+from kvstore.gossip.push_pull import FullState, PushPull, StateExchanger
 from kvstore.gossip.resolver import Target
 from kvstore.host.driver import HostDriver
 from kvstore.node import Node, NodeStores
@@ -41,7 +41,7 @@ from kvstore.transport.memory import MemoryTransport
 
 _TALE_PATH, _CARGO_PATH, _GREET_PATH = "gossip/tale", "gossip/payload", "gossip/greet"
 _encode = msgspec.msgpack.Encoder().encode
-_decode_tale = msgspec.msgpack.Decoder(Tale).decode
+_decode_tale = msgspec.msgpack.Decoder(FullState).decode
 _decode_cargo = msgspec.msgpack.Decoder(tuple[bytes, list[msgspec.Raw]]).decode
 _decode_items = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
@@ -161,9 +161,9 @@ class SimNode(Node):
     ) -> NodeGossip:
         self.net.node = identity.node
 
-        def make(mine: Identity, teller: Teller, secrets: Sequence[bytes]) -> SimPushPull:
+        def make(mine: Identity, exchanger: StateExchanger, secrets: Sequence[bytes]) -> SimPushPull:
             assert self._server is not None
-            return SimPushPull(mine, teller, secrets, self._network, self._server)
+            return SimPushPull(mine, exchanger, secrets, self._network, self._server)
 
         return NodeGossip(identity, environment, host, transport, endpoint, self.seeded(), push_pull=make)
 
@@ -221,12 +221,17 @@ class SimPushPull(PushPull):
     """The exchange of push_pull in two questions: tale for tale, cargo for cargo."""
 
     def __init__(
-        self, identity: Identity, teller: Teller, secrets: Sequence[bytes], network: Network, server: SimServer
+        self,
+        identity: Identity,
+        exchanger: StateExchanger,
+        secrets: Sequence[bytes],
+        network: Network,
+        server: SimServer,
     ) -> None:
-        super().__init__(identity, teller, secrets)
+        super().__init__(identity, exchanger, secrets)
         self._network = network
         self._node = identity.node
-        self._own = teller
+        self._own = exchanger
         self._server = server
 
     def start(self) -> None:
@@ -237,8 +242,8 @@ class SimPushPull(PushPull):
         try:
             tale = _decode_tale(await self._ask(address, _TALE_PATH, _encode(self._own.tell())))
             self._own.hear(tale)
-            cargo = _encode((self._own.tell().buckets, self._own.lacking(tale.buckets)))
-            self._own.hear_cargo(_decode_items(await self._ask(address, _CARGO_PATH, cargo)))
+            piggyback = _encode((self._own.tell().buckets, self._own.lacking(tale.buckets)))
+            self._own.receive_payload(_decode_items(await self._ask(address, _CARGO_PATH, piggyback)))
         except KVError:
             self.failed += 1
             return False
@@ -264,5 +269,5 @@ class SimPushPull(PushPull):
         assert path == _CARGO_PATH
         buckets, items = _decode_cargo(body)
         lacking = _encode(self._own.lacking(buckets))
-        self._own.hear_cargo(items)
+        self._own.receive_payload(items)
         return lacking

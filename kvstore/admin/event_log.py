@@ -66,7 +66,7 @@ _STATES = {
 }
 
 
-class Chronicle:
+class EventLog:
     """See the module."""
 
     def __init__(self) -> None:

@@ -34,7 +34,7 @@ from kvstore.meta.keyspaces import (
     take_next_number,
 )
 from kvstore.meta.shard_ids import take_next
-from kvstore.placement.service import PlacementOffice
+from kvstore.placement.service import PlacementService
 from kvstore.replica.replica import Replica
 from kvstore.state.shard import ShardState
 
@@ -67,13 +67,13 @@ class KeyspaceAdmin:
         keyspaces: Keyspaces,
         peers: PeerClient,
         *,
-        office: Callable[[], PlacementOffice],
+        placement_service: Callable[[], PlacementService],
     ) -> None:
         self._host = host
         self._node = node
         self._keyspaces = keyspaces
         self._peers = peers
-        self._office = office
+        self._placement_service = placement_service
         self._founding = LateFounding(host)
         self._ask_at = 0.0
         self.operations: Mapping[str, Callable[..., Awaitable[dict[str, Any]]]] = {
@@ -126,11 +126,11 @@ class KeyspaceAdmin:
         return state
 
     async def _list_here(self) -> dict[str, Any]:
-        wishes = self._office().wishes()
+        desired = self._placement_service().desired()
         numbers = numbers_of(read_keyspaces(self._meta()))
-        default = wishes.thresholds.replication_factor
+        default = desired.thresholds.replication_factor
         rows = [
-            {"name": name, "number": number, "replication_factor": wishes.factors.get(number, default)}
+            {"name": name, "number": number, "replication_factor": desired.factors.get(number, default)}
             for name, number in sorted(numbers.items())
         ]
         return {"keyspaces": rows}
@@ -159,13 +159,13 @@ class KeyspaceAdmin:
         return done
 
     async def _write(self, state: ShardState, name: str, factor: int | None) -> KeyspaceRecord:
-        office = self._office()
-        if not office.driver.ready:
+        placement_service = self._placement_service()
+        if not placement_service.driver.ready:
             raise Unavailable("the placement driver has just begun and hears the nodes first; try again")
-        wanted = office.wishes().thresholds.replication_factor if factor is None else factor
+        wanted = placement_service.desired().thresholds.replication_factor if factor is None else factor
         number, next_number = take_next_number(state)
         shard, next_shard = take_next(state)
-        record = KeyspaceRecord(name, number, shard, tuple(choose_founders(office.driver.view, wanted)))
+        record = KeyspaceRecord(name, number, shard, tuple(choose_founders(placement_service.driver.view, wanted)))
         writes: list[Put | Delete | Cas | Get] = [
             next_number,
             next_shard,
@@ -180,8 +180,8 @@ class KeyspaceAdmin:
 
     async def _see_founded(self, record: KeyspaceRecord) -> None:
         """Unless it was founded long ago. Raises Unavailable where a majority does not answer; the driver goes on."""
-        office = self._office()
-        if record.shard in office.driver.view.shards:
+        placement_service = self._placement_service()
+        if record.shard in placement_service.driver.view.shards:
             return
         done = await self.found(record)
         if done <= len(record.founders) // 2:

@@ -95,7 +95,9 @@ class NodeAdmin:
         self.coordinator: Coordinator | None = None
         self.placement = PlacementAdmin(host, self)
         self.known_keyspaces = router.keyspaces
-        self.keyspaces = KeyspaceAdmin(host, self, router.keyspaces, peers, office=lambda: self.placement.office)
+        self.keyspaces = KeyspaceAdmin(
+            host, self, router.keyspaces, peers, placement_service=lambda: self.placement.placement_service
+        )
         router.find_keyspace = self.keyspaces.find
         self.backups = ShardBackups(host)
         self.defrag = DefragAdmin(environment.config.name, peers, self.members)
@@ -109,7 +111,7 @@ class NodeAdmin:
             peers,
             gossip=gossip,
             node=self,
-            office=lambda: self.placement.office,
+            placement_service=lambda: self.placement.placement_service,
             started_ms=started_ms,
         )
         self._removing = asyncio.Lock()  # of two removals at once each could count on the other's node
@@ -205,7 +207,7 @@ class NodeAdmin:
         start, end = user_bounds(descriptor)
         leader = self._environment.address_of(replica.leader_node)
         progress = replica.raw.status().progress if replica.is_leader else {}
-        reads, writes = self.placement.office.load(descriptor.id)
+        reads, writes = self.placement.placement_service.load(descriptor.id)
         return {
             "id": descriptor.id,
             "keyspace": self.known_keyspaces.name(descriptor.keyspace),

@@ -15,14 +15,14 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Protocol
 
 from kvstore import __version__
-from kvstore.admin.event_log import Chronicle, Event, MemberSeen
+from kvstore.admin.event_log import Event, EventLog, MemberSeen
 from kvstore.admin.peer_api import PeerClient
 from kvstore.base.errors import Code, KVError
 from kvstore.base.ids import META_SHARD
 from kvstore.gossip.member import INCARNATIONS_PER_BOOT
 from kvstore.host.driver import HostDriver
 from kvstore.meta.member_status import Gossip
-from kvstore.placement.service import PlacementOffice
+from kvstore.placement.service import PlacementService
 from kvstore.replica.environment import Environment
 from kvstore.router.router import ShardRouter
 
@@ -77,7 +77,7 @@ class Observation:
         *,
         gossip: Gossip,
         node: NodeAccess,
-        office: Callable[[], PlacementOffice],
+        placement_service: Callable[[], PlacementService],
         started_ms: int,
     ) -> None:
         """`started_ms`: on the boot clock."""
@@ -87,10 +87,10 @@ class Observation:
         self._peers = peers
         self._gossip = gossip
         self._node = node
-        self._office = office
+        self._placement_service = placement_service
         self._started_ms = started_ms
         self._tally = Tally()
-        self._chronicle = Chronicle()
+        self._event_log = EventLog()
         self._version = 0  # of the routes at the last look
         self.operations: Mapping[str, Callable[..., Awaitable[dict[str, Any]]]] = {
             "pulse": self._pulse_here,
@@ -115,12 +115,12 @@ class Observation:
             )
             for view in self._gossip.members()
         ]
-        self._chronicle.look(self._environment.clock.wall_ms(), routing.routes, members)
+        self._event_log.look(self._environment.clock.wall_ms(), routing.routes, members)
 
     # -- for people, on any node -----------------------------------------------------------------------------------
 
     def events(self, after: int) -> list[Event]:
-        return self._chronicle.since(after)
+        return self._event_log.since(after)
 
     async def census(self) -> dict[str, Any]:
         return await self._node.at_leader(META_SHARD, "census", {}, seconds=SLOWEST_MAX)
@@ -175,7 +175,7 @@ class Observation:
 
     async def _census_here(self) -> dict[str, Any]:
         """Raises NotLeader where the placement driver is not."""
-        driver = self._office().driver
+        driver = self._placement_service().driver
         view = driver.view
         shards = list(view.shards.values())
         operators = driver.describe(ended_max=ENDED_TOLD_MAX)

@@ -36,7 +36,7 @@ from kvstore.placement.execution.replica_change import ReplicaChange
 from kvstore.placement.large_groups import LargeGroups
 from kvstore.placement.model.safety import relies_on
 from kvstore.placement.reports import Answer, ShardReport, look_at, pack, unpack_node, unpack_shard
-from kvstore.placement.service import PlacementOffice
+from kvstore.placement.service import PlacementService
 from kvstore.replica.replica import Replica
 
 CHANGE_SECONDS_MAX = 60.0
@@ -69,7 +69,7 @@ class NodeAccess(Protocol):
 class PlacementAdmin:
     """See the module. `office` is set before anything is asked."""
 
-    office: PlacementOffice
+    placement_service: PlacementService
 
     def __init__(self, host: HostDriver, node: NodeAccess) -> None:
         self._host = host
@@ -175,7 +175,7 @@ class PlacementAdmin:
 
     async def _report_here(self, *, report: str, keyspaces: int = 0) -> dict[str, Any]:
         """`keyspaces`: how many the node knows; it is told where there are others."""
-        answer = self.office.on_report(unpack_node(report))
+        answer = self.placement_service.on_report(unpack_node(report))
         numbers = self._node.known_keyspaces.numbers()
         return {
             "full": answer.full,
@@ -186,29 +186,29 @@ class PlacementAdmin:
         }
 
     async def _operators_here(self) -> dict[str, Any]:
-        return {"operators": self.office.driver.describe()}
+        return {"operators": self.placement_service.driver.describe()}
 
     async def _cancel_here(self, *, operator: int) -> dict[str, Any]:
-        return self.office.driver.cancel(operator)
+        return self.placement_service.driver.cancel(operator)
 
     async def _scatter_here(self, *, shards: list[int], keyspace: str | None) -> dict[str, Any]:
         numbers = self._node.known_keyspaces.numbers()
         if keyspace is not None and keyspace not in numbers:
             raise NotFound(f"there is no keyspace {keyspace!r}")
-        return self.office.driver.scatter(shards, None if keyspace is None else numbers[keyspace])
+        return self.placement_service.driver.scatter(shards, None if keyspace is None else numbers[keyspace])
 
     async def _take_off_here(self, *, shard: int, node: str, operator: int) -> dict[str, Any]:
         member = self._node.led_records().named(node)  # or an id, of a replica whose member is gone
-        begun, conf = self.office.driver.take_off(shard, member.record.node if member else node, operator)
+        begun, conf = self.placement_service.driver.take_off(shard, member.record.node if member else node, operator)
         return {"operator": begun, "conf": conf}
 
     async def _merge_apart_here(self, *, shard: int, target: int, operator: int) -> dict[str, Any]:
-        return {"operator": self.office.driver.merge(shard, target, operator)}
+        return {"operator": self.placement_service.driver.merge(shard, target, operator)}
 
     async def _drain_here(self, *, name: str) -> dict[str, Any]:
         await self._node.bind_founders()
         node = self._member(name)
-        draining = set(self.office.wishes().draining.values())
+        draining = set(self.placement_service.desired().draining.values())
         staying = [one.record.node for one in self._node.led_records().members if one.record.node not in draining]
         if staying == [node]:
             raise Invalid(f"{name} is the last node that is not drained")
@@ -222,13 +222,13 @@ class PlacementAdmin:
 
     async def _progress_here(self, *, name: str) -> dict[str, Any]:
         node = self._member(name)
-        wished = node in self.office.wishes().draining.values()
-        return self.office.driver.drain_progress(node) | {"node": name, "draining": wished}
+        wished = node in self.placement_service.desired().draining.values()
+        return self.placement_service.driver.drain_progress(node) | {"node": name, "draining": wished}
 
     def check_removal(self, member: MemberRecord, removed: Collection[str]) -> None:
         """Of a node that seems to be up, and ends when it is removed. Raises Invalid where a shard would lose its
         majority by that, for good. `removed`: who has been before."""
-        driver = self.office.driver
+        driver = self.placement_service.driver
         if not driver.ready and not self._is_cut_off(member.node):
             raise Unavailable(JUST_BEGUN)
         shard = relies_on(driver.view, member.node, removed)
@@ -246,7 +246,7 @@ class PlacementAdmin:
 
     def may_give_up(self, node: str) -> bool:
         """See the driver, which is here."""
-        return self.office.driver.may_give_up(node)
+        return self.placement_service.driver.may_give_up(node)
 
     def _member(self, name: str) -> str:
         """Its node id. Raises NotFound."""
@@ -256,13 +256,13 @@ class PlacementAdmin:
         return known.record.node
 
     async def _settings_here(self) -> dict[str, Any]:
-        wishes = self.office.wishes()
+        desired = self.placement_service.desired()
         rows = [
             {
                 "name": name,
-                "value": getattr(wishes.thresholds, name),
+                "value": getattr(desired.thresholds, name),
                 "default": getattr(DEFAULTS, name),
-                "changed": name in wishes.set_names,
+                "changed": name in desired.set_names,
             }
             for name in NAMES
         ]
@@ -270,10 +270,10 @@ class PlacementAdmin:
             {
                 "name": f"{FACTOR_PREFIX}{self._node.known_keyspaces.name(keyspace)}",
                 "value": factor,
-                "default": wishes.thresholds.replication_factor,
+                "default": desired.thresholds.replication_factor,
                 "changed": True,
             }
-            for keyspace, factor in sorted(wishes.factors.items())
+            for keyspace, factor in sorted(desired.factors.items())
         ]
         return {"settings": rows}
 
@@ -354,7 +354,7 @@ class PlacementAdmin:
 
     def _seen(self, shard: int) -> dict[str, Any]:
         """With its load: one that counted as idle until the next report would draw others to its leader."""
-        reads, writes = self.office.load(shard)
+        reads, writes = self.placement_service.load(shard)
         try:
             report = look_at(self._node.led(shard), reads=reads, writes=writes)
         except NotLeader:

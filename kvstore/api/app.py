@@ -17,7 +17,7 @@ from aiohttp import web
 from kvstore.api.browser_guard import BrowserGuard
 from kvstore.api.dashboard import page
 from kvstore.api.dashboard.events import EventsEndpoint
-from kvstore.api.in_flight import UNDER_WAY, UnderWay
+from kvstore.api.in_flight import IN_FLIGHT, InFlight
 from kvstore.api.middleware import Fatal, edge
 from kvstore.api.refusal_pace import RefusalPace
 from kvstore.api.rest.admin import AdminEndpoint
@@ -80,15 +80,15 @@ def build_app(
     streams = StreamEndpoint(
         router, limits=limits, metrics=metrics, node=node_name, cluster=cluster_id, refusals=refusals
     )
-    under_way = UnderWay()
-    around = edge(metrics=metrics, fatal=fatal, under_way=under_way, guard=guard, now=now)
+    in_flight = InFlight()
+    around = edge(metrics=metrics, fatal=fatal, in_flight=in_flight, guard=guard, now=now)
     app = web.Application(middlewares=(around,), client_max_size=limits.request_bytes_max)
     app.on_response_prepare.append(guard.add_headers)
     app[STREAMS] = streams
     app[REFUSALS] = refusals
-    app[UNDER_WAY] = under_way
+    app[IN_FLIGHT] = in_flight
     app[DATA_PATH] = DataPath(
-        router, limits=limits, metrics=metrics, under_way=under_way, fatal=fatal, guard=guard, now=now
+        router, limits=limits, metrics=metrics, in_flight=in_flight, fatal=fatal, guard=guard, now=now
     )
     events = EventsEndpoint(router, admin, node_name=node_name, cluster_id=cluster_id, writes=dashboard_writes)
     app.on_shutdown.append(events.close)

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from aiohttp import hdrs, web
 
 
-class UnderWay:
+class InFlight:
     def __init__(self) -> None:
         self._count = 0
         self._none = asyncio.Event()
@@ -49,4 +49,4 @@ class UnderWay:
                 await self._none.wait()
 
 
-UNDER_WAY = web.AppKey("under_way", UnderWay)
+IN_FLIGHT = web.AppKey("in_flight", InFlight)

@@ -15,7 +15,7 @@ from aiohttp import web
 from aiohttp.typedefs import Handler, Middleware
 
 from kvstore.api.browser_guard import BrowserGuard
-from kvstore.api.in_flight import UnderWay
+from kvstore.api.in_flight import InFlight
 from kvstore.api.rest.conditions import refuse_unsupported
 from kvstore.api.rest.problems import ProblemResponse, internal_problem, problem, problem_of
 from kvstore.base.errors import CODES, Code, KVError, StorageFault
@@ -32,7 +32,7 @@ def edge(
     *,
     metrics: Metrics,
     fatal: Fatal,
-    under_way: UnderWay,
+    in_flight: InFlight,
     guard: BrowserGuard | None = None,
     now: Callable[[], float] = time.perf_counter,
 ) -> Middleware:
@@ -41,7 +41,7 @@ def edge(
 
     @web.middleware
     async def around(request: web.Request, handler: Handler) -> web.StreamResponse:
-        with under_way.counted(request):
+        with in_flight.counted(request):
             return await answer(request, handler)
 
     async def answer(request: web.Request, handler: Handler) -> web.StreamResponse:

@@ -16,7 +16,7 @@ from aiohttp import web
 
 from kvstore.api.connection import BoundedHandler, Connection, ServerState
 from kvstore.api.connection_slots import ConnectionSlots
-from kvstore.api.in_flight import UNDER_WAY
+from kvstore.api.in_flight import IN_FLIGHT
 from kvstore.api.open_files import budget_for, open_files_limit
 from kvstore.api.refusal_pace import RefusalPace
 from kvstore.api.rest.fast_path import DATA_PATH
@@ -122,8 +122,8 @@ class ApiRunner(web.AppRunner):
         for connection in list(self._shared.connections):
             connection.drain()
         await self.shutdown()
-        if UNDER_WAY in self.app:
-            await self.app[UNDER_WAY].wait_none(deadline - now())
+        if IN_FLIGHT in self.app:
+            await self.app[IN_FLIGHT].wait_none(deadline - now())
 
     async def cleanup(self) -> None:
         """Drain, then close everything."""

@@ -35,7 +35,7 @@ RESTORE_RECORDS_MAX = 1_000  # one command of a restore
 
 ENTRY_BYTES_MAX = 1 * MIB  # staged commands are cut into entries of about this size
 ENTRY_OPERATIONS_MAX = 1_024  # and of so many operations: an entry is executed in one step, 2 to 50 us for each
-APPLIED_PER_TURN_MAX = 1_024  # operations, or keys changed, in one turn of the loop; then the next entry waits
+APPLIED_PER_ITERATION_MAX = 1_024  # operations, or keys changed, in one turn of the loop; then the next entry waits
 SERVE_SECONDS_MAX = 0.002  # reads of one shard answered in one turn; then the others wait for the next
 APPLY_SECONDS_MAX = 0.01  # as well: keys that nobody has touched for long may have to come from the disk
 STAGED_BYTES_MAX = 32 * MIB  # commands that wait for their proposal, a replica; then OVERLOADED

@@ -87,9 +87,9 @@ class BackupRun:
         timeout = aiohttp.ClientTimeout(total=None, connect=CONNECT_SECONDS, sock_read=READ_SECONDS)
         async with aiohttp.ClientSession(timeout=timeout, read_bufsize=SNAPSHOT_CHUNK_BYTES) as self._session:
             last = time.monotonic()
-            while wishes := await self._wishes():
+            while desired := await self._desired():
                 before = len(self.pieces)
-                await self._take_all(wishes)
+                await self._take_all(desired)
                 if len(self.pieces) > before:
                     last = time.monotonic()
                 elif time.monotonic() - last > STUCK_SECONDS:
@@ -122,7 +122,7 @@ class BackupRun:
 
     # -- what is missing
 
-    async def _wishes(self) -> list[Wish]:
+    async def _desired(self) -> list[Wish]:
         """What is missing of the keyspaces that there are, cut as the routes say; [] = nothing. Waits until the routes
         name a shard for some of it. Raises CommandFailed."""
         began = time.monotonic()
@@ -131,15 +131,15 @@ class BackupRun:
             missing = {number: self._gaps(number) for number in sorted(self.keyspaces.values())}
             if routes and not any(missing.values()):
                 return []
-            wishes = [
+            desired = [
                 Wish(number, route, part)
                 for route in routes
                 for number in (self._number(route.keyspace),)
                 for gap in missing.get(number, ())
                 if (part := overlap(gap, (route.start, route.end))) is not None
             ]
-            if wishes:
-                return _apart(wishes)
+            if desired:
+                return _apart(desired)
             if time.monotonic() - began > STUCK_SECONDS:
                 raise self._stuck()
             await asyncio.sleep(PAUSE_SECONDS)
@@ -169,8 +169,8 @@ class BackupRun:
 
     # -- one piece
 
-    async def _take_all(self, wishes: Sequence[Wish]) -> None:
-        queue = list(reversed(wishes))
+    async def _take_all(self, desired: Sequence[Wish]) -> None:
+        queue = list(reversed(desired))
 
         async def work() -> None:
             while queue:
@@ -242,10 +242,10 @@ class BackupRun:
         self._progress.advance(keys=records, position=self._size)
 
 
-def _apart(wishes: Sequence[Wish]) -> list[Wish]:
+def _apart(desired: Sequence[Wish]) -> list[Wish]:
     """Without those that share keys with one before: routes are hints, and those of two epochs may overlap."""
     apart: list[Wish] = []
-    for wish in wishes:
+    for wish in desired:
         if not any(one.keyspace == wish.keyspace and overlap(one.range, wish.range) is not None for one in apart[-1:]):
             apart.append(wish)
     return apart

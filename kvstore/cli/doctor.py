@@ -130,7 +130,7 @@ def diagnose(evidence: Evidence) -> list[Finding]:
         _groups,
         _versions,
     )
-    found = [finding for check in (*checks, _wishes, _endpoints) for finding in check(evidence)]
+    found = [finding for check in (*checks, _desired, _endpoints) for finding in check(evidence)]
     return sorted(found, key=lambda finding: (BAD, WARNING, REMARK).index(finding.level))
 
 
@@ -435,7 +435,7 @@ def _versions(evidence: Evidence) -> Iterator[Finding]:
         )
 
 
-def _wishes(evidence: Evidence) -> Iterator[Finding]:
+def _desired(evidence: Evidence) -> Iterator[Finding]:
     draining = [node.name for node in evidence.observed.nodes.values() if node.row["draining"]]
     for name in draining:
         yield Finding(

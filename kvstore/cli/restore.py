@@ -176,25 +176,25 @@ class KeyspaceRestore:
 
     async def write(self, files: BackupFiles, manifest: Manifest, progress: Progress, position: int) -> int:
         """All pieces of the keyspace; the position afterwards. Raises CommandFailed."""
-        under_way: set[asyncio.Task[dict[str, Any]]] = set()
+        in_flight: set[asyncio.Task[dict[str, Any]]] = set()
         try:
             for piece in manifest.pieces:
                 if piece.header.keyspace != self._number:
                     continue
                 for batch, size in _batches(PieceReader(files, piece.file)):
-                    under_way.add(asyncio.ensure_future(self.send(batch[0].key, self._floor, batch)))
+                    in_flight.add(asyncio.ensure_future(self.send(batch[0].key, self._floor, batch)))
                     position += size
                     progress.advance(keys=len(batch), position=position)
-                    if len(under_way) >= PARALLEL:
-                        under_way = await _first_done(under_way)
-            while under_way:
-                under_way = await _first_done(under_way)
+                    if len(in_flight) >= PARALLEL:
+                        in_flight = await _first_done(in_flight)
+            while in_flight:
+                in_flight = await _first_done(in_flight)
         except BackupDamaged as error:
             raise CommandFailed("DAMAGED", str(error)) from None
         finally:
-            for task in under_way:
+            for task in in_flight:
                 task.cancel()
-            await asyncio.gather(*under_way, return_exceptions=True)
+            await asyncio.gather(*in_flight, return_exceptions=True)
         return position
 
 

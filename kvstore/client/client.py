@@ -469,23 +469,23 @@ class Client:
 
     async def _many(self, submitting: Iterator[tuple[asyncio.Future[Any], int]]) -> list[Any]:
         """Results, or errors in their places. A window of operations is kept under way."""
-        under_way: deque[tuple[asyncio.Future[Any], int]] = deque()
+        in_flight: deque[tuple[asyncio.Future[Any], int]] = deque()
         results: list[Any] = []
         size = 0
         window = max(1, min(MANY_WINDOW, self._waiting_max // 2))
         try:
             for future, size_one in submitting:
-                under_way.append((future, size_one))
+                in_flight.append((future, size_one))
                 size += size_one
-                while len(under_way) >= window or size > MANY_BYTES:
-                    size -= under_way[0][1]
-                    results.append(await outcome_of(under_way[0][0]))
-                    under_way.popleft()
-            while under_way:
-                results.append(await outcome_of(under_way[0][0]))
-                under_way.popleft()
+                while len(in_flight) >= window or size > MANY_BYTES:
+                    size -= in_flight[0][1]
+                    results.append(await outcome_of(in_flight[0][0]))
+                    in_flight.popleft()
+            while in_flight:
+                results.append(await outcome_of(in_flight[0][0]))
+                in_flight.popleft()
         finally:
-            for future, _ in under_way:
+            for future, _ in in_flight:
                 future.cancel()
         return results
 

@@ -41,12 +41,12 @@ def key_of(route: Route, mode: int) -> Key:
 
 
 class Held:
-    __slots__ = ("_frame_seconds", "_under_way", "waiting")
+    __slots__ = ("_frame_seconds", "_in_flight", "waiting")
 
     def __init__(self) -> None:
         self.waiting: dict[Key, list[Pending]] = {}
         self._frame_seconds = 0.0  # from being sent to being answered, a moving average
-        self._under_way: dict[Key, int] = {}  # frames that are waited for
+        self._in_flight: dict[Key, int] = {}  # frames that are waited for
 
     @property
     def patience(self) -> float:
@@ -55,18 +55,18 @@ class Held:
 
     def must_wait(self, key: Key, count: int) -> bool:
         """Whether so many new operations are to be added here."""
-        under_way = self._under_way.get(key, 0)
-        if under_way != 1:
-            return under_way > 1
-        return count < _full(key) or key in self.waiting or len(self._under_way) > FEW_KEYS
+        in_flight = self._in_flight.get(key, 0)
+        if in_flight != 1:
+            return in_flight > 1
+        return count < _full(key) or key in self.waiting or len(self._in_flight) > FEW_KEYS
 
     def makes_two(self, key: Key, count: int) -> bool:
         """Whether so many operations should leave in two frames, which take turns from then on."""
-        return count >= 2 * _full(key) and key not in self._under_way and len(self._under_way) < FEW_KEYS
+        return count >= 2 * _full(key) and key not in self._in_flight and len(self._in_flight) < FEW_KEYS
 
     def add(self, key: Key, pendings: list[Pending]) -> bool:
         """Whether they are the first to wait for it."""
-        assert key in self._under_way
+        assert key in self._in_flight
         waiting = self.waiting.setdefault(key, pendings)
         if waiting is pendings:
             return True
@@ -75,18 +75,18 @@ class Held:
 
     def on_sent(self, key: Key) -> None:
         """A frame that is waited for goes out."""
-        self._under_way[key] = self._under_way.get(key, 0) + 1
+        self._in_flight[key] = self._in_flight.get(key, 0) + 1
 
     def on_back(self, key: Key, seconds: float) -> list[Pending] | None:
         """After so many seconds a frame has been answered, or is not waited for any more. What may go now."""
         self._frame_seconds += (seconds - self._frame_seconds) * 0.25
-        left = self._under_way[key] - 1
+        left = self._in_flight[key] - 1
         if left:
-            self._under_way[key] = left
+            self._in_flight[key] = left
             if left > 1 or len(self.waiting.get(key, ())) < _full(key):
                 return None
         else:
-            del self._under_way[key]
+            del self._in_flight[key]
         return self.waiting.pop(key, None)
 
     def take(self) -> list[Pending]:
@@ -97,7 +97,7 @@ class Held:
 
     def reset(self) -> list[Pending]:
         """No frame is under way any more. All that waits."""
-        self._under_way.clear()
+        self._in_flight.clear()
         return self.take()
 
 

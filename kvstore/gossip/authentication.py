@@ -104,7 +104,7 @@ class _Window:
             self.seen |= _ALL_SEEN >> behind << behind
 
 
-class Seal:
+class PacketAuthenticator:
     """Seals what one node sends, and opens what it receives."""
 
     def __init__(

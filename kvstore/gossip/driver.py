@@ -23,12 +23,12 @@ import msgspec
 from aiohttp import web
 
 from kvstore.base.metrics import Metrics
-from kvstore.gossip.authentication import PAYLOAD_BYTES_MAX, Refusal, Seal
+from kvstore.gossip.authentication import PAYLOAD_BYTES_MAX, PacketAuthenticator, Refusal
 from kvstore.gossip.endpoint import Endpoint
 from kvstore.gossip.events import Event, Forgotten, MemberChanged, MemberView, NameConflict, StreamProbe
 from kvstore.gossip.member import Member, MemberState
-from kvstore.gossip.payload import Cargo
-from kvstore.gossip.push_pull import TALE_VERSION, MakePushPull, PushPull, Tale
+from kvstore.gossip.payload import Piggyback
+from kvstore.gossip.push_pull import TALE_VERSION, FullState, MakePushPull, PushPull
 from kvstore.gossip.resolver import Target, text_of
 from kvstore.gossip.settings import GossipSettings
 from kvstore.gossip.swim import Swim
@@ -67,7 +67,7 @@ class GossipDriver:
         endpoint: Endpoint,
         secrets: Sequence[bytes],
         seeds: Callable[[], Sequence[str]],
-        cargo: Cargo,
+        piggyback: Piggyback,
         rng: random.Random,
         settings: GossipSettings,
         on_event: Callable[[Event], None],
@@ -79,11 +79,11 @@ class GossipDriver:
         self._settings = settings
         self._rng = rng
         self._seeds = seeds
-        self._cargo = cargo
+        self._piggyback = piggyback
         self._on_event = on_event
         self._endpoint = endpoint
-        self._seal = Seal(cluster=cluster, node=me.node, boots=boots, secrets=secrets)
-        self._swim = Swim(me, settings=settings, rng=rng, now=self.now(), cargo=cargo, budget=PAYLOAD_BYTES_MAX)
+        self._seal = PacketAuthenticator(cluster=cluster, node=me.node, boots=boots, secrets=secrets)
+        self._swim = Swim(me, settings=settings, rng=rng, now=self.now(), piggyback=piggyback, budget=PAYLOAD_BYTES_MAX)
         identity = Identity(cluster=cluster, node=me.node, name=me.name, boot=boot, address=me.address)
         self._push_pull = push_pull(identity, self, secrets)
         self._quiet = QuietLog(log)
@@ -262,21 +262,21 @@ class GossipDriver:
 
     # -- push-pull -------------------------------------------------------------------------------------------------
 
-    def tell(self) -> Tale:
-        return Tale(TALE_VERSION, self._swim.push_state(), self._seal.seen(), self._cargo.buckets())
+    def tell(self) -> FullState:
+        return FullState(TALE_VERSION, self._swim.push_state(), self._seal.seen(), self._piggyback.buckets())
 
-    def hear(self, tale: Tale) -> None:
+    def hear(self, tale: FullState) -> None:
         if self._seal.hear(tale.seen):
             log.warning("others have seen a later start of this node than its directory tells: was it restored?")
         self._swim.pull_state(tale.members, self.now())
         self._flush()
 
     def lacking(self, buckets: bytes) -> list[msgspec.Raw]:
-        packets = self._cargo.differing(buckets, bytes_max=CARGO_PACKET_BYTES, packets_max=CARGO_PACKETS_MAX)
+        packets = self._piggyback.differing(buckets, bytes_max=CARGO_PACKET_BYTES, packets_max=CARGO_PACKETS_MAX)
         return [item for packet in packets for item in packet]
 
-    def hear_cargo(self, items: Sequence[msgspec.Raw]) -> None:
-        self._cargo.receive(items, self.now())
+    def receive_payload(self, items: Sequence[msgspec.Raw]) -> None:
+        self._piggyback.receive(items, self.now())
         self._flush()
 
     async def _compare(self) -> None:

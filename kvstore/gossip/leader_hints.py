@@ -32,7 +32,7 @@ the same chance, and a node that has just joined would tell everybody what all o
 
 
 class LeaderHints:
-    """Fulfils `cargo.Cargo`."""
+    """Fulfils `cargo.Piggyback`."""
 
     def __init__(
         self,

@@ -37,7 +37,7 @@ RECENT_MAX = 8
 """Changes that are told again to a peer whose digest differs: what it missed is mostly among the last few."""
 
 
-class Rumours:
+class Membership:
     def __init__(
         self,
         me: Member,

@@ -13,7 +13,7 @@ from msgspec import Raw
 from kvstore.gossip.broadcast import Broadcasts
 from kvstore.gossip.counters import Counters
 from kvstore.gossip.packet import Body, encode, encode_body, room
-from kvstore.gossip.payload import Cargo
+from kvstore.gossip.payload import Piggyback
 from kvstore.gossip.roster import Roster
 from kvstore.gossip.settings import PACKET_BYTES_MIN, GossipSettings
 
@@ -24,7 +24,7 @@ class Outbox:
         *,
         budget: int,
         news: Broadcasts,
-        cargo: Cargo,
+        piggyback: Piggyback,
         roster: Roster,
         counters: Counters,
         settings: GossipSettings,
@@ -32,7 +32,7 @@ class Outbox:
         assert budget >= PACKET_BYTES_MIN
         self.budget = budget
         self._news = news
-        self._cargo = cargo
+        self._piggyback = piggyback
         self._roster = roster
         self._counters = counters
         self._settings = settings
@@ -52,22 +52,22 @@ class Outbox:
             news.append(each)
             left -= len(each)
         assert news or not first
-        cargo: list[Raw] = []
+        piggyback: list[Raw] = []
         if fill:
             members = self._roster.living + 1
             due = self._news.take(left, limit=self._settings.retransmits(members))
             left -= sum(map(len, due))
             news += due
-            if self._cargo.pending:
-                cargo = self._cargo.take(left, members=members)
-        self._put(address, encode(head, news, cargo))
+            if self._piggyback.pending:
+                piggyback = self._piggyback.take(left, members=members)
+        self._put(address, encode(head, news, piggyback))
 
-    def send_cargo(self, address: str, body: Body, items: list[Raw]) -> None:
-        """Just these items, which fit (see `cargo_room`)."""
+    def send_payload(self, address: str, body: Body, items: list[Raw]) -> None:
+        """Just these items, which fit (see `payload_room`)."""
         if not self._is_full():
             self._put(address, encode(encode_body(body), [], items))
 
-    def cargo_room(self, body: Body) -> int:
+    def payload_room(self, body: Body) -> int:
         return room(encode_body(body), self.budget)
 
     def take(self) -> list[tuple[str, bytes]]:

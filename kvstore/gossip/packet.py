@@ -108,7 +108,7 @@ class Packet(Struct, array_like=True, frozen=True):
     version: int
     body: Body
     news: list[Told]
-    cargo: list[Raw]
+    piggyback: list[Raw]
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -138,8 +138,8 @@ def room(body: Raw, budget: int) -> int:
     return budget - len(body) - 2 - OVERHEAD_BYTES
 
 
-def encode(body: Raw, news: list[Raw], cargo: list[Raw]) -> bytes:
-    return _encoder.encode((PACKET_VERSION, body, news, cargo))
+def encode(body: Raw, news: list[Raw], piggyback: list[Raw]) -> bytes:
+    return _encoder.encode((PACKET_VERSION, body, news, piggyback))
 
 
 def decode(payload: bytes) -> Packet:

@@ -15,7 +15,7 @@ from typing import Protocol
 import msgspec
 
 
-class Cargo(Protocol):
+class Piggyback(Protocol):
     @property
     def pending(self) -> int:
         """Items that wait to be sent."""

@@ -8,17 +8,24 @@ from __future__ import annotations
 from kvstore.gossip.counters import Counters
 from kvstore.gossip.outbox import Outbox
 from kvstore.gossip.packet import Gossip, Sync
-from kvstore.gossip.payload import Cargo
+from kvstore.gossip.payload import Piggyback
 from kvstore.gossip.roster import Roster
 from kvstore.gossip.settings import GossipSettings
 
 
-class CargoSync:
+class PayloadSync:
     def __init__(
-        self, me: bytes, *, cargo: Cargo, outbox: Outbox, roster: Roster, counters: Counters, settings: GossipSettings
+        self,
+        me: bytes,
+        *,
+        piggyback: Piggyback,
+        outbox: Outbox,
+        roster: Roster,
+        counters: Counters,
+        settings: GossipSettings,
     ) -> None:
         self._me = me
-        self._cargo = cargo
+        self._piggyback = piggyback
         self._outbox = outbox
         self._roster = roster
         self._counters = counters
@@ -32,16 +39,16 @@ class CargoSync:
         entry = self._roster.get(node)
         if (
             entry is None
-            or digest == self._cargo.digest()
+            or digest == self._piggyback.digest()
             or _is_soon(self._asked, node, self._settings.sync_seconds, now)
         ):
             return
         # While items are being told, digests differ everywhere and mend themselves.
-        if self._cargo.pending and now < self._last + self._settings.sync_patience_seconds:
+        if self._piggyback.pending and now < self._last + self._settings.sync_patience_seconds:
             return
         self._asked[node] = self._last = now
         self._counters.syncs_sent += 1
-        self._outbox.send_cargo(entry.member.address, Sync(self._me, self._cargo.buckets()), [])
+        self._outbox.send_payload(entry.member.address, Sync(self._me, self._piggyback.buckets()), [])
 
     def on_sync(self, body: Sync, now: float) -> None:
         node = body.sender.hex()
@@ -55,13 +62,13 @@ class CargoSync:
             return
         self._answered[node] = now
         self._counters.syncs_answered += 1
-        packets = self._cargo.differing(
+        packets = self._piggyback.differing(
             body.buckets,
-            bytes_max=self._outbox.cargo_room(Gossip()),
+            bytes_max=self._outbox.payload_room(Gossip()),
             packets_max=self._settings.sync_packets_max,
         )
         for items in packets:
-            self._outbox.send_cargo(entry.member.address, Gossip(), items)
+            self._outbox.send_payload(entry.member.address, Gossip(), items)
 
     def sweep(self, now: float) -> None:
         """Drop what no longer keeps anybody waiting."""

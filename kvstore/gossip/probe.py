@@ -26,10 +26,10 @@ from kvstore.gossip.awareness import Awareness
 from kvstore.gossip.counters import Counters
 from kvstore.gossip.events import StreamProbe
 from kvstore.gossip.member import Member, MemberState
-from kvstore.gossip.membership import Rumours
+from kvstore.gossip.membership import Membership
 from kvstore.gossip.outbox import Outbox
 from kvstore.gossip.packet import Ack, Nack, Ping, PingRequest, encode_told
-from kvstore.gossip.payload import Cargo
+from kvstore.gossip.payload import Piggyback
 from kvstore.gossip.roster import Entry
 from kvstore.gossip.settings import GossipSettings
 
@@ -68,10 +68,10 @@ class Relay:
 class Prober:
     def __init__(
         self,
-        rumours: Rumours,
+        rumours: Membership,
         *,
         outbox: Outbox,
-        cargo: Cargo,
+        piggyback: Piggyback,
         awareness: Awareness,
         counters: Counters,
         settings: GossipSettings,
@@ -79,10 +79,10 @@ class Prober:
         now: float,
     ) -> None:
         self._me = rumours.my_id
-        self._rumours = rumours
+        self._membership = rumours
         self._roster = rumours.roster
         self._outbox = outbox
-        self._cargo = cargo
+        self._piggyback = piggyback
         self._awareness = awareness
         self._counters = counters
         self._settings = settings
@@ -187,7 +187,7 @@ class Prober:
         first = [encode_told(member)] if member.state in (MemberState.SUSPECT, MemberState.DEAD) else []
         ticket = self._ticket() if ticket is None else ticket
         target = bytes.fromhex(member.node)
-        body = Ping(ticket, self._me, target, self._cargo.digest(), self._rumours.digest)
+        body = Ping(ticket, self._me, target, self._piggyback.digest(), self._membership.digest)
         self._outbox.send(member.address, body, first=first)
 
     def _ask_others(self, probe: Probe) -> None:

@@ -69,7 +69,7 @@ _Boots = Annotated[int, msgspec.Meta(ge=0, le=BOOTS_MAX)]
 _Node = Annotated[bytes, msgspec.Meta(min_length=16, max_length=16)]
 
 
-class Tale(msgspec.Struct, array_like=True):
+class FullState(msgspec.Struct, array_like=True):
     """All that a member knows."""
 
     version: int
@@ -78,19 +78,19 @@ class Tale(msgspec.Struct, array_like=True):
     buckets: Annotated[bytes, msgspec.Meta(max_length=4_096)] = b""  # of the cargo
 
 
-class Teller(Protocol):
+class StateExchanger(Protocol):
     """Whose knowledge it is."""
 
-    def tell(self) -> Tale: ...
-    def hear(self, tale: Tale) -> None: ...
+    def tell(self) -> FullState: ...
+    def hear(self, tale: FullState) -> None: ...
     def lacking(self, buckets: bytes) -> list[msgspec.Raw]:
         """The cargo that a node with these digests lacks, as far as one message may hold."""
 
-    def hear_cargo(self, items: Sequence[msgspec.Raw]) -> None: ...
+    def receive_payload(self, items: Sequence[msgspec.Raw]) -> None: ...
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode_tale = msgspec.msgpack.Decoder(Tale).decode
+_decode_tale = msgspec.msgpack.Decoder(FullState).decode
 _decode_cargo = msgspec.msgpack.Decoder(Annotated[list[msgspec.Raw], msgspec.Meta(max_length=CARGO_ITEMS_MAX)]).decode
 _MALFORMED = (msgspec.DecodeError, UnicodeDecodeError, RecursionError, FrameError)
 
@@ -98,9 +98,9 @@ _MALFORMED = (msgspec.DecodeError, UnicodeDecodeError, RecursionError, FrameErro
 class PushPull:
     """Both ends of it, for one node."""
 
-    def __init__(self, identity: Identity, teller: Teller, secrets: Sequence[bytes]) -> None:
+    def __init__(self, identity: Identity, exchanger: StateExchanger, secrets: Sequence[bytes]) -> None:
         self._identity = identity
-        self._teller = teller
+        self._exchanger = exchanger
         self._secrets = tuple(secrets)
         self._quiet = QuietLog(log)
         self._served: dict[asyncio.Task[Any], web.Request] = {}
@@ -136,11 +136,11 @@ class PushPull:
         """With the member at HOST:PORT, which must be `node` ("" = any). Whether it came to its end."""
         try:
             async with asyncio.timeout(EXCHANGE_SECONDS_MAX), self._dialed(address, node) as websocket:
-                await _send(websocket, _encode(self._teller.tell()))
+                await _send(websocket, _encode(self._exchanger.tell()))
                 tale = await _receive_tale(websocket)
-                self._teller.hear(tale)
-                await _send(websocket, _encode(self._teller.lacking(tale.buckets)))
-                self._teller.hear_cargo(await _receive_cargo(websocket))
+                self._exchanger.hear(tale)
+                await _send(websocket, _encode(self._exchanger.lacking(tale.buckets)))
+                self._exchanger.receive_payload(await _receive_cargo(websocket))
         except HelloError as error:
             self._log_refusal(error, address)
         except (ConnectionError, aiohttp.ClientError, TimeoutError) as error:
@@ -220,11 +220,11 @@ class PushPull:
         self._exchanging += 1
         try:
             tale = await _receive_tale(websocket, part)
-            await _send(websocket, _encode(self._teller.tell()))
-            self._teller.hear(tale)
+            await _send(websocket, _encode(self._exchanger.tell()))
+            self._exchanger.hear(tale)
             items = await _receive_cargo(websocket)
-            await _send(websocket, _encode(self._teller.lacking(tale.buckets)))
-            self._teller.hear_cargo(items)
+            await _send(websocket, _encode(self._exchanger.lacking(tale.buckets)))
+            self._exchanger.receive_payload(items)
             await websocket.receive()  # the dialer closes, when it has all
         finally:
             self._exchanging -= 1
@@ -250,7 +250,7 @@ class PushPull:
         self._quiet.warn(f"{whom} {error.fault}", text, now=asyncio.get_running_loop().time())
 
 
-MakePushPull = Callable[[Identity, Teller, Sequence[bytes]], PushPull]
+MakePushPull = Callable[[Identity, StateExchanger, Sequence[bytes]], PushPull]
 
 
 async def _send(websocket: WebSocket, message: bytes) -> None:
@@ -282,7 +282,7 @@ async def _receive(websocket: WebSocket, part: bytes | None = None) -> bytes:
         part = None
 
 
-async def _receive_tale(websocket: WebSocket, part: bytes | None = None) -> Tale:
+async def _receive_tale(websocket: WebSocket, part: bytes | None = None) -> FullState:
     try:
         tale = _decode_tale(await _receive(websocket, part))
     except _MALFORMED as error:

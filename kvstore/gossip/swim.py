@@ -33,7 +33,7 @@ from kvstore.gossip.events import (
     StreamProbe,
 )
 from kvstore.gossip.member import Member, MemberState
-from kvstore.gossip.membership import Rumours
+from kvstore.gossip.membership import Membership
 from kvstore.gossip.outbox import Outbox
 from kvstore.gossip.packet import (
     Ack,
@@ -47,8 +47,8 @@ from kvstore.gossip.packet import (
     decode,
     encode_told,
 )
-from kvstore.gossip.payload import Cargo
-from kvstore.gossip.payload_sync import CargoSync
+from kvstore.gossip.payload import Piggyback
+from kvstore.gossip.payload_sync import PayloadSync
 from kvstore.gossip.probe import Prober
 from kvstore.gossip.roster import Entry
 from kvstore.gossip.settings import PACKET_BYTES_MIN, GossipSettings
@@ -74,40 +74,40 @@ class Swim:
     """One node's part in the protocol. Call `take` after each other call and do what it says."""
 
     def __init__(
-        self, me: Member, *, settings: GossipSettings, rng: random.Random, now: float, cargo: Cargo, budget: int
+        self, me: Member, *, settings: GossipSettings, rng: random.Random, now: float, piggyback: Piggyback, budget: int
     ) -> None:
         """`budget`: the bytes that a packet may have. Raises Invalid for a record that others would refuse."""
         self.counters = Counters()
         self._settings = settings
         self._rng = rng
-        self._cargo = cargo
+        self._piggyback = piggyback
         self._awareness = Awareness(settings.health_max)
-        self._rumours = Rumours(
+        self._membership = Membership(
             me, settings=settings, rng=rng, now=now, counters=self.counters, awareness=self._awareness
         )
-        self._roster = self._rumours.roster
+        self._roster = self._membership.roster
         self._outbox = Outbox(
             budget=budget,
-            news=self._rumours.news,
-            cargo=cargo,
+            news=self._membership.news,
+            piggyback=piggyback,
             roster=self._roster,
             counters=self.counters,
             settings=settings,
         )
         self._my_id = bytes.fromhex(me.node)
         self._prober = Prober(
-            self._rumours,
+            self._membership,
             outbox=self._outbox,
-            cargo=cargo,
+            piggyback=piggyback,
             awareness=self._awareness,
             counters=self.counters,
             settings=settings,
             rng=rng,
             now=now,
         )
-        self._sync = CargoSync(
+        self._sync = PayloadSync(
             self._my_id,
-            cargo=cargo,
+            piggyback=piggyback,
             outbox=self._outbox,
             roster=self._roster,
             counters=self.counters,
@@ -122,7 +122,7 @@ class Swim:
 
     @property
     def me(self) -> Member:
-        return self._rumours.me
+        return self._membership.me
 
     @property
     def health(self) -> int:
@@ -132,7 +132,7 @@ class Swim:
     @property
     def waiting(self) -> int:
         """Pieces of news about members that are still being told."""
-        return len(self._rumours.news)
+        return len(self._membership.news)
 
     def member(self, node: str) -> Member | None:
         if node == self.me.node:
@@ -142,7 +142,7 @@ class Swim:
 
     def view(self) -> list[MemberView]:
         """This node first; no event tells of changes to it."""
-        me = MemberView(self.me, self._rumours.since, None, None)
+        me = MemberView(self.me, self._membership.since, None, None)
         return [me, *(MemberView(each.member, each.since, each.heard, each.rtt) for each in self._roster)]
 
     # --- packets and time
@@ -157,9 +157,9 @@ class Swim:
             self.counters.refuse(str(error))
             return
         for told in packet.news:
-            self._rumours.hear(told, now)
-        if packet.cargo:
-            self._cargo.receive(packet.cargo, now)
+            self._membership.hear(told, now)
+        if packet.piggyback:
+            self._piggyback.receive(packet.piggyback, now)
         self._on_body(packet, source, now)
 
     def tick(self, now: float) -> None:
@@ -170,8 +170,8 @@ class Swim:
             self._wake(late_seconds)
         failed = self._prober.tick(now)
         if failed is not None:
-            self._rumours.suspect(failed.entry.member.node, incarnation=failed.incarnation, now=now)
-        self._rumours.expire(now)
+            self._membership.suspect(failed.entry.member.node, incarnation=failed.incarnation, now=now)
+        self._membership.expire(now)
         if now >= self._reconnect_at:
             self._reconnect_at = now + self._settings.reconnect_seconds
             self._reconnect()
@@ -185,13 +185,13 @@ class Swim:
     def next_at(self) -> float:
         """The earliest time at which `tick` has something to do. Any other call may bring it nearer."""
         at = self._timers_at()
-        end = self._rumours.next_end()
+        end = self._membership.next_end()
         if end is not None and end < at:
             at = end
         return min(at, self._gossip_at) if self._has_news() else at
 
     def take(self) -> Output:
-        return Output(self._outbox.take(), self._rumours.take_events(), self._prober.take_streams())
+        return Output(self._outbox.take(), self._membership.take_events(), self._prober.take_streams())
 
     def stream_answer(self, ticket: int, ok: bool, now: float) -> None:
         """What became of a StreamProbe."""
@@ -209,26 +209,26 @@ class Swim:
         return drawn[0].member if drawn else None
 
     def push_state(self) -> list[Member]:
-        return self._rumours.push_state()
+        return self._membership.push_state()
 
     def pull_state(self, members: Sequence[Member], now: float) -> None:
         """Never raises: what is malformed is counted."""
-        self._rumours.pull_state(members, now)
+        self._membership.pull_state(members, now)
 
     # --- leaving
 
     def leave(self, now: float) -> None:
         """This node goes on purpose: it says so, accuses nobody any more, and still answers."""
-        self._rumours.leave(now)
+        self._membership.leave(now)
         self._prober.stop()
 
     def left_spread(self) -> bool:
         """Whether the leave was told as often as news is, or nobody is there to be told."""
-        return self._rumours.leaving and (self.me.node not in self._rumours.news or self._roster.living == 0)
+        return self._membership.leaving and (self.me.node not in self._membership.news or self._roster.living == 0)
 
     def declare_left(self, node: str, now: float) -> None:
         """Somebody removed the node for good."""
-        self._rumours.declare_left(node, now)
+        self._membership.declare_left(node, now)
 
     # --- how packets are answered
 
@@ -258,9 +258,9 @@ class Swim:
             if entry.member.state in (MemberState.SUSPECT, MemberState.DEAD):
                 first.append(encode_told(entry.member))  # it lives, so it should refute
             if self._is_missing_news(body.members):
-                first += self._rumours.recent()
+                first += self._membership.recent()
         # A stranger gets a bare answer: who forges its address cannot make this node send much to it.
-        ack = Ack(body.ticket, self._my_id, self._cargo.digest(), self._rumours.digest)
+        ack = Ack(body.ticket, self._my_id, self._piggyback.digest(), self._membership.digest)
         self._outbox.send(source, ack, first=first, fill=entry is not None)
         self._sync.on_digest(node, body.digest, now)
 
@@ -270,14 +270,14 @@ class Swim:
         if probed is None or body.digest is None:
             return
         if self._is_missing_news(body.members):
-            self._outbox.send(probed.address, Gossip(), first=self._rumours.recent())
+            self._outbox.send(probed.address, Gossip(), first=self._membership.recent())
         self._sync.on_digest(probed.node, body.digest, now)
 
     def _is_missing_news(self, members: int) -> bool:
         """Whether the peer should hear again what changed lately. While news is still being told, digests differ
         everywhere; afterwards somebody has missed some, by loss or by chance: without this it would wait for
         push-pull, half a minute or more."""
-        return members != self._rumours.digest and len(self._rumours.news) == 0
+        return members != self._membership.digest and len(self._membership.news) == 0
 
     # --- what time brings
 
@@ -285,7 +285,7 @@ class Swim:
         return min(self._prober.next_at(), self._reconnect_at, self._sweep_at)
 
     def _has_news(self) -> bool:
-        return self._roster.living > 0 and (len(self._rumours.news) > 0 or self._cargo.pending > 0)
+        return self._roster.living > 0 and (len(self._membership.news) > 0 or self._piggyback.pending > 0)
 
     def _gossip(self, now: float) -> None:
         recent = now - self._settings.gossip_to_dead_seconds
@@ -294,8 +294,8 @@ class Swim:
             member = entry.member
             return not member.is_gone or (member.state == MemberState.DEAD and entry.since > recent)
 
-        waiting = self._rumours.news.bytes_waiting + self._cargo.pending * CARGO_ITEM_BYTES
-        packets = min(-(-waiting // self._outbox.cargo_room(Gossip())), self._settings.gossip_packets_max)
+        waiting = self._membership.news.bytes_waiting + self._piggyback.pending * CARGO_ITEM_BYTES
+        packets = min(-(-waiting // self._outbox.payload_room(Gossip())), self._settings.gossip_packets_max)
         for entry in self._roster.sample(self._settings.gossip_targets, accept):
             for _ in range(packets):
                 if self._has_news():
@@ -303,11 +303,11 @@ class Swim:
 
     def _reconnect(self) -> None:
         dead = self._dead()
-        if dead and not self._rumours.leaving:
+        if dead and not self._membership.leaving:
             self._prober.ping(self._rng.choice(dead).member)
 
     def _sweep(self, now: float) -> None:
-        self._rumours.forget(now)
+        self._membership.forget(now)
         self._sync.sweep(now)
         recent = now - self._settings.gossip_to_dead_seconds
         self._roster.prune_ring(lambda entry: entry.since > recent)
@@ -318,7 +318,7 @@ class Swim:
         self.counters.late_ticks += 1
         self._awareness.shift(1)
         self._prober.delay(seconds)
-        self._rumours.delay(seconds)
+        self._membership.delay(seconds)
 
     def _dead(self) -> list[Entry]:
         return [entry for entry in self._roster if entry.member.state == MemberState.DEAD]

@@ -91,7 +91,7 @@ class ShardBackups:
     def stop(self, replica: Replica, error: DamagedRecord) -> None:
         """With this state nobody should be served any more: let it be made anew from a sound one."""
         if self._lives(replica):
-            replica.rot(error)
+            replica.mark_corrupt(error)
             self._host.mark(replica)
 
     def _replica(self, shard: int) -> Replica:

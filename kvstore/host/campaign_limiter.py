@@ -26,13 +26,13 @@ _CAMPAIGNS = (Role.PRE_CANDIDATE, Role.CANDIDATE)
 class Turns:
     """The campaigns of one node."""
 
-    __slots__ = ("_chosen", "_first", "_replicas", "_rest", "_ticks", "_under_way")
+    __slots__ = ("_chosen", "_first", "_in_flight", "_replicas", "_rest", "_ticks")
 
     def __init__(self, replicas: Mapping[int, Replica]) -> None:
         """`replicas`: the host's, by group."""
         self._replicas = replicas
         self._ticks = 0
-        self._under_way: dict[int, int] = {}  # group -> the tick at which its campaign began
+        self._in_flight: dict[int, int] = {}  # group -> the tick at which its campaign began
         self._first: dict[int, None] = {}  # groups whose timer has run out, in turn, and that we should go first in
         self._rest: dict[int, None] = {}  # the others
         self._chosen: set[int] = set()  # those of them whose turn has come
@@ -40,14 +40,14 @@ class Turns:
     @property
     def has_room(self) -> bool:
         self._forget_decided()
-        return len(self._under_way) + len(self._chosen) < UNDER_WAY_MAX
+        return len(self._in_flight) + len(self._chosen) < UNDER_WAY_MAX
 
     def tick(self) -> None:
         """Choose, before the replicas tick."""
         self._ticks += 1
         self._forget_decided()
         self._chosen.clear()
-        room = UNDER_WAY_MAX - len(self._under_way)
+        room = UNDER_WAY_MAX - len(self._in_flight)
         while (self._first or self._rest) and len(self._chosen) < room:
             line = self._rest if not self._first or (self._rest and len(self._chosen) % 4 == 3) else self._first
             group = next(iter(line))
@@ -66,14 +66,14 @@ class Turns:
         return False
 
     def on_begun(self, group: int) -> None:
-        self._under_way[group] = self._ticks
+        self._in_flight[group] = self._ticks
 
     def _forget_decided(self) -> None:
-        for group, began in list(self._under_way.items()):
+        for group, began in list(self._in_flight.items()):
             replica = self._replicas.get(group)
             if (
                 replica is None
                 or self._ticks - began >= UNDER_WAY_TICKS
                 or (replica.raw.role not in _CAMPAIGNS and began < self._ticks)
             ):
-                del self._under_way[group]
+                del self._in_flight[group]

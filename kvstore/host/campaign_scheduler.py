@@ -39,7 +39,7 @@ class Campaign:
     attempt: int = 0
 
 
-class Haste:
+class CampaignScheduler:
     """The campaigns that wait for their moment."""
 
     __slots__ = ("_numbers", "_rng", "_waiting")
@@ -49,7 +49,7 @@ class Haste:
         self._numbers = 0
         self._waiting: list[tuple[float, int, Campaign]] = []  # a heap by (due, number)
 
-    def on_evidence(self, ranks: list[tuple[int, int]], *, now: float) -> None:
+    def on_peer_crash(self, ranks: list[tuple[int, int]], *, now: float) -> None:
         """`ranks`: (group, how many of the others go first) of all groups that have lost their leader."""
         # How long the turn of all that go first takes, when they are many.
         crowd_ms = STEP_MS * len(ranks) / CAMPAIGNS_PER_STEP

@@ -21,7 +21,7 @@ DELAY_SECONDS: Final = 0.25
 """Heartbeats come each 0.1 s, and two of them are not spared one after the other unless an append came between."""
 
 
-class CommitNews:
+class CommitPiggyback:
     """Of all groups of a node."""
 
     __slots__ = ("_untold",)
@@ -57,4 +57,4 @@ def _can_wait(replica: Replica, committed: list[Entry]) -> bool:
     for entry in committed:
         if entry.kind or not entry.data:
             return False
-    return not replica.proposals.has_reshape_until(committed[-1].index)
+    return not replica.proposals.has_admin_command_until(committed[-1].index)

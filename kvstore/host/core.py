@@ -31,14 +31,14 @@ import msgspec
 
 from kvstore.base.config import NodeConfig
 from kvstore.base.errors import DamagedRecord
-from kvstore.base.limits import APPLIED_PER_TURN_MAX, APPLY_SECONDS_MAX
+from kvstore.base.limits import APPLIED_PER_ITERATION_MAX, APPLY_SECONDS_MAX
 from kvstore.host.campaign_limiter import Turns
 from kvstore.host.campaign_scheduler import Campaign, Reason
-from kvstore.host.commit_piggyback import CommitNews
+from kvstore.host.commit_piggyback import CommitPiggyback
 from kvstore.host.hibernation import Hibernation
 from kvstore.host.liveness import Liveness, Sight
 from kvstore.host.outbox import Outbox, add_to
-from kvstore.host.peer_set import Neighbours
+from kvstore.host.peer_set import PeerSet
 from kvstore.host.read_index import Reader
 from kvstore.host.read_rounds import ReadRounds, wants_round
 from kvstore.host.rollback import RollbackGuard
@@ -46,7 +46,7 @@ from kvstore.host.shared_rounds import ALL_GROUPS
 from kvstore.replica.environment import Environment
 from kvstore.replica.replica import Replica
 from kvstore.replica.requests import Deadlines
-from kvstore.state.shard_meta import BORN_TERM, FOUNDING_INDEX, FOUNDING_TERM
+from kvstore.state.shard_meta import CHILD_FIRST_TERM, FOUNDING_INDEX, FOUNDING_TERM
 from kvstore.storage.protocol import LogWrite
 from kvstore.transport.protocol import GroupMessage
 from raft import NO_REPLICA, AppendAck, LogLost, Message, MessageType, Ready, Role, StepRefused
@@ -104,13 +104,15 @@ class HostCore:
         self.hibernation = Hibernation(self.replicas, self.liveness, election_ticks=election_ticks)
         self.turns = Turns(self.replicas)
         self.rollback = RollbackGuard(environment, self.replicas, self.mark)
-        self.news = CommitNews()
+        self.news = CommitPiggyback()
         self.read_rounds = ReadRounds(self.liveness)
         self.reader = Reader(self)
         self.outbox: Outbox = {}  # what no pump is waited for; the driver sends it after each call that may fill it
-        self.leads_anew = False  # what is led here, or its descriptor or term, has changed since the driver looked
-        self.routes_anew: dict[int, None] = {}  # groups whose route may have changed, for the router's map to take
-        self.neighbours = Neighbours(environment.node, linger_ms=2 * removal_linger_ms(config))
+        self.take_leader_change = (
+            False  # what is led here, or its descriptor or term, has changed since the driver looked
+        )
+        self.changed_routes: dict[int, None] = {}  # groups whose route may have changed, for the router's map to take
+        self.peer_set = PeerSet(environment.node, linger_ms=2 * removal_linger_ms(config))
 
     def add(self, replica: Replica) -> None:
         assert replica.group not in self.replicas
@@ -126,9 +128,9 @@ class HostCore:
         self.read_rounds.drop(group)
         self.environment.held.pop(group, None)
         self.environment.behind.pop(group, None)
-        self.leads_anew = True
-        self.routes_anew[group] = None
-        self.neighbours.drop(group, self.environment.clock.boot_ms())
+        self.take_leader_change = True
+        self.changed_routes[group] = None
+        self.peer_set.drop(group, self.environment.clock.boot_ms())
         replica = self.replicas.pop(group)
         replica.raw.withdraw_support()
         return replica
@@ -162,9 +164,9 @@ class HostCore:
         raw = replica.raw
         waits = raw.campaigns_next and not self._may_campaign(replica)
         try:
-            replica.tick(now_ms, waits_for_turn=waits)
+            replica.tick(now_ms, apply_deferred=waits)
         except DamagedRecord as error:
-            replica.rot(error)
+            replica.mark_corrupt(error)
             self.mark(replica)
             return
         begins_sleep = raw.role == Role.LEADER and self.hibernation.consider(replica)
@@ -205,7 +207,7 @@ class HostCore:
                 self.removed_notices.append((node, envelope.group, message.to_id))
             elif replica.failed:
                 # Its own term never changes any more; what an older leader says would not heal it.
-                if replica.rotten and message.type in LEADER_MESSAGES and message.term >= replica.raw.term:
+                if replica.corrupt and message.type in LEADER_MESSAGES and message.term >= replica.raw.term:
                     self.curable.append(replica)
             elif replica.installing:
                 if message.type in LEADER_MESSAGES:
@@ -235,7 +237,7 @@ class HostCore:
             self.rollback.on_log_lost(replica, evidence)
             return
         except DamagedRecord as error:
-            replica.rot(error)
+            replica.mark_corrupt(error)
             return
         if message.type in READ_MESSAGES and not replica.starting:
             self.reader.take_now(replica)
@@ -335,7 +337,7 @@ class HostCore:
             try:
                 ready = replica.collect()
             except DamagedRecord as error:  # of an entry that is to be sent or applied: nothing has left of this Ready
-                replica.rot(error)
+                replica.mark_corrupt(error)
                 continue
             if ready is not None:
                 self._collect(effects, replica, ready)
@@ -391,9 +393,9 @@ class HostCore:
         now_ms = self.environment.clock.boot_ms()
         perf = self.environment.clock.perf
         began = perf()
-        self.environment.slow.turn_ms = now_ms
+        self.environment.slow.iteration_ms = now_ms
         committed = 0
-        self.environment.apply_left = APPLIED_PER_TURN_MAX
+        self.environment.apply_left = APPLIED_PER_ITERATION_MAX
         self.environment.apply_until = began + APPLY_SECONDS_MAX
         self._catch_up(effects)
         for replica, ready in effects.readys:
@@ -440,10 +442,10 @@ class HostCore:
         if standing == replica.settled_as and self.hibernation.is_settled(replica):
             return  # so it is nearly always under load
         replica.settled_as = standing
-        self.neighbours.settle(replica.group, replica.state, now_ms)
-        self.leads_anew |= replica.leads_anew()
-        if replica.route_anew():
-            self.routes_anew[replica.group] = None
+        self.peer_set.settle(replica.group, replica.state, now_ms)
+        self.take_leader_change |= replica.take_leader_change()
+        if replica.take_route_change():
+            self.changed_routes[replica.group] = None
         if replica.removed:
             self.removed[replica.group] = replica
         if replica.merges.is_frozen:
@@ -465,7 +467,7 @@ class HostCore:
                 replica.raw.on_durable(part.ack)
                 replica.proposals.on_durable(part.ack.last_index, now_ms)
             except DamagedRecord as error:
-                replica.rot(error)
+                replica.mark_corrupt(error)
                 continue
             for message in part.after:
                 add_to(outbox, replica, message)
@@ -502,4 +504,4 @@ def _awaits_first_leader(replica: Replica) -> bool:
     not know that it leads: any member that is gone may have been it. They ask, with PreVote, for a later term."""
     raw = replica.raw
     unled = raw.role == Role.FOLLOWER and raw.leader_id == NO_REPLICA
-    return unled and raw.term == BORN_TERM and raw.last_index == FOUNDING_INDEX
+    return unled and raw.term == CHILD_FIRST_TERM and raw.last_index == FOUNDING_INDEX

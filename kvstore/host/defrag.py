@@ -98,7 +98,7 @@ class Defragmenter:
         environment = self._host.environment
         environment.flush_wanted = True
         deadline = environment.clock.perf() + FLUSH_SECONDS_MAX
-        while environment.flush_wanted or self._host.flusher.under_way:
+        while environment.flush_wanted or self._host.flusher.in_flight:
             if environment.clock.perf() > deadline:
                 return
             await asyncio.sleep(environment.config.tick_ms / 1_000)

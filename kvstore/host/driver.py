@@ -17,7 +17,7 @@ import logging
 from collections.abc import AsyncIterator, Callable
 
 from kvstore.base.errors import DamagedRecord, NotLeader, Unavailable
-from kvstore.host.campaign_scheduler import CAMPAIGNS_PER_STEP, STEP_MS, Campaign, Haste, Reason
+from kvstore.host.campaign_scheduler import CAMPAIGNS_PER_STEP, STEP_MS, Campaign, CampaignScheduler, Reason
 from kvstore.host.commit_piggyback import DELAY_SECONDS
 from kvstore.host.core import HostCore, Persisted, removal_linger_ms
 from kvstore.host.fail_stop import Whole
@@ -45,15 +45,15 @@ class HostDriver:
         self.environment = environment
         self.core = HostCore(environment)
         self.lifecycle = Lifecycle(self.core, environment)
-        self.flusher = Flusher(self.core, environment, self.lifecycle.absorptions)
-        self.snapshots = Snapshots(self.core, environment, self.lifecycle, self.flusher, self.schedule_pump)
+        self.flusher = Flusher(self.core, environment, self.lifecycle.merge_apply)
+        self.snapshots = Snapshots(self.core, environment, self.lifecycle, self.flusher, self.schedule_iteration)
         self._slow_disk = SlowDisk(self.core, environment)
         self.on_fatal = on_fatal
-        self.on_leads_anew: Callable[[], None] = lambda: None  # what is led here has changed
-        self.on_routes_anew: Callable[[], None] = lambda: None  # `core.routes_anew` holds something
+        self.on_leader_change: Callable[[], None] = lambda: None  # what is led here has changed
+        self.on_routes_change: Callable[[], None] = lambda: None  # `core.changed_routes` holds something
         self.on_frozen: Callable[[], None] = lambda: None  # in each turn in which `core.frozen` holds something
-        self.on_neighbours_anew: Callable[[], None] = lambda: None  # there is a node to be connected with
-        self._haste = Haste(environment.rng)
+        self.on_peers_change: Callable[[], None] = lambda: None  # there is a node to be connected with
+        self._haste = CampaignScheduler(environment.rng)
         self._haste_handle: asyncio.TimerHandle | None = None
         self._news_handle: asyncio.TimerHandle | None = None  # runs while commit indexes wait to be told
         self._reads_scheduled = False
@@ -61,7 +61,7 @@ class HostDriver:
         self._watchers: list[asyncio.Future[None]] = []  # who waits for something that a turn may bring
         self._loop = asyncio.get_running_loop()
         self._whole = Whole(self._loop, self._on_broken)
-        self.after_turn = self._whole.after
+        self.after_iteration = self._whole.after
         self._pump_scheduled = False
         self._tick_handle: asyncio.TimerHandle | None = None
         self._tick_due = 0.0
@@ -79,7 +79,7 @@ class HostDriver:
         """Load what the disk holds and begin to tick."""
         self.lifecycle.load_all()
         self._schedule_tick()
-        self.schedule_pump()
+        self.schedule_iteration()
 
     def campaign_if_alone(self) -> None:
         """A group whose only voter is here need not wait for an election timeout."""
@@ -87,7 +87,7 @@ class HostDriver:
             if replica.raw.conf_state.voters == (replica.replica_id,) and not replica.raw.conf_state.voters_outgoing:
                 replica.raw.campaign()
                 self.core.mark(replica)
-        self.schedule_pump()
+        self.schedule_iteration()
 
     async def hand_over(self) -> None:
         """Before a graceful stop: give every leadership away, and wait until it is taken (bounded)."""
@@ -96,7 +96,7 @@ class HostDriver:
             if replica.transfer_away():
                 handed.append(replica)
                 self.core.mark(replica)
-        self.schedule_pump()
+        self.schedule_iteration()
         with contextlib.suppress(TimeoutError, Unavailable):  # Unavailable: the node ends already
             async with asyncio.timeout(TRANSFER_SECONDS_MAX):
                 await self.until(lambda: all(map(_is_taken, handed)))
@@ -137,7 +137,7 @@ class HostDriver:
 
     # -- the pump --------------------------------------------------------------------------------------------------
 
-    def schedule_pump(self) -> None:
+    def schedule_iteration(self) -> None:
         if not self._pump_scheduled and not self._closed:
             self._pump_scheduled = True
             self._loop.call_soon(self._pump)
@@ -145,7 +145,7 @@ class HostDriver:
     def mark(self, replica: Replica) -> None:
         """The replica has something to do."""
         self.core.mark(replica)
-        self.schedule_pump()
+        self.schedule_iteration()
 
     def mark_reading(self, replica: Replica) -> None:
         """Reads wait at the replica: a round begins with `begin_reads`."""
@@ -201,19 +201,19 @@ class HostDriver:
         for replica, message in effects.snapshots:
             self.snapshots.send(replica, message)
         self._admit_strangers()
-        self._rebuild_rotten()
+        self._rebuild_corrupt()
         leaders, self.core.leaders = self.core.leaders, {}
         for group, term in leaders.items():
             self.snapshots.on_leader(group, term)
-        if self.core.leads_anew:
-            self.core.leads_anew = False
-            self.on_leads_anew()
-        if self.core.routes_anew:
-            self.on_routes_anew()
+        if self.core.take_leader_change:
+            self.core.take_leader_change = False
+            self.on_leader_change()
+        if self.core.changed_routes:
+            self.on_routes_change()
         if self.core.frozen:
             self.on_frozen()
-        if self.core.neighbours.anew:
-            self.on_neighbours_anew()
+        if self.core.peer_set.anew:
+            self.on_peers_change()
         self._read_on()
         self._wake_watchers()
 
@@ -231,7 +231,7 @@ class HostDriver:
             outbox, core.outbox = core.outbox, {}
             self._send(outbox)
         if core.has_work:
-            self.schedule_pump()
+            self.schedule_iteration()
 
     def _arm_repeat(self) -> None:
         """One timer at most, or there were twice as many with each turn of a leader that has no majority."""
@@ -257,7 +257,7 @@ class HostDriver:
             return
         with self._whole:
             self.core.tell_news()
-        self.schedule_pump()
+        self.schedule_iteration()
 
     def _bear(self) -> None:
         """Make the children of the splits that were applied in this turn."""
@@ -279,7 +279,7 @@ class HostDriver:
             return
         with self._whole:
             self._send(self.core.on_durable(persisted))
-        self.schedule_pump()
+        self.schedule_iteration()
 
     def _send(self, outbox: Outbox) -> None:
         transport = self._transport
@@ -314,7 +314,7 @@ class HostDriver:
             if shard is None or not self.lifecycle.is_flushed_first([replica], shard.start, shard.end):
                 self.lifecycle.destroy(replica)
 
-    def _rebuild_rotten(self) -> None:
+    def _rebuild_corrupt(self) -> None:
         curable, self.core.curable = self.core.curable, []
         for replica in curable:
             if self.core.replicas.get(replica.group) is replica:
@@ -338,12 +338,12 @@ class HostDriver:
             self.flusher.tick(now_ms)
             self._slow_disk.tick(now_ms)
             self._destroy_removed(now_ms)
-            if not self.flusher.under_way:
+            if not self.flusher.in_flight:
                 self.lifecycle.births.delete_unwanted()
         for node in silent:
             logger.info("nothing is heard from %s", self._name(node))
         self._schedule_tick()  # counted from now: a late tick is not made up for
-        self.schedule_pump()
+        self.schedule_iteration()
 
     # -- the network (PeerHandler) ---------------------------------------------------------------------------------
 
@@ -355,7 +355,7 @@ class HostDriver:
             core.on_messages(node, messages)
             self._read_on()
         if core.strangers or core.removed_notices or core.curable or core.leaders:
-            self.schedule_pump()
+            self.schedule_iteration()
 
     def on_removed(self, node: str, group: int, replica_id: int) -> None:
         """A replica id is no member any more, for good: a peer has buried the one that we wrote to (Raft's own answer,
@@ -391,9 +391,9 @@ class HostDriver:
     def _hasten_later(self, orphans: list[tuple[int, int]], node: str) -> None:
         if orphans:
             logger.info("%s, which leads %d groups, is gone", self._name(node), len(orphans))
-            self._haste.on_evidence(orphans, now=self._loop.time())
+            self._haste.on_peer_crash(orphans, now=self._loop.time())
         self._schedule_haste(0.0)
-        self.schedule_pump()
+        self.schedule_iteration()
 
     def _schedule_haste(self, seconds_min: float) -> None:
         due = self._haste.next_due
@@ -418,7 +418,7 @@ class HostDriver:
                     begun += 1
                     self._haste.on_undecided(campaign, now=now)
         self._schedule_haste(STEP_MS / 1_000)
-        self.schedule_pump()
+        self.schedule_iteration()
 
     async def on_snapshot(self, node: str, header: bytes, chunks: AsyncIterator[tuple[int, bytes]]) -> None:
         await self.snapshots.receive(node, header, chunks)
@@ -436,7 +436,7 @@ class HostDriver:
         for replica in self.core.replicas.values():
             state = replica.state
             if state is not None and error.data_key is not None and state.descriptor.covers(error.data_key):
-                replica.rot(error)
+                replica.mark_corrupt(error)
                 self.mark(replica)
                 return
         raise error

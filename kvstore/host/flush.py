@@ -30,7 +30,7 @@ from kvstore.base.limits import (
     SNAPSHOT_LOG_KEEP_BYTES,
 )
 from kvstore.host.core import HostCore
-from kvstore.host.merge_apply import Absorptions
+from kvstore.host.merge_apply import MergeApply
 from kvstore.replica.environment import Environment
 from kvstore.replica.membership import image_conf_state
 from kvstore.replica.replica import Replica
@@ -55,11 +55,11 @@ now, while nobody needs the machine."""
 class Flusher:
     """Flushes and compacts for one host."""
 
-    def __init__(self, core: HostCore, environment: Environment, absorptions: Absorptions) -> None:
+    def __init__(self, core: HostCore, environment: Environment, merge_apply: MergeApply) -> None:
         self.core = core
-        self.absorptions = absorptions
+        self.merge_apply = merge_apply
         self.environment = environment
-        self.under_way = False
+        self.in_flight = False
         self.pins: dict[int, list[int]] = {}  # group -> indexes behind which receivers of snapshots need the log
         self._next_ms = environment.clock.boot_ms() + environment.config.flush_interval_ms
         self._look_ms = 0  # when it is looked next at how the tables grow
@@ -67,7 +67,7 @@ class Flusher:
 
     def tick(self, now_ms: int) -> None:
         """Flush when the tables are large, or now and then when there is anything."""
-        if self.under_way:
+        if self.in_flight:
             return
         environment = self.environment
         if self._is_due(now_ms):
@@ -103,20 +103,20 @@ class Flusher:
             for replica in self.core.replicas.values()
             if replica.state is not None and not replica.installing and replica.state.dirty
         ]
-        nothing = not changed and not self.absorptions.to_drop()
-        if self.under_way or store.flushing or nothing:
+        nothing = not changed and not self.merge_apply.to_drop()
+        if self.in_flight or store.flushing or nothing:
             return False
-        self.under_way = True
+        self.in_flight = True
         began = environment.clock.perf()
         store.freeze()
         states = {replica.group: replica.state for replica in changed if replica.state is not None}
         changes = {group: state.change() for group, state in states.items()}
-        drop = self.absorptions.to_drop()
+        drop = self.merge_apply.to_drop()
 
         def written() -> None:
             environment.metrics.flush_seconds.observe(environment.clock.perf() - began)
-            self.under_way = False
-            self.absorptions.on_flushed(drop)
+            self.in_flight = False
+            self.merge_apply.on_flushed(drop)
             self._take_findings(states, changes)
             self._on_flushed(changed, changes)
 
@@ -135,7 +135,9 @@ class Flusher:
         for key in store.take_damaged():
             for replica in self.core.replicas.values():
                 if replica.state is not None and replica.state.descriptor.covers(key):
-                    replica.rot(DamagedRecord(f"the data record {key!r} does not match its checksum", data_key=key))
+                    replica.mark_corrupt(
+                        DamagedRecord(f"the data record {key!r} does not match its checksum", data_key=key)
+                    )
                     self.core.mark(replica)
 
     def _on_flushed(self, replicas: list[Replica], changes: dict[int, ShardChange]) -> None:

@@ -205,7 +205,7 @@ class Hibernation:
     def on_stopped(self, replica: Replica) -> None:
         """Its members may sleep, and its node is alive: nothing else would tell them that nobody leads. One that is to
         be healed needs a leader that is awake."""
-        if replica.raw.role == Role.LEADER or replica.rotten:
+        if replica.raw.role == Role.LEADER or replica.corrupt:
             self._stopped[replica.group] = replica
             self._call_members()
 

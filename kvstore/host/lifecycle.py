@@ -18,8 +18,8 @@ from kvstore.base.errors import DamagedRecord
 from kvstore.base.limits import COMMIT_LAG_ENTRIES_MAX
 from kvstore.base.shards import ShardDescriptor
 from kvstore.host.core import HostCore, election_ticks_of
-from kvstore.host.merge_apply import Absorptions
-from kvstore.host.split_apply import Births
+from kvstore.host.merge_apply import MergeApply
+from kvstore.host.split_apply import SplitApply
 from kvstore.replica.environment import Environment
 from kvstore.replica.membership import image_conf_state
 from kvstore.replica.replica import Replica
@@ -39,9 +39,9 @@ class Lifecycle:
     def __init__(self, core: HostCore, environment: Environment) -> None:
         self.core = core
         self.environment = environment
-        self.births = Births(core, environment, self)
-        self.absorptions = Absorptions(core, environment)
-        environment.hand_over = self.absorptions.hand_over
+        self.births = SplitApply(core, environment, self)
+        self.merge_apply = MergeApply(core, environment)
+        environment.hand_over = self.merge_apply.hand_over
         self._admitting: set[int] = set()
 
     # -- start -----------------------------------------------------------------------------------------------------
@@ -50,7 +50,7 @@ class Lifecycle:
         """Every replica that the disk knows, in the order of the groups."""
         self.core.rollback.on_start()
         self.births.look_at(self.environment.log_store.groups().values())
-        over = self.absorptions.end_cut_off()
+        over = self.merge_apply.end_cut_off()
         for group, identity in sorted(self.environment.log_store.groups().items()):
             if group in over:
                 continue
@@ -124,7 +124,7 @@ class Lifecycle:
             environment.log_store.submit(
                 [LogWrite(group=group, reset=(image.applied_index, image.applied_term))], nobody_waits
             )
-        self.births.bear_witness(group, log)
+        self.births.recover_commit_index(group, log)
         log.conf_state = image_conf_state(image)
         if log.identity.damaged_at:
             logger.warning(
@@ -139,7 +139,7 @@ class Lifecycle:
             sessions, damage = {}, error
         replica = self.make(group, log, ShardState.load(group, image, sessions, environment.state_store))
         if damage is not None:
-            replica.rot(damage)
+            replica.mark_corrupt(damage)
         return replica
 
     def _forget_log(self, group: int, log: GroupLog, done: Callable[[], None] = nobody_waits) -> None:
@@ -323,7 +323,7 @@ class Lifecycle:
         """Whether a crash now would need what the disk holds of the group's range to make others anew: its children, or
         what it has taken in, or, if it is a child without flushed state, its parent. They are about to be flushed."""
         return (
-            self.births.is_unflushed(group) or self.births.unflushed_of(group) or self.absorptions.unflushed_of(group)
+            self.births.is_unflushed(group) or self.births.unflushed_of(group) or self.merge_apply.unflushed_of(group)
         )
 
     def destroy_empty(self, groups: Collection[int]) -> None:

@@ -47,7 +47,7 @@ class Leaving:
     target: int  # group
 
 
-class Absorptions:
+class MergeApply:
     """The shards that others have taken in on this node, until the disk says so, too."""
 
     def __init__(self, core: HostCore, environment: Environment) -> None:

@@ -23,7 +23,7 @@ class Described(Protocol):
     def descriptor(self) -> ShardDescriptor: ...
 
 
-class Neighbours:
+class PeerSet:
     def __init__(self, node: str, *, linger_ms: int) -> None:
         """`node`: the id of this one, which is no neighbour of its own."""
         self.anew = False  # `nodes` has one more since the driver looked

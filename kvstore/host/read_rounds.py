@@ -50,13 +50,13 @@ def wants_round(replica: Replica) -> bool:
 class ReadRounds:
     """Of all groups of a node."""
 
-    __slots__ = ("_asked", "_changes", "_liveness", "_passed_over", "_under_way", "answer_time", "due")
+    __slots__ = ("_asked", "_changes", "_in_flight", "_liveness", "_passed_over", "answer_time", "due")
 
     def __init__(self, liveness: Liveness) -> None:
         self.due: dict[int, Replica] = {}  # by group: reads wait for a round to begin
         self.answer_time = AnswerTime()
         self._liveness = liveness
-        self._under_way: dict[int, Replica] = {}  # by group: rounds were begun, and may have no answer yet
+        self._in_flight: dict[int, Replica] = {}  # by group: rounds were begun, and may have no answer yet
         self._passed_over: dict[str, int] = {}  # by node: when it left us without an answer, as a count of such events
         self._changes = 0  # counts those
         self._asked: dict[int, tuple[ConfState, int, frozenset[int]]] = {}  # by group, as of (membership, changes)
@@ -70,13 +70,13 @@ class ReadRounds:
 
     def drop(self, group: int) -> None:
         self.due.pop(group, None)
-        self._under_way.pop(group, None)
+        self._in_flight.pop(group, None)
         self._asked.pop(group, None)
 
     def whom_to_ask(self, replica: Replica) -> Collection[int]:
         """Replica ids that are a quorum together with the leader's. A round to them is taken to begin now."""
         group = replica.group
-        self._under_way[group] = replica
+        self._in_flight[group] = replica
         conf = replica.raw.conf_state
         known = self._asked.get(group)
         if known is not None and known[0] is conf and known[1] == self._changes:
@@ -107,12 +107,12 @@ class ReadRounds:
     def overdue(self, now_ms: int) -> list[Replica]:
         """Those whose rounds have waited too long: to be put to all voters. Who was asked is asked last from now on."""
         overdue = []
-        for group, replica in list(self._under_way.items()):
+        for group, replica in list(self._in_flight.items()):
             rounds = replica.reads.rounds
             if not rounds:
-                del self._under_way[group]
+                del self._in_flight[group]
             elif now_ms - next(iter(rounds.values())).began_ms >= self.answer_time.late_ms:
-                del self._under_way[group]  # from here on the heartbeats of the ticks do the same
+                del self._in_flight[group]  # from here on the heartbeats of the ticks do the same
                 overdue.append(replica)
         if overdue:
             self._changes += 1
@@ -124,4 +124,4 @@ class ReadRounds:
 
     @property
     def any_under_way(self) -> bool:
-        return bool(self._under_way)
+        return bool(self._in_flight)

@@ -93,13 +93,13 @@ class Snapshots:
         environment: Environment,
         lifecycle: Lifecycle,
         flusher: Flusher,
-        schedule_pump: Callable[[], None],
+        schedule_iteration: Callable[[], None],
     ) -> None:
         self.core = core
         self.environment = environment
         self.lifecycle = lifecycle
         self.flusher = flusher
-        self.schedule_pump = schedule_pump
+        self.schedule_iteration = schedule_iteration
         self.transport: PeerTransport | None = None
         self.incoming: dict[int, Incoming] = {}
         self._sending: set[tuple[int, int]] = set()
@@ -200,7 +200,7 @@ class Snapshots:
             installed = True
             self.environment.metrics.snapshots_sent += 1
         except DamagedRecord as error:
-            replica.rot(error)  # with this state nobody can be healed: let a sound replica lead
+            replica.mark_corrupt(error)  # with this state nobody can be healed: let a sound replica lead
         except (ConnectionError, TimeoutError, SnapshotRefused, SnapshotLost) as error:
             if isinstance(error, SnapshotRefused):  # by another shard in its place, maybe, that has to go first
                 pause = REFUSED_SECONDS * self.environment.rng.uniform(0.5, 1.0)
@@ -214,7 +214,7 @@ class Snapshots:
             if asking is not None:
                 asking.raw.report_snapshot(message.to_id, installed)
                 self.core.mark(asking)
-                self.schedule_pump()
+                self.schedule_iteration()
         return installed
 
     # -- receiving -------------------------------------------------------------------------------------------------
@@ -303,17 +303,17 @@ class Snapshots:
         self.lifecycle.drop_state(replica)
         incoming = Incoming(header=header, term=offer.term, replica=replica)
         self.incoming[offer.group] = incoming
-        store, absorptions = self.environment.state_store, self.lifecycle.absorptions
+        store, merge_apply = self.environment.state_store, self.lifecycle.merge_apply
         index = offer.image.applied_index
 
         def begin(done: Callable[[], None]) -> None:
             # In the very step in which the marks are durable: a flush that began since has not this replica's
             # index, waits for the log as well, and leaves out the data only of what has been given up by then.
             marked = partial(store.install_begin, offer.header, done, clear_to=clear_to)
-            absorptions.mark(over, offer.group, index, marked)
+            merge_apply.mark(over, offer.group, index, marked)
 
         await self._done(begin)
-        absorptions.leave(over, offer.group)
+        merge_apply.leave(over, offer.group)
         return incoming
 
     def _replaced_by(self, offer: SnapshotOffer) -> list[Replica]:
@@ -365,7 +365,7 @@ class Snapshots:
         self.lifecycle.births.on_installed(offer.group, offer.image.applied_index)
         environment.metrics.snapshots_installed += 1
         logger.info("group %d: snapshot at %d is installed", offer.group, offer.image.applied_index)
-        self.schedule_pump()
+        self.schedule_iteration()
 
     def _step(self, replica: Replica, message: Message) -> None:
         try:
@@ -373,7 +373,7 @@ class Snapshots:
         except StepRefused as error:
             raise SnapshotRefused(str(error)) from None
         self.core.mark(replica)
-        self.schedule_pump()
+        self.schedule_iteration()
 
     def on_leader(self, group: int, term: int) -> None:
         """The leader of this term writes to a replica that waits for the rest of a snapshot: if that was another's, its
@@ -391,7 +391,7 @@ class Snapshots:
         del self.incoming[group]
         logger.warning("group %d: the installation of a snapshot was given up", group)
         self.lifecycle.reload_without_state(incoming.replica)
-        self.schedule_pump()
+        self.schedule_iteration()
 
     async def _done(self, start: Callable[[Callable[[], None]], None]) -> None:
         """Wait for the `done` of a storage call."""

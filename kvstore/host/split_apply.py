@@ -31,10 +31,10 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from kvstore.host.core import LEADER_MESSAGES, HostCore
-from kvstore.replica.environment import Birth, Environment
+from kvstore.replica.environment import Environment, PendingChild
 from kvstore.replica.membership import FOUNDERS_IDS_MAX
 from kvstore.replica.replica import Replica
-from kvstore.state.shard_meta import BORN_TERM, FOUNDING_INDEX, FOUNDING_TERM
+from kvstore.state.shard_meta import CHILD_FIRST_TERM, FOUNDING_INDEX, FOUNDING_TERM
 from kvstore.storage.keys import NODE
 from kvstore.storage.protocol import GroupLog, LogWrite, ReplicaIdentity, nobody_waits
 from kvstore.transport.protocol import GroupMessage
@@ -58,7 +58,7 @@ class _Waiting:
     messages: list[tuple[str, GroupMessage]] = field(default_factory=list)
 
 
-class Births:
+class SplitApply:
     """The children of this node's shards: born, about to be, and those that cannot be any more."""
 
     def __init__(self, core: HostCore, environment: Environment, lifecycle: Lifecycle) -> None:
@@ -72,7 +72,7 @@ class Births:
 
     # -- a split was applied ---------------------------------------------------------------------------------------
 
-    def bear(self, birth: Birth, on_durable: Callable[[Replica], None]) -> Replica | None:
+    def bear(self, birth: PendingChild, on_durable: Callable[[Replica], None]) -> Replica | None:
         """Make the child's replica, or delete its range where it has none. `on_durable`: it may speak now."""
         environment = self.environment
         state, parent = birth.state, birth.parent
@@ -117,7 +117,7 @@ class Births:
         self.core.add(replica)
         if newborn and birth.leads:
             replica.raw.inherit()
-        elif parent.is_leader and replica.raw.term == BORN_TERM:
+        elif parent.is_leader and replica.raw.term == CHILD_FIRST_TERM:
             # Most likely nobody leads the child yet, so there is nobody whom the higher term would disturb.
             replica.raw.campaign_without_prevote()
         for node, envelope in waiting.messages if waiting is not None else ():
@@ -137,7 +137,7 @@ class Births:
                 self.environment.state_store.destroy_shard(group, start, end, nobody_waits)
 
     def _log_of(
-        self, birth: Birth, replica_id: int, known: ReplicaIdentity | None, old: Replica | None
+        self, birth: PendingChild, replica_id: int, known: ReplicaIdentity | None, old: Replica | None
     ) -> tuple[GroupLog, LogWrite | None]:
         """The child's log, and what has to be written for it to begin; None: it has begun, before a crash."""
         group = birth.state.group
@@ -145,13 +145,13 @@ class Births:
         log = store.open_group(group, verify_from=FOUNDING_INDEX)
         if self.unborn.pop(group, None) is not None:
             assert log.first_index() == FOUNDING_INDEX + 1, (group, log.first_index())
-            self.bear_witness(group, log)
+            self.recover_commit_index(group, log)
             return log, None
         assert old is None or (old.state is None and not old.installing), f"shard {group} is here already"
         voted, _ = log.initial_state()
         if old is None and birth.leads:
             assert voted == HardState(), f"child {group} has had a replica here: {voted}"
-        if voted.term < BORN_TERM:
+        if voted.term < CHILD_FIRST_TERM:
             # For itself: nobody else can be elected in the term that is left to the heir, not even by an older program,
             # whose children begin with the term before and campaign for this one.
             voted = HardState(vote=replica_id)
@@ -164,7 +164,7 @@ class Births:
                 replica_id=replica_id, damaged_at=damaged_at, parent=birth.parent.group, born_at=birth.index
             ),
             reset=(FOUNDING_INDEX, FOUNDING_TERM),
-            hard_state=HardState(term=max(BORN_TERM, voted.term), vote=voted.vote, commit=FOUNDING_INDEX),
+            hard_state=HardState(term=max(CHILD_FIRST_TERM, voted.term), vote=voted.vote, commit=FOUNDING_INDEX),
         )
 
     # -- a split that is still to come -----------------------------------------------------------------------------
@@ -202,7 +202,7 @@ class Births:
             if identity.parent:
                 self._born_at[identity.parent] = max(identity.born_at, self._born_at.get(identity.parent, 0))
 
-    def bear_witness(self, group: int, log: GroupLog) -> None:
+    def recover_commit_index(self, group: int, log: GroupLog) -> None:
         """A child's identity proves that its parent's log was committed up to the split: it was written when that had
         been applied. The hard state may say less; with this the parent replays the split at once, and need not hear a
         leader first, who may have nothing for it but a snapshot from behind it."""

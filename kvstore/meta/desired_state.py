@@ -24,7 +24,7 @@ FACTOR_PREFIX = "replication_factor/"
 
 
 @dataclass(frozen=True, slots=True)
-class Wishes:
+class DesiredState:
     draining: dict[str, str] = field(default_factory=dict)  # member name -> node id
     thresholds: Thresholds = DEFAULTS
     factors: dict[int, int] = field(default_factory=dict)  # keyspace -> replication factor
@@ -59,7 +59,7 @@ def checked_setting(name: str, value: Any) -> Any:
     return getattr(changed(DEFAULTS, {field_name: value}), field_name)
 
 
-def read_wishes(state: ShardState) -> Wishes:
+def read_desired_state(state: ShardState) -> DesiredState:
     """As the meta group's state holds them here."""
     draining = {
         item.key[len(DRAINING_PREFIX) :].decode(): item.value.decode()
@@ -77,19 +77,19 @@ def read_wishes(state: ShardState) -> Wishes:
         except (Invalid, ValueError, msgspec.DecodeError):
             continue
         names.append(name)
-    return Wishes(draining, thresholds, factors, tuple(names))
+    return DesiredState(draining, thresholds, factors, tuple(names))
 
 
-class WishReader:
+class DesiredStateReader:
     """Reads them again only when the state is another one than at the last look."""
 
     def __init__(self) -> None:
         self._state: ShardState | None = None
         self._revision = -1
-        self._wishes = Wishes()
+        self._desired = DesiredState()
 
-    def read(self, state: ShardState) -> Wishes:
+    def read(self, state: ShardState) -> DesiredState:
         if state is not self._state or state.revision != self._revision:
-            self._wishes = read_wishes(state)
+            self._desired = read_desired_state(state)
             self._state, self._revision = state, state.revision
-        return self._wishes
+        return self._desired

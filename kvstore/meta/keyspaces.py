@@ -114,7 +114,7 @@ class LateFounding:
         written: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
         def done() -> None:
-            host.schedule_pump()
+            host.schedule_iteration()
             if not written.done():
                 written.set_result(None)
 

@@ -85,7 +85,7 @@ class NodeGossip:
                 endpoint=endpoint,
                 secrets=config.cluster_secrets,
                 seeds=self._seeds,
-                cargo=self.hints,
+                piggyback=self.hints,
                 rng=rng,
                 settings=settings,
                 on_event=self._on_event,
@@ -101,14 +101,14 @@ class NodeGossip:
         self.driver.add_gauges(self._environment.metrics)
         self._environment.metrics.add_gauge("kvstore_gossip_hints", self.hints.counts)
         self.driver.start()
-        self._host.on_leads_anew = self._on_leads_anew
-        self._on_leads_anew()
+        self._host.on_leader_change = self._on_leader_change
+        self._on_leader_change()
 
     async def leave(self) -> None:
         await self.driver.leave(LEAVE_SECONDS_MAX)
 
     async def close(self) -> None:
-        self._host.on_leads_anew = lambda: None
+        self._host.on_leader_change = lambda: None
         if self._announcing is not None:
             self._announcing.cancel()
         await self.driver.close()
@@ -118,7 +118,7 @@ class NodeGossip:
 
     # -- what is told ----------------------------------------------------------------------------------------------
 
-    def _on_leads_anew(self) -> None:
+    def _on_leader_change(self) -> None:
         if self._announcing is None:
             loop = asyncio.get_running_loop()
             self._announcing = loop.call_later(ANNOUNCE_SECONDS, self._announce)

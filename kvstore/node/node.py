@@ -44,7 +44,7 @@ from kvstore.node.gauges import add_gauges
 from kvstore.node.gossip import NodeGossip
 from kvstore.node.http import NodeHttp, bind
 from kvstore.placement.coordinator import Coordinator
-from kvstore.placement.service import PlacementOffice
+from kvstore.placement.service import PlacementService
 from kvstore.replica.environment import Environment, NodeAddress
 from kvstore.router.forward import Forwarder
 from kvstore.router.router import ShardRouter
@@ -227,13 +227,13 @@ class Node:
 
         self._gossip = gossip = self.make_gossip(identity, environment, host, transport, endpoint)
         shard_map = ShardMap(host.core)
-        host.on_routes_anew = shard_map.touch
+        host.on_routes_change = shard_map.touch
         shard_map.attach(gossip.hints, gossip.alive)
         gossip.on_members = shard_map.on_members
         router = self._make_router(environment, host, shard_map, peers, started_ms)
-        office = self._make_office(environment, host, transport, stores)
-        coordinator = self._make_coordinator(environment, host, transport, office)
-        host.on_neighbours_anew = gossip.on_address = coordinator.connect
+        placement_service = self._make_placement_service(environment, host, transport, stores)
+        coordinator = self._make_coordinator(environment, host, transport, placement_service)
+        host.on_peers_change = gossip.on_address = coordinator.connect
         host.attach(transport)
         host.start()
         self.exits.push_async_callback(host.close)
@@ -245,19 +245,19 @@ class Node:
         await server.serve(router, self.admin, routes, cluster=identity.cluster, fatal=self.on_fatal)
         gossip.start()
         self.exits.push_async_callback(gossip.close)
-        host.on_leads_anew = partial(_call_each, (host.on_leads_anew, office.wake))
+        host.on_leader_change = partial(_call_each, (host.on_leader_change, placement_service.wake))
         host.campaign_if_alone()
         add_gauges(self.metrics, host, transport, stores)
         self.metrics.add_gauge("kvstore_members", self.admin.member_counts)
-        self.exits.push_async_callback(office.close)
+        self.exits.push_async_callback(placement_service.close)
         self._spawn(coordinator.run(), "coordinator")
         self.exits.push_async_callback(self.admin.merges.close)
-        self._spawn(office.report(), "reports")
+        self._spawn(placement_service.report(), "reports")
         self._spawn(self.admin.observation.run(), "chronicle")
         self._spawn(self.admin.consistency.run(), "consistency-check")
         self._spawn(self.admin.placement.large_groups.run(), "large-groups")
-        self.metrics.add_gauge("kvstore_operators", office.counts)
-        self.metrics.add_gauge("kvstore_placement_shards", office.shard_counts)
+        self.metrics.add_gauge("kvstore_operators", placement_service.counts)
+        self.metrics.add_gauge("kvstore_placement_shards", placement_service.shard_counts)
         self._start_disk_tasks(environment, stores)
 
     def _start_disk_tasks(self, environment: Environment, stores: NodeStores) -> None:
@@ -375,11 +375,11 @@ class Node:
         )
         return router
 
-    def _make_office(
+    def _make_placement_service(
         self, environment: Environment, host: HostDriver, transport: NodeTransport, stores: NodeStores
-    ) -> PlacementOffice:
+    ) -> PlacementService:
         placement = self.admin.placement
-        office = PlacementOffice(
+        placement_service = PlacementService(
             host,
             environment,
             placement,
@@ -388,18 +388,18 @@ class Node:
             send=placement.send_report,
             set_snapshot_rate=transport.set_snapshot_rate,
         )
-        placement.office = office
-        return office
+        placement.placement_service = placement_service
+        return placement_service
 
     def _make_coordinator(
-        self, environment: Environment, host: HostDriver, transport: NodeTransport, office: PlacementOffice
+        self, environment: Environment, host: HostDriver, transport: NodeTransport, placement_service: PlacementService
     ) -> Coordinator:
         coordinator = Coordinator(
             host,
             environment,
             self.admin,
             gossip=self.gossip.driver,
-            office=office,
+            placement_service=placement_service,
             set_peers=transport.set_peers,
             on_refused=self.on_fatal,
         )

@@ -20,7 +20,7 @@ from kvstore.gossip.member import MemberState
 from kvstore.host.driver import HostDriver
 from kvstore.meta.member_status import Gossip
 from kvstore.meta.members import RecordReader, Records
-from kvstore.placement.service import PlacementOffice
+from kvstore.placement.service import PlacementService
 from kvstore.replica.environment import Environment, NodeAddress
 from kvstore.replica.replica import Replica
 
@@ -47,7 +47,7 @@ class Coordinator:
         actions: Actions,
         *,
         gossip: Gossip,
-        office: PlacementOffice,
+        placement_service: PlacementService,
         set_peers: Callable[[dict[str, str]], None],
         on_refused: Callable[[BaseException], None],
     ) -> None:
@@ -57,7 +57,7 @@ class Coordinator:
         self._environment = environment
         self._actions = actions
         self._gossip = gossip
-        self._office = office
+        self._placement_service = placement_service
         self._set_peers = set_peers
         self._on_refused = on_refused
         self._reader = RecordReader()
@@ -74,7 +74,7 @@ class Coordinator:
                 self.connect()
                 if self._host.leads(META_SHARD):
                     self._tell_removals()
-                await self._office.round(self._records)
+                await self._placement_service.round(self._records)
                 await self._announce()
                 self._see_version()
             except StartRefused as error:
@@ -119,7 +119,7 @@ class Coordinator:
     def connect(self) -> None:
         """With the nodes that share a group with this one, as far as it is known where they are."""
         addresses = self._environment.addresses
-        nodes = self._host.core.neighbours.nodes(self._environment.clock.boot_ms())
+        nodes = self._host.core.peer_set.nodes(self._environment.clock.boot_ms())
         peers = {node: addresses[node].address for node in nodes if node in addresses}
         if peers != self._peers:
             self._peers = peers

@@ -25,11 +25,11 @@ from msgspec import json
 from kvstore.base.errors import Conflict, Invalid, KVError, NotFound, Overloaded, Unavailable
 from kvstore.base.ids import META_SHARD
 from kvstore.base.operations import Cas, Put
-from kvstore.meta.desired_state import Wishes
+from kvstore.meta.desired_state import DesiredState
 from kvstore.meta.keyspaces import KeyspaceRecord
 from kvstore.meta.members import MemberRecord
 from kvstore.placement.drain_pace import DrainPace
-from kvstore.placement.execution.controller import HISTORY_MAX, OperatorBoard
+from kvstore.placement.execution.controller import HISTORY_MAX, OperatorController
 from kvstore.placement.history import SAVE_SECONDS, History
 from kvstore.placement.model.operators import Kind, Operator, Plan, State, StepKind
 from kvstore.placement.model.safety import has_quorum
@@ -92,9 +92,9 @@ class PlacementDriver:
         `clock`: seconds, by which it is seen how long it takes to decide."""
         self.view = View()
         self.view.now = now
-        self.board = OperatorBoard(self.view, first_id=first_id)
+        self.controller = OperatorController(self.view, first_id=first_id)
         self._history = history or History()
-        self.board.on_change = self._history.note
+        self.controller.on_change = self._history.note
         self._told: dict[int, bytes] = {}  # by id, of operators that have ended, as JSON: they never change again
         self._save_at = now + SAVE_SECONDS
         self._saving: asyncio.Task[None] | None = None
@@ -188,17 +188,17 @@ class PlacementDriver:
 
     def _on_over(self, shard: int, target: int) -> None:
         logger.info("shard %d: taken in by shard %d", shard, target)
-        self.board.on_over(shard, target)
+        self.controller.on_over(shard, target)
         self.view.drop_shard(shard)
         self._ranks.pop(shard, None)
         self._whole.pop(shard, None)
 
     def _look_at_nodes(
-        self, members: Collection[MemberRecord], removed: Collection[str], wishes: Wishes, down: Down
+        self, members: Collection[MemberRecord], removed: Collection[str], desired: DesiredState, down: Down
     ) -> None:
         view = self.view
-        view.set_rules(wishes.thresholds, wishes.factors)
-        draining = set(wishes.draining.values())
+        view.set_rules(desired.thresholds, desired.factors)
+        draining = set(desired.draining.values())
         seen = []
         for record in members:
             before = view.nodes.get(record.node)
@@ -246,7 +246,7 @@ class PlacementDriver:
         *,
         members: Collection[MemberRecord],
         removed: Collection[str],
-        wishes: Wishes,
+        desired: DesiredState,
         down: Down,
         keyspaces: Collection[KeyspaceRecord] = (),
     ) -> None:
@@ -254,7 +254,7 @@ class PlacementDriver:
         if self._broken is not None:
             raise self._broken
         self.view.now = now
-        self._look_at_nodes(members, removed, wishes, down)
+        self._look_at_nodes(members, removed, desired, down)
         self._turn()
         if now >= self._save_at and (self._saving is None or self._saving.done()):
             self._save_at = now + SAVE_SECONDS
@@ -314,7 +314,7 @@ class PlacementDriver:
         began = self._clock()
         if began < self._decide_at:
             return  # what is under way goes on; the next round decides, if no report comes before
-        for operator in self.board.decide():
+        for operator in self.controller.decide():
             plan = operator.plan
             logger.info("shard %d: %s: %s", plan.shard, plan.kind, plan.reason)
             self._act(operator)
@@ -323,10 +323,10 @@ class PlacementDriver:
 
     def _go_on(self) -> None:
         """With the operators whose step is done, and those that have ended."""
-        for operator in self.board.observe():
+        for operator in self.controller.observe():
             self._drop_task(operator.id)
             self._act(operator)
-        for number in [one for one in self._tasks if one not in self.board.running]:
+        for number in [one for one in self._tasks if one not in self.controller.running]:
             self._drop_task(number)
 
     def _drop_task(self, operator: int) -> None:
@@ -357,7 +357,7 @@ class PlacementDriver:
                 if final and operator.state == State.RUNNING:  # else its shard may be over by now
                     self._note_refusal(operator)
                     logger.info("shard %d: %s: %s", operator.plan.shard, operator.plan.kind, error.message)
-                self.board.refused(operator, error.message, final=final)
+                self.controller.refused(operator, error.message, final=final)
             await asyncio.sleep(RETRY_SECONDS)
 
     def _note_refusal(self, operator: Operator) -> None:
@@ -393,7 +393,7 @@ class PlacementDriver:
 
     def cancel(self, operator: int) -> dict[str, Any]:
         """Raises NotFound. Steps that are done stay done; a learner without a need is taken back by repair."""
-        found = self.board.cancel(operator)
+        found = self.controller.cancel(operator)
         if found is None:
             raise NotFound(f"no operator {operator} is running")
         self._drop_task(operator)
@@ -415,7 +415,9 @@ class PlacementDriver:
         view.scatter(tuple(sorted(group)))
         self._decide_at = 0.0  # the answer tells what has begun
         self._turn()
-        mine = [one for one in self.board.running.values() if one.plan.shard in group and one.plan.kind == Kind.SCATTER]
+        mine = [
+            one for one in self.controller.running.values() if one.plan.shard in group and one.plan.kind == Kind.SCATTER
+        ]
         return {"shards": sorted(group), "operators": [one.told(self.view) for one in mine]}
 
     def take_off(self, shard: int, node: str, operator: int) -> tuple[int, int | None]:
@@ -438,7 +440,7 @@ class PlacementDriver:
         plan = take_off(self.view, known, node)
         if plan is None:
             return 0, known.conf
-        begun = self.board.begin(plan)
+        begun = self.controller.begin(plan)
         self._act(begun)
         return begun.id, None
 
@@ -452,20 +454,20 @@ class PlacementDriver:
         running = self._running_at(source, lambda plan: plan.target == target)
         if running:
             return running
-        begun = self.board.begin(merge_into(self.view, source, target))
+        begun = self.controller.begin(merge_into(self.view, source, target))
         self._act(begun)
         return begun.id
 
     def _has_done(self, operator: int) -> bool:
         """Whether it has ended, and done what it was begun for. Raises Unavailable where it has not."""
-        ended = next((one for one in self.board.ended if one.id == operator), None)
+        ended = next((one for one in self.controller.ended if one.id == operator), None)
         if ended is not None and ended.state != State.DONE:
             raise Unavailable(f"operator {operator} has not done it: {ended.error}")
         return ended is not None
 
     def _running_at(self, shard: int, does_it: Callable[[Plan], bool]) -> int:
         """The operator at the shard, 0 = none. Raises Unavailable if it is there for something else."""
-        running = next((one for one in self.board.running.values() if one.plan.shard == shard), None)
+        running = next((one for one in self.controller.running.values() if one.plan.shard == shard), None)
         if running is None:
             return 0
         if not does_it(running.plan):
@@ -481,13 +483,13 @@ class PlacementDriver:
     def describe(self, *, ended_max: int = HISTORY_MAX) -> list[dict[str, Any]]:
         """The operators, newest first, of those that have ended the last ones; those of the drivers before behind."""
         told, view = self._told, self.view
-        self._told = {one.id: told.get(one.id) or json.encode(one.told(view)) for one in self.board.ended}
-        rows = [operator.told(view) for operator in self.board.running.values()]
+        self._told = {one.id: told.get(one.id) or json.encode(one.told(view)) for one in self.controller.ended}
+        rows = [operator.told(view) for operator in self.controller.running.values()]
         rows += [
             json.decode(self._told[one.id]) | {"age_seconds": round(view.now - one.began, 1)}
-            for one in islice(reversed(self.board.ended), ended_max)
+            for one in islice(reversed(self.controller.ended), ended_max)
         ]
-        rows += self._history.rows(max(0, ended_max - len(self.board.ended)))
+        rows += self._history.rows(max(0, ended_max - len(self.controller.ended)))
         return sorted(rows, key=lambda row: -row["id"])[:HISTORY_MAX]
 
     def drain_progress(self, node: str) -> dict[str, Any]:
@@ -526,9 +528,9 @@ class PlacementDriver:
 
     def counts(self) -> Mapping[str, float]:
         """For metrics."""
-        ended = self.board.ended
+        ended = self.controller.ended
         return {
-            "running": len(self.board.running),
+            "running": len(self.controller.running),
             **{state.value: sum(one.state == state for one in ended) for state in State if state != State.RUNNING},
         }
 

@@ -24,7 +24,7 @@ done it may be lost.
 The replica then goes as one goes whom a member has told (`Replica.on_removed`): after a while, tombstone first.
 
 Invariant: nobody is named who runs and leads, sleeps, or heard a leader within SUSPECT_SECONDS.
-Called by: office (LeftBehind), driver (gone).
+Called by: office (ReplicaCollector), driver (gone).
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ def is_deaf(replica: Replica) -> bool:
     return deaf and not replica.installing
 
 
-class LeftBehind:
+class ReplicaCollector:
     """Of one node: since when which of its replicas hear no leader."""
 
     def __init__(self, replicas: Mapping[int, Replica]) -> None:

@@ -24,13 +24,13 @@ from kvstore.base.operations import Cas
 from kvstore.base.versions import Feature
 from kvstore.host.driver import HostDriver
 from kvstore.meta.cluster_version import Upgrades, read_version
-from kvstore.meta.desired_state import Wishes, WishReader
+from kvstore.meta.desired_state import DesiredState, DesiredStateReader
 from kvstore.meta.keyspaces import KeyspaceRecord, read_keyspaces
 from kvstore.meta.member_status import Gossip
 from kvstore.meta.members import Records
 from kvstore.placement.driver import Actions, PlacementDriver
 from kvstore.placement.history import History
-from kvstore.placement.replica_gc import LeftBehind
+from kvstore.placement.replica_gc import ReplicaCollector
 from kvstore.placement.reports import Answer, NodeReport, Reporter, pack
 from kvstore.replica.environment import Environment
 from kvstore.state.shard import ShardState
@@ -43,7 +43,7 @@ PAUSE_SECONDS = 0.1  # between two reports, where leaders or members change in q
 IDS_A_TERM = 1_000_000  # operators' ids rise from driver to driver
 
 
-class PlacementOffice:
+class PlacementService:
     """See the module."""
 
     def __init__(
@@ -72,9 +72,9 @@ class PlacementOffice:
             disk_full=lambda: environment.disk_full,
             disk_slow=lambda: environment.disk_slow,
         )
-        self._left_behind = LeftBehind(host.core.replicas)
+        self._left_behind = ReplicaCollector(host.core.replicas)
         self._news = asyncio.Event()
-        self._wishes = WishReader()
+        self._desired = DesiredStateReader()
         self._records: list[KeyspaceRecord] = []  # as read at
         self._read: tuple[object, int] = (None, -1)
         self._driver: PlacementDriver | None = None
@@ -99,12 +99,12 @@ class PlacementOffice:
         """Shards by how they are, for the metrics; nothing where the driver is not."""
         return dict(self._driver.shard_counts()) if self._driver is not None else {}
 
-    def wishes(self) -> Wishes:
+    def desired(self) -> DesiredState:
         """Of the meta group's replica here. Raises NotLeader where it is not led."""
         replica = self._host.core.replicas.get(META_SHARD)
         if replica is None or replica.state is None or not replica.is_leader:
             raise NotLeader("the placement driver is not on this node")
-        return self._wishes.read(replica.state)
+        return self._desired.read(replica.state)
 
     def _keyspaces(self) -> list[KeyspaceRecord]:
         replica = self._host.core.replicas.get(META_SHARD)
@@ -119,7 +119,7 @@ class PlacementOffice:
         """Raises NotLeader."""
         driver = self.driver
         self._upgrades.hear(report.node, report.version)
-        rate = self.wishes().thresholds.snapshot_bytes_per_second
+        rate = self.desired().thresholds.snapshot_bytes_per_second
         return Answer(driver.hear(report), driver.gone(report), self._environment.cluster_version.text, rate)
 
     async def round(self, records: Records | None) -> None:
@@ -150,7 +150,7 @@ class PlacementOffice:
             self._now(),
             members=[member.record for member in records.members],
             removed=records.removed,
-            wishes=self._possible(self.wishes()),
+            desired=self._possible(self.desired()),
             keyspaces=self._keyspaces(),
             down=lambda node: None if self._gossip.alive(node) else silences.get(node, 0.0),
         )
@@ -170,11 +170,11 @@ class PlacementOffice:
         else:
             self.wake()
 
-    def _possible(self, wishes: Wishes) -> Wishes:
+    def _possible(self, desired: DesiredState) -> DesiredState:
         """Nothing is planned that would be refused."""
         if self._environment.cluster_version.allows(Feature.MERGE):
-            return wishes
-        return dataclasses.replace(wishes, thresholds=replace(wishes.thresholds, merge_bytes=0))
+            return desired
+        return dataclasses.replace(desired, thresholds=replace(desired.thresholds, merge_bytes=0))
 
     async def close(self) -> None:
         """Ends the driver, if there is one."""

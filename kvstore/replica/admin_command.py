@@ -15,16 +15,16 @@ from kvstore.base.stream import Results
 from kvstore.base.versions import Feature
 from kvstore.replica.proposals import ProposedEntry
 from kvstore.replica.refusals import refuse_here
-from kvstore.replica.requests import ReplyTo, ReshapeRequest, refusal
-from kvstore.state.command import PrepareMerge, Reshape
+from kvstore.replica.requests import AdminRequest, ReplyTo, refusal
+from kvstore.state.command import AdminCommand, PrepareMerge
 
 if TYPE_CHECKING:
     from kvstore.replica.replica import Replica
 
 
 def stage(
-    replica: Replica, reshape: Reshape, refused: Failure | None, *, timeout_ms: int, reply: ReplyTo
-) -> ReshapeRequest | None:
+    replica: Replica, reshape: AdminCommand, refused: Failure | None, *, timeout_ms: int, reply: ReplyTo
+) -> AdminRequest | None:
     """Queue it, or refuse it definitely at once. `refused`: why the shard, as it is now, would not do it."""
     if replica.failed or not replica.is_leader or replica.state is None:
         reply(refuse_here(replica, 0))
@@ -37,7 +37,7 @@ def stage(
         reply(refusal(0, Code(refused.code), refused.message, definite=True))
         return None
     deadline_ms = replica.deadline(timeout_ms)
-    request = ReshapeRequest(
+    request = AdminRequest(
         frame_id=0, reply=reply, deadline_ms=deadline_ms, reshape=reshape, among_equals=version.at_least("0.2.0")
     )
     if not replica.proposals.stage(request):

@@ -55,7 +55,7 @@ class NodeAddresses(UserDict[str, NodeAddress]):
 
 
 @dataclass(frozen=True, slots=True)
-class Birth:
+class PendingChild:
     """A split that a replica has just applied: the host makes the child in the same turn (births)."""
 
     parent: Replica
@@ -89,7 +89,7 @@ class Environment:
     """A node begins with the oldest, and is told; without a placement driver all are taken to be like this one."""
     stopped: list[int] = field(default_factory=list)  # groups whose replica was stopped, for the host to look at
     flush_wanted: bool = False  # somebody waits until what is applied here is on the disk
-    births: list[Birth] = field(default_factory=list)  # in the order in which they were applied
+    births: list[PendingChild] = field(default_factory=list)  # in the order in which they were applied
     held: dict[int, Replica] = field(default_factory=dict)  # by group; they wait for another replica here
     apply_left: int = 0  # operations that may still be executed, or keys changed, in this turn
     apply_until: float = 0.0  # by the clock's `perf`; entries behind that wait for the next turn

@@ -19,7 +19,7 @@ from kvstore.base.operations import Failure
 from kvstore.replica import admin_command as reshape
 from kvstore.replica.part import Part
 from kvstore.replica.proposals import ProposedEntry
-from kvstore.replica.requests import ReplyTo, ReshapeRequest
+from kvstore.replica.requests import AdminRequest, ReplyTo
 from kvstore.state.command import BarMerge, CommitMerge, PrepareMerge, RollbackMerge
 from kvstore.state.merge import FROZEN, MOVED, refuses_freeze
 from kvstore.state.shard import ShardState
@@ -36,7 +36,7 @@ MergeStep = PrepareMerge | CommitMerge | RollbackMerge | BarMerge
 class Merges(Part):
     def __init__(self, replica: Replica) -> None:
         super().__init__(replica)
-        self._freezing: ReshapeRequest | None = None  # a PrepareMerge that is on its way here
+        self._freezing: AdminRequest | None = None  # a PrepareMerge that is on its way here
 
     @property
     def is_frozen(self) -> bool:
@@ -50,7 +50,7 @@ class Merges(Part):
             self._freezing = None  # applied or given up; that nobody waits for its answer any more is not enough
         return self._freezing is not None or self.is_frozen
 
-    def stage(self, step: MergeStep, *, timeout_ms: int, reply: ReplyTo) -> ReshapeRequest | None:
+    def stage(self, step: MergeStep, *, timeout_ms: int, reply: ReplyTo) -> AdminRequest | None:
         """Queue a step of a merge, or refuse it definitely at once."""
         replica = self._replica
         state = replica.state

@@ -23,8 +23,8 @@ from kvstore.base.limits import ENTRY_BYTES_MAX, ENTRY_OPERATIONS_MAX, STAGED_BY
 from kvstore.base.shards import Route
 from kvstore.base.stream import Refused
 from kvstore.replica.admission import Admission
-from kvstore.replica.requests import ReshapeRequest, WriteRequest, refusal
-from kvstore.state.command import Reshape, encode_payload
+from kvstore.replica.requests import AdminRequest, WriteRequest, refusal
+from kvstore.state.command import AdminCommand, encode_payload
 from raft import ProposalDropped, RawNode, UncommittedLimit
 
 LOST = "the leadership changed before the write was committed"
@@ -43,10 +43,10 @@ class ProposedEntry:
     operations: int = 0
 
     @property
-    def reshape(self) -> Reshape | None:
+    def reshape(self) -> AdminCommand | None:
         """Set when the entry is one."""
         first = self.requests[0]
-        return first.reshape if isinstance(first, ReshapeRequest) else None
+        return first.reshape if isinstance(first, AdminRequest) else None
 
 
 class Proposals:
@@ -79,9 +79,9 @@ class Proposals:
     def waiting(self) -> list[WriteRequest]:
         """Writes that have no answer, the oldest first."""
         requests = [request for entry in self.proposed for request in entry.requests]
-        return [one for one in requests + self.staged if one.reply is not None and not isinstance(one, ReshapeRequest)]
+        return [one for one in requests + self.staged if one.reply is not None and not isinstance(one, AdminRequest)]
 
-    def has_reshape_until(self, index: int) -> bool:
+    def has_admin_command_until(self, index: int) -> bool:
         """Whether one of the proposed entries up to this index is a reshape."""
         for entry in self.proposed:
             if entry.index > index:
@@ -90,15 +90,17 @@ class Proposals:
                 return True
         return False
 
-    def propose(self, raw: RawNode, *, stamp: int, now: float, now_ms: int = 0, only_reshapes: bool = False) -> int:
+    def propose(
+        self, raw: RawNode, *, stamp: int, now: float, now_ms: int = 0, only_admin_commands: bool = False
+    ) -> int:
         """Put everything staged into entries; how many entries it took. Refuses what the core does not take.
-        `only_reshapes`: writes stay where they are."""
+        `only_admin_commands`: writes stay where they are."""
         staged = self._take_staged()
-        if only_reshapes:
+        if only_admin_commands:
             for request in staged:
-                if not isinstance(request, ReshapeRequest) and request.reply is not None:
+                if not isinstance(request, AdminRequest) and request.reply is not None:
                     self.stage(request)
-            staged = [request for request in staged if isinstance(request, ReshapeRequest)]
+            staged = [request for request in staged if isinstance(request, AdminRequest)]
         groups = _cut([request for request in staged if request.reply is not None])
         payloads = [encode_payload(stamp, [request.command for request in group]) for group in groups]
         if not payloads:
@@ -218,7 +220,7 @@ def _cut(requests: list[WriteRequest]) -> list[list[WriteRequest]]:
     groups: list[list[WriteRequest]] = []
     room = operations = 0
     for request in requests:
-        alone = isinstance(request, ReshapeRequest)
+        alone = isinstance(request, AdminRequest)
         if alone or not groups or request.bytes > room or request.operations > operations:
             groups.append([])
             room, operations = ENTRY_BYTES_MAX, ENTRY_OPERATIONS_MAX

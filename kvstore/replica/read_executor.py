@@ -93,7 +93,7 @@ def serve_confirmed(replica: Replica) -> None:
                 age_ms = max(0, environment.clock.boot_ms() - reads.fresh_at_ms)
                 _serve(replica, request, applied=state.applied_index, age_ms=age_ms)
         except DamagedRecord as error:
-            replica.rot(error)  # which refuses all others that wait
+            replica.mark_corrupt(error)  # which refuses all others that wait
             request.answer(refuse_here(replica, request.frame_id))
         if not reads.may_serve(state.applied_index):
             return

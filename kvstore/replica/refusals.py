@@ -53,6 +53,6 @@ def refuse_route(replica: Replica, frame_id: int, operations: Sequence[Mutation 
 def _routes(replica: Replica, state: ShardState, operations: Sequence[Mutation | ReadOperation]) -> tuple[Route, ...]:
     """Of the shards that hold the operations' keys, and of this one."""
     found = replica.environment.find_routes(state.descriptor.keyspace, list(map(first_key, operations)))
-    told = [route for route in (replica.splits.heir_route(), *found, replica.route()) if route is not None]
+    told = [route for route in (replica.splits.child_route(), *found, replica.route()) if route is not None]
     told.sort(key=lambda route: (route.version, route.term, route.conf))  # a replica that was removed knows less
     return tuple({route.id: route for route in told}.values())

@@ -78,7 +78,7 @@ class Replica:
         self.stamps = StampClock(0 if state is None else state.stamp, environment.clock.boot_ms())
         self.node_of: dict[int, str] = {}  # replica id -> node id, from the descriptor and from who wrote to us
         self.failed = ""  # why the replica was stopped; "" = it runs
-        self.rotten = False  # stopped because its disk gave back damage: to be rebuilt once another one leads
+        self.corrupt = False  # stopped because its disk gave back damage: to be rebuilt once another one leads
         self.removed = False  # no longer a member: to be destroyed, see host_driver
         self.removed_at_ms = 0  # boot clock
         self.peers_gone = False  # a node has said that it had a replica of this group, and destroyed it
@@ -87,8 +87,8 @@ class Replica:
         self.on_empty_entry: Callable[[int], None] | None = None  # called with its index, before the next is applied
         self.leader_changes = 0
         self.operations_read = 0  # here, ever: what placement takes the shard's load from
-        self._led: tuple[int, ShardDescriptor] | None = None  # as last looked at by `leads_anew`
-        self._routed: ShardDescriptor | None = None  # as last looked at by `route_anew`
+        self._led: tuple[int, ShardDescriptor] | None = None  # as last looked at by `take_leader_change`
+        self._routed: ShardDescriptor | None = None  # as last looked at by `take_route_change`
         self._route_touched = True  # since then
         self.settled_as: tuple[object, ...] = ()  # its standing when the host last looked
         self._committed: deque[Entry] = deque()  # and not applied: the turn was over, or a merge waits for a neighbour
@@ -119,7 +119,7 @@ class Replica:
         shard = (None, 0, None) if state is None else (state.descriptor, state.applied_term, state.merging)
         return (self.raw.standing, shard, self.failed, self.removed, self.installing, self._route_touched)
 
-    def leads_anew(self) -> bool:
+    def take_leader_change(self) -> bool:
         """Whether that, or its term, is another one than at the last call."""
         descriptor, led = self.leads, self._led
         if descriptor is None:
@@ -148,7 +148,7 @@ class Replica:
             return True
         return bool(self.proposals.staged) and not self.merges.holds_requests
 
-    def route_anew(self) -> bool:
+    def take_route_change(self) -> bool:
         """Whether the shard, or the leader that this replica knows, may be another one than at the last call."""
         descriptor = self.state.descriptor if self.state is not None else None
         if descriptor is self._routed and not self._route_touched:
@@ -250,7 +250,7 @@ class Replica:
             elif reading.answer_stale(self, request):
                 return None
         except DamagedRecord as error:
-            self.rot(error)
+            self.mark_corrupt(error)
         if self.failed:
             request.answer(refuse_here(self, frame.id))
             return None
@@ -295,19 +295,19 @@ class Replica:
 
     # -- one turn --------------------------------------------------------------------------------------------------
 
-    def tick(self, now_ms: int, *, waits_for_turn: bool = False) -> None:
-        """`waits_for_turn`: it would campaign now and may not yet. Its Raft clock goes on: as long as that tells of a
+    def tick(self, now_ms: int, *, apply_deferred: bool = False) -> None:
+        """`apply_deferred`: it would campaign now and may not yet. Its Raft clock goes on: as long as that tells of a
         leader that was just heard, or of a promise to it, no other replica gets the vote from here."""
         if self.failed or self.installing or self.starting:
             return
-        self.raw.tick(now_ms, may_campaign=not waits_for_turn)
+        self.raw.tick(now_ms, may_campaign=not apply_deferred)
         if 0 <= self._deposed_at_ms < now_ms - self.environment.config.election_ms:
             self._deposed_at_ms = -1
             self.proposals.give_up_sessions()
         self.reads.retry_lost(self.raw, now_ms)
         self.healing.tick(self.raw)
         if 0 <= self._held_at_ms < now_ms - HELD_TIMEOUTS_MAX * self.environment.config.election_ms:
-            self.rot(DamagedRecord("the shard that this one is to take in can't be had here"))
+            self.mark_corrupt(DamagedRecord("the shard that this one is to take in can't be had here"))
 
     def collect(self) -> Ready | None:
         """Propose what is staged, and take the core's Ready."""
@@ -325,7 +325,7 @@ class Replica:
             now_ms = environment.clock.boot_ms()
             shed = self.proposals.shed
             entries = self.proposals.propose(
-                self.raw, stamp=stamp, now=environment.clock.perf(), now_ms=now_ms, only_reshapes=held
+                self.raw, stamp=stamp, now=environment.clock.perf(), now_ms=now_ms, only_admin_commands=held
             )
             environment.metrics.proposals_dropped += self.proposals.shed - shed
             if entries:
@@ -339,7 +339,7 @@ class Replica:
         if ready.role_changed:
             self._on_role_change()
         self._committed += ready.committed
-        reading.take_states(self, ready.read_states, self.environment.slow.turn_ms)
+        reading.take_states(self, ready.read_states, self.environment.slow.iteration_ms)
         self.apply_committed()
 
     def apply_committed(self) -> None:
@@ -357,7 +357,7 @@ class Replica:
             applied = self.state.applied_index if self.state else 0
             logger.exception("group %d: applying behind index %d failed; the replica is stopped", self.group, applied)
             if isinstance(error, DamagedRecord):
-                self.rot(error)
+                self.mark_corrupt(error)
             else:
                 self.fail(f"applying behind index {applied}: {error!r}")
             return
@@ -431,7 +431,7 @@ class Replica:
         if own is not None:
             environment.metrics.commit_seconds.observe(environment.clock.perf() - own.proposed_at)
             environment.slow.on_write(self.group, own)
-            self.proposals.on_done(own, environment.slow.turn_ms)
+            self.proposals.on_done(own, environment.slow.iteration_ms)
             stamp = state.stamp
             self.splits.note_writes(own)
             for request, results in zip(own.requests, answers, strict=True):
@@ -517,7 +517,7 @@ class Replica:
         self.environment.stopped.append(self.group)
         self.stop(f"this replica was stopped: {reason}", reason=reason)
 
-    def rot(self, error: DamagedRecord) -> None:
+    def mark_corrupt(self, error: DamagedRecord) -> None:
         """The disk gave back something else than was written: stop, until another replica leads and heals this one."""
         self.environment.metrics.damaged_records += 1
         self.stop_for_rebuild(f"damage on the disk: {error}")
@@ -526,7 +526,7 @@ class Replica:
         """Stop serving. The host drops the data only after it has heard from another leader."""
         if not self.failed:
             self.fail(reason)
-        self.rotten = True
+        self.corrupt = True
 
     def stop(self, message: str, *, reason: str = "") -> None:
         """From here on every request is refused at once: nothing would answer it any more."""

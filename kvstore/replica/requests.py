@@ -17,7 +17,7 @@ from kvstore.base.errors import CODES, Code
 from kvstore.base.operations import ReadOperation
 from kvstore.base.shards import Route
 from kvstore.base.stream import Refused, Results
-from kvstore.state.command import Command, DecodedWrite, Reshape, Write
+from kvstore.state.command import AdminCommand, Command, DecodedWrite, Write
 
 EXPIRED_PER_SWEEP = 2_000
 """Requests without an answer; to tell each of them takes some microseconds."""
@@ -109,14 +109,14 @@ class WriteRequest(Request, gc=False, eq=False, kw_only=True):
             super().expire()
 
 
-class ReshapeRequest(WriteRequest, gc=False, eq=False, kw_only=True):
+class AdminRequest(WriteRequest, gc=False, eq=False, kw_only=True):
     """A wish to change the shard itself. Answered with one number (a split's child, else the entry's index), or
     refused."""
 
     write: DecodedWrite = RELEASED
     operations: int = 0
     bytes: int = 64
-    reshape: Reshape
+    reshape: AdminCommand
     among_equals: bool  # when it was made, every member of the cluster was known to run this version at least
 
     @property

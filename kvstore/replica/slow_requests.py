@@ -42,7 +42,9 @@ class SlowLog:
         self._threshold_ms = threshold_ms or 1 << 62
         self._clock = clock
         self._metrics = metrics
-        self.turn_ms = 0  # when the turn began that applies now: what it applies is known to be committed since then
+        self.iteration_ms = (
+            0  # when the turn began that applies now: what it applies is known to be committed since then
+        )
         self._window_ms = 0  # second that `_lines` counts
         self._lines = 0
         self._untold = 0
@@ -54,7 +56,7 @@ class SlowLog:
         if now_ms - began_ms < self._threshold_ms:
             return
         self._metrics.slow_requests += len(entry.requests)
-        committed_ms = max(self.turn_ms, entry.proposed_ms)
+        committed_ms = max(self.iteration_ms, entry.proposed_ms)
         durable_ms = entry.durable_ms if 0 < entry.durable_ms <= committed_ms else entry.proposed_ms
         operations = [one for request in entry.requests for one in request.write.operations]
         self._tell(

@@ -18,17 +18,17 @@ from typing import TYPE_CHECKING
 from kvstore.base.operations import Failure
 from kvstore.base.shards import ReplicaRole, Route, ShardDescriptor
 from kvstore.replica import admin_command as reshape
-from kvstore.replica.environment import Birth
+from kvstore.replica.environment import PendingChild
 from kvstore.replica.key_sample import KeySample
 from kvstore.replica.part import Part
 from kvstore.replica.proposals import ProposedEntry
 from kvstore.replica.refusals import refuse_route
-from kvstore.replica.requests import ReplyTo, ReshapeRequest
+from kvstore.replica.requests import AdminRequest, ReplyTo
 from kvstore.replica.routes import route_of
 from kvstore.state.command import Split
 from kvstore.state.merge import FROZEN
 from kvstore.state.shard import ShardState
-from kvstore.state.shard_meta import BORN_TERM
+from kvstore.state.shard_meta import CHILD_FIRST_TERM
 from kvstore.state.split import divide
 from raft import Entry
 
@@ -62,7 +62,7 @@ class Splits(Part):
         if self.key_sample.is_due(entry.operations):
             self.key_sample.take(request.write.operations for request in entry.requests)
 
-    def stage(self, split: Split, *, timeout_ms: int, reply: ReplyTo) -> ReshapeRequest | None:
+    def stage(self, split: Split, *, timeout_ms: int, reply: ReplyTo) -> AdminRequest | None:
         """Queue a split, or refuse it definitely at once."""
         replica = self._replica
         state = replica.state
@@ -81,7 +81,7 @@ class Splits(Part):
         replica.stamps.on_applied(state.stamp, environment.clock.boot_ms())
         if isinstance(outcome, ShardState):
             leads = own is not None and self._inherits(entry, own, outcome.descriptor)
-            environment.births.append(Birth(replica, outcome, entry.index, leads=leads))
+            environment.births.append(PendingChild(replica, outcome, entry.index, leads=leads))
             self._heir, self._leads_heir = outcome.descriptor, leads
             environment.metrics.splits += 1
             logger.info("group %d: split at %r; the right half is shard %d", replica.group, split.key, split.child)
@@ -93,7 +93,7 @@ class Splits(Part):
         """Whether the child is led from here, from its first moment on."""
         replica = self._replica
         place = child.replica_on(replica.environment.node)
-        among_equals = all(isinstance(request, ReshapeRequest) and request.among_equals for request in own.requests)
+        among_equals = all(isinstance(request, AdminRequest) and request.among_equals for request in own.requests)
         is_voter = place is not None and place.role == ReplicaRole.VOTER
         return among_equals and is_voter and replica.is_leader and replica.raw.term == entry.term
 
@@ -110,7 +110,7 @@ class Splits(Part):
             if not state.knows_any(write.session, [operation.seq for operation in operations]):
                 request.answer(refuse_route(replica, request.frame_id, operations))
 
-    def heir_route(self) -> Route | None:
+    def child_route(self) -> Route | None:
         """The other half's, while this one is as the split has left it: for who is refused because of it in this very
         turn, before the host has made the child."""
         state, heir = self._replica.state, self._heir
@@ -118,4 +118,4 @@ class Splits(Part):
             return None
         environment = self._replica.environment
         leader = environment.address_of(environment.node) if self._leads_heir else None
-        return route_of(heir, leader, BORN_TERM, environment)
+        return route_of(heir, leader, CHILD_FIRST_TERM, environment)

@@ -207,8 +207,8 @@ class ShardRouter:
     def begin_reads(self) -> None:
         self._host.begin_reads()
 
-    def after_turn(self, callback: Callable[[], None]) -> None:
-        self._host.after_turn(callback)
+    def after_iteration(self, callback: Callable[[], None]) -> None:
+        self._host.after_iteration(callback)
 
     def _find_routes(self, keyspace: int, keys: Sequence[bytes]) -> tuple[Route, ...]:
         """For who refuses what is not, or not any more, held here."""

@@ -3,7 +3,7 @@
 Both are merged into one table as hints are (gossip/hint): by (version, term, conf), and what a higher version covers
 is dropped. A replica here that knows no leader counts as term 0, so it does not hide what others say of one.
 
-Nothing is built anew for a look-up. What may have changed is noted where it changes (HostCore.routes_anew, the hints'
+Nothing is built anew for a look-up. What may have changed is noted where it changes (HostCore.changed_routes, the hints'
 and the addresses' callbacks) and looked at when somebody asks next, or shortly after where somebody waits.
 
 Invariant: the routes shown do not overlap and stand in key order.
@@ -107,7 +107,7 @@ class ShardMap:
         self._waking: asyncio.TimerHandle | None = None
         self._closed = False
         self.keyspaces.on_change = self.on_members  # whoever knows the routes is to know the names
-        core.routes_anew |= dict.fromkeys(core.replicas)
+        core.changed_routes |= dict.fromkeys(core.replicas)
         environment.addresses.on_change = self._on_address
 
     # -- what others tell ------------------------------------------------------------------------------------------
@@ -216,9 +216,9 @@ class ShardMap:
 
     def _refresh(self) -> None:
         self.keyspaces.numbers()  # which tells of those that are new here
-        anew = self._core.routes_anew
+        anew = self._core.changed_routes
         if anew:
-            self._core.routes_anew = {}
+            self._core.changed_routes = {}
             for group in anew:
                 self._stale[group] = None
                 known = self._known_here(group)

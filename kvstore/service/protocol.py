@@ -51,7 +51,7 @@ class Router(Protocol):
     def begin_reads(self) -> None:
         """All frames that came together have been handed over."""
 
-    def after_turn(self, callback: Callable[[], None]) -> None:
+    def after_iteration(self, callback: Callable[[], None]) -> None:
         """Run it once everything has been answered that is being answered now; soon, if nothing is."""
 
     # -- REST's way: finds the shard, forwards one hop, follows one stale route; raises KVError

@@ -103,7 +103,7 @@ class Executor:
     def roll_back(self) -> None:
         """Everything as it was at begin_entry."""
         for key, held in reversed(self._undo):
-            self._store.take_back(key, held)
+            self._store.undo(key, held)
         self._undo.clear()
         self.revision = self._revision_before
         self.fresh_bytes = self._fresh_bytes_before

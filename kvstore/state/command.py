@@ -88,9 +88,9 @@ class BarMerge(msgspec.Struct, array_like=True, tag=6, frozen=True, forbid_unkno
     conf: int
 
 
-Reshape = Split | PrepareMerge | CommitMerge | RollbackMerge | BarMerge
+AdminCommand = Split | PrepareMerge | CommitMerge | RollbackMerge | BarMerge
 """What changes the shard itself, and not its data."""
-Command = Write | FingerprintedWrite | Reshape
+Command = Write | FingerprintedWrite | AdminCommand
 
 
 class Payload(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=True):
@@ -98,7 +98,7 @@ class Payload(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=T
     commands: list[Command]
 
     @property
-    def reshape(self) -> Reshape | None:
+    def reshape(self) -> AdminCommand | None:
         """Set when the entry is one, which is alone in it."""
         first = self.commands[0] if self.commands else None
         return None if first is None or isinstance(first, Write) else first

@@ -218,7 +218,7 @@ class ShardState:
         No record moves, since keys do not carry the shard. The child is `dirty`: the next flush has to write both
         halves at once, or a replay of the parent would write over what the child has done since.
         """
-        if not self._begin_reshape(index, term, stamp):
+        if not self._begin_admin_command(index, term, stamp):
             return FROZEN
         halves = divide(self.descriptor, self.conf_state, split)
         if isinstance(halves, Failure):
@@ -250,7 +250,7 @@ class ShardState:
 
     def apply_prepare_merge(self, index: int, term: int, stamp: int, prepare: PrepareMerge) -> Failure | None:
         """Freeze: from here on nothing but the applied index and term changes, until a rollback. Or why not."""
-        if not self._begin_reshape(index, term, stamp):
+        if not self._begin_admin_command(index, term, stamp):
             return FROZEN
         refused = refuses_freeze(self.descriptor, self.conf_state, prepare)
         if refused is None:
@@ -264,12 +264,12 @@ class ShardState:
         merging = self.merging
         if merging is not None and merging.index == rollback.index:
             self.merging = None
-        began = self._begin_reshape(index, term, stamp)
+        began = self._begin_admin_command(index, term, stamp)
         return None if began and merging is not None else NOT_FROZEN
 
     def apply_bar_merge(self, index: int, term: int, stamp: int, bar: BarMerge) -> Failure | None:
         """Let the epoch move on if it is still the named one; or why not."""
-        if not self._begin_reshape(index, term, stamp):
+        if not self._begin_admin_command(index, term, stamp):
             return FROZEN
         descriptor = self.descriptor
         if (bar.version, bar.conf) != (descriptor.version, descriptor.conf):
@@ -289,7 +289,7 @@ class ShardState:
     ) -> Failure | None:
         """Take the source in, which stands frozen, and is nobody's any more; None: it is not needed, since the merge is
         refused. Revision, stamp and floor go on from the higher ones; an answer is known if either shard knew it."""
-        if not self._begin_reshape(index, term, stamp):
+        if not self._begin_admin_command(index, term, stamp):
             return FROZEN
         whole = merged(self.descriptor, self.conf_state, commit)
         if isinstance(whole, Failure):
@@ -312,7 +312,7 @@ class ShardState:
         self._follow(whole)
         return None
 
-    def _begin_reshape(self, index: int, term: int, stamp: int) -> bool:
+    def _begin_admin_command(self, index: int, term: int, stamp: int) -> bool:
         """What every reshape does, whatever becomes of it; False in a frozen shard, where nothing is done."""
         self._check_next(index, term)
         self._advance(index, term)

@@ -21,7 +21,7 @@ FOUNDING_INDEX = 1
 needs a snapshot."""
 FOUNDING_TERM = 1
 """That of a group in which nobody has ever campaigned."""
-BORN_TERM = 2
+CHILD_FIRST_TERM = 2
 """That of a split's child in which nobody has ever campaigned. It may have a leader, to whom the split has left it."""
 
 FORMAT = 1

@@ -113,7 +113,7 @@ class MemoryWriter(Generic[Job]):
         self._idle = idle
         self._on_commit = on_commit
         self._queue: list[tuple[Job, Done]] = []
-        self._under_way: list[tuple[Job, Done]] = []
+        self._in_flight: list[tuple[Job, Done]] = []
         self._dead = False
         self._closed = False
         self.failed = False
@@ -125,7 +125,7 @@ class MemoryWriter(Generic[Job]):
         if self._dead or self.failed:
             return
         self._queue.append((job, done))
-        if not self._under_way:
+        if not self._in_flight:
             self._begin()
 
     def on_loop(self, action: Callable[[], None]) -> None:
@@ -133,7 +133,7 @@ class MemoryWriter(Generic[Job]):
 
     def close(self) -> None:
         if not (self._closed or self._dead or self.failed):
-            for batch in (self._under_way, self._queue):
+            for batch in (self._in_flight, self._queue):
                 if batch:
                     self._commit([job for job, _ in batch])
         self._closed = True
@@ -146,20 +146,20 @@ class MemoryWriter(Generic[Job]):
         self._dead = True
         self._env.commits_left = transactions
         try:
-            if self._under_way and not self.failed:
-                self._commit([job for job, _ in self._under_way])
+            if self._in_flight and not self.failed:
+                self._commit([job for job, _ in self._in_flight])
         except PowerCut:
             pass
 
     def _begin(self) -> None:
-        self._under_way, self._queue = self._queue, []
+        self._in_flight, self._queue = self._queue, []
         seconds = self._latency()
         self._loop.call_later(seconds, self._finish, seconds)
 
     def _finish(self, seconds: float) -> None:
         if self._dead or self._closed or self.failed:
             return
-        batch, self._under_way = self._under_way, []
+        batch, self._in_flight = self._in_flight, []
         try:
             if self._disk.failure is not None:
                 raise self._disk.failure

@@ -231,7 +231,7 @@ class StateStore(Protocol):
         """Whatever is there: `value`, at `revision`, in the next version. Never waits for the disk."""
 
     def delete(self, key: bytes) -> Held: ...
-    def take_back(self, key: bytes, held: Held) -> None:
+    def undo(self, key: bytes, held: Held) -> None:
         """As if the last change of the key, which gave `held`, had never been. Not after a freeze."""
 
     def scan(

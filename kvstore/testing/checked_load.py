@@ -29,7 +29,7 @@ PATIENT_SECONDS = 20.0  # longer than any outage here: these writes are retried 
 class Increments:
     acknowledged: int = 0
     unknown: int = 0
-    under_way: int = 0
+    in_flight: int = 0
 
 
 @dataclass(slots=True)
@@ -96,7 +96,7 @@ class Load:
             except KVError as error:
                 self.told.errors.append(error)
                 continue
-            told.under_way += 1
+            told.in_flight += 1
             try:
                 following = b"%d" % (int(known or b"0") + 1)
                 if known is None:
@@ -110,7 +110,7 @@ class Load:
                 self.told.errors.append(error)
                 told.unknown += not error.definite
             finally:
-                told.under_way -= 1
+                told.in_flight -= 1
             await asyncio.sleep(self._pause)
 
     async def __aenter__(self) -> Self:
@@ -152,7 +152,7 @@ class Load:
             before = told.acknowledged
             count = int(await kv.get(key, timeout=PATIENT_SECONDS) or b"0")
             assert before <= count, (key, count, told)
-            assert count <= told.acknowledged + told.unknown + told.under_way, (key, count, told)
+            assert count <= told.acknowledged + told.unknown + told.in_flight, (key, count, told)
         acknowledged = dict(self.told.acknowledged)
         refused = sorted(self.told.refused)
         found = {item.key: item.value async for item in kv.scan(prefix=b"unique-", timeout=PATIENT_SECONDS)}

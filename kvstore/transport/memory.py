@@ -29,7 +29,7 @@ from kvstore.transport.settings import TransportSettings
 
 
 @dataclass(slots=True, kw_only=True)
-class Weather:
+class LatencyModel:
     """What the network does to frames. May be changed at any time."""
 
     latency_seconds_min: float = 0.0002
@@ -41,10 +41,14 @@ class MemoryNetwork:
     """All nodes of a simulated world, and what lies between them."""
 
     def __init__(
-        self, rng: random.Random, *, weather: Weather | None = None, settings: TransportSettings | None = None
+        self,
+        rng: random.Random,
+        *,
+        latency_model: LatencyModel | None = None,
+        settings: TransportSettings | None = None,
     ) -> None:
         self.rng = rng
-        self.weather = weather or Weather()
+        self.latency_model = latency_model or LatencyModel()
         self.settings = settings or TransportSettings()
         self._listening: dict[str, MemoryTransport] = {}  # by address
         self._cuts: dict[tuple[str, str], None] = {}  # (from node, to node), a dict for its order
@@ -86,12 +90,12 @@ class MemoryNetwork:
 
     def latency(self, source: str, target: str) -> float:
         """Seconds from node to node, of what sets out now."""
-        weather = self.weather
-        return self.rng.uniform(weather.latency_seconds_min, weather.latency_seconds_max)
+        latency_model = self.latency_model
+        return self.rng.uniform(latency_model.latency_seconds_min, latency_model.latency_seconds_max)
 
     def loses(self, source: str, target: str) -> bool:
         """Whether a frame that sets out now is lost."""
-        return self.weather.loss > 0 and self.rng.random() < self.weather.loss
+        return self.latency_model.loss > 0 and self.rng.random() < self.latency_model.loss
 
     def ends_of(self, transport: MemoryTransport) -> list[_End]:
         """Those that are open."""

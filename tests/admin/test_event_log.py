@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.admin.event_log import EVENTS_MAX, SHARDS_NAMED_MAX, Chronicle, Event, Kind, Level, MemberSeen, key_text
+from kvstore.admin.event_log import EVENTS_MAX, SHARDS_NAMED_MAX, Event, EventLog, Kind, Level, MemberSeen, key_text
 from kvstore.base.shards import Route
 
 
@@ -31,7 +31,7 @@ def member(name: str, state: str = "alive", boots: int = 1) -> MemberSeen:
 
 def told(*looks: tuple[list[Route], list[MemberSeen]]) -> list[Event]:
     """The events of the last look."""
-    chronicle = Chronicle()
+    chronicle = EventLog()
     number = 0
     for at, (routes, members) in enumerate(looks):
         events = chronicle.since(0)
@@ -124,7 +124,7 @@ def test_the_first_look_tells_nothing() -> None:
 
 
 def test_events_are_bounded_and_numbered() -> None:
-    chronicle = Chronicle()
+    chronicle = EventLog()
     for number in range(EVENTS_MAX + 10):
         chronicle.look(number, [], [member("n2", "dead" if number % 2 else "alive")])
     events = chronicle.since(0)

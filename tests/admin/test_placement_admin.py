@@ -25,9 +25,9 @@ class Leader:
         self.reporter = Reporter(node.node, node.host.core.replicas, lambda: (40, 100))
         access: Any = SimpleNamespace(led=node.host.led)
         self.driver = SimpleNamespace(ready=True, view=View())
-        office: Any = SimpleNamespace(load=self.reporter.load, driver=self.driver)
+        placement_service: Any = SimpleNamespace(load=self.reporter.load, driver=self.driver)
         self.admin = PlacementAdmin(node.host, access)
-        self.admin.office = office
+        self.admin.placement_service = placement_service
 
     async def do(self, operation: str, **arguments: Any) -> ShardReport:
         answer = await self.admin.operations[operation](shard=SHARD, **arguments)

@@ -276,7 +276,7 @@ class FakeRouter:
 
     def begin_reads(self) -> None: ...
 
-    def after_turn(self, callback: Callable[[], None]) -> None:
+    def after_iteration(self, callback: Callable[[], None]) -> None:
         asyncio.get_running_loop().call_soon(callback)
 
     def _later(self, answer: Callable[[], None]) -> None:

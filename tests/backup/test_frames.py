@@ -122,10 +122,10 @@ def test_a_record_that_rotted_before_it_was_sent() -> None:
     """Frame and block have been made around the damage, so only the record's own checksum tells."""
     block = blocks_of(DATA)[0]
     place = block.index(b"1")  # the value of the first record
-    rotten = block[:place] + b"2" + block[place + 1 : -4]
-    rotten += zlib.crc32(rotten).to_bytes(4, "little")
-    assert rotten != block
-    stream = encode_header(header()) + encode_frame(Kind.BLOCK, rotten)
+    corrupt = block[:place] + b"2" + block[place + 1 : -4]
+    corrupt += zlib.crc32(corrupt).to_bytes(4, "little")
+    assert corrupt != block
+    stream = encode_header(header()) + encode_frame(Kind.BLOCK, corrupt)
     with pytest.raises(BackupDamaged, match="block 0: the record"):
         checked(stream)
 

@@ -17,7 +17,7 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from kvstore.gossip.authentication import Seal
+from kvstore.gossip.authentication import PacketAuthenticator
 from kvstore.gossip.member import INCARNATIONS_PER_BOOT
 from kvstore.testing.checked_load import Load
 from kvstore.testing.process_cluster import ProcessCluster, until
@@ -135,7 +135,7 @@ async def test_a_flood_of_noise_is_not_noticed(tmp_path: Path) -> None:
 async def _flood(address: str, *, cluster_id: str, seconds: float) -> int:
     """How many were sent."""
     host, _, port = address.rpartition(":")
-    forger = Seal(cluster=cluster_id, node="f" * 32, boots=1, secrets=(b"a guess of the secret",))
+    forger = PacketAuthenticator(cluster=cluster_id, node="f" * 32, boots=1, secrets=(b"a guess of the secret",))
     rng = random.Random(3)
     noise = [forger.wrap(rng.randbytes(rng.randrange(1, 1_300))) for _ in range(500)]
     noise += [rng.randbytes(rng.randrange(0, 1_500)) for _ in range(500)]

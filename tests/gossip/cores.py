@@ -37,9 +37,11 @@ def member(
     return Member(node_id(number), name or f"n{number}", f"10.0.0.{number}:7001", incarnation, state, labels or {}, "1")
 
 
-def packet(*members: Member, body: Body | None = None, accuser: int | None = None, cargo: Sequence[Raw] = ()) -> bytes:
+def packet(
+    *members: Member, body: Body | None = None, accuser: int | None = None, piggyback: Sequence[Raw] = ()
+) -> bytes:
     who = "" if accuser is None else node_id(accuser)
-    return encode(encode_body(body or Gossip()), [encode_told(each, who) for each in members], list(cargo))
+    return encode(encode_body(body or Gossip()), [encode_told(each, who) for each in members], list(piggyback))
 
 
 @dataclass
@@ -97,20 +99,20 @@ class Core:
     """Node 0, and a clock that stands still until it is moved. `answered`: members that live answer its pings."""
 
     def __init__(
-        self, *others: Member, cargo: Crate | None = None, seed: int = 1, answered: bool = False, **settings: Any
+        self, *others: Member, piggyback: Crate | None = None, seed: int = 1, answered: bool = False, **settings: Any
     ) -> None:
         self.now = 100.0
         self.answered = answered
         self.events: list[Event] = []
         self.streams: list[StreamProbe] = []
-        self.cargo = cargo or Crate()
+        self.piggyback = piggyback or Crate()
         self.settings = GossipSettings(**settings)
         self.swim = Swim(
             member(0),
             settings=self.settings,
             rng=random.Random(seed),
             now=self.now,
-            cargo=self.cargo,
+            piggyback=self.piggyback,
             budget=BUDGET,
         )
         if others:
@@ -138,7 +140,7 @@ class Core:
     @property
     def digest(self) -> int:
         """Of the members: who says the same has missed nothing."""
-        return self.swim._rumours.digest
+        return self.swim._membership.digest
 
     def ping(self, sender: int, target: int = 0, *, ticket: int = 9, digest: int = 0) -> Ping:
         return Ping(ticket, raw_id(sender), raw_id(target), digest, self.digest)

@@ -148,7 +148,7 @@ class Node:
                 endpoint=endpoint,
                 secrets=secrets,
                 seeds=lambda: self.seeds,
-                cargo=self.parcels,
+                piggyback=self.parcels,
                 rng=random.Random(f"{name} {boots}"),
                 settings=settings,
                 on_event=self._on_event,

@@ -21,7 +21,7 @@ def syncs(core: Core, digest: int, sender: int = 1) -> int:
 
 
 def test_another_digest_begins_a_comparison_once_a_second() -> None:
-    core = Core(member(1), member(2), cargo=Crate(digest_value=5))
+    core = Core(member(1), member(2), piggyback=Crate(digest_value=5))
     assert syncs(core, 5) == 0
     assert syncs(core, 6) == 1
     assert syncs(core, 6) == 0
@@ -34,7 +34,7 @@ def test_another_digest_begins_a_comparison_once_a_second() -> None:
 
 @pytest.mark.parametrize(("waited_for", "digest", "begins"), [(True, 6, 1), (True, 5, 0), (False, 6, 0)])
 def test_an_ack_to_a_probe_does_so_too(waited_for: bool, digest: int, begins: int) -> None:
-    core = Core(member(1), cargo=Crate(digest_value=5))
+    core = Core(member(1), piggyback=Crate(digest_value=5))
     (ping,) = bodies(core.advance(1.0), Ping)[:1]
     ticket = ping.body.ticket if waited_for else ping.body.ticket ^ 1
     core.hear(body=Ack(ticket, raw_id(1), digest, core.digest))
@@ -42,9 +42,9 @@ def test_an_ack_to_a_probe_does_so_too(waited_for: bool, digest: int, begins: in
 
 
 def test_while_items_are_told_differences_are_expected() -> None:
-    core = Core(member(1), cargo=Crate(digest_value=5))
+    core = Core(member(1), piggyback=Crate(digest_value=5))
     assert syncs(core, 6) == 1
-    core.cargo.waiting = [Raw(b"\xda" + bytes(5_000))]  # never fits, so it waits for ever
+    core.piggyback.waiting = [Raw(b"\xda" + bytes(5_000))]  # never fits, so it waits for ever
     core.advance(2.0)
     assert syncs(core, 6) == 0
     core.advance(4.0)
@@ -52,26 +52,26 @@ def test_while_items_are_told_differences_are_expected() -> None:
 
 
 def test_the_answer_is_bounded_in_packets_and_frequency() -> None:
-    core = Core(member(1), cargo=Crate(parts=[[ITEM] * 3] * 20))
+    core = Core(member(1), piggyback=Crate(parts=[[ITEM] * 3] * 20))
     core.hear(body=Sync(raw_id(1), b"theirs"), source=44)
     sent = bodies(core.sent(), Gossip)
     assert [each.address for each in sent] == ["10.0.0.1:7001"] * 8, "to where the member is, whoever asked"
-    assert [len(each.packet.cargo) for each in sent] == [3] * 8
+    assert [len(each.packet.piggyback) for each in sent] == [3] * 8
     core.hear(body=Sync(raw_id(1), b"theirs"))
     assert core.sent() == []
     core.advance(0.6)
     core.hear(body=Sync(raw_id(1), b"theirs"))
     assert len(bodies(core.sent(), Gossip)) == 8
-    assert core.cargo.asked_about == [b"theirs", b"theirs"]
+    assert core.piggyback.asked_about == [b"theirs", b"theirs"]
     assert core.swim.counters.refused == {"sync too soon": 1}
 
 
 def test_old_comparisons_are_forgotten() -> None:
-    core = Core(*(member(number) for number in range(1, 20)), cargo=Crate(digest_value=5), answered=True)
+    core = Core(*(member(number) for number in range(1, 20)), piggyback=Crate(digest_value=5), answered=True)
     for number in range(1, 20):
         core.hear(body=Sync(raw_id(number), b"theirs"), source=number)
         core.hear(body=core.ping(number, digest=6), source=number)
     assert len(core.swim._sync._asked) == len(core.swim._sync._answered) == 19
-    core.cargo.digest_value = 0
+    core.piggyback.digest_value = 0
     core.advance(130.0)
     assert len(core.swim._sync._asked) == len(core.swim._sync._answered) == 0

@@ -16,7 +16,7 @@ import pytest
 
 from kvstore.base.errors import Invalid, StartRefused
 from kvstore.base.metrics import Metrics
-from kvstore.gossip.authentication import DATAGRAM_BYTES_MAX, Seal
+from kvstore.gossip.authentication import DATAGRAM_BYTES_MAX, PacketAuthenticator
 from kvstore.gossip.endpoint import WAITING_MAX, UdpEndpoint, bind_datagrams
 from kvstore.gossip.events import MemberChanged
 from kvstore.gossip.member import MemberState
@@ -285,7 +285,7 @@ def truncated(rng: random.Random, real: list[bytes]) -> Iterator[bytes]:
 
 def forged(rng: random.Random, real: list[bytes]) -> Iterator[bytes]:
     """As from a member, with a high number and a signature that nobody made: what costs most to refuse."""
-    sender = Seal(cluster=CLUSTER, node=IDS["n2"], boots=1_000, secrets=(b"guess",))
+    sender = PacketAuthenticator(cluster=CLUSTER, node=IDS["n2"], boots=1_000, secrets=(b"guess",))
     while True:
         yield sender.wrap(rng.choice(real)[38:-32])
 
@@ -343,7 +343,11 @@ def cost_of_refusal(node: Node, datagrams: list[bytes]) -> float:
 
 async def test_what_is_too_long_is_refused_and_not_cut() -> None:
     async with cluster(1) as (one,):
-        datagram = Seal(cluster=CLUSTER, node=IDS["n9"], boots=1).wrap(bytes(1_000)).ljust(DATAGRAM_BYTES_MAX, b"\0")
+        datagram = (
+            PacketAuthenticator(cluster=CLUSTER, node=IDS["n9"], boots=1)
+            .wrap(bytes(1_000))
+            .ljust(DATAGRAM_BYTES_MAX, b"\0")
+        )
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sender:
             sender.sendto(datagram, ("127.0.0.1", one.port))
             sender.sendto(datagram + b"\0", ("127.0.0.1", one.port))
@@ -353,7 +357,7 @@ async def test_what_is_too_long_is_refused_and_not_cut() -> None:
 
 async def test_refusals_are_told_once_a_minute(caplog: pytest.LogCaptureFixture) -> None:
     async with cluster(1, secrets=(SECRET,)) as (one,):
-        foreign = Seal(cluster="d" * 32, node=IDS["n9"], boots=1, secrets=(SECRET,))
+        foreign = PacketAuthenticator(cluster="d" * 32, node=IDS["n9"], boots=1, secrets=(SECRET,))
         for _ in range(100):
             one.driver._on_datagram(foreign.wrap(b"x"), ("10.0.0.9", 7001))
         lines = [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]

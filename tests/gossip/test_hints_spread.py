@@ -34,7 +34,7 @@ class HintWorld(World):
 
     def _swim(self, member: Member, rng: random.Random) -> Swim:
         hints = self.hints[member.node] = LeaderHints(member.node, settings=self.settings)
-        return Swim(member, settings=self.settings, rng=rng, now=self.now, cargo=hints, budget=PAYLOAD_BYTES_MAX)
+        return Swim(member, settings=self.settings, rng=rng, now=self.now, piggyback=hints, budget=PAYLOAD_BYTES_MAX)
 
     def lead(self, shard: Shard, node: SimNode) -> None:
         """An election; nobody is told yet."""

@@ -42,13 +42,13 @@ BODIES: list[Body] = [
 @pytest.mark.parametrize("body", BODIES, ids=lambda body: type(body).__name__)
 def test_there_and_back(body: Body) -> None:
     suspect = member(3, 9, SUSPECT, labels={"zone": "a"})
-    payload = packet_of(suspect, body=body, accuser=4, cargo=[Raw(msgspec.msgpack.encode([1, "x"]))])
+    payload = packet_of(suspect, body=body, accuser=4, piggyback=[Raw(msgspec.msgpack.encode([1, "x"]))])
     found = decode(payload)
     assert found.version == packet.PACKET_VERSION
     assert found.body == body
     assert found.news[0].member() == suspect
     assert found.news[0].accuser == raw_id(4)
-    assert [msgspec.msgpack.decode(item) for item in found.cargo] == [[1, "x"]]
+    assert [msgspec.msgpack.decode(item) for item in found.piggyback] == [[1, "x"]]
 
 
 def test_golden_bytes() -> None:

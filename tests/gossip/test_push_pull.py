@@ -15,7 +15,7 @@ from aiohttp import web
 
 from kvstore.gossip import push_pull
 from kvstore.gossip.member import Member, MemberState
-from kvstore.gossip.push_pull import CARGO_ITEMS_MAX, SERVED_MAX, TALE_VERSION, Tale
+from kvstore.gossip.push_pull import CARGO_ITEMS_MAX, SERVED_MAX, TALE_VERSION, FullState
 from kvstore.transport.dial import PATHS, Dialed, dial
 from kvstore.transport.frames import PART_BYTES_MAX, cut
 from kvstore.transport.hello import Fault, Identity, Purpose, encode_greeting
@@ -137,18 +137,18 @@ async def test_what_is_not_a_tale_is_refused_by_name_and_changes_nothing(message
 async def test_another_version_and_what_is_not_cargo_are_refused_by_name() -> None:
     async with serving() as one:
         async with dialed(one) as other:
-            await other.websocket.send_bytes(msgspec.msgpack.encode(Tale(TALE_VERSION + 1, [])))
+            await other.websocket.send_bytes(msgspec.msgpack.encode(FullState(TALE_VERSION + 1, [])))
             assert await fault_of_close(other.websocket) is Fault.PROTOCOL_MISMATCH
-        for cargo in (b"\xc1\x05x", b"nonsense", msgspec.msgpack.encode([1] * (CARGO_ITEMS_MAX + 1))):
+        for piggyback in (b"\xc1\x05x", b"nonsense", msgspec.msgpack.encode([1] * (CARGO_ITEMS_MAX + 1))):
             async with dialed(one) as other:
-                await other.websocket.send_bytes(msgspec.msgpack.encode(Tale(TALE_VERSION, [])))
-                for part in cut(cargo):
+                await other.websocket.send_bytes(msgspec.msgpack.encode(FullState(TALE_VERSION, [])))
+                for part in cut(piggyback):
                     await other.websocket.send_bytes(part)
                 assert await fault_of_close(other.websocket) is Fault.MALFORMED
 
 
 async def test_who_breaks_off_anywhere_leaves_nothing() -> None:
-    tale = msgspec.msgpack.encode(Tale(TALE_VERSION, [PEER]))
+    tale = msgspec.msgpack.encode(FullState(TALE_VERSION, [PEER]))
     async with serving() as one:
         for messages in ([], [tale[:5]], [tale]):
             async with dialed(one) as other:
@@ -189,7 +189,7 @@ async def test_those_served_at_once_are_bounded() -> None:
 
 async def test_exchanges_at_once_are_bounded_and_keep_no_probe_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(push_pull, "EXCHANGES_MAX", 1)
-    tale = msgspec.msgpack.encode(Tale(TALE_VERSION, []))
+    tale = msgspec.msgpack.encode(FullState(TALE_VERSION, []))
     async with serving() as one:
         two = Node("n3")
         await two.start()
@@ -213,7 +213,7 @@ async def test_nothing_is_told_to_who_has_not_proved_itself() -> None:
             await websocket.send_bytes(encode_greeting(hello, Purpose.GOSSIP, bytes(32)))
             await websocket.receive_bytes()  # its greeting
             await websocket.send_bytes(bytes(32))  # no proof
-            await websocket.send_bytes(msgspec.msgpack.encode(Tale(TALE_VERSION, [PEER])))
+            await websocket.send_bytes(msgspec.msgpack.encode(FullState(TALE_VERSION, [PEER])))
             assert await fault_of_close(websocket) is Fault.SECRET_MISMATCH
         assert list(one.states()) == ["n1"]
 

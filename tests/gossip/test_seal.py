@@ -19,8 +19,8 @@ from kvstore.gossip.authentication import (
     OVERHEAD_BYTES,
     PAYLOAD_BYTES_MAX,
     WINDOW,
+    PacketAuthenticator,
     Refusal,
-    Seal,
 )
 
 CLUSTER = "c" * 32
@@ -28,8 +28,10 @@ ONE, TWO, THREE = "1" * 32, "2" * 32, "3" * 32
 SECRET, OTHER = b"s" * 32, b"t" * 32
 
 
-def seal(node: str = TWO, *, secrets: tuple[bytes, ...] = (SECRET,), boots: int = 1, cluster: str = CLUSTER) -> Seal:
-    return Seal(cluster=cluster, node=node, boots=boots, secrets=secrets)
+def seal(
+    node: str = TWO, *, secrets: tuple[bytes, ...] = (SECRET,), boots: int = 1, cluster: str = CLUSTER
+) -> PacketAuthenticator:
+    return PacketAuthenticator(cluster=cluster, node=node, boots=boots, secrets=secrets)
 
 
 def changed(datagram: bytes, place: int) -> bytes:
@@ -65,7 +67,7 @@ def test_one_wrong_bit_anywhere_is_refused(place: int) -> None:
         (seal(ONE, secrets=(OTHER, SECRET)), seal(), Refusal.FORGED),  # the first one signs
     ],
 )
-def test_who_may_not(sender: Seal, receiver: Seal, refusal: Refusal) -> None:
+def test_who_may_not(sender: PacketAuthenticator, receiver: PacketAuthenticator, refusal: Refusal) -> None:
     assert receiver.open(sender.wrap(b"x")) is refusal
 
 
@@ -189,7 +191,7 @@ def test_nonsense_in_what_others_saw_is_skipped() -> None:
 
 
 def test_senders_are_bounded_and_the_forgotten_make_room() -> None:
-    receiver = Seal(cluster=CLUSTER, node=TWO, boots=1, secrets=(SECRET,), senders_max=2)
+    receiver = PacketAuthenticator(cluster=CLUSTER, node=TWO, boots=1, secrets=(SECRET,), senders_max=2)
     for number in range(2):
         assert receiver.open(seal(f"{number:032x}").wrap(b"x")) == b"x"
     assert receiver.open(seal(THREE).wrap(b"x")) is Refusal.STRANGERS

@@ -103,7 +103,7 @@ steps = st.lists(
 @settings(max_examples=150, deadline=None)
 @given(steps)
 def test_any_history_keeps_the_invariants(history: list[tuple[Any, ...]]) -> None:
-    core = Core(member(1), cargo=Crate(parts=[[Raw(b"\x01")]]), members_max=NODES, forget_seconds=60.0)
+    core = Core(member(1), piggyback=Crate(parts=[[Raw(b"\x01")]]), members_max=NODES, forget_seconds=60.0)
     incarnation = core.swim.me.incarnation
     for what, *rest in history:
         if what == "packet":
@@ -120,7 +120,7 @@ def test_any_history_keeps_the_invariants(history: list[tuple[Any, ...]]) -> Non
         elif what == "leave":
             core.swim.leave(core.now)
         else:
-            core.cargo.waiting.append(Raw(b"\xd9" + bytes([rest[0] % 200]) + b"x" * (rest[0] % 200)))
+            core.piggyback.waiting.append(Raw(b"\xd9" + bytes([rest[0] % 200]) + b"x" * (rest[0] % 200)))
         for _, payload in core.swim.take().datagrams:
             assert len(payload) <= BUDGET
         view = core.swim.view()
@@ -133,7 +133,7 @@ def test_any_history_keeps_the_invariants(history: list[tuple[Any, ...]]) -> Non
             each.member.node for each in view if each.member.state is SUSPECT
         ]
         assert core.swim._roster.living == sum(not each.member.is_gone for each in view[1:])
-        assert len(core.swim._rumours._ends) <= 64 + 2 * max(1, len(suspects))
+        assert len(core.swim._membership._ends) <= 64 + 2 * max(1, len(suspects))
         if suspects:
             assert core.swim.next_at() <= min(each.suspicion.ends_at for each in suspects if each.suspicion)
 
@@ -147,7 +147,7 @@ def test_packets_fit_any_budget(told: list[Member], budget: int) -> None:
     from kvstore.gossip.swim import Swim
 
     crate = Crate(waiting=[Raw(b"\xd9\x50" + b"x" * 80)] * 50)
-    swim = Swim(member(0), settings=GossipSettings(), rng=random.Random(1), now=0.0, cargo=crate, budget=budget)
+    swim = Swim(member(0), settings=GossipSettings(), rng=random.Random(1), now=0.0, piggyback=crate, budget=budget)
     for each in told:
         swim.receive(packet(each), "10.0.0.1:7001", 0.0)
     sizes = []

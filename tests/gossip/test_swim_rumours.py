@@ -112,7 +112,7 @@ def test_who_is_suspected_again_and_again_costs_no_more_memory() -> None:
     for incarnation in range(6, 400):
         core.hear(member(1, incarnation, SUSPECT), accuser=2)
         core.hear(member(1, incarnation, SUSPECT), accuser=3)
-    assert len(core.swim._rumours._ends) <= 66
+    assert len(core.swim._membership._ends) <= 66
 
 
 def test_the_dead_may_come_back_with_a_higher_incarnation_only() -> None:
@@ -275,7 +275,12 @@ def test_a_record_that_would_not_fit_is_refused_where_it_is_made() -> None:
     large = msgspec.structs.replace(member(0), labels=labels)
     with pytest.raises(Invalid, match=f"over {RECORD_BYTES_MAX} bytes"):
         Swim(
-            large, settings=GossipSettings(), rng=__import__("random").Random(1), now=0.0, cargo=Crate(), budget=BUDGET
+            large,
+            settings=GossipSettings(),
+            rng=__import__("random").Random(1),
+            now=0.0,
+            piggyback=Crate(),
+            budget=BUDGET,
         )
 
 
@@ -305,10 +310,10 @@ def test_long_queues_go_out_in_several_full_packets() -> None:
 
 def test_cargo_fills_what_is_left_of_a_packet() -> None:
     crate = Crate(waiting=[msgspec.Raw(b"\xc4\x0a" + bytes(10)) for _ in range(5)])
-    core = Core(member(1), cargo=crate)
+    core = Core(member(1), piggyback=crate)
     sent = core.advance(0.0)
-    assert sum(len(each.packet.cargo) for each in sent) == 5
-    core.swim.receive(packet(cargo=[msgspec.Raw(b"\x01")]), "10.0.0.1:7001", core.now)
+    assert sum(len(each.packet.piggyback) for each in sent) == 5
+    core.swim.receive(packet(piggyback=[msgspec.Raw(b"\x01")]), "10.0.0.1:7001", core.now)
     assert crate.received == [b"\x01"]
 
 

@@ -18,9 +18,9 @@ from tests.gossip.cores import ALIVE, DEAD, LEFT, SUSPECT, Core, Crate, bodies, 
 BELIEFS = [None, *MemberState]
 
 
-def core_that_believes(state: MemberState | None, cargo: Crate | None = None) -> Core:
+def core_that_believes(state: MemberState | None, piggyback: Crate | None = None) -> Core:
     """Of node 1, at incarnation 5. Node 2 lives, so that there is somebody to tell."""
-    core = Core(member(2), cargo=cargo, answered=True)
+    core = Core(member(2), piggyback=piggyback, answered=True)
     if state is not None:
         core.hear(member(1, 4), source=2)
         core.hear(member(1, 5, state), source=2)
@@ -130,7 +130,7 @@ def test_a_request_is_relayed_for_members(belief: MemberState | None) -> None:
 def test_members_may_compare_cargo(belief: MemberState | None) -> None:
     core = core_that_believes(belief)
     core.hear(body=Sync(raw_id(1), b"parts"), source=1)
-    assert core.cargo.asked_about == ([] if belief is None else [b"parts"])
+    assert core.piggyback.asked_about == ([] if belief is None else [b"parts"])
     assert core.swim.counters.refused.get("stranger", 0) == (belief is None)
 
 

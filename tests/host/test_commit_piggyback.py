@@ -9,7 +9,7 @@ import asyncio
 
 from jepsen.sim.loop import simulated
 from kvstore.base.stream import Results
-from kvstore.host.commit_piggyback import DELAY_SECONDS, CommitNews
+from kvstore.host.commit_piggyback import DELAY_SECONDS, CommitPiggyback
 from raft import Entry, EntryKind
 from tests.replica.world import SHARD, World
 
@@ -69,7 +69,7 @@ async def test_what_somebody_waits_for_is_told_at_once() -> None:
     """The first entry of a term, and a change of the shard; of a write the followers hear later."""
     async with World(**QUIET) as world:
         leader = await world.leader()
-        news = CommitNews()
+        news = CommitPiggyback()
         replica = leader.replica
         write = Entry(term=1, index=replica.raw.commit, data=b"x")
         assert not news.on_committed(replica, [write])

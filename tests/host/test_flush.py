@@ -24,7 +24,7 @@ async def write(node: SimNode, count: int) -> None:
 
 async def flush(world: World, node: SimNode) -> None:
     assert node.host.flusher.begin()
-    await world.until(lambda: not node.host.flusher.under_way)
+    await world.until(lambda: not node.host.flusher.in_flight)
 
 
 @simulated
@@ -127,14 +127,14 @@ async def test_a_flush_writes_nothing_of_a_shard_that_gives_way_to_a_snapshot(mo
         await write(leader, 60)
         await flush(world, leader)
         await asyncio.sleep(10.0)  # its connections end, and with them what was under way
-        mark = node.host.lifecycle.absorptions.mark
+        mark = node.host.lifecycle.merge_apply.mark
 
         def mark_and_flush(*arguments: Any) -> None:
             node.log.submit([], nobody_waits)  # what comes now waits for the same commit
             mark(*arguments)
             assert node.host.flusher.begin()
 
-        monkeypatch.setattr(node.host.lifecycle.absorptions, "mark", mark_and_flush)
+        monkeypatch.setattr(node.host.lifecycle.merge_apply, "mark", mark_and_flush)
         node.disk.latency = lambda: 0.1
         commits = node.disk.state_env.last_id
         world.network.heal()

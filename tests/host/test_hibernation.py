@@ -217,7 +217,7 @@ async def test_a_lone_node_sleeps_and_writes() -> None:
 @simulated
 async def test_groups_fall_asleep_where_messages_get_lost() -> None:
     async with World(more=10) as world:
-        world.network.weather.loss = 0.05
+        world.network.latency_model.loss = 0.05
         await asleep(world)
         leader = leader_of(world, SHARD)
         assert leader is not None
@@ -471,10 +471,10 @@ async def test_a_stopped_leader_on_a_living_node_is_replaced() -> None:
         await asleep(world)
         old = leader_of(world, SHARD)
         assert old is not None
-        world.network.weather.loss = 1.0
+        world.network.latency_model.loss = 1.0
         old.replica.fail("a test")
         await asyncio.sleep(0.05)
-        world.network.weather.loss = 0.0
+        world.network.latency_model.loss = 0.0
         others = world.others(old)
         await world.until(lambda: any(one.host.leads(SHARD) for one in others), seconds=4 * TIMEOUT_SECONDS)
         assert role_of(old) == "failed"

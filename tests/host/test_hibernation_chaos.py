@@ -166,7 +166,7 @@ def test_chaos(seed: int) -> None:
         async with World(nodes=3, more=len(GROUPS), seed=seed, read_mode=read_mode) as world:
             chaos = Chaos(world, read_mode=read_mode)
             if seed % 4 == 3:
-                world.network.weather.loss = 0.02
+                world.network.latency_model.loss = 0.02
             writers = [asyncio.ensure_future(chaos.write(group)) for group in GROUPS]
             with contextlib.ExitStack() as ends:
                 for writer in writers:
@@ -176,7 +176,7 @@ def test_chaos(seed: int) -> None:
                     for _ in range(4):
                         chaos.check()
                         await asyncio.sleep(world.rng.uniform(0.0, 1.0))
-                world.network.weather.loss = 0.0
+                world.network.latency_model.loss = 0.0
                 await chaos.finish()
                 await asyncio.gather(*writers)
             assert chaos.slept > 10

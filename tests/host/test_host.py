@@ -423,7 +423,7 @@ async def test_new_replica_survives_a_snapshot_of_before_its_addition() -> None:
     async with World(nodes=3, spare=1) as world:
         leader = await world.leader()
         leader.host.flusher.begin()
-        await world.until(lambda: not leader.host.flusher.under_way)
+        await world.until(lambda: not leader.host.flusher.in_flight)
         flushed = leader.states.shards()[SHARD].applied_index
         gone = world.others(leader)[0]
         await _remove(world, gone.name)
@@ -469,7 +469,7 @@ async def test_failed_assertion_in_a_tick_ends_the_node(monkeypatch: pytest.Monk
         node = await world.leader()
         error = AssertionError("made up")
 
-        def broken(_: int, *, waits_for_turn: bool) -> Never:
+        def broken(_: int, *, apply_deferred: bool) -> Never:
             raise error
 
         monkeypatch.setattr(node.replica, "tick", broken)

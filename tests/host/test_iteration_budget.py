@@ -35,7 +35,7 @@ def turns(monkeypatch: pytest.MonkeyPatch) -> list[int]:
             counted.append(done)
 
     monkeypatch.setattr(HostCore, "apply", counting)
-    monkeypatch.setattr(host_core_module, "APPLIED_PER_TURN_MAX", BOUND)
+    monkeypatch.setattr(host_core_module, "APPLIED_PER_ITERATION_MAX", BOUND)
     return counted
 
 
@@ -87,7 +87,7 @@ async def test_nobody_is_starved(turns: list[int], monkeypatch: pytest.MonkeyPat
 async def test_a_turn_ends_when_its_time_is_over(turns: list[int], monkeypatch: pytest.MonkeyPatch) -> None:
     """However few operations that were: what they need may have to come from a slow disk."""
     monkeypatch.setattr(proposals_module, "ENTRY_OPERATIONS_MAX", 1)
-    monkeypatch.setattr(host_core_module, "APPLIED_PER_TURN_MAX", 1_000)
+    monkeypatch.setattr(host_core_module, "APPLIED_PER_ITERATION_MAX", 1_000)
     ticks = itertools.count()
     async with World(nodes=1) as world:
         node = await world.leader()

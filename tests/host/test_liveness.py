@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from kvstore.host.campaign_scheduler import AGAIN_MAX, FIRST_MS_MAX, FIRST_MS_MIN, Campaign, Haste, Reason
+from kvstore.host.campaign_scheduler import AGAIN_MAX, FIRST_MS_MAX, FIRST_MS_MIN, Campaign, CampaignScheduler, Reason
 from kvstore.host.liveness import Liveness, Sight
 
 UP, GONE, HEARD, QUIET = "up", "gone", "heard", "quiet"
@@ -70,7 +70,7 @@ def test_only_the_first_evidence_is_news() -> None:
     assert liveness.on_gone("n")
 
 
-def drain(haste: Haste, now: float) -> list[Campaign]:
+def drain(haste: CampaignScheduler, now: float) -> list[Campaign]:
     found = []
     while (campaign := haste.pop_due(now)) is not None:
         found.append(campaign)
@@ -78,8 +78,8 @@ def drain(haste: Haste, now: float) -> list[Campaign]:
 
 
 def test_who_goes_first_and_who_next() -> None:
-    haste = Haste(random.Random(1))
-    haste.on_evidence([(group, group % 2) for group in range(100)], now=5.0)
+    haste = CampaignScheduler(random.Random(1))
+    haste.on_peer_crash([(group, group % 2) for group in range(100)], now=5.0)
     assert haste.next_due is not None
     assert haste.next_due >= 5.0 + FIRST_MS_MIN / 1_000
     first = drain(haste, 5.0 + FIRST_MS_MAX / 1_000)
@@ -90,18 +90,18 @@ def test_who_goes_first_and_who_next() -> None:
 
 
 def test_one_group_waits_no_longer_than_it_must() -> None:
-    haste = Haste(random.Random(1))
-    haste.on_evidence([(7, 1)], now=0.0)
+    haste = CampaignScheduler(random.Random(1))
+    haste.on_peer_crash([(7, 1)], now=0.0)
     assert drain(haste, 0.1) == [Campaign(7, Reason.EVIDENCE)]
 
 
 def test_it_is_tried_again_and_not_for_ever() -> None:
-    haste = Haste(random.Random(1))
+    haste = CampaignScheduler(random.Random(1))
     haste.on_founded([3], now=0.0)
     (campaign,) = drain(haste, 0.0)
     haste.on_undecided(campaign, now=0.0)
     assert haste.next_due is None, "the founding's second look is the election timeout"
-    haste.on_evidence([(3, 0)], now=0.0)
+    haste.on_peer_crash([(3, 0)], now=0.0)
     (campaign,) = drain(haste, 1.0)
     for attempt in range(AGAIN_MAX):
         haste.on_undecided(campaign, now=1.0)

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 import pytest
 
 from kvstore.base.shards import Replica, ReplicaRole, ShardDescriptor
-from kvstore.host.peer_set import Neighbours
+from kvstore.host.peer_set import PeerSet
 
 LINGER_MS = 1_000
 
@@ -29,11 +29,11 @@ def state(group: int, nodes: str, learners: str = "") -> State:
 
 
 @pytest.fixture
-def neighbours() -> Neighbours:
-    return Neighbours("a", linger_ms=LINGER_MS)
+def neighbours() -> PeerSet:
+    return PeerSet("a", linger_ms=LINGER_MS)
 
 
-def test_a_learner_counts_at_once(neighbours: Neighbours) -> None:
+def test_a_learner_counts_at_once(neighbours: PeerSet) -> None:
     neighbours.settle(1, state(1, "abc"), 0)
     assert neighbours.anew
     assert neighbours.nodes(0) == ["b", "c"]
@@ -43,7 +43,7 @@ def test_a_learner_counts_at_once(neighbours: Neighbours) -> None:
     assert neighbours.nodes(5) == ["b", "c", "d"]
 
 
-def test_a_former_one_lingers(neighbours: Neighbours) -> None:
+def test_a_former_one_lingers(neighbours: PeerSet) -> None:
     neighbours.settle(1, state(1, "abc"), 0)
     neighbours.settle(2, state(2, "abd"), 0)
     neighbours.nodes(0)
@@ -55,7 +55,7 @@ def test_a_former_one_lingers(neighbours: Neighbours) -> None:
     assert not neighbours.anew
 
 
-def test_who_comes_back_in_time_is_no_news(neighbours: Neighbours) -> None:
+def test_who_comes_back_in_time_is_no_news(neighbours: PeerSet) -> None:
     neighbours.settle(1, state(1, "abc"), 0)
     neighbours.nodes(0)
     neighbours.settle(1, state(1, "ab"), 100)
@@ -64,7 +64,7 @@ def test_who_comes_back_in_time_is_no_news(neighbours: Neighbours) -> None:
     assert neighbours.nodes(10_000) == ["b", "c"]
 
 
-def test_a_replica_without_state_has_no_neighbours(neighbours: Neighbours) -> None:
+def test_a_replica_without_state_has_no_neighbours(neighbours: PeerSet) -> None:
     neighbours.settle(1, None, 0)
     assert neighbours.nodes(0) == []
     neighbours.settle(1, state(1, "abc"), 0)
@@ -74,7 +74,7 @@ def test_a_replica_without_state_has_no_neighbours(neighbours: Neighbours) -> No
 
 
 @pytest.mark.parametrize("seed", range(50))
-def test_any_history_comes_to_the_same_as_counting_anew(seed: int, neighbours: Neighbours) -> None:
+def test_any_history_comes_to_the_same_as_counting_anew(seed: int, neighbours: PeerSet) -> None:
     rng = random.Random(seed)
     held: dict[int, State | None] = {}
     told: list[str] = []

@@ -37,7 +37,7 @@ async def test_a_sender_that_was_made_anew_and_leads_again_hears_of_the_stream_t
         await ReplicaChange(leader.host, SHARD, timeout_seconds=5).add_learner(newcomer.node)
         await world.until(lambda: SHARD in newcomer.host.snapshots.incoming)
         first = leader.replica
-        first.rot(DamagedRecord("what was read is not what was written"))
+        first.mark_corrupt(DamagedRecord("what was read is not what was written"))
         leader.host.mark(first)
         other = await world.leader()
         await world.until(lambda: (one := leader.host.core.replicas.get(SHARD)) is not None and one is not first)

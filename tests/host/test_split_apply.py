@@ -154,8 +154,8 @@ async def cut_off_the_log(world: World, leader: SimNode) -> None:
         assert isinstance(answer, Results)
     running = [node for node in world.nodes.values() if node.running]
     for node in running:
-        assert node.host.flusher.begin() or node.host.flusher.under_way
-    await world.until(lambda: not any(node.host.flusher.under_way for node in running))
+        assert node.host.flusher.begin() or node.host.flusher.in_flight
+    await world.until(lambda: not any(node.host.flusher.in_flight for node in running))
     await write_some(world, CHILD)
 
 
@@ -259,7 +259,7 @@ def test_replay_of_the_parent_finds_the_range_of_a_child_that_went_since(late_fo
             late = next(node for node in world.nodes.values() if node is not leader)
             await world.until(lambda: late.replica.state is not None and late.replica.state.revision == 9)
             assert late.host.flusher.begin()
-            await world.until(lambda: not late.host.flusher.under_way)
+            await world.until(lambda: not late.host.flusher.in_flight)
             with deaf_for(late, late_for):
                 assert isinstance(await leader.delete(b"v"), Results)
                 await split_at(leader, b"m", CHILD)

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from jepsen.faults.scheduler import PACE_MIN, PAUSE_SECONDS, Deck
+from jepsen.faults.scheduler import PACE_MIN, PAUSE_SECONDS, FaultScheduler
 from jepsen.real.nemeses.base import Nemesis
 
 KINDS = 12
@@ -21,12 +21,12 @@ def nemesis(name: str, seconds: tuple[float, float] = (1.0, 6.0), **more: bool) 
     return made
 
 
-def deck(seed: int, *, seconds: float = 1_000.0, slots: int = 2) -> Deck:
+def deck(seed: int, *, seconds: float = 1_000.0, slots: int = 2) -> FaultScheduler:
     nemeses = [nemesis(f"kind-{n}") for n in range(KINDS)]
-    return Deck(nemeses, random.Random(seed), seconds=seconds, slots=slots, minority=1)
+    return FaultScheduler(nemeses, random.Random(seed), seconds=seconds, slots=slots, minority=1)
 
 
-def play(one: Deck, strikes: int, cannot: str = "") -> list[str]:
+def play(one: FaultScheduler, strikes: int, cannot: str = "") -> list[str]:
     """Two are at work all the time."""
     done: list[str] = []
     held = [one.take() for _ in range(one.slots)]
@@ -74,7 +74,7 @@ def test_no_more_nodes_are_taken_than_may_be_and_who_takes_all_is_alone_and_not_
     loners = [nemesis(f"loner-{n}", takes_nodes=True, alone=True) for n in range(2)]
     others = [nemesis(f"other-{n}") for n in range(8)]
     rng = random.Random(seed)
-    one = Deck([*takers, *loners, *others], rng, seconds=1_000.0, slots=slots, minority=minority)
+    one = FaultScheduler([*takers, *loners, *others], rng, seconds=1_000.0, slots=slots, minority=minority)
     held: list[Nemesis] = []
     for _ in range(200):
         if len(held) < slots and (dealt := one.take()) is not None:
@@ -93,14 +93,14 @@ def test_what_an_earlier_run_had_no_time_for_goes_first() -> None:
     for seed in range(10):
         nemeses = [nemesis(f"kind-{n}") for n in range(KINDS)]
         first = {"kind-3", "kind-7", "kind-8"}
-        one = Deck(nemeses, random.Random(seed), seconds=60.0, slots=1, minority=1, first=first)
+        one = FaultScheduler(nemeses, random.Random(seed), seconds=60.0, slots=1, minority=1, first=first)
         assert set(play(one, 3)) == first
 
 
 def test_it_stays_first_until_it_has_struck() -> None:
     nemeses = [nemesis(f"kind-{n}", takes_nodes=n < 4) for n in range(KINDS)]
     for seed in range(20):
-        one = Deck(nemeses, random.Random(seed), seconds=60.0, slots=1, minority=1, first={"kind-2"})
+        one = FaultScheduler(nemeses, random.Random(seed), seconds=60.0, slots=1, minority=1, first={"kind-2"})
         dealt = one.take()
         assert dealt is not None
         assert dealt.name == "kind-2"
@@ -116,12 +116,12 @@ def test_it_stays_first_until_it_has_struck() -> None:
 
 
 def test_nobody_is_dealt_twice_at_once_and_none_from_an_empty_deck() -> None:
-    one = Deck([nemesis("kill"), nemesis("pause")], random.Random(1), seconds=60.0, slots=5, minority=1)
+    one = FaultScheduler([nemesis("kill"), nemesis("pause")], random.Random(1), seconds=60.0, slots=5, minority=1)
     assert one.slots == 2
     first, second = one.take(), one.take()
     assert {first and first.name, second and second.name} == {"kill", "pause"}
     assert one.take() is None
-    assert Deck([], random.Random(1), seconds=60.0, slots=2, minority=1).take() is None
+    assert FaultScheduler([], random.Random(1), seconds=60.0, slots=2, minority=1).take() is None
 
 
 @pytest.mark.parametrize(("seconds", "pace"), [(1_000.0, 1.0), (24.0, 0.5), (1.0, PACE_MIN)])

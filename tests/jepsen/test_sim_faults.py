@@ -243,7 +243,7 @@ def test_a_node_whose_disk_hangs_leads_nothing_until_it_is_well() -> None:
         def may_lead() -> bool:
             driver = cluster.machines[cluster.leader(META_SHARD) or ""].node
             assert driver is not None
-            return driver.admin.placement.office.driver.view.may_lead(cluster.end_of(sick) or "")
+            return driver.admin.placement.placement_service.driver.view.may_lead(cluster.end_of(sick) or "")
 
         machine = cluster.machines[sick]
         well, machine.disk_seconds = machine.disk_seconds, (30.0, 30.0)

@@ -93,10 +93,10 @@ def test_deleted_ranges(steps: list[tuple[Any, ...]], complaint: str | None) -> 
 
 
 def test_a_delete_with_an_unknown_outcome_or_beside_a_put_leaves_open_what_is_there() -> None:
-    under_way = [(1, "invoke", "put", None, 1), *delete(1, 9), (1, "ok", "put", None, 1)]
+    in_flight = [(1, "invoke", "put", None, 1), *delete(1, 9), (1, "ok", "put", None, 1)]
     late = [*delete(1, 9, "info"), *put(1, 1)]
     half = [*put(1, 1), *delete(1, 9, "info")]
-    for steps in (under_way, late, half, [*put(1, 1, "info"), *delete(1, 9)]):
+    for steps in (in_flight, late, half, [*put(1, 1, "info"), *delete(1, 9)]):
         for found in ([], [1]):
             valid, lines = judge("scan", *steps, *scan(found))
             assert valid, lines

@@ -65,7 +65,7 @@ async def _add_a_spare_one(cluster: LocalCluster, name: str) -> None:
     async def serves() -> bool:
         for node in cluster.nodes.values():
             with contextlib.suppress(NotLeader):
-                known = node.admin.placement.office.driver.view.nodes.values()
+                known = node.admin.placement.placement_service.driver.view.nodes.values()
                 return any(one.name == name and not one.silent for one in known)
         return False
 

@@ -10,7 +10,7 @@ import pytest
 
 from benchmarks.placement import PaperCluster
 from kvstore.meta.settings import DEFAULTS, Thresholds, changed
-from kvstore.placement.execution.controller import UNANSWERED_SECONDS_MAX, OperatorBoard
+from kvstore.placement.execution.controller import UNANSWERED_SECONDS_MAX, OperatorController
 from kvstore.placement.model.moves import add, make_plan, remove, transfer
 from kvstore.placement.model.moves import replace as replaced
 from kvstore.placement.model.operators import STEP_SECONDS_MAX, Kind, Plan, State, Step, StepKind
@@ -26,24 +26,24 @@ def move(view: View, away: str = "a", to: str = "d") -> Plan:
 
 def test_steps_are_done_when_the_view_shows_it() -> None:
     view = with_shards(picture("abcd"), "abc")
-    board = OperatorBoard(view)
-    operator = board.begin(move(view))
+    controller = OperatorController(view)
+    operator = controller.begin(move(view))
     assert told(operator.plan) == "+d >b ~d-a"
-    assert board.observe() == []
+    assert controller.observe() == []
     view.put_shard(replace(view.shards[2], learners=("d",)))
-    assert board.observe() == [operator]
+    assert controller.observe() == [operator]
     assert operator.step == Step(StepKind.TRANSFER, "b")
     view.put_shard(replace(view.shards[2], leader="c"))
-    assert board.observe() == []  # another one leads than was wanted
+    assert controller.observe() == []  # another one leads than was wanted
     view.put_shard(replace(view.shards[2], leader="b", voters=("a", "b", "c", "d"), learners=(), joint=True))
-    assert board.observe() == [operator]
+    assert controller.observe() == [operator]
     view.put_shard(replace(view.shards[2], voters=("b", "c", "d"), joint=True))
-    assert board.observe() == []  # the joint state is not left yet
+    assert controller.observe() == []  # the joint state is not left yet
     assert operator.state == State.RUNNING
     view.put_shard(replace(view.shards[2], joint=False))
-    board.observe()
+    controller.observe()
     assert operator.state == State.DONE
-    assert list(board.ended) == [operator]
+    assert list(controller.ended) == [operator]
     assert not view.running
     assert [text for _, text in operator.history] == [
         "begun: a test",
@@ -57,12 +57,12 @@ def test_steps_are_done_when_the_view_shows_it() -> None:
 def test_a_removal_that_was_decided_about_other_replicas_is_given_up() -> None:
     """Of four replicas one is too many. Somebody removes another one first; the last voter but two must stay."""
     view = with_shards(picture("abcd"), "abcd")
-    board = OperatorBoard(view)
+    controller = OperatorController(view)
     plan = remove(view, view.shards[2], node="c", kind=Kind.REPAIR, reason="a test")
     assert plan is not None
-    operator = board.begin(plan)
+    operator = controller.begin(plan)
     view.put_shard(replace(view.shards[2], voters=("a", "b", "c"), conf=view.shards[2].conf + 2))
-    assert board.observe() == []
+    assert controller.observe() == []
     assert operator.state == State.FAILED
     assert "decided about" in operator.error
     assert not view.running
@@ -70,12 +70,12 @@ def test_a_removal_that_was_decided_about_other_replicas_is_given_up() -> None:
 
 def test_time_outs_and_rest() -> None:
     view = with_shards(picture("abcd"), "abc")
-    board = OperatorBoard(view)
-    operator = board.begin(move(view))
-    board.refused(operator, "no leader", final=False)
-    board.refused(operator, "no leader", final=False)
+    controller = OperatorController(view)
+    operator = controller.begin(move(view))
+    controller.refused(operator, "no leader", final=False)
+    controller.refused(operator, "no leader", final=False)
     view.now += STEP_SECONDS_MAX[StepKind.ADD_LEARNER] + 1
-    board.observe()
+    controller.observe()
     assert operator.state == State.FAILED
     assert "no leader" in operator.error
     assert [text for _, text in operator.history].count("refused: no leader") == 1
@@ -87,70 +87,70 @@ def test_time_outs_and_rest() -> None:
 
 def test_a_repair_that_failed_is_not_tried_again_at_once() -> None:
     view = with_shards(picture("abcd", lost="c"), "abc")
-    board = OperatorBoard(view)
-    (operator,) = board.decide()
-    board.refused(operator, "no", final=True)
+    controller = OperatorController(view)
+    (operator,) = controller.decide()
+    controller.refused(operator, "no", final=True)
     assert view.rests(2)
-    assert board.decide() == []
+    assert controller.decide() == []
     view.now += 3_600
-    assert [told(one.plan) for one in board.decide()] == ["+d ~d-c"]
+    assert [told(one.plan) for one in controller.decide()] == ["+d ~d-c"]
 
 
 def test_a_newcomer_that_the_leader_cannot_reach_gives_way_to_another() -> None:
     """Its node is up and reports; only the way between the two is cut."""
     view = with_shards(picture("abcde", draining="c"), "abc")
-    board = OperatorBoard(view)
-    (operator,) = board.decide()
+    controller = OperatorController(view)
+    (operator,) = controller.decide()
     assert told(operator.plan) == "+d ~d-c"
     view.put_shard(replace(view.shards[2], learners=("d",), behind=("d",)))
     view.now += 600
-    board.observe()
+    controller.observe()
     assert operator.state == State.RUNNING, "a snapshot may take long"
     view.put_shard(replace(view.shards[2], silent=("d",), behind=()))
-    board.observe()
+    controller.observe()
     assert operator.state == State.RUNNING
     view.now += UNANSWERED_SECONDS_MAX + 1
-    board.observe()
+    controller.observe()
     assert (operator.state, operator.error) == (State.FAILED, "d does not answer the shard's leader")
     view.now += 60
-    (removal,) = board.decide()
+    (removal,) = controller.decide()
     assert told(removal.plan) == "-d"
     view.put_shard(replace(view.shards[2], learners=(), silent=()))
-    board.observe()
-    assert [told(one.plan) for one in board.decide()] == ["+e ~e-c"]
+    controller.observe()
+    assert [told(one.plan) for one in controller.decide()] == ["+e ~e-c"]
 
 
 def test_a_target_that_goes_out_of_service_ends_it_at_once() -> None:
     view = with_shards(picture("abcd"), "abc")
-    board = OperatorBoard(view)
-    operator = board.begin(move(view))
+    controller = OperatorController(view)
+    operator = controller.begin(move(view))
     view.put_node(replace(view.nodes["d"], draining=True))
-    board.observe()
+    controller.observe()
     assert (operator.state, operator.error) == (State.FAILED, "d is not in service any more")
 
 
 def test_what_a_cancelled_operator_has_begun_is_taken_back() -> None:
     rules = Thresholds(rest_seconds=0)
     view = with_shards(picture("abcd", rules=rules), "abc")
-    board = OperatorBoard(view)
-    operator = board.begin(move(view))
+    controller = OperatorController(view)
+    operator = controller.begin(move(view))
     view.put_shard(replace(view.shards[2], learners=("d",)))
-    board.observe()
-    assert board.cancel(operator.id) is operator
-    assert board.cancel(operator.id) is None
+    controller.observe()
+    assert controller.cancel(operator.id) is operator
+    assert controller.cancel(operator.id) is None
     assert (operator.state, view.running) == (State.CANCELLED, {})
-    assert board.decide() == []  # somebody may be adding it by hand
+    assert controller.decide() == []  # somebody may be adding it by hand
     view.now += LEARNER_SECONDS_MAX
-    (next_one,) = board.decide()
+    (next_one,) = controller.decide()
     assert told(next_one.plan) == "-d"
 
 
 def test_a_shard_that_fails_again_and_again_rests_longer() -> None:
     view = with_shards(picture("abcd"), "abc")
-    board = OperatorBoard(view)
+    controller = OperatorController(view)
     rests = []
     for _ in range(12):
-        board.refused(board.begin(move(view)), "no", final=True)
+        controller.refused(controller.begin(move(view)), "no", final=True)
         began = view.now
         while not view.is_calm(2):
             view.now += 1
@@ -164,7 +164,7 @@ def test_important_ones_first() -> None:
     """A lost replica before a drain before balance, under a limit of one operator in all."""
     view = picture("abcdef", lost="c", draining="b", rules=Thresholds(operators_max=1))
     with_shards(view, "abd", "adb", "acd", *["ade"] * 9)
-    assert [operator.plan.kind for operator in OperatorBoard(view).decide()] == [Kind.REPAIR]
+    assert [operator.plan.kind for operator in OperatorController(view).decide()] == [Kind.REPAIR]
 
 
 @pytest.mark.parametrize(
@@ -184,7 +184,7 @@ def test_unsafe_plans_do_not_begin(plan: object, objection: str) -> None:
     assert said is not None
     assert objection in said
     with pytest.raises(AssertionError, match="shard 2"):
-        OperatorBoard(view).begin(made)
+        OperatorController(view).begin(made)
 
 
 def test_the_last_majority_is_not_removed() -> None:
@@ -217,18 +217,18 @@ def test_which_nodes_a_shard_relies_on(nodes: dict[str, Any], voters: str, remov
 def test_a_removal_is_given_up_when_it_would_cost_the_quorum_by_now() -> None:
     """Four voters, of which one is surplus; then another one dies, and a third."""
     view = with_shards(picture("abcd"), "abcd")
-    board = OperatorBoard(view)
-    (operator,) = board.decide()
+    controller = OperatorController(view)
+    (operator,) = controller.decide()
     assert told(operator.plan) == "-d"
     view.put_node(replace(view.nodes["c"], health=Health.DOWN, down_since=view.now))
-    board.observe()
+    controller.observe()
     assert operator.state == State.RUNNING  # of a, b, c two are up
     view.put_node(replace(view.nodes["c"], health=Health.UP, down_since=0.0))
-    board.observe()
+    controller.observe()
     shard = replace(view.shards[2], voters=("a", "b", "d"))
     view.put_shard(shard)  # somebody took c out by hand
     view.put_node(replace(view.nodes["b"], health=Health.DOWN, down_since=view.now))
-    board.observe()
+    controller.observe()
     assert (operator.state, "quorum" in operator.error) == (State.FAILED, True)
 
 

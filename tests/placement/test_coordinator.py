@@ -27,13 +27,13 @@ from kvstore.gossip.events import MemberView
 from kvstore.gossip.member import Member as GossipMember
 from kvstore.gossip.member import MemberState
 from kvstore.host.driver import HostDriver
-from kvstore.host.peer_set import Neighbours
+from kvstore.host.peer_set import PeerSet
 from kvstore.meta import members as member_records
 from kvstore.meta.member_status import Gossip
 from kvstore.meta.members import Member, MemberRecord, Records
 from kvstore.placement import coordinator as coordination
 from kvstore.placement.coordinator import Coordinator
-from kvstore.placement.service import PlacementOffice
+from kvstore.placement.service import PlacementService
 from kvstore.replica.environment import Environment, NodeAddress
 
 ALIVE, _, DEAD, LEFT = MemberState
@@ -105,7 +105,7 @@ class World:
     meta: ShardDescriptor | None = None
     leads: bool = False
     records: Records = field(default_factory=lambda: Records([], {}))
-    office: FakeOffice = field(default_factory=FakeOffice)
+    placement_service: FakeOffice = field(default_factory=FakeOffice)
     actions: FakeActions = field(default_factory=FakeActions)
     peers: list[dict[str, str]] = field(default_factory=list)
     refused: list[BaseException] = field(default_factory=list)
@@ -113,7 +113,7 @@ class World:
     def __post_init__(self) -> None:
         self.monkeypatch.setattr(coordination, "ROUND_SECONDS", 0.001)
         self.monkeypatch.setattr(member_records, "read_records", lambda _: self.records)
-        self.neighbours = Neighbours(A, linger_ms=1_000)
+        self.neighbours = PeerSet(A, linger_ms=1_000)
         replicas: dict[int, Any] = {}
         if self.meta is not None:
             self.state = SimpleNamespace(descriptor=self.meta, revision=0)
@@ -139,7 +139,7 @@ class World:
             cast(Environment, environment),
             self.actions,
             gossip=gossip,
-            office=cast(PlacementOffice, self.office),
+            placement_service=cast(PlacementService, self.placement_service),
             set_peers=self.peers.append,
             on_refused=self.refused.append,
         )
@@ -250,5 +250,5 @@ async def test_the_office_hears_of_every_round(monkeypatch: pytest.MonkeyPatch) 
         await world.rounds()
         world.bind("ab")
         await world.rounds()
-    assert len(world.office.rounds) > 2
-    assert world.office.rounds[-1] is world.records
+    assert len(world.placement_service.rounds) > 2
+    assert world.placement_service.rounds[-1] is world.records

@@ -15,7 +15,7 @@ import pytest
 from kvstore.base.errors import Conflict, Invalid, NotFound, Unavailable
 from kvstore.base.operations import Put
 from kvstore.base.shards import Replica, ReplicaRole, ShardDescriptor
-from kvstore.meta.desired_state import Wishes
+from kvstore.meta.desired_state import DesiredState
 from kvstore.meta.members import MemberRecord
 from kvstore.meta.settings import Thresholds
 from kvstore.placement.driver import DECIDING_MAX, SILENT_SECONDS, TURN_SECONDS, WARM_UP_SECONDS, PlacementDriver
@@ -100,7 +100,7 @@ class Office:
         self.removed: list[str] = []
         self.silence = 0.0  # of those that are dead, when first looked at
         self.mute = ""  # nodes that are alive, and whose reports do not arrive
-        self.wishes = Wishes()
+        self.desired = DesiredState()
         self.now = 100.0
         self.driver = PlacementDriver(leaders, now=self.now)
 
@@ -116,7 +116,7 @@ class Office:
             self.now,
             members=members,
             removed=self.removed,
-            wishes=self.wishes,
+            desired=self.desired,
             down=lambda node: self.silence if node in self.dead else None,
         )
         for _ in range(5):
@@ -131,8 +131,8 @@ class Office:
 async def offices() -> AsyncIterator[list[Office]]:
     made: list[Office] = []
     yield made
-    for office in made:
-        await office.driver.close()
+    for placement_service in made:
+        await placement_service.driver.close()
     assert not [task for task in asyncio.all_tasks() if task.get_name().startswith("operator-")]
 
 
@@ -142,118 +142,118 @@ def office_of(offices: list[Office], shards: list[str], nodes: str) -> Office:
 
 
 async def test_it_decides_nothing_before_all_have_reported(offices: list[Office]) -> None:
-    office = office_of(offices, ["abc"] * 4, "abcd")
-    driver = office.driver
-    assert driver.hear(office.leaders.report("a", full=False))  # who are you? tell all
-    driver.hear(office.leaders.report("a"))
+    placement_service = office_of(offices, ["abc"] * 4, "abcd")
+    driver = placement_service.driver
+    assert driver.hear(placement_service.leaders.report("a", full=False))  # who are you? tell all
+    driver.hear(placement_service.leaders.report("a"))
     for _ in range(3):
-        await office.second(reports=False)
-    assert office.leaders.asked == []
+        await placement_service.second(reports=False)
+    assert placement_service.leaders.asked == []
     for node in "bcd":
-        driver.hear(office.leaders.report(node))
-    await office.second(reports=False)
-    assert office.leaders.asked != []
+        driver.hear(placement_service.leaders.report(node))
+    await placement_service.second(reports=False)
+    assert placement_service.leaders.asked != []
 
 
 async def test_it_does_not_wait_for_ever_for_one_that_is_alive_and_silent(offices: list[Office]) -> None:
-    office = office_of(offices, ["abc"] * 4, "abcd")
+    placement_service = office_of(offices, ["abc"] * 4, "abcd")
     for node in "abc":
-        office.driver.hear(office.leaders.report(node))
-    await office.second(reports=False)
-    assert office.leaders.asked == []
-    office.now += WARM_UP_SECONDS
-    await office.second(reports=False)
-    assert office.leaders.asked != []
+        placement_service.driver.hear(placement_service.leaders.report(node))
+    await placement_service.second(reports=False)
+    assert placement_service.leaders.asked == []
+    placement_service.now += WARM_UP_SECONDS
+    await placement_service.second(reports=False)
+    assert placement_service.leaders.asked != []
 
 
 async def test_one_that_is_alive_and_silent_gets_nothing(offices: list[Office]) -> None:
     """Its reports are refused, say, since its clock is off. Nobody knows what it leads: it seems to be nothing, and it
     would get one leadership after the other, none of which would be seen again."""
-    office = office_of(offices, ["abc"] * 9, "abcd")
-    office.mute = "cd"
-    await office.seconds(int(WARM_UP_SECONDS) + 5)
-    assert set(office.leaders.asked) == {">b"}
-    progress = office.driver.drain_progress("d")
+    placement_service = office_of(offices, ["abc"] * 9, "abcd")
+    placement_service.mute = "cd"
+    await placement_service.seconds(int(WARM_UP_SECONDS) + 5)
+    assert set(placement_service.leaders.asked) == {">b"}
+    progress = placement_service.driver.drain_progress("d")
     assert (progress["unheard"], progress["done"]) == (["c", "d"], False)
-    office.mute = ""
-    await office.seconds(5)
-    assert {">c", "+d"} <= set(office.leaders.asked)
-    office.mute = "b"
-    await office.seconds(int(SILENT_SECONDS) + 1)
-    office.leaders.asked.clear()
-    for number, shard in office.leaders.shards.items():
-        office.leaders.shards[number] = msgspec.structs.replace(shard, leader="a", term=9)
-    await office.seconds(5)
-    assert ">c" in office.leaders.asked
-    assert ">b" not in office.leaders.asked
+    placement_service.mute = ""
+    await placement_service.seconds(5)
+    assert {">c", "+d"} <= set(placement_service.leaders.asked)
+    placement_service.mute = "b"
+    await placement_service.seconds(int(SILENT_SECONDS) + 1)
+    placement_service.leaders.asked.clear()
+    for number, shard in placement_service.leaders.shards.items():
+        placement_service.leaders.shards[number] = msgspec.structs.replace(shard, leader="a", term=9)
+    await placement_service.seconds(5)
+    assert ">c" in placement_service.leaders.asked
+    assert ">b" not in placement_service.leaders.asked
 
 
 @pytest.mark.parametrize("silent", [False, True])
 async def test_a_lost_node_is_replaced(offices: list[Office], silent: bool) -> None:
     """Whether the leaders' answers arrive or only their reports do."""
-    office = office_of(offices, ["abc", "bca"], "abcd")
-    office.wishes = Wishes(thresholds=Thresholds(dead_after_seconds=20, rebalance=False))
-    office.leaders.silent = silent
-    await office.seconds(2)
-    office.dead.add("c")
-    await office.seconds(10)
-    assert office.leaders.asked == []
-    await office.seconds(20)
-    for shard in office.leaders.shards.values():
+    placement_service = office_of(offices, ["abc", "bca"], "abcd")
+    placement_service.desired = DesiredState(thresholds=Thresholds(dead_after_seconds=20, rebalance=False))
+    placement_service.leaders.silent = silent
+    await placement_service.seconds(2)
+    placement_service.dead.add("c")
+    await placement_service.seconds(10)
+    assert placement_service.leaders.asked == []
+    await placement_service.seconds(20)
+    for shard in placement_service.leaders.shards.values():
         assert {place.node for place in shard.descriptor.replicas} == set("abd")
         assert all(place.role == ReplicaRole.VOTER for place in shard.descriptor.replicas)
-    assert sorted(office.leaders.asked) == ["+d", "+d", "^d-c", "^d-c"]
-    assert {row["state"] for row in office.driver.describe()} == {"done"}
-    assert office.driver.describe()[0]["reason"] == "c is down for too long"
+    assert sorted(placement_service.leaders.asked) == ["+d", "+d", "^d-c", "^d-c"]
+    assert {row["state"] for row in placement_service.driver.describe()} == {"done"}
+    assert placement_service.driver.describe()[0]["reason"] == "c is down for too long"
 
 
 async def test_a_lost_node_may_be_given_up_unless_a_shard_needs_it_back(offices: list[Office]) -> None:
-    office = office_of(offices, ["abc", "abd"], "abcd")
-    office.wishes = Wishes(thresholds=Thresholds(dead_after_seconds=20, rebalance=False))
-    await office.seconds(2)
-    office.dead |= {"c", "d"}
-    await office.seconds(10)
-    assert not office.driver.may_give_up("c"), "it is only down"
-    await office.seconds(20)
-    assert office.driver.may_give_up("c")
-    office.dead.add("b")
-    await office.second()
-    assert not office.driver.may_give_up("c"), "its disk may be all that is left of a majority"
+    placement_service = office_of(offices, ["abc", "abd"], "abcd")
+    placement_service.desired = DesiredState(thresholds=Thresholds(dead_after_seconds=20, rebalance=False))
+    await placement_service.seconds(2)
+    placement_service.dead |= {"c", "d"}
+    await placement_service.seconds(10)
+    assert not placement_service.driver.may_give_up("c"), "it is only down"
+    await placement_service.seconds(20)
+    assert placement_service.driver.may_give_up("c")
+    placement_service.dead.add("b")
+    await placement_service.second()
+    assert not placement_service.driver.may_give_up("c"), "its disk may be all that is left of a majority"
 
 
 async def test_a_drain_shows_how_far_it_is(offices: list[Office]) -> None:
-    office = office_of(offices, ["abc"] * 4, "abcd")
-    office.wishes = Wishes(draining={"a": "a"}, thresholds=Thresholds(rebalance=False))
-    await office.second()
-    progress = office.driver.drain_progress("a")
+    placement_service = office_of(offices, ["abc"] * 4, "abcd")
+    placement_service.desired = DesiredState(draining={"a": "a"}, thresholds=Thresholds(rebalance=False))
+    await placement_service.second()
+    progress = placement_service.driver.drain_progress("a")
     assert (progress["replicas"], progress["done"], progress["draining"]) == (4, False, True)
-    await office.seconds(12)
-    progress = office.driver.drain_progress("a")
+    await placement_service.seconds(12)
+    progress = placement_service.driver.drain_progress("a")
     assert (progress["replicas"], progress["leaders"], progress["done"]) == (0, 0, True)
-    assert all(shard.leader != "a" for shard in office.leaders.shards.values())
+    assert all(shard.leader != "a" for shard in placement_service.leaders.shards.values())
 
 
 async def test_a_drain_tells_how_long_it_takes(offices: list[Office]) -> None:
-    office = office_of(offices, ["bca"] * 40, "abcd")
-    office.wishes = Wishes(draining={"a": "a"}, thresholds=Thresholds(rebalance=False))
-    await office.second()
-    began, before = office.now, office.driver.drain_progress("a")
+    placement_service = office_of(offices, ["bca"] * 40, "abcd")
+    placement_service.desired = DesiredState(draining={"a": "a"}, thresholds=Thresholds(rebalance=False))
+    await placement_service.second()
+    began, before = placement_service.now, placement_service.driver.drain_progress("a")
     assert (before["replicas"], before["seconds_left"]) == (40, None)
-    await office.seconds(3)
-    progress = office.driver.drain_progress("a")
+    await placement_service.seconds(3)
+    progress = placement_service.driver.drain_progress("a")
     left = progress["replicas"]
     assert 0 < left < 40
-    assert progress["seconds_left"] == round(left * (office.now - began) / (40 - left), 1)
-    await office.seconds(60)
-    progress = office.driver.drain_progress("a")
+    assert progress["seconds_left"] == round(left * (placement_service.now - began) / (40 - left), 1)
+    await placement_service.seconds(60)
+    progress = placement_service.driver.drain_progress("a")
     assert (progress["replicas"], progress["seconds_left"]) == (0, 0.0)
 
 
 async def test_a_drain_that_nobody_can_take_over_says_why(offices: list[Office]) -> None:
-    office = office_of(offices, ["abc"], "abc")
-    office.wishes = Wishes(draining={"c": "c"})
-    await office.seconds(3)
-    progress = office.driver.drain_progress("c")
+    placement_service = office_of(offices, ["abc"], "abc")
+    placement_service.desired = DesiredState(draining={"c": "c"})
+    await placement_service.seconds(3)
+    progress = placement_service.driver.drain_progress("c")
     assert progress["blocked"] == [
         {"shard": 2, "reason": "no node can take its replica: every node has a replica already"}
     ]
@@ -266,32 +266,32 @@ async def test_a_node_with_the_rest_of_a_shard_without_a_leader_is_not_called_em
 ) -> None:
     """Its other nodes were lost before this driver began, so no leader has ever told it of the shard. Who takes the
     node's disk away then, takes the last of the data."""
-    office = office_of(offices, ["abc"], "abcd")
-    office.wishes = Wishes(draining={"c": "c"}, thresholds=Thresholds(dead_after_seconds=1))
-    await office.second()
-    office.dead.update(dead)
-    left = msgspec.structs.replace(office.leaders.report("b" if dead else "c"), leaderless=(2, 7))
+    placement_service = office_of(offices, ["abc"], "abcd")
+    placement_service.desired = DesiredState(draining={"c": "c"}, thresholds=Thresholds(dead_after_seconds=1))
+    await placement_service.second()
+    placement_service.dead.update(dead)
+    left = msgspec.structs.replace(placement_service.leaders.report("b" if dead else "c"), leaderless=(2, 7))
     for _ in range(9):
-        await office.second()
-        office.driver.hear(left)
-    progress = office.driver.drain_progress("c")
-    assert not any(place.node == "c" for place in office.leaders.shards[2].descriptor.replicas)
+        await placement_service.second()
+        placement_service.driver.hear(left)
+    progress = placement_service.driver.drain_progress("c")
+    assert not any(place.node == "c" for place in placement_service.leaders.shards[2].descriptor.replicas)
     assert (progress["replicas"], progress["done"], progress["seconds_left"]) == (1, False, None)
     assert [row["shard"] for row in progress["blocked"]] == [7]
-    office.driver.hear(msgspec.structs.replace(left, leaderless=()))
-    assert office.driver.drain_progress("c")["done"]
+    placement_service.driver.hear(msgspec.structs.replace(left, leaderless=()))
+    assert placement_service.driver.drain_progress("c")["done"]
 
 
 async def test_refusals_are_tried_again_and_shown(offices: list[Office]) -> None:
-    office = office_of(offices, ["ab"], "abc")
-    office.leaders.refuse = Unavailable("no quorum")
-    await office.seconds(3)
-    (row,) = office.driver.describe()
+    placement_service = office_of(offices, ["ab"], "abc")
+    placement_service.leaders.refuse = Unavailable("no quorum")
+    await placement_service.seconds(3)
+    (row,) = placement_service.driver.describe()
     assert (row["state"], row["error"], row["steps"][0]["done"]) == ("running", "no quorum", False)
-    office.leaders.refuse = None
+    placement_service.leaders.refuse = None
     await asyncio.sleep(0.6)  # the pause between attempts
-    await office.seconds(3)
-    (row,) = office.driver.describe()
+    await placement_service.seconds(3)
+    (row,) = placement_service.driver.describe()
     assert (row["state"], row["error"]) == ("done", "")
 
 
@@ -300,91 +300,95 @@ async def test_a_step_is_not_asked_for_again_on_other_replicas(
 ) -> None:
     """Somebody removes a voter while a swap of another one waits: both together would leave two."""
     monkeypatch.setattr("kvstore.placement.driver.RETRY_SECONDS", 0.001)
-    office = office_of(offices, ["abc"], "abcd")
-    office.wishes = Wishes(draining={"c": "c"})
-    await office.second()
-    office.leaders.refuse = Unavailable("not yet")
-    await office.second()
-    office.leaders.refuse = None
-    shard = office.leaders.shards[2]
+    placement_service = office_of(offices, ["abc"], "abcd")
+    placement_service.desired = DesiredState(draining={"c": "c"})
+    await placement_service.second()
+    placement_service.leaders.refuse = Unavailable("not yet")
+    await placement_service.second()
+    placement_service.leaders.refuse = None
+    shard = placement_service.leaders.shards[2]
     replicas = tuple(one for one in shard.descriptor.replicas if one.node != "b")
     descriptor = msgspec.structs.replace(shard.descriptor, conf=shard.descriptor.conf + 1, replicas=replicas)
-    office.leaders.shards[2] = msgspec.structs.replace(shard, descriptor=descriptor)
-    office.leaders.asked.clear()
-    office.driver.hear(office.leaders.report("a", full=False))
+    placement_service.leaders.shards[2] = msgspec.structs.replace(shard, descriptor=descriptor)
+    placement_service.leaders.asked.clear()
+    placement_service.driver.hear(placement_service.leaders.report("a", full=False))
     await asyncio.sleep(TURN_SECONDS / 2)
-    assert office.leaders.asked == []
-    await office.second()
-    assert office.driver.describe()[-1]["state"] == "failed"
+    assert placement_service.leaders.asked == []
+    await placement_service.second()
+    assert placement_service.driver.describe()[-1]["state"] == "failed"
 
 
 async def test_what_cannot_be_done_ends_at_once(offices: list[Office]) -> None:
-    office = office_of(offices, ["abc"], "abc")
-    large = msgspec.structs.replace(office.leaders.shards[2], data_bytes=99 << 20)
-    office.leaders.shards[2] = large
-    await office.seconds(5)
-    (row,) = office.driver.describe()
+    placement_service = office_of(offices, ["abc"], "abc")
+    large = msgspec.structs.replace(placement_service.leaders.shards[2], data_bytes=99 << 20)
+    placement_service.leaders.shards[2] = large
+    await placement_service.seconds(5)
+    (row,) = placement_service.driver.describe()
     assert (row["kind"], row["state"], row["error"]) == ("split", "failed", "there is no key to split at")
-    assert office.leaders.asked == ["/2"]  # and it rests
+    assert placement_service.leaders.asked == ["/2"]  # and it rests
 
 
 async def test_a_load_that_no_cut_divides_is_looked_at_again_after_minutes(offices: list[Office]) -> None:
     """And not each second: that would be a walk through the shard's keys, and a row in the history, each time."""
-    office = office_of(offices, ["abc"], "abc")
-    busy = msgspec.structs.replace(office.leaders.shards[2], reads=Thresholds().split_load)
-    office.leaders.shards[2] = busy
-    await office.seconds(int(UNEVEN_SECONDS))
-    (row,) = office.driver.describe()
+    placement_service = office_of(offices, ["abc"], "abc")
+    busy = msgspec.structs.replace(placement_service.leaders.shards[2], reads=Thresholds().split_load)
+    placement_service.leaders.shards[2] = busy
+    await placement_service.seconds(int(UNEVEN_SECONDS))
+    (row,) = placement_service.driver.describe()
     assert (row["kind"], row["state"], row["error"]) == ("split by load", "failed", "there is no key to split at")
-    assert office.leaders.asked == ["/2 by load"]
-    await office.seconds(3)
-    assert office.leaders.asked == ["/2 by load"] * 2
-    office.leaders.shards[2] = msgspec.structs.replace(busy, data_bytes=99 << 20)
-    await office.seconds(60)
-    assert office.leaders.asked == ["/2 by load"] * 2 + ["/2"], "its size is another matter"
+    assert placement_service.leaders.asked == ["/2 by load"]
+    await placement_service.seconds(3)
+    assert placement_service.leaders.asked == ["/2 by load"] * 2
+    placement_service.leaders.shards[2] = msgspec.structs.replace(busy, data_bytes=99 << 20)
+    await placement_service.seconds(60)
+    assert placement_service.leaders.asked == ["/2 by load"] * 2 + ["/2"], "its size is another matter"
 
 
 async def test_a_refusal_that_comes_when_the_shard_is_over_harms_nobody(offices: list[Office]) -> None:
     """Another shard has taken it in, as was asked for, and the answer to a second request is that it can't be done."""
-    office = office_of(offices, ["abc"], "abc")
-    large = office.leaders.shards[2] = msgspec.structs.replace(office.leaders.shards[2], data_bytes=99 << 20)
+    placement_service = office_of(offices, ["abc"], "abc")
+    large = placement_service.leaders.shards[2] = msgspec.structs.replace(
+        placement_service.leaders.shards[2], data_bytes=99 << 20
+    )
     answer = asyncio.Event()
-    refuse = office.leaders.split
+    refuse = placement_service.leaders.split
 
     async def split(shard: int, version: int, *, by_load: bool) -> ShardReport | None:
         await answer.wait()
         return await refuse(shard, version, by_load=by_load)
 
-    office.leaders.split = split  # type: ignore[method-assign]
-    await office.second()
+    placement_service.leaders.split = split  # type: ignore[method-assign]
+    await placement_service.second()
     whole = msgspec.structs.replace(large.descriptor, id=9, version=2, start=b"1")
-    office.driver.hear(
+    placement_service.driver.hear(
         NodeReport("a", False, 1 << 40, 0, (msgspec.structs.replace(large, descriptor=whole, data_bytes=0),))
     )
-    assert list(office.driver.view.shards) == [9]
+    assert list(placement_service.driver.view.shards) == [9]
     answer.set()
     await asyncio.sleep(0.01)
-    del office.leaders.shards[2]
-    await office.second()
-    (row,) = office.driver.describe()
+    del placement_service.leaders.shards[2]
+    await placement_service.second()
+    (row,) = placement_service.driver.describe()
     assert row["state"] == "cancelled"
 
 
 async def test_a_broken_invariant_is_told_and_not_only_logged(offices: list[Office]) -> None:
-    office = office_of(offices, ["ab"], "abc")
-    office.leaders.refuse = AssertionError("impossible")  # type: ignore[assignment]
-    await office.second()
+    placement_service = office_of(offices, ["ab"], "abc")
+    placement_service.leaders.refuse = AssertionError("impossible")  # type: ignore[assignment]
+    await placement_service.second()
     with pytest.raises(AssertionError, match="impossible"):
-        await office.second()
+        await placement_service.second()
 
 
 async def test_deciding_leaves_the_loop_most_of_its_time(
     offices: list[Office], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With thousands of shards it takes long, and each report of a step that is done would bring the next time."""
-    office = office_of(offices, ["abc"], "abc")
+    placement_service = office_of(offices, ["abc"], "abc")
     seconds = [0.0]
-    office.driver = PlacementDriver(office.leaders, now=office.now, clock=lambda: seconds[0])
+    placement_service.driver = PlacementDriver(
+        placement_service.leaders, now=placement_service.now, clock=lambda: seconds[0]
+    )
     decided: list[float] = []
 
     def decide() -> list[Operator]:
@@ -392,40 +396,42 @@ async def test_deciding_leaves_the_loop_most_of_its_time(
         seconds[0] += 0.1
         return []
 
-    monkeypatch.setattr(office.driver.board, "decide", decide)
+    monkeypatch.setattr(placement_service.driver.controller, "decide", decide)
     while seconds[0] < 10.0:
-        await office.second()
+        await placement_service.second()
         seconds[0] += 0.01
     assert 0.1 * len(decided) == pytest.approx(10.0 * DECIDING_MAX, rel=0.1)
 
 
 async def test_a_node_whose_disk_is_full_gets_nothing(offices: list[Office]) -> None:
-    office = office_of(offices, ["ab"], "abc")
-    office.leaders.full.add("c")
-    await office.seconds(5)
-    assert office.leaders.asked == []
-    office.leaders.full.clear()
-    await office.seconds(3)
-    assert office.leaders.asked[0] == "+c"
+    placement_service = office_of(offices, ["ab"], "abc")
+    placement_service.leaders.full.add("c")
+    await placement_service.seconds(5)
+    assert placement_service.leaders.asked == []
+    placement_service.leaders.full.clear()
+    await placement_service.seconds(3)
+    assert placement_service.leaders.asked[0] == "+c"
 
 
 async def test_cancelling(offices: list[Office]) -> None:
-    office = office_of(offices, ["ab"], "abc")
-    office.leaders.refuse = Unavailable("not yet")
-    await office.seconds(2)
-    (row,) = office.driver.describe()
-    assert office.driver.cancel(row["id"])["state"] == "cancelled"
+    placement_service = office_of(offices, ["ab"], "abc")
+    placement_service.leaders.refuse = Unavailable("not yet")
+    await placement_service.seconds(2)
+    (row,) = placement_service.driver.describe()
+    assert placement_service.driver.cancel(row["id"])["state"] == "cancelled"
     with pytest.raises(NotFound):
-        office.driver.cancel(row["id"])
-    assert not office.driver.view.running
+        placement_service.driver.cancel(row["id"])
+    assert not placement_service.driver.view.running
 
 
 async def test_old_reports_change_nothing(offices: list[Office]) -> None:
-    office = office_of(offices, ["abc"], "abc")
-    old = office.leaders.report("a")
-    office.leaders.shards[2] = msgspec.structs.replace(office.leaders.shards[2], leader="b", term=5)
-    await office.seconds(2)
-    driver = office.driver
+    placement_service = office_of(offices, ["abc"], "abc")
+    old = placement_service.leaders.report("a")
+    placement_service.leaders.shards[2] = msgspec.structs.replace(
+        placement_service.leaders.shards[2], leader="b", term=5
+    )
+    await placement_service.seconds(2)
+    driver = placement_service.driver
     driver.hear(old)
     assert driver.view.shards[2].leader == "b"
     driver.hear(NodeReport("a", False, 1, 1, (), ((2, 1),)))  # a gave up what b leads
@@ -438,44 +444,44 @@ async def test_old_reports_change_nothing(offices: list[Office]) -> None:
 
 async def test_a_new_driver_takes_over_for_how_long_a_node_is_down(offices: list[Office]) -> None:
     """By what gossip believes, and not from when it itself has looked first."""
-    office = office_of(offices, ["abc"], "abcd")
-    office.wishes = Wishes(thresholds=Thresholds(dead_after_seconds=60, rebalance=False))
-    office.dead.add("c")
-    office.silence = 50.0
-    await office.seconds(8)
-    assert office.leaders.asked == []
-    await office.seconds(6)
-    assert office.leaders.asked[0] == "+d"
+    placement_service = office_of(offices, ["abc"], "abcd")
+    placement_service.desired = DesiredState(thresholds=Thresholds(dead_after_seconds=60, rebalance=False))
+    placement_service.dead.add("c")
+    placement_service.silence = 50.0
+    await placement_service.seconds(8)
+    assert placement_service.leaders.asked == []
+    await placement_service.seconds(6)
+    assert placement_service.leaders.asked[0] == "+d"
 
 
 async def test_the_next_driver_finishes_what_the_last_one_began(offices: list[Office]) -> None:
     leaders = Leaders("abc")
     first = Office(leaders, "abcd")
-    first.wishes = Wishes(draining={"c": "c"}, thresholds=Thresholds(rebalance=False))
+    first.desired = DesiredState(draining={"c": "c"}, thresholds=Thresholds(rebalance=False))
     await first.second()
     assert leaders.asked == ["+d"]
     await first.driver.close()  # its node dies; the learner is there
     second = Office(leaders, "abcd")
     offices.append(second)
-    second.wishes = first.wishes
+    second.desired = first.desired
     await second.seconds(8)
     assert {place.node for place in leaders.shards[2].descriptor.replicas} == set("abd")
 
 
 async def test_a_replica_is_taken_off_on_request(offices: list[Office]) -> None:
-    office = office_of(offices, ["abc", "abcd", "ab"], "abcde")
-    office.wishes = Wishes(thresholds=Thresholds(rebalance=False))
-    driver = office.driver
+    placement_service = office_of(offices, ["abc", "abcd", "ab"], "abcde")
+    placement_service.desired = DesiredState(thresholds=Thresholds(rebalance=False))
+    driver = placement_service.driver
     with pytest.raises(Unavailable, match="has just begun"):
         driver.take_off(2, "a", 0)
-    await office.second()
+    await placement_service.second()
     operator, _ = driver.take_off(2, "b", 0)
     assert operator > 0
     assert driver.take_off(2, "b", operator) == (operator, None)  # asked again, whoever asks
     with pytest.raises(Unavailable, match=f"operator {operator} .* is at shard 2"):
         driver.take_off(2, "c", 0)
-    await office.seconds(4)
-    descriptor = office.leaders.shards[2].descriptor
+    await placement_service.seconds(4)
+    descriptor = placement_service.leaders.shards[2].descriptor
     assert driver.take_off(2, "b", operator) == (0, descriptor.conf)
     places = descriptor.replicas
     assert len(places) == 3
@@ -483,26 +489,26 @@ async def test_a_replica_is_taken_off_on_request(offices: list[Office]) -> None:
 
 
 async def test_an_unrelated_operator_does_not_count_as_removing_a_replica(offices: list[Office]) -> None:
-    office = office_of(offices, ["abc"], "abcd")
-    await office.second()
-    assert office.driver.take_off(2, "b", 0)[0] > 0
-    assert office.driver.take_off(2, "unknown", 0)[0] == 0
+    placement_service = office_of(offices, ["abc"], "abcd")
+    await placement_service.second()
+    assert placement_service.driver.take_off(2, "b", 0)[0] > 0
+    assert placement_service.driver.take_off(2, "unknown", 0)[0] == 0
 
 
 async def test_a_replica_can_just_go(offices: list[Office]) -> None:
     """Where more are there than are wanted, and where no other node could take it."""
-    office = office_of(offices, ["abc"], "abc")
-    await office.second()
-    assert office.driver.take_off(2, "a", 0) == (0, 1), "on this membership"
-    assert office.driver.take_off(2, "e", 0) == (0, 1)
-    assert office.driver.take_off(77, "a", 0) == (0, None)
+    placement_service = office_of(offices, ["abc"], "abc")
+    await placement_service.second()
+    assert placement_service.driver.take_off(2, "a", 0) == (0, 1), "on this membership"
+    assert placement_service.driver.take_off(2, "e", 0) == (0, 1)
+    assert placement_service.driver.take_off(77, "a", 0) == (0, None)
 
 
 async def test_who_wants_a_replica_gone_hears_that_the_operator_failed(offices: list[Office]) -> None:
-    office = office_of(offices, ["abc"], "abcd")
-    await office.second()
-    office.leaders.refuse = Invalid("no")
-    operator, _ = office.driver.take_off(2, "a", 0)
-    await office.second()
+    placement_service = office_of(offices, ["abc"], "abcd")
+    await placement_service.second()
+    placement_service.leaders.refuse = Invalid("no")
+    operator, _ = placement_service.driver.take_off(2, "a", 0)
+    await placement_service.second()
     with pytest.raises(Unavailable, match=f"operator {operator} has not done it: no"):
-        office.driver.take_off(2, "a", operator)
+        placement_service.driver.take_off(2, "a", operator)

@@ -17,7 +17,7 @@ from kvstore.base.errors import KVError, NotFound, Unavailable
 from kvstore.base.ids import META_SHARD
 from kvstore.base.operations import Found, Put
 from kvstore.base.stream import Results
-from kvstore.meta.desired_state import Wishes
+from kvstore.meta.desired_state import DesiredState
 from kvstore.meta.members import MemberRecord
 from kvstore.meta.settings import Thresholds
 from kvstore.placement.driver import PlacementDriver
@@ -37,11 +37,11 @@ class Cluster:
 
     def __init__(self, world: World) -> None:
         self.world = world
-        self.wishes = Wishes(thresholds=RULES)
+        self.desired = DesiredState(thresholds=RULES)
         self.removed: list[str] = []
         self.reporters: dict[str, Reporter] = {}
         self.driver: PlacementDriver | None = None
-        self.office: tuple[str, int] = ("", 0)  # node and term
+        self.placement_service: tuple[str, int] = ("", 0)  # node and term
         self.offices = 0
         self.acknowledged: dict[tuple[int, bytes], bytes] = {}
         self.writing = True
@@ -114,7 +114,7 @@ class Cluster:
                     loop.time(),
                     members=[one for one in members if one.node not in self.removed],
                     removed=self.removed,
-                    wishes=self.wishes,
+                    desired=self.desired,
                     down=lambda node: None if self.is_running(node) else 0.0,
                 )
             await asyncio.sleep(ROUND_SECONDS)
@@ -125,14 +125,14 @@ class Cluster:
     async def _take_office(self, now: float) -> None:
         try:
             node, replica = self.led(META_SHARD)
-            office = node.name, replica.raw.term
+            placement_service = node.name, replica.raw.term
         except Unavailable:
-            office = ("", 0)
-        if office != self.office:
+            placement_service = ("", 0)
+        if placement_service != self.placement_service:
             if self.driver is not None:
                 await self.driver.close()
-            self.office = office
-            self.driver = PlacementDriver(self, now=now) if office[1] else None
+            self.placement_service = placement_service
+            self.driver = PlacementDriver(self, now=now) if placement_service[1] else None
             self.offices += 1
 
     def _report(self, node: SimNode, now: float) -> None:
@@ -227,7 +227,7 @@ async def test_a_node_that_joins_gets_its_share() -> None:
 
         def balanced() -> bool:
             replicas, leaders = cluster.spread()
-            if cluster.driver is None or cluster.driver.board.running:
+            if cluster.driver is None or cluster.driver.controller.running:
                 return False
             spread = max(leaders.values()) - min(leaders[node] for node in "abcd")
             return sum(replicas.values()) == 3 * len(SHARDS) and min(replicas[n] for n in "abcd") >= 5 and spread <= 1
@@ -242,7 +242,7 @@ async def test_a_node_that_joins_gets_its_share() -> None:
 @simulated
 async def test_a_drained_node_is_empty_and_a_dead_one_replaced() -> None:
     async with World(nodes=3, spare=2, more=MORE) as world, running(world) as cluster:
-        cluster.wishes = Wishes(thresholds=RULES, draining={"a": world.nodes["a"].node})
+        cluster.desired = DesiredState(thresholds=RULES, draining={"a": world.nodes["a"].node})
 
         def empty() -> bool:
             settled = [cluster.voters(shard) for shard in (META_SHARD, *SHARDS)]
@@ -270,7 +270,7 @@ def test_the_driver_dies_in_the_middle_again_and_again(seed: int) -> None:
     async def run() -> None:
         async with World(nodes=3, spare=2, more=MORE, seed=seed) as world, running(world) as cluster:
             await asyncio.sleep(1.0)
-            cluster.wishes = Wishes(thresholds=RULES, draining={"c": world.nodes["c"].node})
+            cluster.desired = DesiredState(thresholds=RULES, draining={"c": world.nodes["c"].node})
             for _ in range(3):
                 await asyncio.sleep(world.rng.uniform(0.2, 3.0))
                 with contextlib.suppress(Unavailable):
@@ -315,5 +315,5 @@ async def test_a_newcomer_that_the_leader_cannot_reach_gives_way() -> None:
         await world.until(lambda: len(cluster.voters(SHARD)) == 3)
         near = [world.nodes[name].node for name in "abc"]
         world.network.partition(near, [world.nodes["d"].node])
-        cluster.wishes = Wishes(thresholds=RULES, draining={"c": world.nodes["c"].node})
+        cluster.desired = DesiredState(thresholds=RULES, draining={"c": world.nodes["c"].node})
         await world.until(lambda: cluster.voters(SHARD) == set("abe"), seconds=300)

@@ -52,7 +52,7 @@ async def test_the_next_driver_tells_of_its_predecessors_operators() -> None:
     leaders = Leaders("abc", "bca")
     first = Office(leaders, "abcd")
     first.driver = PlacementDriver(leaders, now=first.now, history=read(leaders.records, 1_000_000))
-    first.wishes = type(first.wishes)(draining={"c": "c"})
+    first.desired = type(first.desired)(draining={"c": "c"})
     await first.seconds(8)
     (done, *_) = [row for row in first.driver.describe() if row["state"] == "done"]
     assert len(leaders.records) == len(first.driver.describe())
@@ -132,13 +132,13 @@ def test_records_of_another_version_are_left_out() -> None:
 
 async def test_a_driver_without_a_quorum_goes_on_and_writes_later(monkeypatch: pytest.MonkeyPatch) -> None:
     leaders = Leaders("abc")
-    office = Office(leaders, "abcd")
+    placement_service = Office(leaders, "abcd")
     leaders.deaf = True
-    office.wishes = type(office.wishes)(draining={"c": "c"})
-    await office.seconds(6)
-    assert office.driver.describe()
+    placement_service.desired = type(placement_service.desired)(draining={"c": "c"})
+    await placement_service.seconds(6)
+    assert placement_service.driver.describe()
     assert not leaders.records
     leaders.deaf = False
-    await office.seconds(4)
-    assert len(leaders.records) == len(office.driver.describe())
-    await office.driver.close()
+    await placement_service.seconds(4)
+    assert len(leaders.records) == len(placement_service.driver.describe())
+    await placement_service.driver.close()

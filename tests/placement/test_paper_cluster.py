@@ -54,7 +54,7 @@ def test_balance_never_worsens_the_spread() -> None:
         cluster.add_shard(shard, rng.sample(nodes[:6], 3))
     view = cluster.view
     crowding = {shard.id: view.crowding(shard.voters) for shard in view.shards.values()}
-    while cluster.round() or cluster.board.running:
+    while cluster.round() or cluster.controller.running:
         for shard in view.shards.values():
             if not shard.learners:
                 assert view.crowding(shard.voters) <= crowding[shard.id]

@@ -19,9 +19,9 @@ from kvstore.placement import replica_gc as left_behind
 from kvstore.placement.execution.replica_change import ReplicaChange
 from kvstore.placement.model.ranges import Ranges
 from kvstore.placement.model.view import ShardView
-from kvstore.placement.replica_gc import AGAIN_SECONDS, LEADERLESS_SECONDS, LeftBehind, Orphan, gone
+from kvstore.placement.replica_gc import AGAIN_SECONDS, LEADERLESS_SECONDS, Orphan, ReplicaCollector, gone
 from kvstore.placement.reports import Answer, unpack_node
-from kvstore.placement.service import PlacementOffice
+from kvstore.placement.service import PlacementService
 from tests.placement.test_driver import Leaders
 from tests.placement.test_service import Beliefs, leader_of
 from tests.replica.world import SHARD, SimNode, World, simulated
@@ -80,14 +80,14 @@ class Fake:
     ],
 )  # fmt: skip
 def test_who_is_not_named(replica: Fake) -> None:
-    watch = LeftBehind({7: replica})  # type: ignore[dict-item]
+    watch = ReplicaCollector({7: replica})  # type: ignore[dict-item]
     assert all(watch.look(float(now)) == () for now in range(0, 1_000, 5))
 
 
 @pytest.mark.parametrize("replica", [Fake(failed="broken"), Fake(failed="broken", hears=True, asleep=True)])
 def test_one_that_was_stopped_is_named_and_goes_once_it_was_removed(replica: Fake) -> None:
     """It hears nobody, whatever it heard last: a node kept one that had been replaced elsewhere, and its range."""
-    watch = LeftBehind({7: replica})  # type: ignore[dict-item]
+    watch = ReplicaCollector({7: replica})  # type: ignore[dict-item]
     told = [watch.look(float(now)) for now in range(0, int(LEADERLESS_SECONDS) + 5, 5)]
     assert not any(told[:-1])
     (orphan,) = told[-1]
@@ -98,7 +98,7 @@ def test_one_that_was_stopped_is_named_and_goes_once_it_was_removed(replica: Fak
 
 
 def test_one_without_a_state_is_named_and_goes_where_its_shard_is_led_without_it() -> None:
-    watch = LeftBehind({7: Fake(state=None)})  # type: ignore[dict-item]
+    watch = ReplicaCollector({7: Fake(state=None)})  # type: ignore[dict-item]
     told = [watch.look(float(now)) for now in range(0, int(LEADERLESS_SECONDS) + 5, 5)]
     (orphan,) = told[-1]
     assert orphan == Orphan(7, 3, 0, 0, b"")
@@ -112,7 +112,7 @@ def test_one_without_a_state_is_named_and_goes_where_its_shard_is_led_without_it
 def test_one_that_has_lost_log_records_is_named_soon(replica: Fake, seconds: int) -> None:
     """It never asks for votes, so no member tells it; meanwhile the child of a split that it has lost was not made
     here, and its shard had a replica too few for five minutes."""
-    watch = LeftBehind({7: replica})  # type: ignore[dict-item]
+    watch = ReplicaCollector({7: replica})  # type: ignore[dict-item]
     assert next(now for now in range(0, 1_000, 5) if watch.look(float(now))) == seconds
 
 
@@ -125,7 +125,7 @@ async def test_one_whose_peers_are_gone_is_named_soon() -> None:
         away = world.others(leader)[0]
         world.isolate(away)
         await world.until(lambda: not away.replica.raw.hears_leader)
-        watch = LeftBehind(away.host.core.replicas)
+        watch = ReplicaCollector(away.host.core.replicas)
         away.host.on_removed(leader.node, SHARD, leader.replica.replica_id)
         assert not away.replica.removed
         named = {now: [one.shard for one in watch.look(float(now))] for now in range(0, 20, 5)}
@@ -134,7 +134,7 @@ async def test_one_whose_peers_are_gone_is_named_soon() -> None:
 
 def test_who_is_named_and_when() -> None:
     replica = Fake()
-    watch = LeftBehind({7: replica, 8: Fake(hears=True)})  # type: ignore[dict-item]
+    watch = ReplicaCollector({7: replica, 8: Fake(hears=True)})  # type: ignore[dict-item]
     named = [now for now in range(0, 500, 5) if watch.look(float(now)) == (Orphan(7, 3, 2, 5, b"a"),)]
     assert named == list(range(int(LEADERLESS_SECONDS), 500, int(AGAIN_SECONDS)))
     replica.hears = True
@@ -158,7 +158,7 @@ async def _asks_and_goes(monkeypatch: pytest.MonkeyPatch, *, stopped: bool) -> N
     async with World(flush_interval_ms=500) as world:
         driver_node = await leader_of(world)
         away = next(node for node in world.nodes.values() if node is not driver_node)
-        offices: dict[str, PlacementOffice] = {}
+        offices: dict[str, PlacementService] = {}
 
         class Way:
             """Of reports: over HTTP, which the cut of the peers' connections leaves alone."""
@@ -167,12 +167,14 @@ async def _asks_and_goes(monkeypatch: pytest.MonkeyPatch, *, stopped: bool) -> N
                 return offices[driver_node.name].on_report(unpack_node(report))
 
         for node in world.nodes.values():
-            offices[node.name] = PlacementOffice(
+            offices[node.name] = PlacementService(
                 node.host, node.environment, Leaders("abc"), gossip=Beliefs(world),
                 space=lambda: (50 << 30, 100 << 30), send=Way().send,
             )  # fmt: skip
         await offices[driver_node.name].round(None)
-        tasks = [asyncio.get_running_loop().create_task(office.report()) for office in offices.values()]
+        tasks = [
+            asyncio.get_running_loop().create_task(placement_service.report()) for placement_service in offices.values()
+        ]
         if stopped:
             away.host.core.replicas[SHARD].fail("for a reason that no leader can mend")
             away.host.core.replicas[META_SHARD].fail("the same")
@@ -196,6 +198,6 @@ async def _asks_and_goes(monkeypatch: pytest.MonkeyPatch, *, stopped: bool) -> N
         await offices[driver_node.name].close()
 
 
-def _knows(office: PlacementOffice, away: SimNode) -> bool:
-    known = office.driver.view.shards.get(SHARD)
+def _knows(placement_service: PlacementService, away: SimNode) -> bool:
+    known = placement_service.driver.view.shards.get(SHARD)
     return known is not None and away.node not in known.nodes

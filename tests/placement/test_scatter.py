@@ -109,26 +109,26 @@ def test_it_ends_when_nothing_was_to_be_done_for_a_while() -> None:
 
 async def test_asked_of_the_driver() -> None:
     leaders = Leaders(*["abc"] * 6)
-    office = Office(leaders, "abcdef")
+    placement_service = Office(leaders, "abcdef")
     with pytest.raises(Unavailable):
-        office.driver.scatter([2], None)
-    office.wishes = type(office.wishes)(thresholds=Thresholds(rebalance=False))
-    await office.second()
+        placement_service.driver.scatter([2], None)
+    placement_service.desired = type(placement_service.desired)(thresholds=Thresholds(rebalance=False))
+    await placement_service.second()
     assert leaders.asked == []
     with pytest.raises(NotFound):
-        office.driver.scatter([2, 99], None)
-    answer = office.driver.scatter([], 1)
+        placement_service.driver.scatter([2, 99], None)
+    answer = placement_service.driver.scatter([], 1)
     assert answer["shards"] == [2, 3, 4, 5, 6, 7]
     assert answer["operators"]
     assert {row["kind"] for row in answer["operators"]} == {"scatter"}
-    again = office.driver.scatter([], 1)
+    again = placement_service.driver.scatter([], 1)
     assert [row["id"] for row in again["operators"]] == [row["id"] for row in answer["operators"]]
-    await office.seconds(30)
+    await placement_service.seconds(30)
     voters = Counter(place.node for one in leaders.shards.values() for place in one.descriptor.replicas)
     assert apart(voters, "abcdef") <= 1
     assert apart(Counter(one.leader for one in leaders.shards.values()), "abcdef") <= 1
     for shard in range(2, 2 + SCATTERS_MAX - 1):
-        office.driver.view.scatter((shard, 99))
+        placement_service.driver.view.scatter((shard, 99))
     with pytest.raises(Overloaded):
-        office.driver.scatter([2, 3], None)
-    await office.driver.close()
+        placement_service.driver.scatter([2, 3], None)
+    await placement_service.driver.close()

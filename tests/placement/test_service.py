@@ -18,7 +18,7 @@ from kvstore.gossip.member import MemberState
 from kvstore.meta.members import Member, MemberRecord, Records
 from kvstore.placement.model.view import Health
 from kvstore.placement.reports import Answer, NodeReport, unpack_node
-from kvstore.placement.service import IDS_A_TERM, PlacementOffice
+from kvstore.placement.service import IDS_A_TERM, PlacementService
 from tests.placement.test_driver import Leaders
 from tests.replica.world import SimNode, World, simulated
 
@@ -66,8 +66,8 @@ class Post:
         return Answer(wanted)
 
 
-def office_of(world: World, node: SimNode, post: Post, **fields: Any) -> PlacementOffice:
-    return PlacementOffice(
+def office_of(world: World, node: SimNode, post: Post, **fields: Any) -> PlacementService:
+    return PlacementService(
         node.host,
         node.environment,
         Leaders("abc"),
@@ -94,23 +94,23 @@ async def leader_of(world: World) -> SimNode:
 async def test_it_is_open_where_the_meta_group_is_led_and_closes_with_the_term() -> None:
     async with World() as world:
         leader = await leader_of(world)
-        office = office_of(world, leader, Post())
+        placement_service = office_of(world, leader, Post())
         with pytest.raises(NotLeader):
-            _ = office.driver
-        await office.round(None)
-        driver = office.driver
+            _ = placement_service.driver
+        await placement_service.round(None)
+        driver = placement_service.driver
         replica = leader.host.core.replicas[META_SHARD]
-        assert driver.board._next_id == replica.raw.term * IDS_A_TERM + 1
+        assert driver.controller._next_id == replica.raw.term * IDS_A_TERM + 1
         replica.transfer_away()
         leader.host.mark(replica)
         await world.until(lambda: not replica.is_leader)
         with pytest.raises(NotLeader):
-            office.on_report(NodeReport(leader.node, True, 1, 1, ()))
+            placement_service.on_report(NodeReport(leader.node, True, 1, 1, ()))
         with pytest.raises(NotLeader):
-            office.wishes()
-        await office.round(records_of(world))
-        assert office.counts() == {}
-        await office.close()
+            placement_service.desired()
+        await placement_service.round(records_of(world))
+        assert placement_service.counts() == {}
+        await placement_service.close()
 
 
 @simulated
@@ -118,17 +118,17 @@ async def test_what_it_sees_of_nodes() -> None:
     async with World() as world:
         leader = await leader_of(world)
         gossip = Beliefs(world)
-        office = office_of(world, leader, Post(), gossip=gossip)
+        placement_service = office_of(world, leader, Post(), gossip=gossip)
         gossip.dead["b" * 16] = 70.0
-        await office.round(records_of(world))
-        nodes = office.driver.view.nodes
+        await placement_service.round(records_of(world))
+        nodes = placement_service.driver.view.nodes
         assert {node.name: node.health for node in nodes.values()} == {
             "a": Health.UP,
             "b": Health.DOWN,
             "c": Health.UP,
         }
-        assert office.driver.view.now - nodes["b" * 16].down_since == pytest.approx(30.0)
-        await office.close()
+        assert placement_service.driver.view.now - nodes["b" * 16].down_since == pytest.approx(30.0)
+        await placement_service.close()
 
 
 @simulated
@@ -137,13 +137,13 @@ async def test_reports_leave_each_second_at_once_when_leaders_change_and_in_full
         leader = await leader_of(world)
         follower = world.others(leader)[0]
         post = Post()
-        office = office_of(world, follower, post)
-        task = asyncio.get_running_loop().create_task(office.report())
+        placement_service = office_of(world, follower, post)
+        task = asyncio.get_running_loop().create_task(placement_service.report())
         await asyncio.sleep(5.0)
         assert 4 <= len(post.sent) <= 6
         assert [report.full for report in post.sent[:2]] == [True, False]
         count = len(post.sent)
-        office.wake()
+        placement_service.wake()
         await asyncio.sleep(0.2)
         assert len(post.sent) == count + 1
         post.broken = True

@@ -45,7 +45,7 @@ def _has_unflushed_child(node: SimNode) -> bool:
 
 
 def _has_unflushed_whole(node: SimNode) -> bool:
-    return bool(node.host.lifecycle.absorptions.to_drop())
+    return bool(node.host.lifecycle.merge_apply.to_drop())
 
 
 def _destroys(node: SimNode) -> bool:
@@ -69,10 +69,10 @@ def _outruns_log(node: SimNode) -> bool:
 STEPS: Mapping[str, Callable[[SimNode], bool]] = {
     "split in the log": _awaits_split,
     "split applied": _has_unflushed_child,
-    "split being flushed": lambda node: node.host.flusher.under_way and _has_unflushed_child(node),
+    "split being flushed": lambda node: node.host.flusher.in_flight and _has_unflushed_child(node),
     "frozen for a merge": lambda node: bool(node.host.core.frozen),
     "taken in": _has_unflushed_whole,
-    "merge being flushed": lambda node: node.host.flusher.under_way and _has_unflushed_whole(node),
+    "merge being flushed": lambda node: node.host.flusher.in_flight and _has_unflushed_whole(node),
     "snapshot being installed": lambda node: bool(node.host.snapshots.incoming),
     "snapshot before its log": _outruns_log,
     "being destroyed": _destroys,

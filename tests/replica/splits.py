@@ -14,7 +14,7 @@ from kvstore.base.operations import Mutation, Put, encode
 from kvstore.base.shards import keyspace_range
 from kvstore.base.stream import Mutate, Results
 from kvstore.replica.replica import Replica
-from kvstore.replica.requests import ReshapeRequest
+from kvstore.replica.requests import AdminRequest
 from kvstore.state.command import Split
 from kvstore.transport.protocol import GroupMessage
 from tests.replica.world import SHARD, Answer, SimNode, World
@@ -43,7 +43,7 @@ def split_at(
     assert replica.state is not None
     descriptor = replica.state.descriptor
     command = Split(descriptor.version, descriptor.conf, PREFIX + key, child, left_bytes)
-    request: ReshapeRequest | None = replica.splits.stage(command, timeout_ms=10_000, reply=future.set_result)
+    request: AdminRequest | None = replica.splits.stage(command, timeout_ms=10_000, reply=future.set_result)
     if request is not None:
         node.host.track(request)
         node.host.mark(replica)

@@ -16,7 +16,7 @@ from kvstore.base.errors import Code, Conflict, KVError
 from kvstore.base.operations import Found, Put, encode
 from kvstore.base.stream import Refused, Results
 from kvstore.host import flush
-from kvstore.host.merge_apply import Absorptions
+from kvstore.host.merge_apply import MergeApply
 from kvstore.placement.execution import shard_merge
 from kvstore.placement.execution.replica_change import ReplicaChange
 from kvstore.placement.execution.shard_split import ShardSplit
@@ -318,15 +318,15 @@ async def test_crash_of_all_before_the_whole_is_flushed(monkeypatch: pytest.Monk
 async def test_crash_between_the_flush_and_the_tombstone(monkeypatch: pytest.MonkeyPatch) -> None:
     async with World() as world:
         leader, mergers = await halves(world)
-        bury = Absorptions._bury
-        monkeypatch.setattr(Absorptions, "_bury", lambda *_: None)
+        bury = MergeApply._bury
+        monkeypatch.setattr(MergeApply, "_bury", lambda *_: None)
         await mergers.merge(SHARD, CHILD)
         assert isinstance(await mutate_shard(leader, Put(0, b"x", b"behind"), shard=SHARD, version=3), Results)
         await world.until(lambda: all(CHILD not in node.states.shards() for node in world.nodes.values()))
-        await world.until(lambda: not any(node.host.flusher.under_way for node in world.nodes.values()))
+        await world.until(lambda: not any(node.host.flusher.in_flight for node in world.nodes.values()))
         for node in world.nodes.values():
             await mergers.crash(node)
-        monkeypatch.setattr(Absorptions, "_bury", bury)
+        monkeypatch.setattr(MergeApply, "_bury", bury)
         for node in world.nodes.values():
             assert not node.log.groups()[CHILD].tombstone
             await node.boot()
@@ -433,7 +433,7 @@ async def test_a_source_that_lost_its_log_does_not_keep_the_node_busy() -> None:
         assert source.state is not None
         commit = CommitMerge(2, 1, source.state.descriptor, index=source.raw.last_index + 1, term=source.raw.term)
         core.dirty.clear()
-        assert leader.host.lifecycle.absorptions.hand_over(target, commit, 100) is None
+        assert leader.host.lifecycle.merge_apply.hand_over(target, commit, 100) is None
         assert CHILD not in core.dirty, "each turn would bring on the next"
         mergers.delayed = set()
         await world.until(lambda: is_whole(world))

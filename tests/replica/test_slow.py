@@ -72,7 +72,7 @@ def test_the_parts_of_a_write_add_up(
 ) -> None:
     metrics = Metrics(node="n1", process=False)
     slow = SlowLog(1_000, ClockAt(2_000), metrics)
-    slow.turn_ms = committed
+    slow.iteration_ms = committed
     slow.on_write(2, entry(staged=1_000, proposed=1_100, durable=durable))
     (line,) = told(caplog)
     assert tuple(line[f"{part}_ms"] for part in ("queue", "fsync", "consensus", "apply")) == parts

@@ -14,7 +14,7 @@ from kvstore.base.errors import Code
 from kvstore.base.operations import Batch, Failure, Found, Put
 from kvstore.base.stream import Refused, Results
 from kvstore.base.versions import OLDEST, ClusterVersion
-from kvstore.state.shard_meta import BORN_TERM
+from kvstore.state.shard_meta import CHILD_FIRST_TERM
 from raft import Role
 from tests.replica.splits import (
     CHILD,
@@ -106,7 +106,7 @@ async def test_child_is_led_from_its_first_moment() -> None:
         assert led is leader
         await world.until(lambda: all(covers_all(node) for node in world.nodes.values()))
         await write_to(led, b"x")
-        assert child.raw.term == BORN_TERM
+        assert child.raw.term == CHILD_FIRST_TERM
         assert sum(node.environment.metrics.elections for node in world.nodes.values()) == elections
         # Who asks for votes in this term, as an older program does, gets none: each has kept its own.
         replicas = [replica for node in world.nodes.values() if (replica := replica_of(node, CHILD)) is not None]
@@ -126,7 +126,7 @@ async def test_child_is_elected_while_a_member_may_run_an_older_version() -> Non
         assert led is leader
         child = replica_of(led, CHILD)
         assert child is not None
-        assert child.raw.term > BORN_TERM
+        assert child.raw.term > CHILD_FIRST_TERM
 
 
 @simulated
@@ -166,12 +166,12 @@ def test_nobody_but_the_one_who_has_proposed_the_split_leads_the_childs_first_te
             await world.until(lambda: replica_of(leader, CHILD) is not None)
             first = replica_of(leader, CHILD)
             assert first is not None
-            assert (first.raw.role, first.raw.term) == (Role.LEADER, BORN_TERM)
+            assert (first.raw.role, first.raw.term) == (Role.LEADER, CHILD_FIRST_TERM)
             await leader.crash()
             _, led = await both_led(world)
             child = replica_of(led, CHILD)
             assert child is not None
-            assert child.raw.term > BORN_TERM
+            assert child.raw.term > CHILD_FIRST_TERM
             await write_to(led, b"x")
             await leader.boot()
             await world.until(lambda: all(covers_all(node) for node in world.nodes.values()))
@@ -189,10 +189,10 @@ async def write_to(node: SimNode, key: bytes) -> None:
 async def test_wrong_epoch_is_refused_with_both_routes() -> None:
     async with World() as world:
         leader = await filled(world)
-        under_way = split_at(leader, b"m", CHILD)
+        in_flight = split_at(leader, b"m", CHILD)
         # In the same turn: the write is behind the split in the log, refused when that is applied.
         behind = mutate_shard(leader, Put(0, b"x", b"1"), shard=SHARD, version=1)
-        assert isinstance(await under_way, Results)
+        assert isinstance(await in_flight, Results)
         assert behind.done(), "it need not wait for its own entry"
         old_epoch = await mutate_shard(leader, Put(0, b"a", b"1"), shard=SHARD, version=1)
         for answer in (await behind, await leader.get(b"x"), old_epoch):
@@ -284,7 +284,7 @@ async def test_flush_writes_both_halves_at_one_cut() -> None:
         for node in world.nodes.values():
             await world.until(lambda node=node: CHILD in node.host.core.replicas)  # type: ignore[misc]
             assert node.host.flusher.begin()
-        await world.until(lambda: not any(node.host.flusher.under_way for node in world.nodes.values()))
+        await world.until(lambda: not any(node.host.flusher.in_flight for node in world.nodes.values()))
         for node in world.nodes.values():
             assert set(node.states.shards()) == {1, SHARD, CHILD}
             await node.crash()
@@ -333,11 +333,11 @@ async def test_failures_of_single_operations_stay_single() -> None:
         stamp = leader.router.stamp_ms()
         done = await mutate_shard(leader, Put(7, b"b", b"1"), shard=SHARD, version=1, session=SESSION, issued_at=stamp)
         assert isinstance(done, Results)
-        under_way = split_at(leader, b"m", CHILD)
+        in_flight = split_at(leader, b"m", CHILD)
         both = mutate_shard(
             leader, Put(7, b"b", b"1"), Put(8, b"c", b"2"), shard=SHARD, version=1, session=SESSION, issued_at=stamp
         )
-        await under_way
+        await in_flight
         answer = await both
         assert isinstance(answer, Results)
         assert answer.results[0] == done.results[0]

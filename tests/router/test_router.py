@@ -102,7 +102,7 @@ class Place:
             ),
         )
         self.environment.cluster_time = ClusterTime(self.environment.clock)
-        self.core = SimpleNamespace(replicas={}, routes_anew={}, environment=self.environment)
+        self.core = SimpleNamespace(replicas={}, changed_routes={}, environment=self.environment)
         self.host = SimpleNamespace(core=self.core, leads=lambda shard: False)
 
     def router(self, script: Script, *known: Route) -> ShardRouter:

@@ -42,7 +42,7 @@ async def test_who_waits_on_a_follower_hears_of_the_next_leader() -> None:
         first = await world.leader()
         await asyncio.sleep(1.0)
         other = world.others(first)[0]
-        other.host.on_routes_anew = other.shard_map.touch
+        other.host.on_routes_change = other.shard_map.touch
 
         async def follow() -> None:
             version = other.shard_map.version
@@ -78,5 +78,5 @@ async def test_writes_alone_change_nothing_that_is_shown() -> None:
         before = [node.router.routing().version for node in world.nodes.values()]
         for number in range(50):
             await leader.put(b"k", b"%d" % number)
-        assert all(not node.host.core.routes_anew for node in world.nodes.values())
+        assert all(not node.host.core.changed_routes for node in world.nodes.values())
         assert [node.router.routing().version for node in world.nodes.values()] == before

@@ -68,7 +68,7 @@ class Place:
         )
         self.replicas: dict[int, SimpleNamespace] = {}
         self.records: list[SimpleNamespace] = []  # of keyspaces, in the meta group
-        self.core = SimpleNamespace(replicas=self.replicas, routes_anew={}, environment=environment)
+        self.core = SimpleNamespace(replicas=self.replicas, changed_routes={}, environment=environment)
         self.hints = LeaderHints(node_id(ME))
         self.map = ShardMap(cast(HostCore, self.core))
         self.alive = list(self.addresses.values())
@@ -90,11 +90,11 @@ class Place:
             leads=None,
             raw=SimpleNamespace(term=shard.term if term is None else term),
         )
-        self.core.routes_anew[shard.id] = None
+        self.core.changed_routes[shard.id] = None
 
     def remove(self, shard: int) -> None:
         del self.replicas[shard]
-        self.core.routes_anew[shard] = None
+        self.core.changed_routes[shard] = None
 
     @property
     def routes(self) -> list[Route]:
@@ -181,7 +181,7 @@ def test_this_node_is_named_only_while_it_leads() -> None:
 def test_a_replica_that_waits_for_its_snapshot_has_no_route() -> None:
     place = Place()
     place.replicas[2] = SimpleNamespace(state=None)
-    place.core.routes_anew[2] = None
+    place.core.changed_routes[2] = None
     assert place.routes == []
 
 

@@ -57,7 +57,7 @@ class FakeStore:
         del self.keys[bisect_left(self.keys, key)]
         return self.records.pop(key)
 
-    def take_back(self, key: bytes, held: Held) -> None:
+    def undo(self, key: bytes, held: Held) -> None:
         if held is ABSENT:
             self.delete(key)
         else:

@@ -65,14 +65,14 @@ def test_crashes_lose_nothing_that_was_told(seed: int) -> None:
         journal = new_journal(files, epoch)
         told, released = [], 0
         files.commits_left = rng.choice((0, 1, 2, 5, 20, 60))  # syncs until the power is cut
-        under_way = 0
+        in_flight = 0
         try:
             while True:
                 number += 1
-                under_way = number
+                in_flight = number
                 journal.append([write(number, size=rng.choice((0, 50, 5_000, 20_000)), count=rng.randint(0, 3))])
                 told.append(number)
-                under_way = 0
+                in_flight = 0
                 if rng.random() < 0.5:
                     released = rng.randint(released, len(told))
                     journal.release(released)
@@ -81,7 +81,7 @@ def test_crashes_lose_nothing_that_was_told(seed: int) -> None:
         files.lose_power()
         found = recover(files, stamp=STAMP, epoch=epoch, stored=released)
         assert all(one.whole and sound(one) for one in found)
-        assert votes(found) in (told[released:], [*told[released:], under_way])
+        assert votes(found) in (told[released:], [*told[released:], in_flight])
 
 
 @pytest.mark.parametrize("marked", [True, False])

@@ -126,7 +126,7 @@ def test_a_window_passes_what_was_taken_back(reverse: bool) -> None:
     for number in range(5_000):
         held = table.put(b"%05d" % number, record(number))
         if 10 <= number < 4_990:
-            table.take_back(b"%05d" % number, held)
+            table.undo(b"%05d" % number, held)
     kept = [b"%05d" % number for number in (*range(10), *range(4_990, 5_000))]
     for count in (1, 5, 12, 20, 30):
         keys, complete = table.window(b"", b"9", count=count, reverse=reverse)

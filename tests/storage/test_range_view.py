@@ -21,7 +21,7 @@ async def test_view_equals_a_scan_at_the_time_it_was_opened(backend: Backend, se
             key, choice = b"%04d" % rng.randrange(2_000), rng.random()
             held = store.delete(key) if choice < 0.2 else store.put_blind(key, rng.randbytes(4), len(views) + 1)
             if choice > 0.9:
-                store.take_back(key, held)
+                store.undo(key, held)
         start = rng.randrange(500)
         bounds = b"%04d" % start, b"%04d" % (start + rng.choice((50, 2_000)))
         view = store.open_view(SnapshotHeader(2, image(1), *bounds))

@@ -15,7 +15,7 @@ import pytest
 
 from kvstore.base.limits import MIB
 from kvstore.transport.hello import Identity
-from kvstore.transport.memory import MemoryNetwork, Weather
+from kvstore.transport.memory import LatencyModel, MemoryNetwork
 from kvstore.transport.protocol import GroupMessage, PeerTransport, SnapshotRefused
 from raft.types import ConfState, Entry, EntryKind, Message, MessageType, SnapshotMeta
 from tests.transport.rig import CLUSTER, FAST, IDS, Node, Recorder, append, heartbeat
@@ -81,8 +81,8 @@ class SocketWorld(World):
 
 class MemoryWorld(World):
     def __init__(self) -> None:
-        weather = Weather(latency_seconds_min=0.0, latency_seconds_max=0.0005)
-        self.network = MemoryNetwork(random.Random(1), weather=weather, settings=FAST)
+        latency_model = LatencyModel(latency_seconds_min=0.0, latency_seconds_max=0.0005)
+        self.network = MemoryNetwork(random.Random(1), latency_model=latency_model, settings=FAST)
         self.transports: dict[str, PeerTransport] = {}
         self.handlers = {name: Recorder() for name in IDS}
         self.boots = dict.fromkeys(IDS, 0)

@@ -18,7 +18,7 @@ import pytest
 
 from jepsen.sim.loop import Process, VirtualLoop, simulated
 from kvstore.transport.hello import Identity
-from kvstore.transport.memory import MemoryNetwork, MemoryTransport, Weather
+from kvstore.transport.memory import LatencyModel, MemoryNetwork, MemoryTransport
 from kvstore.transport.settings import TransportSettings
 from tests.transport.rig import CLUSTER, IDS, Recorder, heartbeat
 
@@ -29,12 +29,12 @@ N1, N2, N3 = IDS.values()
 @dataclass
 class World:
     seed: int = 1
-    weather: Weather = field(default_factory=Weather)
+    latency_model: LatencyModel = field(default_factory=LatencyModel)
     handlers: dict[str, Recorder] = field(default_factory=dict)
     nodes: dict[str, MemoryTransport] = field(default_factory=dict)
 
     async def start(self) -> None:
-        self.network = MemoryNetwork(random.Random(self.seed), weather=self.weather, settings=SETTINGS)
+        self.network = MemoryNetwork(random.Random(self.seed), latency_model=self.latency_model, settings=SETTINGS)
         for name in IDS:
             await self.restart(name, "1")
         for node, handler in self.handlers.items():
@@ -54,8 +54,8 @@ class World:
             await transport.close()
 
 
-async def begin(seed: int = 1, **weather: float) -> World:
-    world = World(seed, Weather(**weather))
+async def begin(seed: int = 1, **latency_model: float) -> World:
+    world = World(seed, LatencyModel(**latency_model))
     await world.start()
     return world
 

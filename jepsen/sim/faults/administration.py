@@ -200,7 +200,7 @@ class KillPlacement(Fault):
         leader = self.cluster.leader(META_SHARD)
         node = None if leader is None else self.cluster.machines[leader].node
         try:
-            rows = [] if node is None else node.admin.placement.office.driver.describe()
+            rows = [] if node is None else node.admin.placement.placement_service.driver.describe()
         except NotLeader:
             return []
         return [f"{row['kind']} {row['shard']}" for row in rows if row["state"] == "running"]

@@ -25,7 +25,7 @@ from collections.abc import Callable
 from aiohttp import web
 
 from kvstore.api.browser_guard import GUARD_HEADERS, BrowserGuard
-from kvstore.api.in_flight import UnderWay
+from kvstore.api.in_flight import InFlight
 from kvstore.api.middleware import Fatal, problem_for
 from kvstore.api.request_scanner import ScannedRequest
 from kvstore.api.rest.arguments import (
@@ -114,7 +114,7 @@ class DataPath:
         *,
         limits: Limits,
         metrics: Metrics,
-        under_way: UnderWay,
+        in_flight: InFlight,
         fatal: Fatal,
         guard: BrowserGuard | None = None,
         now: Callable[[], float] = time.perf_counter,
@@ -123,7 +123,7 @@ class DataPath:
         self._router = router
         self._limits = limits
         self._metrics = metrics
-        self._under_way = under_way
+        self._in_flight = in_flight
         self._fatal = fatal
         self._end = HeadEnd()
         self._now = now
@@ -169,7 +169,7 @@ class DataPath:
         return True
 
     def _start(self, request: KeyRequest, leader: LeaderHere) -> None:
-        self._under_way.enter()
+        self._in_flight.enter()
         operation, session = request.operation, request.session
         try:
             if isinstance(operation, Get):
@@ -243,14 +243,14 @@ class DataPath:
         try:
             return rendered(problem_for(error, f"{request.method} {PREFIX}{request.keyspace}", self._fatal))
         except BaseException:
-            self._under_way.leave()
+            self._in_flight.leave()
             raise
 
     def _answer(self, request: KeyRequest, done: Rendered) -> None:
         send = request.send
         assert send is not None, "a request was answered twice"
         request.send = None
-        self._under_way.leave()
+        self._in_flight.leave()
         self._metrics.count_http(
             method=request.method,
             route=ROUTE,

@@ -67,7 +67,7 @@ class StreamEndpoint:
         )
         if not await upgrade(socket, request):
             return web.Response(status=GONE_STATUS)
-        connection = _Connection(request, socket, self._refusals, self._heartbeat_seconds, self._router.after_turn)
+        connection = _Connection(request, socket, self._refusals, self._heartbeat_seconds, self._router.after_iteration)
         connection.session = self.session(connection.wake)
         self._open[connection] = None
         try:
@@ -120,10 +120,10 @@ class _Connection:
         socket: web.WebSocketResponse,
         refusals: RefusalPace,
         heartbeat_seconds: float,
-        after_turn: Callable[[Callable[[], None]], None],
+        after_iteration: Callable[[Callable[[], None]], None],
     ) -> None:
         self._loop = asyncio.get_running_loop()
-        self._after_turn = after_turn
+        self._after_iteration = after_iteration
         self._request = request
         self._socket = socket
         self._refusals = refusals
@@ -141,7 +141,7 @@ class _Connection:
         """From the session: something may be taken, or reading may go on, or it wants to close."""
         if not self._flush_scheduled:
             self._flush_scheduled = True
-            self._after_turn(self._flush)
+            self._after_iteration(self._flush)
         waiter = self._reader_waiter
         if waiter is not None and not (self.session.paused and self.session.closing is None):
             self._reader_waiter = None

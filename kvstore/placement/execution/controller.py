@@ -30,7 +30,7 @@ RESTING = (Kind.LOAD, Kind.SPLIT_LOAD)
 """What was done about a load shows in the smoothed loads only after a while."""
 
 
-class OperatorBoard:
+class OperatorController:
     """See the module."""
 
     def __init__(self, view: View, *, first_id: int = 1) -> None:

@@ -65,7 +65,7 @@ class MemTable:
             return self.put(key, Record(value, revision, revision, 1))
         return self.put(key, type(old)(value, revision, old.create_revision, old.version + 1))
 
-    def take_back(self, key: bytes, held: Held) -> None:
+    def undo(self, key: bytes, held: Held) -> None:
         """As if the last `put` of the key, which gave `held`, had never been."""
         record = self.put(key, held)
         self.commands -= 2

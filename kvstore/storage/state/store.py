@@ -198,8 +198,8 @@ class EnvStateStore(ABC):
             self._cache.forget(key)
         return self._tables.active.put(key, None)
 
-    def take_back(self, key: bytes, held: Held) -> None:
-        self._tables.active.take_back(key, held)
+    def undo(self, key: bytes, held: Held) -> None:
+        self._tables.active.undo(key, held)
 
     def scan(
         self, start: bytes, end: bytes, *, limit: int, bytes_max: int, reverse: bool = False

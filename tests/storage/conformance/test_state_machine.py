@@ -107,7 +107,7 @@ class StateMachine(StoreMachine):
         self.revision += 1
         held = self.store.put_blind(key, bytes(size), self.revision)
         if not kept:
-            self.store.take_back(key, held)
+            self.store.undo(key, held)
         elif before is None:
             self.table[key] = Record(bytes(size), self.revision, self.revision, 1)
         else:
