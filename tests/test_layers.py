@@ -6,6 +6,8 @@ Method: the imports are read from the source by ast, those inside functions too.
 from __future__ import annotations
 
 import ast
+import graphlib
+import re
 import sys
 from pathlib import Path
 
@@ -21,13 +23,14 @@ LAYERS = (
     "kvstore.gossip",
     "kvstore.state",
     "kvstore.replica",
+    "kvstore.host",
+    "kvstore.meta",
     "kvstore.placement",
     "kvstore.recovery",
     "kvstore.router",
+    "kvstore.admin",
+    "kvstore.service",
     "kvstore.api",
-    "kvstore.node.http",
-    "kvstore.node.gauges",
-    "kvstore.node.gossip",
     "kvstore.node",
     "kvstore.client",
     "kvstore.testing",
@@ -112,42 +115,53 @@ def test_gossip_core_is_pure(path: Path) -> None:
     assert not _imports(path) & own, f"{path.name} imports what does I/O"
 
 
-PLACEMENT_CORE = (
-    "board", "filters", "moves", "operators", "ranges", "safety", "shares", "thresholds", "view", "schedulers",
-)  # fmt: skip
-"""What decides: tried on paper, by table and by seed. What observes and acts is beside it."""
-
-
-@pytest.mark.parametrize("name", PLACEMENT_CORE)
-def test_what_places_is_pure(name: str) -> None:
-    own = {f"kvstore.placement.{module}" for module in PLACEMENT_CORE}
-    base = {f"kvstore.base.{module}" for module in ("errors", "ids", "limits", "shards")}
-    paths = [*ROOT.glob(f"kvstore/placement/{name}.py"), *ROOT.glob(f"kvstore/placement/{name}/*.py")]
-    assert paths
-    for module in {module for path in paths for module in _imports(path)}:
-        if module.startswith("kvstore"):
-            assert module in base or ".".join(module.split(".")[:3]) in own, f"{name} imports {module}"
-        else:
-            assert module.split(".")[0] in PURE_STDLIB | {"heapq", "msgspec"}, f"{name} imports {module}"
-
-
-CHECKERS = (
-    *("history", "formats", "model", "models", "windows", "search", "linearizability", "counterexample"),
-    *("narration", "report", "set_check", "list_append", "cycles", "check_command", "commands"),
+PURE_PLACEMENT = (
+    "kvstore.placement.model",
+    "kvstore.placement.schedulers",
+    "kvstore.placement.execution.controller",
+    "kvstore.meta.settings",
 )
-"""What judges histories: it would judge any other store just as well."""
 
 
-@pytest.mark.parametrize("name", CHECKERS)
-def test_checkers_know_nothing_of_the_store(name: str) -> None:
-    paths = sorted(ROOT.glob(f"jepsen/{name}.py")) + sorted(ROOT.glob(f"jepsen/{name}/*.py"))
+def test_scheduling_is_pure() -> None:
+    base = {f"kvstore.base.{module}" for module in ("errors", "ids", "limits", "shards")}
+    paths = [path for path in _modules() if _name(path).startswith(PURE_PLACEMENT)]
     assert paths
-    allowed = {f"jepsen.{checker}" for checker in CHECKERS}
-    for module in {module for path in paths for module in _imports(path)}:
-        parts = module.split(".")
-        assert parts[0] not in ("kvstore", "raft"), module
-        if parts[0] == "jepsen" and len(parts) > 1 and name != "commands":  # which imports a command when it is used
-            assert ".".join(parts[:2]) in allowed, module
+    for path in paths:
+        for module in _imports(path) - base:
+            pure = module.startswith(PURE_PLACEMENT) or module.split(".")[0] in PURE_STDLIB | {"heapq", "msgspec"}
+            assert pure, f"{path} imports {module}"
+
+
+@pytest.mark.parametrize(
+    ("folder", "forbidden"),
+    [
+        ("jepsen/checker", r"kvstore|raft|jepsen\.(?!checker)"),
+        ("jepsen", "tests"),
+        ("benchmarks", "tests"),
+        ("kvstore/api", r"kvstore\.(host|replica|router\.(?!attempts|forward))"),  # front ends go through service/
+    ],
+)
+def test_forbidden_imports(folder: str, forbidden: str) -> None:
+    paths = sorted((ROOT / folder).rglob("*.py"))
+    assert paths
+    assert [(path, module) for path in paths for module in _imports(path) if re.match(forbidden, module)] == []
+
+
+def test_no_import_cycles() -> None:
+    """Imports inside functions and under TYPE_CHECKING count too."""
+    paths = {
+        _name(path): path for path in (*_modules(), *ROOT.glob("jepsen/**/*.py"), *ROOT.glob("benchmarks/**/*.py"))
+    }
+    graph = {name: set() for name in paths}
+    for name, path in paths.items():
+        for node in ast.walk(ast.parse(path.read_text())):
+            if isinstance(node, ast.Import):
+                graph[name] |= {alias.name for alias in node.names}
+            elif isinstance(node, ast.ImportFrom):
+                submodules = [f"{node.module}.{alias.name}" for alias in node.names]
+                graph[name] |= {one if one in paths else node.module for one in submodules}
+    assert set(graphlib.TopologicalSorter(graph).static_order()) >= set(paths)  # raises CycleError with the cycle
 
 
 def test_every_third_party_import_is_a_dependency() -> None:

@@ -6,8 +6,6 @@ Called by: admin.
 
 from __future__ import annotations
 
-from functools import partial
-
 import msgspec
 
 from kvstore.base import operations as ops
@@ -15,7 +13,6 @@ from kvstore.base.errors import NotLeader, Timeout, Unavailable
 from kvstore.base.operations import Failure, Mismatch, Mutation, Result
 from kvstore.base.stream import LINEARIZABLE, Mutate, Read, Refused
 from kvstore.replica.replica import Replica
-from kvstore.replica.requests import answered
 from kvstore.router.router import ShardRouter
 
 META_TIMEOUT_MS = 5_000
@@ -50,7 +47,7 @@ async def write(router: ShardRouter, replica: Replica, operation: Mutation) -> R
         issued_at=0,
         operations=msgspec.Raw(ops.encode([operation])),
     )
-    answer = await answered(partial(router.mutate_at, replica, frame))
+    answer = await router.ask_here(frame)
     if isinstance(answer, Refused):
         raise NotLeader(answer.message) if answer.definite else Timeout(answer.message)
     result = answer.results[0]

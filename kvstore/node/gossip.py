@@ -1,14 +1,8 @@
-"""What gossip means to a node: whom it knows, where they are, which of them are gone, and what it tells of itself.
+"""Connects gossip to the node: members give addresses, deaths trigger elections, and led shards become leader hints.
 
-    members      ->  environment.addresses
-    a dead one   ->  evidence for the Raft groups, as a refused connection is
-    shards led here, once the no-op is applied  ->  leader hints, to everybody
-
-Invariant: all of it is a hint. A wrong address costs a connection, a wrong death at most an election, and no leader
-           that was promised a lease (raft/follower.on_leader_gone).
-Invariant: a death is evidence only at the moment at which it is believed, and not while a connection with the node is
-           open: who is back by then, or was never gone, is not harmed by late news.
-Called by: kvstore/node/node.py.
+Invariant: gossip is only a hint. A wrong address costs a connection attempt. A false death costs at most an election,
+           and never overrides a leader lease (raft/follower.on_leader_gone).
+Invariant: a death is reported to Raft only while it is current and no connection to that node is open.
 """
 
 from __future__ import annotations
@@ -39,7 +33,7 @@ from kvstore.transport.protocol import PeerTransport
 
 logger = logging.getLogger(__name__)
 
-ANNOUNCE_SECONDS = 0.01  # what a turn of many elections changes is told once
+ANNOUNCE_SECONDS = 0.01  # coalesces the changes of simultaneous elections
 LEAVE_SECONDS_MAX = 0.5
 
 
@@ -66,8 +60,8 @@ class NodeGossip:
         self._announced: dict[int, tuple[int, ShardDescriptor, Hint]] = {}  # by group; with the term
         settings = settings_of(config)
         self.hints = LeaderHints(identity.node, settings=settings)
-        self.on_members: Callable[[], None] = lambda: None  # `alive` would give something else
-        self.on_address: Callable[[], None] = lambda: None  # environment.addresses has another one
+        self.on_members: Callable[[], None] = lambda: None  # the result of `alive` changed
+        self.on_address: Callable[[], None] = lambda: None  # environment.addresses changed
         me = Member(
             node=identity.node,
             name=config.name,
@@ -92,7 +86,7 @@ class NodeGossip:
                 push_pull=push_pull,
             )
         except Invalid as error:
-            raise StartRefused(f"gossip can't tell of this node: {error.message}; see --name, --labels") from None
+            raise StartRefused(f"invalid member details: {error.message}; check --name and --labels") from None
 
     def routes(self) -> list[web.RouteDef]:
         return self.driver.routes()
@@ -116,7 +110,7 @@ class NodeGossip:
     def set_secrets(self, secrets: Sequence[bytes]) -> None:
         self.driver.set_secrets(secrets)
 
-    # -- what is told ----------------------------------------------------------------------------------------------
+    # -- outgoing
 
     def _on_leader_change(self) -> None:
         if self._announcing is None:
@@ -124,7 +118,7 @@ class NodeGossip:
             self._announcing = loop.call_later(ANNOUNCE_SECONDS, self._announce)
 
     def _announce(self) -> None:
-        """Thousands of shards may be led here, of which one has changed: what has not is not made anew."""
+        """Publish a hint for each shard led here. Unchanged hints are reused, since there may be thousands."""
         self._announcing = None
         before, self._announced = self._announced, {}
         for group, replica in self._host.core.replicas.items():
@@ -138,7 +132,7 @@ class NodeGossip:
         self.hints.announce([hint for *_, hint in self._announced.values()])
         self.driver.wake()
 
-    # -- what is heard ---------------------------------------------------------------------------------------------
+    # -- incoming
 
     def _seeds(self) -> list[str]:
         config = self._environment.config
@@ -147,7 +141,7 @@ class NodeGossip:
         return [*config.join, *config.initial_cluster.values(), *founders, *known]
 
     def alive(self) -> list[NodeAddress]:
-        """The members that take part, as far as is known, this node included."""
+        """The members believed to be alive, including this node."""
         return [
             NodeAddress(one.member.name, one.member.address) for one in self.driver.members() if not one.member.is_gone
         ]
@@ -175,7 +169,7 @@ class NodeGossip:
             self._take_for_dead(new)
 
     def _learn(self, member: Member) -> None:
-        """Its name and address, which change only with a higher incarnation."""
+        """Record the member's name and address, which change only with a higher incarnation."""
         addresses = self._environment.addresses
         place = NodeAddress(member.name, member.address)
         if addresses.get(member.node) != place:
@@ -183,13 +177,13 @@ class NodeGossip:
             self.on_address()
 
     def _forget(self, node: str) -> None:
-        """It has been dead or gone for a day. Where there is a record of it, that brings its address back."""
+        """Drop the address of a node that has been gone for a day. Its member record, if any, restores it."""
         if not self._transport.connected(node):
             self._environment.addresses.pop(node, None)
 
     def _take_for_dead(self, member: Member) -> None:
         if self._transport.connected(member.node):
-            logger.warning("gossip holds %s dead, though there is a connection with it", member.name)
+            logger.warning("gossip reports %s as dead, but a connection to it is open", member.name)
         else:
             self._host.on_peer_gone(member.node)
 
@@ -199,7 +193,7 @@ def _starts(member: Member) -> int:
 
 
 def settings_of(config: NodeConfig) -> GossipSettings:
-    """All times in their usual relation to `gossip_ms`."""
+    """The default intervals, scaled to `gossip_ms`."""
     scale = config.gossip_ms / 1_000
     usual = GossipSettings()
     return GossipSettings(

@@ -1,9 +1,8 @@
-"""The node's one port: a small application while it looks for its cluster, the whole one afterwards.
+"""The node's HTTP port: a minimal application during bootstrap, then the full API.
 
-Both listen on the same socket, so that no connection is refused in between.
+Both use the same listening socket, so no connection is refused in between.
 
-Invariant: before the cluster is known nothing is served but who this node is, and that it is alive.
-Called by: kvstore/node/node.py.
+Invariant: until the cluster is known, only the node's identity and liveness are served.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ from kvstore.base.config import NodeConfig, split_address
 from kvstore.base.errors import KVError, StartRefused, Unauthenticated
 from kvstore.base.limits import MIB
 from kvstore.base.metrics import Metrics
-from kvstore.router.router import ShardRouter
+from kvstore.service.service import Service
 from kvstore.transport.listening import ListeningSite
 
 logger = logging.getLogger(__name__)
@@ -35,7 +34,7 @@ logger = logging.getLogger(__name__)
 BACKLOG = 1_024
 ADMIN_BODY_BYTES_MAX = 4 * MIB  # the largest is the report of a node that leads thousands of shards: 250 bytes each
 SHUTDOWN_SECONDS = 2.0
-REFUSAL_TOLD_MS = 10_000
+REFUSAL_LOG_MS = 10_000
 
 
 class AdminRequest(msgspec.Struct, forbid_unknown_fields=True):
@@ -56,7 +55,7 @@ def bind(config: NodeConfig) -> socket.socket:
         listener.listen(BACKLOG)
     except OSError as error:
         listener.close()
-        raise StartRefused(f"can't listen at {config.listen}: {error.strerror}; is another process using it?") from None
+        raise StartRefused(f"cannot listen on {config.listen}: {error.strerror}; is the port in use?") from None
     listener.setblocking(False)
     return listener
 
@@ -83,14 +82,14 @@ class NodeHttp:
         self._bodies = BodyReader()
         self._runners: list[ApiRunner] = []  # the last one serves
         self._admin: NodeAdmin | None = None
-        self._refusal_told_ms = -REFUSAL_TOLD_MS
+        self._refusal_logged_ms = -REFUSAL_LOG_MS
 
     def set_secrets(self, secrets: Sequence[bytes]) -> None:
-        """What other nodes' requests may be signed with from now on."""
+        """Replace the secrets that peers may sign requests with."""
         self._secrets = tuple(secrets)
 
     async def serve_founding(self) -> None:
-        """Tell other founders who this node is."""
+        """Serve this node's identity to the other founding members."""
         app = web.Application()
         app.on_response_prepare.append(self._guard.add_headers)
         app.router.add_get(FOUNDING_PATH, self._founding)
@@ -99,17 +98,17 @@ class NodeHttp:
 
     async def serve(
         self,
-        router: ShardRouter,
+        service: Service,
         admin: NodeAdmin,
         peer_routes: Iterable[web.RouteDef],
         *,
         cluster: str,
         fatal: Callable[[BaseException], None],
     ) -> None:
-        """The whole API."""
+        """Serve the full API."""
         self._admin = admin
         app = build_app(
-            router,
+            service,
             admin,
             limits=self._config.limits,
             metrics=self._metrics,
@@ -132,17 +131,17 @@ class NodeHttp:
         self._runners.append(runner)
         await runner.setup()
         while len(self._runners) > 1:
-            await self._runners[0].cleanup()  # the listener stays open: who connects now waits a moment
+            await self._runners[0].cleanup()  # the listener stays open, so new connections wait
             del self._runners[0]
         # No await between here and the start: a socket that was duplicated before would be left open by a cancellation.
         await self.listen(runner)
 
     async def listen(self, runner: web.AppRunner) -> None:
-        """From now on it serves whoever connects. A simulation has another way to let connections in."""
+        """Start accepting connections. The simulation overrides this."""
         await ListeningSite(runner, self._listener.dup(), backlog=BACKLOG).start()
 
     async def drain(self) -> None:
-        """Stop listening; what is under way is answered, bounded. Other nodes stay connected."""
+        """Stop listening and wait a bounded time for requests in flight. Peer connections stay open."""
         self._listener.close()
         for runner in self._runners:
             await runner.drain()
@@ -164,7 +163,7 @@ class NodeHttp:
         except KVError as error:
             return problem_of(error)
         response = web.json_response(self._founding_state())
-        response.force_close()  # the application behind the port changes: a kept connection would talk to the old one
+        response.force_close()  # a kept connection would stay with the bootstrap application
         return response
 
     async def _administer(self, request: web.Request) -> web.Response:
@@ -181,7 +180,7 @@ class NodeHttp:
         try:
             check_signature(self._secrets, value, now_ms=now_ms, path=path, body=body)
         except Unauthenticated as error:
-            if now_ms - self._refusal_told_ms >= REFUSAL_TOLD_MS:  # a node that waits for its cluster asks all the time
-                self._refusal_told_ms = now_ms
-                logger.warning("a node at %s is refused: its request is %s", request.remote, error.message)
+            if now_ms - self._refusal_logged_ms >= REFUSAL_LOG_MS:  # a joining node retries continuously
+                self._refusal_logged_ms = now_ms
+                logger.warning("rejected a peer request from %s: %s", request.remote, error.message)
             raise

@@ -1,13 +1,12 @@
-"""One node: the composition root, the one place that knows everybody.
+"""Builds, starts and stops one node.
 
-Start: directory, stores, HTTP server (so that founders can ask each other), founding or joining, then the Raft groups,
-then gossip.
-Stop: hand leaderships over, say goodbye, answer what is under way, stop the groups, close the stores. A kill at any
-moment is as safe.
+Start: directory, stores, HTTP server (founding members query each other), bootstrap or join, Raft groups, gossip.
+Stop: transfer leadership, leave gossip, finish requests in flight, stop the groups, close the stores. A kill at any
+point is equally safe.
 
-Invariant: no Raft group runs before `identity.cluster` is durable, and nothing is said to other nodes before
-           `identity.boots`, which orders this process among all that have run on the directory.
-Invariant: a fatal error (failed commit, broken invariant) sets `fatal` and nothing of the node goes on after it.
+Invariant: no Raft group runs before `identity.cluster` is durable, and nothing is sent to a peer before
+           `identity.boots` is, which orders the processes that have used the directory.
+Invariant: a fatal error (failed commit, broken invariant) sets `fatal`, and the node does no work after it.
 """
 
 from __future__ import annotations
@@ -39,8 +38,9 @@ from kvstore.base.versions import ClusterVersion
 from kvstore.gossip.endpoint import Endpoint, UdpEndpoint, bind_datagrams
 from kvstore.host.defrag import Defragmenter
 from kvstore.host.driver import HostDriver
+from kvstore.host.gauges import add_host_gauges
 from kvstore.meta.bootstrap import Founding, founding_shards
-from kvstore.node.gauges import add_gauges
+from kvstore.node.gauges import add_byte_gauges
 from kvstore.node.gossip import NodeGossip
 from kvstore.node.http import NodeHttp, bind
 from kvstore.placement.coordinator import Coordinator
@@ -49,9 +49,11 @@ from kvstore.replica.environment import Environment, NodeAddress
 from kvstore.router.forward import Forwarder
 from kvstore.router.router import ShardRouter
 from kvstore.router.shard_map import ShardMap
+from kvstore.service.service import Service
 from kvstore.storage.directory import DataDirectory, DiskWatch
 from kvstore.storage.disk_watch import disk_space
 from kvstore.storage.errors import DirectoryLost
+from kvstore.storage.gauges import add_storage_gauges
 from kvstore.storage.log.store import EnvLogStore, LmdbLogStore
 from kvstore.storage.os_limits import explain_limit
 from kvstore.storage.protocol import NodeIdentity
@@ -66,7 +68,7 @@ logger = logging.getLogger(__name__)
 
 DISK_WATCH_SECONDS = 1.0
 DISK_HAND_OVER_SECONDS = 5.0
-"""Between two attempts to be rid of leaderships on a full disk; where all are full, they go round at this pace."""
+"""The interval between leadership transfers away from a full disk, which repeat if every disk is full."""
 
 
 @dataclass(slots=True)
@@ -90,13 +92,13 @@ class NodeTransport(PeerTransport, Protocol):
 
 
 class NodeServer(Protocol):
-    """What answers clients and other nodes; see node_http."""
+    """Serves clients and peers; see node/http.py."""
 
     def set_secrets(self, secrets: Sequence[bytes]) -> None: ...
     async def serve_founding(self) -> None: ...
     async def serve(
         self,
-        router: ShardRouter,
+        service: Service,
         admin: NodeAdmin,
         peer_routes: Iterable[web.RouteDef],
         *,
@@ -108,7 +110,7 @@ class NodeServer(Protocol):
 
 
 class Node:
-    """A node of the store. `start`, use, `stop`; `fatal` is set when it can't go on."""
+    """A node of the store. Call `start`, then `stop`. `fatal` is set if the node cannot continue."""
 
     def __init__(
         self,
@@ -119,8 +121,7 @@ class Node:
         clock: Clock | None = None,
         rng: random.Random | None = None,
     ) -> None:
-        """`listener`, `datagrams`: sockets for config.listen that listen, or are bound, already (free ports in tests);
-        taken over."""
+        """`listener` and `datagrams` are sockets already bound to config.listen. The node takes ownership of them."""
         self.config = config
         self._listener = listener
         self._datagrams = datagrams
@@ -129,13 +130,13 @@ class Node:
         self.fatal: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
         self.metrics = Metrics(node=config.name)
         self._stopped = asyncio.Event()
-        self.exits = contextlib.AsyncExitStack()  # of what was begun, to be undone in the reverse order
+        self.exits = contextlib.AsyncExitStack()  # stops the components in reverse order
         self._identity: NodeIdentity | None = None
         self._admin: NodeAdmin | None = None
         self._host: HostDriver | None = None
         self._gossip: NodeGossip | None = None
         self._secrets = config.cluster_secrets
-        self._on_secrets: list[Callable[[Sequence[bytes]], None]] = []  # whoever signs or checks
+        self._on_secrets: list[Callable[[Sequence[bytes]], None]] = []  # components that sign or verify
         self._stopping = False
 
     @property
@@ -165,12 +166,12 @@ class Node:
     # -- start -----------------------------------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Until the node takes part in its cluster. Raises StartRefused; whatever was begun is undone then."""
+        """Return once the node is part of its cluster. Raises StartRefused, after releasing all resources."""
         if not __debug__:
-            raise StartRefused("python -O takes away the checks that guard the data; run without it")
+            raise StartRefused("python -O disables the assertions that protect the data; run without it")
         started_ms = self.clock.boot_ms()
         try:
-            await self._start_or_begin_anew(started_ms)
+            await self._start_or_reset(started_ms)
         except BaseException as error:
             await self.stop()
             if isinstance(error, Exception) and (limit := explain_limit(error, self.config.data)):
@@ -178,14 +179,14 @@ class Node:
             raise
         logger.info("node %s serves at %s", self.name, self.address)
 
-    async def _start_or_begin_anew(self, started_ms: int) -> None:
-        """A directory that has lost what it voted with is never healed under its old ids: this becomes a new node."""
+    async def _start_or_reset(self, started_ms: int) -> None:
+        """A directory that lost its votes cannot keep its ids safely, so the node starts as a new member."""
         try:
             await self._start(started_ms)
         except DirectoryLost as error:
             await self.exits.aclose()
             kept = self.set_aside(str(error))
-            logger.error("%s; it is kept as %s, and this node begins anew", error, kept)
+            logger.error("%s; the directory was moved to %s, and this node starts as a new member", error, kept)
             self.exits = contextlib.AsyncExitStack()
             self.metrics = Metrics(node=self.name)
             self._listener = self._datagrams = None
@@ -209,7 +210,7 @@ class Node:
         self.exits.push_async_callback(endpoint.close)
         if not identity.cluster:
             await server.serve_founding()
-        self._identity = identity = await self._belong(stores, host, identity, peers)
+        self._identity = identity = await self._bootstrap_or_join(stores, host, identity, peers)
         environment.cluster_version.learn(identity.cluster_version)
         transport.identify(
             Identity(
@@ -242,23 +243,29 @@ class Node:
         self._on_secrets.append(gossip.set_secrets)
         gossip.set_secrets(self._secrets)
         routes = [*transport.routes(), *gossip.routes()]
-        await server.serve(router, self.admin, routes, cluster=identity.cluster, fatal=self.on_fatal)
+        service = Service(router, self.config.limits)
+        await server.serve(service, self.admin, routes, cluster=identity.cluster, fatal=self.on_fatal)
         gossip.start()
         self.exits.push_async_callback(gossip.close)
         host.on_leader_change = partial(_call_each, (host.on_leader_change, placement_service.wake))
         host.campaign_if_alone()
-        add_gauges(self.metrics, host, transport, stores)
+        add_host_gauges(self.metrics, host)
+        add_storage_gauges(self.metrics, stores.log, stores.state, stores.space)
+        add_byte_gauges(self.metrics, host, transport, stores.log, stores.state)
+        self._start_cluster_tasks(coordinator, placement_service)
+        self._start_disk_tasks(environment, stores)
+
+    def _start_cluster_tasks(self, coordinator: Coordinator, placement_service: PlacementService) -> None:
         self.metrics.add_gauge("kvstore_members", self.admin.member_counts)
         self.exits.push_async_callback(placement_service.close)
         self._spawn(coordinator.run(), "coordinator")
         self.exits.push_async_callback(self.admin.merges.close)
         self._spawn(placement_service.report(), "reports")
-        self._spawn(self.admin.observation.run(), "chronicle")
+        self._spawn(self.admin.observation.run(), "event-log")
         self._spawn(self.admin.consistency.run(), "consistency-check")
         self._spawn(self.admin.placement.large_groups.run(), "large-groups")
         self.metrics.add_gauge("kvstore_operators", placement_service.counts)
         self.metrics.add_gauge("kvstore_placement_shards", placement_service.shard_counts)
-        self._start_disk_tasks(environment, stores)
 
     def _start_disk_tasks(self, environment: Environment, stores: NodeStores) -> None:
         self._spawn(self._watch_disk(environment, stores), "disk-watch")
@@ -266,7 +273,7 @@ class Node:
             self.admin.defrag.local = defragmenter = stores.make_defragmenter(self.host)
             self._spawn(defragmenter.run(), "defrag")
 
-    # -- what a node stands on; a simulation has its own -----------------------------------------------------------
+    # -- I/O components, which the simulation replaces
 
     def open_stores(self) -> NodeStores:
         loop = asyncio.get_running_loop()
@@ -298,7 +305,7 @@ class Node:
         )
 
     def set_aside(self, why: str) -> object:
-        """What is left of a directory that can't be gone on with; where it is kept."""
+        """Move an unusable directory aside and return its new location."""
         return DataDirectory.set_aside(self.config.data, why)
 
     def make_peers(self) -> PeerClient:
@@ -331,7 +338,7 @@ class Node:
     def make_forwarder(self) -> Forwarder:
         return Forwarder()
 
-    # -- what stands on it -----------------------------------------------------------------------------------------
+    # -- wiring
 
     def _make_environment(self, stores: NodeStores, identity: NodeIdentity) -> Environment:
         environment = Environment(
@@ -358,7 +365,7 @@ class Node:
     def _make_router(
         self, environment: Environment, host: HostDriver, shard_map: ShardMap, peers: PeerClient, started_ms: int
     ) -> ShardRouter:
-        """And the administration."""
+        """Build the router and the administration on top of it."""
         assert self._identity is not None
         forwarder = self.make_forwarder()
         self.exits.push_async_callback(forwarder.close)
@@ -425,10 +432,10 @@ class Node:
         stores.log.set_node_identity(identity)
         return identity
 
-    async def _belong(
+    async def _bootstrap_or_join(
         self, stores: NodeStores, host: HostDriver, identity: NodeIdentity, peers: PeerClient
     ) -> NodeIdentity:
-        """Find out which cluster this is, and write the first state of what begins here."""
+        """Bootstrap or join the cluster, and write the initial state of this node's first shards."""
         if identity.cluster:
             return identity
         identity = await Founding(self.config, identity, peers, self.seeded()).run()
@@ -444,7 +451,7 @@ class Node:
         return identity
 
     def founding_state(self) -> dict[str, object]:
-        """What other founders ask for."""
+        """The response to other founding members."""
         identity = self._identity
         assert identity is not None
         return {
@@ -456,8 +463,10 @@ class Node:
         }
 
     def set_secrets(self, secrets: Sequence[bytes]) -> None:
-        """The cluster's secrets from now on: each is accepted, the first one signs. Connections stay open. A cluster
-        that began without a secret needs a restart to get one."""
+        """Replace the cluster secrets: the first signs, and all are accepted. Connections stay open.
+
+        A node that started without a secret needs a restart to get one.
+        """
         assert bool(secrets) == bool(self._secrets)
         self._secrets = tuple(secrets)
         for set_them in self._on_secrets:
@@ -474,8 +483,8 @@ class Node:
             full = stores.is_full()
             since_hand_over += DISK_WATCH_SECONDS
             if full and (not environment.disk_full or since_hand_over >= DISK_HAND_OVER_SECONDS):
-                # Before writes are refused: nobody need notice where another node has room. Again now and then: an
-                # election may have made this node a leader.
+                # Transfer first, so that clients see no error if another node has space. Repeat, because an election
+                # may have made this node a leader again.
                 await self.host.hand_over()
                 since_hand_over = 0.0
             if full != environment.disk_full:
@@ -484,8 +493,9 @@ class Node:
             await asyncio.sleep(DISK_WATCH_SECONDS)
 
     def on_fatal(self, error: BaseException) -> None:
-        """A failed commit or a broken invariant: nothing may go on as if it had not happened. Who gives the node a loop
-        of its own also tells what that one's exception handler sees (cli/serve); on a shared one it may be another's.
+        """Stop after a failed commit or a broken invariant.
+
+        `kvstore serve` also reports its event loop's unhandled exceptions here. An embedding program should not.
         """
         logger.critical("fatal: %s", explain_limit(error, self.config.data) or repr(error))
         if not self.fatal.done():
@@ -508,7 +518,7 @@ class Node:
     # -- stop ------------------------------------------------------------------------------------------------------
 
     async def stop(self) -> None:
-        """Gracefully: leaderships first, so that clients hardly notice. May be called more than once."""
+        """Stop gracefully, transferring leadership first. May be called more than once."""
         if self._stopping:
             await self._stopped.wait()
             return
@@ -517,18 +527,18 @@ class Node:
             if self._admin is not None and not self.fatal.done():
                 await self.host.hand_over()
                 await self.gossip.leave()
-                await self._http.drain()  # while the groups and the peers are there to answer with
+                await self._http.drain()  # needs the groups and the peer links
         finally:
             try:
                 await self.exits.aclose()
             finally:
                 for one in (self._listener, self._datagrams):
                     if one is not None:
-                        one.close()  # a start that failed early has handed it to nobody
+                        one.close()  # has no other owner if the start failed early
                 self._stopped.set()
 
     async def kill(self) -> None:
-        """Stop without handing over: for embedded clusters that want a crash, or end all at once."""
+        """Stop without transferring leadership, to imitate a crash or to stop a whole cluster."""
         if self._host is not None:
             self._host.halt()
         if not self.fatal.done():
@@ -540,7 +550,7 @@ class Node:
 
 
 def _wake(waiter: asyncio.Future[None]) -> None:
-    """Who waited may have been cancelled meanwhile."""
+    """The waiter may have been cancelled."""
     if not waiter.done():
         waiter.set_result(None)
 

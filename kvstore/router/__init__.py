@@ -1,7 +1,6 @@
-"""From a key to the replica that answers: locally, by one forwarded hop, or by telling the caller where to go.
+"""Routes a key to its shard and a frame to that shard's leader.
 
-Read protocol (what the API may ask), router (how), forward (the one hop), admin (status and membership).
+Read `router`, then `shard_map` (the routing table), `local` (a replica on this node) and `forward` (another node).
 
-What must stay true: a request is answered once and within its deadline; a forwarded write without a session is never
-sent twice; a stream request is never forwarded.
+Invariant: a request gets one response, within its deadline, and is forwarded at most one hop.
 """

@@ -1,7 +1,6 @@
-"""What an answer to one attempt leaves to be tried: elsewhere, later, or not at all.
+"""Classifies the response to one attempt: retry elsewhere, retry later, or final.
 
-Invariant: what may have taken effect is tried again only if doing it twice does no harm.
-Called by: router, and the API's data path, which begins attempts without a task.
+Invariant: an attempt that may have taken effect is retried only if repeating it is harmless.
 """
 
 from __future__ import annotations
@@ -12,7 +11,7 @@ from kvstore.base.stream import Refused, Results
 from kvstore.state.shard import KEY_REUSED
 
 _GIVEN_UP = frozenset({code for code in Code if CODES[code].retry == Retry.NEVER} | {Code.OVERLOADED, Code.DISK_FULL})
-"""To try again here would only add to the load; or it would be refused again."""
+"""Codes for which a retry on this node would fail again or add to the load."""
 
 
 def may_retry(code: Code | int, *, definite: bool, repeatable: bool) -> bool:
@@ -21,7 +20,7 @@ def may_retry(code: Code | int, *, definite: bool, repeatable: bool) -> bool:
 
 
 def moved(answer: Results) -> bool:
-    """Whether every operation was refused because the shard's range changed under way: definite, so ask again."""
+    """Whether every operation was refused because the shard's range changed, which is safe to retry."""
     return all([type(one) is Failure and one.code == Code.STALE_ROUTE for one in answer.results])
 
 
@@ -34,7 +33,7 @@ def misdated(answer: Results) -> bool:
 
 
 def settles(answer: Results | Refused, *, repeatable: bool) -> bool:
-    """Whether no other attempt would make anything else of it."""
+    """Whether the response is final."""
     if type(answer) is Results:
         return not moved(answer)
     assert type(answer) is Refused

@@ -1,7 +1,7 @@
-"""The one hop: a frame from REST or the relay goes to the shard's leader over that node's client stream.
+"""Forwards a frame to the shard's leader over that node's client stream.
 
-Invariant: a frame whose message may have left is never sent again from here; the caller decides by its session.
-Invariant: what waits for an answer is bounded by CLIENT_FRAMES_MAX a node; every wait ends with the frame's deadline.
+Invariant: a frame that may have been sent is never resent here; only the caller knows whether that is safe.
+Invariant: at most CLIENT_FRAMES_MAX frames are in flight to one node, and each wait ends at the frame's deadline.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from kvstore.transport.dial import PEER_HEADER, set_socket_options
 logger = logging.getLogger(__name__)
 
 CONNECT_SECONDS = 1.0
-ANSWER_SECONDS = 0.5  # beyond a frame's deadline: the leader answers by then, and its answer tells more than silence
+ANSWER_SECONDS = 0.5  # grace after the deadline, since the leader's response may be definite
 CLOSE_SECONDS = 0.5  # how long a closing side waits for the other one, which may hang
 
 
@@ -104,7 +104,7 @@ class Forwarder:
             link.waiting.pop(frame_id, None)
 
     async def _link(self, address: str) -> Link:
-        """The open one, or a new one. Who waits for another's attempt shares its end, also when it fails."""
+        """The open link, or a new one. Concurrent callers share one connection attempt and its outcome."""
         loop = asyncio.get_running_loop()
         asked_at = loop.time()
         async with self._opening.setdefault(address, asyncio.Lock()):
@@ -112,7 +112,7 @@ class Forwarder:
             if link is not None and not link.reader.done():
                 return link
             if self._closed:
-                raise Unavailable("this node stops")  # while requests that came before are still tried again
+                raise Unavailable("this node is stopping")
             failed_at, why = self._failures.get(address, (asked_at, ""))
             if failed_at > asked_at:
                 raise Unavailable(why)
@@ -124,15 +124,15 @@ class Forwarder:
                 why = f"the leader at {address} can't be reached: {error!r}"
                 self._failures[address] = loop.time(), why
                 raise Unavailable(why) from None
-            if self._closed:  # meanwhile: `close` does not know of it
+            if self._closed:  # `close` ran while connecting
                 await link.close()
-                raise Unavailable("this node stops")
+                raise Unavailable("this node is stopping")
             self._links[address] = link
             return link
 
     async def _open(self, address: str) -> Link:
         if self._session is None:
-            self._session = aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0))  # one a node
+            self._session = aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0))  # one per node
         socket = await self._session.ws_connect(
             f"http://{address}/v1/stream",
             headers={PEER_HEADER: "1"},

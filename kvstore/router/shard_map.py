@@ -1,18 +1,16 @@
-"""Which shard holds a key and who leads it: from the replicas here, and from what other nodes told.
+"""The routing table: which shard holds a key and which node leads it, from local replicas and gossip.
 
-Both are merged into one table as hints are (gossip/hint): by (version, term, conf), and what a higher version covers
-is dropped. A replica here that knows no leader counts as term 0, so it does not hide what others say of one.
+Entries are merged like leader hints, by (version, term, conf); a higher version removes the entries that it overlaps. A
+local replica that knows no leader counts as term 0, so it does not hide a leader that another node reports.
 
-Nothing is built anew for a look-up. What may have changed is noted where it changes (HostCore.changed_routes, the hints'
-and the addresses' callbacks) and looked at when somebody asks next, or shortly after where somebody waits.
+Changes only mark entries stale. They are recomputed at the next lookup, or soon if a caller is waiting for a change.
 
-Invariant: the routes shown do not overlap and stand in key order.
-Invariant: no route names this node as the leader unless the replica here leads, nor another one that led before a
-           term which the replica here has seen begin.
-Invariant: `version` rises with each change of what is shown, and with nothing else. It begins at a random place, so
-           versions of two nodes, or of two starts of one, are equal only by a chance of one in 2^32.
-Invariant: at most WATCHERS_MAX wait for a change.
-Called by: router, api (over router).
+Invariant: routes do not overlap and are in key order.
+Invariant: a route names this node as leader only while its replica leads, and never names a leader of a term older
+           than the local replica's.
+Invariant: `version` rises exactly when the visible table changes. It starts at a random value, so the versions of two
+           nodes or two starts collide with probability 2^-32.
+Invariant: at most WATCHERS_MAX callers wait for a change.
 """
 
 from __future__ import annotations
@@ -43,16 +41,16 @@ from kvstore.meta.keyspace_names import Keyspaces
 from kvstore.replica.environment import NodeAddress
 
 WATCHERS_MAX = CONNECTIONS_MAX
-WAKE_SECONDS = 0.02  # what many elections change at once is told once
-WAKES_MAX = 500  # in one turn of the loop: each writes an answer
-TOLD_MAX = 64
-DENIED_MS = 1_000  # a leader that could not be reached is not named to the router again before
-_COUNT_BITS = 20  # of a version; with 32 random bits above, readers of JSON take it for a whole number
+WAKE_SECONDS = 0.02  # coalesces the changes of simultaneous elections
+WAKES_MAX = 500  # per event loop iteration; each writes a response
+DELTAS_MAX = 64
+DENIED_MS = 1_000  # how long an unreachable leader is hidden
+_COUNT_BITS = 20  # with 32 random bits above them, a version is still exact as a JSON number
 
 
 @dataclass(frozen=True, slots=True)
 class Known:
-    """A shard as somebody saw it. Node ids are as in descriptors."""
+    """One observation of a shard."""
 
     id: int
     start: bytes
@@ -71,12 +69,12 @@ class Known:
 
 @dataclass(frozen=True, slots=True)
 class Routing:
-    """What is shown at a version."""
+    """The table at one version."""
 
     version: int
     routes: Sequence[Route]  # in key order; of the users' keyspaces
-    nodes: Sequence[NodeAddress]  # that are alive, by name; empty where `whole` is not set and they are the same
-    whole: bool  # or only what has changed since the version that was asked about
+    nodes: Sequence[NodeAddress]  # live nodes by name; empty in a delta if unchanged
+    whole: bool  # False: only the changes since the requested version
 
 
 class ShardMap:
@@ -89,32 +87,31 @@ class ShardMap:
         self._environment = environment
         self._alive: Callable[[], Iterable[NodeAddress]] = environment.addresses.values
         self._table: HintTable[Known] = HintTable(_overrides)
-        self._routes: dict[int, Route] = {}  # by shard; what is shown of each in the table
+        self._routes: dict[int, Route] = {}  # by shard
         self._sorted: list[Route] | None = None  # those of the users' keyspaces
         self._nodes: list[NodeAddress] = []
-        self._stale: dict[int, None] = {}  # shards whose route may be another one
-        self._renamed: dict[str, None] = {}  # nodes whose name or address is another one
+        self._stale: dict[int, None] = {}  # shards whose route may have changed
+        self._renamed: dict[str, None] = {}  # nodes whose name or address changed
         self._nodes_stale = True
-        self._keyspaces_told = len(self.keyspaces.numbers())  # as of the version
+        self._keyspace_count = len(self.keyspaces.numbers())  # as of the version
         base = environment.rng.getrandbits(32) << _COUNT_BITS
         self._first = self._version = base + 1
         self._changed_at: dict[int, int] = {}  # version at which the shard's route became what it is
         self._nodes_changed_at = self._first
-        self._told: dict[int, Routing] = {}  # what has changed since some earlier versions; those who wait ask alike
+        self._deltas: dict[int, Routing] = {}  # cached by base version
         self._denied: dict[int, tuple[str, int]] = {}  # shard -> (address of a leader, boot clock until when)
         self._watchers: dict[int, tuple[int, Callable[[], None]]] = {}  # with the version that was seen
         self._watch_count = 0
         self._waking: asyncio.TimerHandle | None = None
         self._closed = False
-        self.keyspaces.on_change = self.on_members  # whoever knows the routes is to know the names
+        self.keyspaces.on_change = self.on_members  # keyspace names travel with the routes
         core.changed_routes |= dict.fromkeys(core.replicas)
         environment.addresses.on_change = self._on_address
 
-    # -- what others tell ------------------------------------------------------------------------------------------
+    # -- updates
 
     def attach(self, hints: LeaderHints, alive: Callable[[], Iterable[NodeAddress]]) -> None:
-        """Take over what gossip carries, from now on. `alive`: the nodes to tell clients of; until now, all that are
-        known by name. Whoever knows of a change there calls `on_members`."""
+        """Follow gossip's leader hints. `alive` lists the nodes to offer clients; call `on_members` when it changes."""
         self._alive = alive
         self._nodes_stale = True
         hints.on_change = self._on_hints
@@ -126,7 +123,7 @@ class ShardMap:
         self.touch()
 
     def learn(self, routes: Iterable[Route]) -> None:
-        """Merge what another node said in an answer. Leaders whose names are not known here are not learned."""
+        """Merge routes from another node's response, ignoring leaders with unknown names."""
         by_name = {place.name: node for node, place in self._environment.addresses.items()}
         for route in routes:
             known = _known_by_route(route, by_name)
@@ -136,7 +133,7 @@ class ShardMap:
         self.touch()
 
     def forget_leader(self, shard: int, address: str) -> None:
-        """Nobody answers there: for a while, do not send more there because of what another node once told."""
+        """Hide an unreachable leader for DENIED_MS."""
         self._denied[shard] = (address, self._environment.clock.boot_ms() + DENIED_MS)
 
     def _on_address(self, node: str) -> None:
@@ -145,7 +142,7 @@ class ShardMap:
         self.touch()
 
     def on_members(self) -> None:
-        """Others are alive than before."""
+        """The set of live nodes changed."""
         self._nodes_stale = True
         self.touch()
 
@@ -155,7 +152,7 @@ class ShardMap:
             self._stale[known.id] = None
             self._stale |= {one.id: None for one in out}
 
-    # -- what there is ---------------------------------------------------------------------------------------------
+    # -- lookups
 
     @property
     def version(self) -> int:
@@ -164,24 +161,24 @@ class ShardMap:
 
     @property
     def closed(self) -> bool:
-        """Whether the node stops, and nobody waits for a change any more."""
+        """Whether the node is stopping."""
         return self._closed
 
     def routing(self, since: int = 0) -> Routing:
-        """What is shown, or what of it has changed since a version of this map."""
+        """The changes since an earlier version of this table, or else the whole table."""
         self._refresh()
         if not self._first <= since <= self._version:
             return Routing(self._version, self._shown(), self._nodes, whole=True)
-        routing = self._told.get(since)
+        routing = self._deltas.get(since)
         if routing is None:
             routes: Sequence[Route] = ()
             if since < self._version:
                 routes = [route for route in self._shown() if self._changed_at[route.id] > since]
             nodes = self._nodes if self._nodes_changed_at > since else ()
             routing = Routing(self._version, routes, nodes, whole=False)
-            if len(self._told) >= TOLD_MAX:
-                self._told.clear()
-            self._told[since] = routing
+            if len(self._deltas) >= DELTAS_MAX:
+                self._deltas.clear()
+            self._deltas[since] = routing
         return routing
 
     def find(self, keyspace: int, key: bytes) -> Route | None:
@@ -212,14 +209,14 @@ class ShardMap:
             return msgspec.structs.replace(route, term=0, leader=None, address=None)
         return route
 
-    # -- looking at what may have changed --------------------------------------------------------------------------
+    # -- recomputing stale entries
 
     def _refresh(self) -> None:
-        self.keyspaces.numbers()  # which tells of those that are new here
-        anew = self._core.changed_routes
-        if anew:
+        self.keyspaces.numbers()  # calls on_change for new keyspaces
+        changed = self._core.changed_routes
+        if changed:
             self._core.changed_routes = {}
-            for group in anew:
+            for group in changed:
                 self._stale[group] = None
                 known = self._known_here(group)
                 if known is not None:
@@ -233,7 +230,7 @@ class ShardMap:
         version = self._version + 1
         if sum([self._renew(shard, version) for shard in stale]) + self._renew_nodes(version):
             self._version = version
-            self._told.clear()
+            self._deltas.clear()
             self.touch()
 
     def _known_here(self, group: int) -> Known | None:
@@ -246,7 +243,7 @@ class ShardMap:
         return Known(descriptor.id, descriptor.start, descriptor.end, descriptor, term, leader)
 
     def _renew(self, shard: int, version: int) -> bool:
-        """Whether what is shown has changed."""
+        """Recompute one route. Returns whether the visible table changed."""
         known = self._table.get(shard)
         old = self._routes.get(shard)
         new = None if known is None else self._route(known)
@@ -268,9 +265,9 @@ class ShardMap:
         self._nodes_stale = False
         count = len(self.keyspaces.numbers())
         nodes = sorted(self._alive(), key=lambda place: (place.name, place.address))
-        if nodes == self._nodes and count == self._keyspaces_told:
+        if nodes == self._nodes and count == self._keyspace_count:
             return False
-        self._nodes, self._keyspaces_told = nodes, count
+        self._nodes, self._keyspace_count = nodes, count
         self._nodes_changed_at = version
         return True
 
@@ -281,7 +278,7 @@ class ShardMap:
         replica = self._core.replicas.get(known.id)
         if leader == self._environment.node:
             if replica is None or not replica.is_leader:
-                leader = None  # it has been, and others may not have heard of the next one
+                leader = None  # a stale hint about this node
         elif replica is not None and replica.leader_node is None and replica.raw.term > known.term:
             leader = None  # there has been an election since
         place = address_of(leader)
@@ -303,13 +300,15 @@ class ShardMap:
             ),
         )
 
-    # -- waiting for a change --------------------------------------------------------------------------------------
+    # -- waiting for a change
 
     def watch(self, version: int, wake: Callable[[], None], *, seconds: float) -> Callable[[], None]:
-        """`wake` is called once: shortly after `version` has become another one than this, after so long, or at the
-        node's end, whichever comes first. The result cancels it. Raises Overloaded."""
+        """Call `wake` once: when the version changes, after `seconds`, or when the node stops.
+
+        Returns a function that cancels the wait. Raises Overloaded.
+        """
         if len(self._watchers) >= WATCHERS_MAX:
-            raise Overloaded(f"{WATCHERS_MAX} requests wait for a change of the routes already", retry_after_ms=5_000)
+            raise Overloaded(f"{WATCHERS_MAX} requests are already waiting for a route change", retry_after_ms=5_000)
         self._watch_count += 1
         number = self._watch_count
 
@@ -328,7 +327,7 @@ class ShardMap:
         return cancel
 
     async def wait_changed(self, version: int, seconds: float) -> None:
-        """Until the version is another one than this, for so long at most. Raises Overloaded."""
+        """Wait up to `seconds` for the version to change. Raises Overloaded."""
         if self.version != version or self._closed:
             return
         changed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -339,7 +338,7 @@ class ShardMap:
             cancel()
 
     def touch(self) -> None:
-        """Something may have changed: whoever waits must not wait for the next look-up."""
+        """Schedule a refresh if a caller is waiting for a change."""
         if self._watchers and self._waking is None:
             self._waking = asyncio.get_running_loop().call_later(WAKE_SECONDS, self._wake)
 
@@ -355,7 +354,7 @@ class ShardMap:
             self._waking = asyncio.get_running_loop().call_later(0, self._wake)
 
     def close(self) -> None:
-        """The node stops: nobody waits any more."""
+        """End all waits, because the node is stopping."""
         self._closed = True
         if self._waking is not None:
             self._waking.cancel()
@@ -365,7 +364,7 @@ class ShardMap:
 def _overrides(new: Known, old: Known) -> bool:
     if new.rank != old.rank:
         return new.rank > old.rank
-    # A hint may lack the replicas; else all say the same, unless somebody errs: then any of them, but always the same.
+    # A hint may omit the replicas. Any other difference at equal rank is broken deterministically.
     return new != old and _content(new) > _content(old)
 
 

@@ -1,9 +1,7 @@
-"""What the API and the node's own parts ask of the router; `kvstore/router/router.py` fulfils it.
+"""What a front end may call: data operations (`service.Service`) and administration (`admin.NodeAdmin`).
 
-A request is one frame of `base.stream` for one shard (shard 0: the router finds the shard from the first key). It is
-answered by one call of `reply`, on the loop, never from inside `submit`.. unless it is refused at once.
-
-Invariant: `reply` is called exactly once, within the frame's timeout (bounded by DEADLINE_MS_MAX), whatever happens.
+Invariant: `reply` is called exactly once, on the event loop, within the frame's timeout. It may be called before the
+           method returns.
 """
 
 from __future__ import annotations
@@ -20,7 +18,7 @@ ReplyTo = Callable[[Results | Refused], None]
 
 
 class LeaderHere(Protocol):
-    """The leader of one shard, which is on this node. `reply` may be called from inside when it refuses."""
+    """A shard that this node leads."""
 
     def mutate(
         self,
@@ -37,24 +35,24 @@ class LeaderHere(Protocol):
         """Linearizable."""
 
     def stamp_ms(self) -> int:
-        """Now, by the shard's clock: the `issued_at` of a mutation whose caller tells none."""
+        """The shard's current time, for a write whose caller gave no `issued_at`."""
 
 
 class Router(Protocol):
-    # -- the stream's way: strict, never forwards
+    # -- frames that name their shard
     def mutate(self, frame: Mutate, reply: ReplyTo) -> None:
         """Stage at the local leader, or refuse (NOT_LEADER, STALE_ROUTE, OVERLOADED, ...)."""
 
     def read(self, frame: Read, reply: ReplyTo) -> None:
-        """Answer or refuse at once, or begin with `begin_reads`."""
+        """Respond at once, or queue the read until `begin_reads`."""
 
     def begin_reads(self) -> None:
-        """All frames that came together have been handed over."""
+        """Start one ReadIndex round for all queued reads."""
 
     def after_iteration(self, callback: Callable[[], None]) -> None:
-        """Run it once everything has been answered that is being answered now; soon, if nothing is."""
+        """Run `callback` after the responses of the current Ready loop iteration, or soon if none is running."""
 
-    # -- REST's way: finds the shard, forwards one hop, follows one stale route; raises KVError
+    # -- requests routed by key; these retry, forward and raise KVError
     async def execute(
         self,
         keyspace: str,
@@ -66,7 +64,10 @@ class Router(Protocol):
         issued_at: int = 0,
         request: Mutation | None = None,
     ) -> list[Result]:
-        """All operations go to the shard of the first one's key."""
+        """Send all operations to the shard of the first key. `issued_at` 0 means now.
+
+        A session stands for one request: the first operation, or `request` if the operation is only a part of it.
+        """
 
     async def query(
         self,
@@ -78,9 +79,9 @@ class Router(Protocol):
     ) -> tuple[list[Result], int, int]:
         """(results, applied index, age in ms) ; the last two are 0 for linearizable reads."""
 
-    # -- and without a task: what can be done here and now
+    # -- the fast path, which needs no task
     def leader_here(self, keyspace: str, key: bytes) -> LeaderHere | None:
-        """Good until the caller's next await. None: the shard of the key is led elsewhere, or nobody knows."""
+        """The key's shard if this node leads it. Valid until the caller's next await."""
 
     async def go_on(
         self,
@@ -93,32 +94,30 @@ class Router(Protocol):
         low: int = 0,
         issued_at: int = 0,
     ) -> Results:
-        """As `execute` and `query`, after an answer of `leader_here` that `attempts.settles` does not take for the last
-        word. Raises KVError."""
+        """Continue a `leader_here` request whose response was not final. Raises KVError."""
 
-    # -- what there is
+    # -- the routing table
     def routes(self) -> tuple[int, dict[str, int], list[Route]]:
         """(version, keyspace names to numbers, routes of all shards in key order)."""
 
     def routing(self, since: int = 0) -> Routes:
-        """The same with the nodes, as a frame without an id; or what has changed since a version of this node."""
+        """The routes and nodes as a frame, or only the changes since a version that this node issued."""
 
     def watch_routes(self, version: int, wake: Callable[[], None], *, seconds: float) -> Callable[[], None]:
-        """`wake` is called once: shortly after the version has become another one than this, after so long, or at the
-        node's end. The result cancels it. Raises Overloaded."""
+        """Call `wake` once: on a change, after `seconds` or at shutdown. Returns a canceller. Raises Overloaded."""
 
     async def wait_routes(self, version: int, seconds: float) -> None:
-        """The same for a task."""
+        """The awaitable form of `watch_routes`."""
 
     def end_watches(self) -> None:
-        """The node stops: nobody waits any more."""
+        """End all waits for route changes, because the node is stopping."""
 
     def stamp_ms(self) -> int:
         """What a client should count `issued_at` from."""
 
 
 class Placement(Protocol):
-    """What is asked of the placement driver, through any node; `admin.placement` fulfils it."""
+    """Requests to the placement driver, from any node. Implemented by `admin.placement`."""
 
     async def drain(self, name: str) -> dict[str, Any]:
         """Progress: replicas, leaders, bytes, blocked: [{shard, reason}], seconds_left, done, ...."""
@@ -132,27 +131,27 @@ class Placement(Protocol):
         """As `settings`, afterwards. A value of None goes back to the default."""
 
     async def scatter(self, shards: Sequence[int], keyspace: str | None) -> dict[str, Any]:
-        """Spread these shards, or those of a keyspace, over all nodes: shards, operators (those under way for it)."""
+        """Spread these shards, or a keyspace's, over all nodes. Returns the shards and the running operators."""
 
     async def cancel_operator(self, operator: int) -> dict[str, Any]: ...
 
 
 class Observation(Protocol):
-    """What a page for people is made of; `admin.observation` fulfils it."""
+    """The dashboard's data. Implemented by `admin.observation`."""
 
     async def census(self) -> dict[str, Any]:
         """The placement driver's: driver (a name), ready, nodes: {node id: {draining, disk_full, capacity_bytes,
         used_bytes}}, shards: {id, data_bytes, reads, writes: lists}, operators. Raises KVError."""
 
     async def pulses(self) -> dict[str, dict[str, Any] | None]:
-        """What each node counts, by node id; None: it does not answer; {}: it does, and knows no pulse."""
+        """Statistics by node id: None if the node is unreachable, {} if it is too old to report any."""
 
     def events(self, after: int) -> Sequence[Any]:
-        """`chronicle.Event`s after that number, oldest first."""
+        """The event log after that number, oldest first."""
 
 
 class BackupSource(Protocol):
-    """One moment of a range of a shard, see `host.backup`."""
+    """A point-in-time view of a range of a shard; see `host.backup`."""
 
     descriptor: ShardDescriptor
     revision: int
@@ -169,18 +168,17 @@ class BackupSource(Protocol):
 
 class Backups(Protocol):
     async def open(self, shard: int, start: bytes, end: bytes) -> BackupSource:
-        """Of this node's replica, with all that was acknowledged before. User keys; end b"" = to the shard's end."""
+        """A view of the local replica with every acknowledged write. An empty `end` means the shard's end."""
 
 
 class KeyspaceActions(Protocol):
-    """`admin.keyspaces` fulfils it."""
+    """Implemented by `admin.keyspaces`."""
 
     async def all(self) -> list[dict[str, Any]]:
         """name, number, replication_factor."""
 
     async def create(self, name: str, factor: int | None) -> dict[str, Any]:
-        """name, number, replication_factor, created. `factor` None: what the settings say. Conflict: it is there, with
-        another factor."""
+        """Returns name, number, replication_factor, created. Raises Conflict if it exists with another factor."""
 
 
 class Admin(Protocol):
@@ -206,7 +204,7 @@ class Admin(Protocol):
         """id, keyspace, start, end, epoch, leader, replicas: [{node, role}], approximate_bytes, ...."""
 
     async def operators(self) -> list[dict[str, Any]]:
-        """The placement driver's plans under way and lately done, the newest first: id, kind, shard, reason, state,
+        """Running and recently finished operators, newest first: id, kind, shard, reason, state,
         error, age_seconds, seconds, steps: [{kind, node, done}], history."""
 
     async def defragment(self, name: str) -> dict[str, Any]:
@@ -214,19 +212,19 @@ class Admin(Protocol):
 
     async def join(self, *, name: str, node_id: str, address: str, labels: dict[str, str]) -> dict[str, Any]: ...
     async def remove_node(self, name: str, node_id: str | None = None) -> dict[str, Any]:
-        """`node_id`: only this node, should the name be another one's by now (Conflict)."""
+        """With `node_id`, raises Conflict if the name now belongs to another node."""
 
     async def add_replica(self, shard: int, node: str) -> dict[str, Any]: ...
     async def remove_replica(self, shard: int, node: str) -> dict[str, Any]: ...
     async def transfer(self, shard: int, node: str) -> dict[str, Any]: ...
     async def split(self, shard: int, key: bytes | None) -> dict[str, Any]:
-        """At the user's key, or in the middle: shard, child (None: it was cut there already), at, at_base64."""
+        """Split at `key` or in the middle: shard, child (None if already split there), at, at_base64."""
 
     async def check_consistency(self, shard: int) -> dict[str, Any]:
-        """Compare the shard's replicas now; returns a `consistency_report.Report`."""
+        """Compare the shard's replicas now; returns an `admin.consistency.report.Report`."""
 
     async def merge(self, shard: int, absorb: int | None) -> dict[str, Any]:
-        """The shard takes its right neighbour in (only if that is `absorb`): shard, absorbed."""
+        """Merge the right-hand neighbour, which must be `absorb` if given, into the shard: shard, absorbed."""
 
     async def ready(self) -> dict[str, Any]:
         """Raises Unavailable unless this node can commit and read."""

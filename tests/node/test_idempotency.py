@@ -7,7 +7,7 @@ import pytest
 from kvstore import __version__
 from kvstore.base.operations import Put
 from kvstore.base.versions import SINCE, Feature
-from kvstore.router.idempotency import fingerprint_of
+from kvstore.service.idempotency import fingerprint_of
 from tests.node.test_http import running, url
 
 PUT = ("PUT", "/v1/kv/default/a", b"1")

@@ -63,7 +63,7 @@ def mutate_shard(
     future: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
     raw = msgspec.Raw(encode(list(operations)))
     stamp = issued_at or node.router.stamp_ms()
-    node.router.mutate(Mutate(1, shard, version, timeout_ms, session, 0, stamp, raw), future.set_result)
+    node.service.mutate(Mutate(1, shard, version, timeout_ms, session, 0, stamp, raw), future.set_result)
     return future
 
 

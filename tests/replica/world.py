@@ -30,6 +30,7 @@ from kvstore.replica.replica import Replica
 from kvstore.router.forward import Forwarder
 from kvstore.router.router import ShardRouter
 from kvstore.router.shard_map import ShardMap
+from kvstore.service.service import Service
 from kvstore.storage.memory import MemoryDisk, MemoryLogStore, MemoryStateStore
 from kvstore.transport.hello import Identity
 from kvstore.transport.memory import MemoryNetwork, MemoryTransport
@@ -92,6 +93,7 @@ class SimNode:
         self.host = HostDriver(self.environment, on_fatal=self.fatal.append)
         self.shard_map = ShardMap(self.host.core)
         self.router = ShardRouter(self.host, self.environment, self.shard_map, Forwarder())
+        self.service = Service(self.router, self.environment.config.limits)
 
     async def boot(self) -> None:
         if not self.boots or self.running is False:
@@ -133,7 +135,7 @@ class SimNode:
         """Straight to this node's replica."""
         future: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
         raw = msgspec.Raw(encode(list(operations)))
-        self.router.mutate(
+        self.service.mutate(
             Mutate(1, shard, version, timeout_ms, session, 0, self.router.stamp_ms(), raw), future.set_result
         )  # twice raises
         return future
@@ -155,7 +157,7 @@ class SimNode:
     ) -> asyncio.Future[Answer]:
         future: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
         raw = msgspec.Raw(encode([Get(0, key)]))
-        self.router.read(Read(1, shard, version, timeout_ms, max_staleness_ms, raw), future.set_result)
+        self.service.read(Read(1, shard, version, timeout_ms, max_staleness_ms, raw), future.set_result)
         self.host.begin_reads_soon()
         return future
 

@@ -26,7 +26,7 @@ async def test_a_node_that_stops_says_so_to_requests_that_are_tried_again() -> N
     with pytest.raises(Unavailable, match="reached"):
         await forwarder.ask("127.0.0.1:1", FRAME)
     await forwarder.close()
-    with pytest.raises(Unavailable, match="stops"):
+    with pytest.raises(Unavailable, match="stopping"):
         await forwarder.ask("127.0.0.1:1", FRAME)
 
 
@@ -76,7 +76,7 @@ async def test_a_connection_that_opens_while_the_node_stops_is_closed() -> None:
     await forwarder.asked.wait()
     await forwarder.close()
     forwarder.opens.set()
-    with pytest.raises(Unavailable, match="stops"):
+    with pytest.raises(Unavailable, match="stopping"):
         await asking
     assert forwarder.socket.closed
     assert asyncio.all_tasks() == {asyncio.current_task()}

@@ -29,6 +29,7 @@ from kvstore.base.errors import (
     Timeout,
     Unavailable,
 )
+from kvstore.base.limits import Limits
 from kvstore.base.operations import DeleteRange, Failure, Get, Put, Scan
 from kvstore.base.shards import Route
 from kvstore.base.stream import Mutate, Read, Refused, Results
@@ -40,6 +41,7 @@ from kvstore.replica.requests import refusal
 from kvstore.router.forward import Forwarder
 from kvstore.router.router import ShardRouter
 from kvstore.router.shard_map import ShardMap
+from kvstore.service.service import Service
 from kvstore.state.shard import ISSUED_AHEAD
 
 OK = Results(0, 0, [7])
@@ -118,7 +120,9 @@ def router_with(script: Script, known: Route | None = None) -> ShardRouter:
 
 
 async def put(router: ShardRouter, *, session: bytes = b"", timeout_ms: int = 1_000) -> list[Any]:
-    return await router.execute("default", [Put(0, b"k", b"v")], timeout_ms=timeout_ms, session=session)
+    return await Service(router, Limits()).execute(
+        "default", [Put(0, b"k", b"v")], timeout_ms=timeout_ms, session=session
+    )
 
 
 async def get(router: ShardRouter, *, timeout_ms: int = 1_000) -> Any:
@@ -209,7 +213,9 @@ async def test_a_write_is_dated_by_the_clock_of_its_shard_where_that_is_another_
     assert [cast(Mutate, frame).issued_at for _, frame in script.asked] == [AHEAD_MS, SHARD_MS]
     script = Script(MISDATED, OK)
     write = [Put(1, b"k", b"v")]
-    answer = await router_with(script).execute("default", write, timeout_ms=1_000, session=session, issued_at=AHEAD_MS)
+    answer = await Service(router_with(script), Limits()).execute(
+        "default", write, timeout_ms=1_000, session=session, issued_at=AHEAD_MS
+    )
     assert answer == [ISSUED_AHEAD]
     with pytest.raises(Timeout) as caught:
         await put(router_with(Script(Timeout("broke"), MISDATED, OK)), session=session)
@@ -224,11 +230,15 @@ async def test_a_range_is_sent_only_in_the_epoch_in_which_it_was_cut() -> None:
     script = Script(news, OK)
     router = router_with(script)
     with pytest.raises(StaleRoute):
-        await router.execute("default", [DeleteRange(1, b"a", b"b")], timeout_ms=1_000, session=b"s" * 16)
+        await Service(router, Limits()).execute(
+            "default", [DeleteRange(1, b"a", b"b")], timeout_ms=1_000, session=b"s" * 16
+        )
     assert len(script.asked) == 1
     router = router_with(Script(Timeout("broke"), news, OK))
     with pytest.raises(Timeout) as caught:
-        await router.execute("default", [DeleteRange(1, b"a", b"b")], timeout_ms=1_000, session=b"s" * 16)
+        await Service(router, Limits()).execute(
+            "default", [DeleteRange(1, b"a", b"b")], timeout_ms=1_000, session=b"s" * 16
+        )
     assert not caught.value.definite
     router = router_with(Script(Timeout("broke"), news, OK))
     with pytest.raises(StaleRoute):
@@ -286,8 +296,8 @@ async def test_each_attempt_gets_what_is_left_of_the_time() -> None:
 @simulated
 async def test_without_a_known_shard_or_keyspace() -> None:
     router = router_with(Script(OK))
-    with pytest.raises(NotFound, match="no keyspace"):
-        await router.execute("nope", [Put(0, b"k", b"v")], timeout_ms=100)
+    with pytest.raises(NotFound, match="does not exist"):
+        await Service(router, Limits()).execute("nope", [Put(0, b"k", b"v")], timeout_ms=100)
     router = Place().router(Script(OK))
     with pytest.raises(Unavailable, match="does not know the shard"):
         await put(router, timeout_ms=50)

@@ -56,7 +56,7 @@ from kvstore.base.metrics import Metrics
 from kvstore.base.operations import Delete, Found, Get, Mismatch, Put, check_key
 from kvstore.base.stream import Refused, Results
 from kvstore.router.attempts import settles
-from kvstore.router.idempotency import checked_result
+from kvstore.service.idempotency import checked_result
 from kvstore.service.protocol import LeaderHere, Router
 
 logger = logging.getLogger(__name__)

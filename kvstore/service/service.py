@@ -1,0 +1,205 @@
+"""The one entry for reads and writes, whichever front end they come from.
+
+Invariant: every batch of operations passes `Gate.admit` exactly once on this node before the router sees it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+import msgspec
+
+from kvstore.base import operations as ops
+from kvstore.base.errors import (
+    Code,
+    KVError,
+)
+from kvstore.base.limits import Limits
+from kvstore.base.operations import (
+    Delete,
+    Get,
+    Mutation,
+    Put,
+    ReadOperation,
+    Result,
+)
+from kvstore.base.shards import Route
+from kvstore.base.stream import LINEARIZABLE, Mutate, Read, Refused, Results, Routes
+from kvstore.replica.replica import Replica
+from kvstore.replica.requests import ReplyTo, refusal
+from kvstore.router.local import overloaded
+from kvstore.router.router import ShardRouter
+from kvstore.service.gate import Gate
+from kvstore.service.idempotency import checked_result, fingerprint_of
+
+NO_OPERATIONS = msgspec.Raw(b"\x90")  # for a read whose operations are passed beside its frame
+
+
+class Service:
+    """Implements `protocol.Router`, which documents the methods."""
+
+    def __init__(self, router: ShardRouter, limits: Limits, gate: Gate | None = None) -> None:
+        self._router = router
+        self._limits = limits
+        self._gate = gate or Gate()
+
+    # -- frames that name their shard ------------------------------------------------------------------------------
+
+    def mutate(self, frame: Mutate, reply: ReplyTo, operations: list[Mutation] | None = None) -> None:
+        """`operations`: those of the frame, if the caller has already validated them."""
+        try:
+            keyspace = self._keyspace_of(frame)
+            if isinstance(keyspace, Refused):
+                return reply(keyspace)
+            operations = operations or ops.decode_mutations(frame.operations, self._limits)
+            self._gate.admit(keyspace, operations, write=True)
+        except KVError as error:
+            return reply(_refusal(frame, error))
+        return self._router.mutate(frame, operations, reply)
+
+    def read(self, frame: Read, reply: ReplyTo, operations: list[ReadOperation] | None = None) -> None:
+        try:
+            keyspace = self._keyspace_of(frame)
+            if isinstance(keyspace, Refused):
+                return reply(keyspace)
+            operations = operations or ops.decode_reads(frame.operations, self._limits)
+            self._gate.admit(keyspace, operations, write=False)
+        except KVError as error:
+            return reply(_refusal(frame, error))
+        return self._router.read(frame, operations, reply)
+
+    def _keyspace_of(self, frame: Mutate | Read) -> int | Refused:
+        """The keyspace of the frame's shard, or a refusal that needs no decoding.
+
+        The frame's own claim counts only for an unknown shard, where nothing but a redirect can follow.
+        """
+        replica = self._router.replica(frame.shard)
+        if replica is not None and replica.state is not None:
+            return overloaded(replica, frame) or replica.state.descriptor.keyspace
+        route = self._router.route_of(frame.shard)
+        if route is not None:
+            return route.keyspace
+        return frame.keyspace or refusal(frame.id, Code.STALE_ROUTE, "this node has no replica of that shard")
+
+    def begin_reads(self) -> None:
+        self._router.begin_reads()
+
+    def begin_reads_soon(self) -> None:
+        self._router.begin_reads_soon()
+
+    def after_iteration(self, callback: Callable[[], None]) -> None:
+        self._router.after_iteration(callback)
+
+    # -- requests routed by key ------------------------------------------------------------------------------------
+
+    async def execute(
+        self,
+        keyspace: str,
+        operations: Sequence[Mutation],
+        *,
+        timeout_ms: int,
+        session: bytes = b"",
+        low: int = 0,
+        issued_at: int = 0,
+        request: Mutation | None = None,
+    ) -> list[Result]:
+        number = await self._router.keyspace_number(keyspace)
+        self._gate.admit(number, operations, write=True)
+        frame = _write_frame(operations, timeout_ms, session, low, issued_at, request)
+        answer = await self._router.send(number, operations[0], frame)
+        return list(map(checked_result, operations, answer.results)) if session else answer.results
+
+    async def query(
+        self, keyspace: str, operations: Sequence[ReadOperation], *, timeout_ms: int, max_staleness_ms: int = -1
+    ) -> tuple[list[Result], int, int]:
+        self._gate.admit(await self._router.keyspace_number(keyspace), operations, write=False)
+        return await self._router.query(keyspace, operations, timeout_ms=timeout_ms, max_staleness_ms=max_staleness_ms)
+
+    def leader_here(self, keyspace: str, key: bytes) -> LocalLeader | None:
+        found = self._router.local_leader(keyspace, key)
+        return None if found is None else LocalLeader(self, *found)
+
+    async def go_on(
+        self,
+        keyspace: str,
+        operation: Put | Delete | Get,
+        answer: Results | Refused,
+        *,
+        timeout_ms: int,
+        session: bytes = b"",
+        low: int = 0,
+        issued_at: int = 0,
+    ) -> Results:
+        """The first attempt passed the gate: the router never retries the gate's refusals."""
+        frame: Mutate | Read
+        if isinstance(operation, Get):
+            frame = Read(0, 0, 0, timeout_ms, LINEARIZABLE, msgspec.Raw(ops.encode((operation,))))
+        else:
+            frame = _write_frame((operation,), timeout_ms, session, low, issued_at)
+        return await self._router.send(await self._router.keyspace_number(keyspace), operation, frame, answered=answer)
+
+    # -- the routing table -----------------------------------------------------------------------------------------
+
+    def routes(self) -> tuple[int, dict[str, int], list[Route]]:
+        return self._router.routes()
+
+    def routing(self, since: int = 0) -> Routes:
+        return self._router.routing(since)
+
+    def watch_routes(self, version: int, wake: Callable[[], None], *, seconds: float) -> Callable[[], None]:
+        return self._router.watch_routes(version, wake, seconds=seconds)
+
+    async def wait_routes(self, version: int, seconds: float) -> None:
+        await self._router.wait_routes(version, seconds)
+
+    def end_watches(self) -> None:
+        self._router.end_watches()
+
+    def stamp_ms(self) -> int:
+        return self._router.stamp_ms()
+
+
+class LocalLeader:
+    """Implements `protocol.LeaderHere`: one operation on a shard that this node leads, without a task."""
+
+    __slots__ = ("_replica", "_route", "_service")
+
+    def __init__(self, service: Service, replica: Replica, route: Route) -> None:
+        self._service = service
+        self._replica = replica
+        self._route = route
+
+    def mutate(
+        self, operation: Put | Delete, *, timeout_ms: int, session: bytes, low: int, issued_at: int, reply: ReplyTo
+    ) -> None:
+        frame = _write_frame((operation,), timeout_ms, session, low, issued_at)
+        frame.shard, frame.version = self._route.id, self._route.version
+        self._service.mutate(frame, reply, [operation])
+
+    def read(self, operation: Get, *, timeout_ms: int, reply: ReplyTo) -> None:
+        frame = Read(0, self._route.id, self._route.version, timeout_ms, LINEARIZABLE, NO_OPERATIONS)
+        self._service.read(frame, reply, [operation])
+        self._service.begin_reads_soon()
+
+    def stamp_ms(self) -> int:
+        return self._replica.stamp_now()
+
+
+def _write_frame(
+    operations: Sequence[Mutation],
+    timeout_ms: int,
+    session: bytes,
+    low: int,
+    issued_at: int,
+    request: Mutation | None = None,
+) -> Mutate:
+    frame = Mutate(0, 0, 0, timeout_ms, session, low, issued_at, msgspec.Raw(ops.encode(operations)))
+    if session:
+        frame.fingerprint = fingerprint_of(request or operations[0])
+    return frame
+
+
+def _refusal(frame: Mutate | Read, error: KVError) -> Refused:
+    refused = refusal(frame.id, error.code, error.message)
+    refused.retry_after_ms = error.retry_after_ms
+    return refused

@@ -1,0 +1,28 @@
+"""Gauges over the log store, the state store and their file system."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from kvstore.base.metrics import Metrics
+from kvstore.storage.log.store import EnvLogStore
+from kvstore.storage.state.store import EnvStateStore
+
+
+def add_storage_gauges(
+    metrics: Metrics, log: EnvLogStore, state: EnvStateStore, space: Callable[[], tuple[int, int]]
+) -> None:
+    """`space` returns the free and total bytes of the file system."""
+    metrics.add_gauge("kvstore_log_wait_seconds", lambda: {"": log.wait_seconds})
+    metrics.add_gauge(
+        "kvstore_storage_bytes",
+        lambda: (
+            {f"log_{kind.removesuffix('_bytes')}": size for kind, size in log.sizes().items()}
+            | {f"state_{kind.removesuffix('_bytes')}": size for kind, size in state.sizes().items()}
+        ),
+    )
+    metrics.add_gauge(
+        "kvstore_storage_reclaimable_bytes",
+        lambda: {"": sum(store.sizes()["reclaimable_bytes"] for store in (log, state))},
+    )
+    metrics.add_gauge("kvstore_disk_bytes", lambda: dict(zip(("free", "size"), space(), strict=True)))

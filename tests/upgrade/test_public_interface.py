@@ -1,0 +1,51 @@
+"""Every name, argument, flag, route, JSON field and metric of the last release is still offered."""
+
+import os
+import re
+import subprocess
+import sys
+
+import aiohttp
+import pytest
+
+from kvstore.testing.process_cluster import ProcessCluster
+from tests.upgrade import public_names
+from tests.upgrade.programs import RELEASE_0_2, program_of
+
+pytestmark = pytest.mark.slow
+
+
+def test_python_names_and_flags(tmp_path):
+    old, new = (
+        set(subprocess.check_output([sys.executable, public_names.__file__], env=os.environ | program).splitlines())
+        for program in (program_of(RELEASE_0_2, tmp_path), {})
+    )
+    assert b"kvctl put" in old
+    assert old - new == set()
+
+
+def field_paths(value, path):
+    yield path
+    if isinstance(value, dict):
+        for name in value.keys() - {"description", "summary"}:
+            yield from field_paths(value[name], f"{path}.{name}")
+    elif isinstance(value, list):
+        for item in value:
+            yield from field_paths(item, path)
+
+
+async def http_names(folder, program):
+    folder.mkdir()
+    cluster = ProcessCluster(folder, nodes=1)
+    cluster["n1"].surroundings = program
+    async with cluster, aiohttp.ClientSession() as http, http.get(f"http://{cluster.endpoints[0]}/metrics") as response:
+        names = set(re.findall(r"# TYPE (kvstore_.*)", await response.text()))
+        for path in ("/openapi.json", "/v1/status", "/v1/shards", "/v1/routes", "/v1/limits"):
+            names.update(field_paths(await cluster.get("n1", path), path))
+    return names
+
+
+async def test_routes_fields_and_metrics(tmp_path):
+    old = await http_names(tmp_path / "old", program_of(RELEASE_0_2, tmp_path))
+    assert "/v1/status.cluster_id" in old
+    assert old - await http_names(tmp_path / "new", {}) == set()
