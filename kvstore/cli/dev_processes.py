@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import ctypes
 import fcntl
 import os
 import shutil
@@ -18,11 +17,12 @@ import socket
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from kvstore.base.child_process import environment, tie_to_parent
 from kvstore.base.errors import StartRefused
 from kvstore.cli.serve import EXIT_WITH_STDIN
 
@@ -30,7 +30,6 @@ HOST = "127.0.0.1"
 STOP_SECONDS = 10.0  # a graceful stop hands leadership over and flushes; after that the node is killed
 TEMPORARY_PREFIX = "kvstore-dev-"
 STALE_SECONDS = 60.0  # younger folders may belong to a parent that has not locked its folder yet
-_PR_SET_PDEATHSIG = 1
 
 
 @dataclass(slots=True)
@@ -129,27 +128,6 @@ def refuse_busy_ports(nodes: list[NodeProcess]) -> None:
                     f"port {node.port} is not free ({error.strerror}): is a cluster running already? "
                     "Choose other ports with --port"
                 ) from None
-
-
-def tie_to_parent() -> Callable[[], None]:
-    """What the child does between fork and exec: ask to be killed when the parent's main thread ends."""
-    # Looked up before the fork: nothing may be loaded in the child. Only Linux has it.
-    prctl = getattr(ctypes.CDLL(None, use_errno=True), "prctl", None)
-    parent = os.getpid()
-
-    def in_child() -> None:
-        if prctl is not None:
-            prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
-        if os.getppid() != parent:  # it died before the request took effect
-            os._exit(1)
-
-    return in_child
-
-
-def environment(base: Mapping[str, str]) -> dict[str, str]:
-    """The nodes' surroundings: the parent's, without settings that would overrule the command line's defaults."""
-    kept = {name: value for name, value in base.items() if not name.startswith("KVSTORE_") and name != "PYTHONOPTIMIZE"}
-    return kept | {"PYTHONUNBUFFERED": "1"}
 
 
 class Nodes:
