@@ -40,8 +40,8 @@ class ArchiveDirectory(BackupDirectory):
 
     def _refuse_existing(self) -> None:
         if self._archive.exists():
-            left = f"; {self.path}, left by a run that was stopped, may be deleted" if self.path.exists() else ""
-            raise DirectoryRefused(f"{self._archive} is there already; choose another name{left}")
+            left = f"; {self.path}, left by an interrupted run, may be deleted" if self.path.exists() else ""
+            raise DirectoryRefused(f"{self._archive} already exists; choose another name{left}")
 
     async def seal(self, finished: manifest.Manifest) -> None:
         """Needs the room of the pieces a second time. Raises DirectoryRefused, OSError; the pieces are kept then."""

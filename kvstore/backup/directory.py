@@ -71,10 +71,10 @@ class BackupDirectory:
     def _look_around(self) -> None:
         names = sorted(entry.name for entry in self.path.iterdir())
         if MANIFEST in names:
-            raise DirectoryRefused(f"{self.path} holds a whole backup already; choose another folder")
+            raise DirectoryRefused(f"{self.path} already holds a complete backup; choose another directory")
         for name in names:
             if not PIECE.fullmatch(name.removesuffix(PART)) and name not in (MANIFEST + PART, PACKED, LOCK_FILE):
-                raise DirectoryRefused(f"{self.path} is not empty: it holds {name!r}, which is no part of a backup")
+                raise DirectoryRefused(f"{self.path} is not empty: it holds {name!r}, which is not part of a backup")
         for name in names:
             if name.endswith(PART):
                 (self.path / name).unlink()
@@ -99,14 +99,16 @@ class BackupDirectory:
             try:
                 info = read_info(files, path.name)
             except BackupDamaged as error:
-                on_dropped(f"{path.name} is taken again: {error}")
+                on_dropped(f"fetching {path.name} again: {error}")
                 path.unlink()
                 continue
             if info.header.cluster != cluster:
-                raise DirectoryRefused(f"{path} is of another cluster, {info.header.cluster}; choose another folder")
+                raise DirectoryRefused(
+                    f"{path} belongs to another cluster, {info.header.cluster}; choose another directory"
+                )
             too_old = now_ms - info.header.taken_ms > RESUME_MS_MAX
             if too_old or any(overlap(info.range, one.range) for one in kept):
-                on_dropped(f"{path.name} is taken again: it is {'too old' if too_old else 'there twice'}")
+                on_dropped(f"fetching {path.name} again: it is {'too old' if too_old else 'a duplicate'}")
                 path.unlink()
                 continue
             kept.append(info)

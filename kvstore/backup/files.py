@@ -54,12 +54,12 @@ class BackupFiles:
             end = os.fstat(file.fileno()).st_size
             while (member := self._header(file)) is not None:
                 if member.type not in (tarfile.REGTYPE, tarfile.AREGTYPE) or not _is_name(member.name):
-                    raise BackupDamaged(f"{self.path} holds {member.name!r}, which is no part of a backup")
+                    raise BackupDamaged(f"{self.path} holds {member.name!r}, which is not part of a backup")
                 if member.name in found:
                     raise BackupDamaged(f"{self.path} holds {member.name} twice")
                 begin = file.tell()
                 if not 0 <= member.size <= end - begin:
-                    raise BackupDamaged(f"{self.path} is cut off in {member.name}")
+                    raise BackupDamaged(f"{self.path} is truncated in {member.name}")
                 found[member.name] = begin, member.size
                 file.seek(begin + -(-member.size // tarfile.BLOCKSIZE) * tarfile.BLOCKSIZE)
         return found
@@ -70,12 +70,12 @@ class BackupFiles:
         block = file.read(tarfile.BLOCKSIZE)
         if not any(block):
             if len(block) + len(file.read(tarfile.BLOCKSIZE)) < 2 * tarfile.BLOCKSIZE:
-                raise BackupDamaged(f"{self.path} is cut off: its end is missing")
+                raise BackupDamaged(f"{self.path} is truncated: its end is missing")
             return None
         try:
             return tarfile.TarInfo.frombuf(block, "utf-8", "surrogateescape")
         except tarfile.HeaderError as error:
-            raise BackupDamaged(f"{self.path} is no tar, or damaged at byte {at:,}: {error}") from None
+            raise BackupDamaged(f"{self.path} is not a tar file, or is corrupt at byte {at:,}: {error}") from None
 
 
 def _is_name(name: str) -> bool:

@@ -112,7 +112,7 @@ def decode_end(body: bytes) -> PieceEnd:
     try:
         return _ends.decode(body)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise BackupDamaged(f"its end can't be decoded: {error}") from None
+        raise BackupDamaged(f"its end frame can't be decoded: {error}") from None
 
 
 class FrameReader:
@@ -130,7 +130,7 @@ class FrameReader:
         while len(buffer) >= _HEAD.size:
             kind, length = _HEAD.unpack_from(buffer)
             if length > FRAME_BYTES_MAX:
-                raise BackupDamaged(f"a frame says that it has {length:,} bytes")
+                raise BackupDamaged(f"a frame declares {length:,} bytes, which exceeds the limit")
             size = _HEAD.size + length + _CRC_BYTES
             if len(buffer) < size:
                 return
@@ -182,5 +182,5 @@ def block_of(frame: Frame) -> bytes:
     except zlib.error as error:
         raise BackupDamaged(f"a block can't be decompressed: {error}") from None
     if not inflate.eof or inflate.unused_data:
-        raise BackupDamaged("a block does not end where its compression does")
+        raise BackupDamaged("a compressed block is truncated, oversized or has trailing data")
     return block

@@ -98,12 +98,14 @@ def _keyspace(name: str, number: int, pieces: Iterable[PieceInfo], factor: int |
 def incomplete(manifest: Manifest) -> list[str]:
     """What is missing from the keyspaces, too much, or contradicts itself, a line each."""
     complaints = [
-        f"{piece.file} is of another cluster, {piece.header.cluster}"
+        f"{piece.file} belongs to another cluster, {piece.header.cluster}"
         for piece in manifest.pieces
         if piece.header.cluster != manifest.cluster
     ]
     numbers = {keyspace.number for keyspace in manifest.keyspaces}
-    complaints += [f"{one.file} is of no keyspace" for one in manifest.pieces if one.header.keyspace not in numbers]
+    complaints += [
+        f"{one.file} belongs to an unlisted keyspace" for one in manifest.pieces if one.header.keyspace not in numbers
+    ]
     for keyspace in manifest.keyspaces:
         ranges = [piece.range for piece in manifest.pieces if piece.header.keyspace == keyspace.number]
         try:
@@ -113,7 +115,7 @@ def incomplete(manifest: Manifest) -> list[str]:
             continue
         complaints += [f"keyspace {keyspace.name} lacks the keys from {low!r} to {high!r}" for low, high in missing]
         if keyspace != _keyspace(keyspace.name, keyspace.number, manifest.pieces, keyspace.replication_factor):
-            complaints.append(f"keyspace {keyspace.name}: its totals are not those of its pieces")
+            complaints.append(f"keyspace {keyspace.name}: its totals do not match its pieces")
     return complaints
 
 

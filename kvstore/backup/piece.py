@@ -69,9 +69,9 @@ class PieceCheck:
     def accept(self, frame: Frame) -> list[Pair]:
         """Raises BackupDamaged."""
         if frame.kind is Kind.FAILED:
-            raise BackupDamaged(f"the node gave up: {frame.body.decode('utf-8', 'replace')}")
+            raise BackupDamaged(f"the node aborted the stream: {frame.body.decode('utf-8', 'replace')}")
         if self.end is not None:
-            raise BackupDamaged("something follows its end")
+            raise BackupDamaged("data follows its end frame")
         if self.header is None:
             if frame.kind is not Kind.HEADER:
                 raise BackupDamaged("it does not begin with a header")
@@ -89,7 +89,9 @@ class PieceCheck:
     def _accept_end(self, end: PieceEnd) -> None:
         counted = PieceEnd(self._blocks, self._records, self._size)
         if not self._last_block or end != counted:
-            raise BackupDamaged(f"its end tells of {end.blocks} blocks and {end.records} records, but it has {counted}")
+            raise BackupDamaged(
+                f"its end frame declares {end.blocks} blocks and {end.records} records, but it has {counted}"
+            )
         self.end = end
 
     def _accept_block(self, block: bytes, header: PieceHeader) -> list[Pair]:
@@ -98,13 +100,13 @@ class PieceCheck:
         except DamagedRecord as error:
             raise BackupDamaged(f"block {self._blocks}: {error}") from None
         if chunk.group != header.shard or chunk.number != self._blocks or self._last_block:
-            raise BackupDamaged(f"block {chunk.number} of shard {chunk.group} stands where {self._blocks} should")
+            raise BackupDamaged(f"expected block {self._blocks}, found block {chunk.number} of shard {chunk.group}")
         low, high = DATA + header.start, DATA + header.end
         last = self._key
         pairs = chunk.pairs()
         for key, record in pairs:
             if not low <= key < high or key <= last:
-                raise BackupDamaged(f"block {self._blocks} has the key {key!r} out of its place")
+                raise BackupDamaged(f"block {self._blocks}: key {key!r} is out of order or out of range")
             try:
                 check(key, record)
             except DamagedRecord as error:
@@ -120,7 +122,7 @@ class PieceCheck:
     def info(self, file: str, sha256: str, file_bytes: int) -> PieceInfo:
         """Raises BackupDamaged if the piece is not whole."""
         if self.header is None or self.end is None:
-            raise BackupDamaged("it is cut off")
+            raise BackupDamaged("it is truncated")
         return PieceInfo(
             file=file,
             sha256=sha256,

@@ -52,4 +52,4 @@ def _check_piece(files: BackupFiles, told: PieceInfo, advance: Callable[[int, in
         return f"{told.file}: {error}"
     except OSError as error:
         return f"{told.file}: {error.strerror}"
-    return "" if found == told else f"{told.file} is not the piece that the manifest names"
+    return "" if found == told else f"{told.file} does not match its manifest entry"

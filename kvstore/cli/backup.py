@@ -46,35 +46,35 @@ class BackupGroup(click.Group):
 @click.group(
     cls=BackupGroup,
     subcommand_metavar="PATH | verify PATH",
-    short_help="Take a backup into a folder or a file, or verify one.",
+    short_help="Back up the cluster, or verify a backup.",
 )
 def backup() -> None:
-    """Take a backup of the running cluster into a folder or one file, or verify one.
+    """Back up a running cluster to a directory or a tar file, or verify a backup.
 
     \b
-    kvctl backup /backups/monday            take one; run it again to go on if it was stopped
-    kvctl backup /backups/monday.tar        the same as one file
-    kvctl backup verify /backups/monday     read it all and check every checksum
-    kvctl restore /backups/monday           into an empty cluster
+    kvctl backup /backups/monday            take a backup; rerun to resume
+    kvctl backup /backups/monday.tar        write a single file
+    kvctl backup verify /backups/monday     check every checksum
+    kvctl restore /backups/monday           restore into an empty cluster
     """
 
 
-@backup.command("take", short_help="Take a backup into the folder, or the .tar, PATH.")
+@backup.command("take", short_help="Write a backup to the directory or .tar file PATH.")
 @click.argument("path", metavar="PATH", type=click.Path(path_type=Path))
 @click.option(
     "--rate",
     type=NumberRange(min=0.1),
     default=RATE_MIB,
     metavar="MIB",
-    help=f"MiB a second at most, of all shards together. [{RATE_MIB:g}]",
+    help=f"Maximum total read rate in MiB/s. [{RATE_MIB:g}]",
 )
-@click.option("--no-compress", is_flag=True, help="Keep every block as it is.")
+@click.option("--no-compress", is_flag=True, help="Disable compression.")
 @kvctl_command
 async def take(target: Target, path: Path, rate: float, no_compress: bool) -> None:
-    """Every shard of every keyspace at one moment each, into the folder PATH, or into one file if PATH ends in .tar.
+    """Write a snapshot of every shard to the directory PATH, or to one file if PATH ends in .tar.
 
-    PATH is new or empty, or what a backup that was stopped has left: what is there and whole is not taken again.
-    A file is first taken into the folder PATH.part and then packed, which needs twice the room for a while.
+    PATH must be new, empty, or an interrupted backup, which is then resumed. A .tar file is staged in PATH.part and
+    temporarily needs twice its size. Each shard is captured at its own point in time.
     """
     begun = time.monotonic()
     try:
@@ -92,7 +92,7 @@ async def take(target: Target, path: Path, rate: float, no_compress: bool) -> No
         raise CommandFailed(
             "INTERRUPTED",
             "stopped by Ctrl-C",
-            hint="whole pieces are kept: run the command again to go on",
+            hint="completed pieces are kept: run the command again to resume",
             exit_code=failure.INTERRUPTED,
         ) from None
     except OSError as error:
@@ -107,7 +107,7 @@ async def _begin(run: BackupRun, rest: Rest, folder: BackupDirectory) -> int:
     kept = folder.take_over(cluster=run.cluster, now_ms=now_ms, on_piece=run.adopt, on_dropped=note)
     if kept:
         when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(min(one.header.taken_ms for one in kept) / 1_000))
-        note(f"going on with the backup that was begun at {when}: {len(kept)} pieces are there")
+        note(f"resuming the backup started at {when}: {counted(len(kept), 'piece')} already complete")
     return len(kept)
 
 
@@ -146,14 +146,14 @@ def _tell(target: Target, path: Path, finished: Manifest, *, kept: int, seconds:
     )
 
 
-@backup.command("verify", short_help="Check every checksum, and that nothing is missing.")
+@backup.command("verify", short_help="Check a backup's checksums and completeness.")
 @click.argument("path", metavar="PATH", type=click.Path(path_type=Path))
 @kvctl_command
 async def verify_command(target: Target, path: Path) -> None:
-    """Read a whole backup and check every checksum, and that no key range is missing.
+    """Check every checksum of a backup, and that no key range is missing.
 
-    PATH is the folder or the .tar. No cluster is asked.
-    Exit code 0: it is whole and sound. 1: it is not, and what is wrong is printed.
+    PATH is a backup directory or .tar file. No cluster is needed. Exits with 0 if the backup is valid; otherwise prints
+    the problems and exits with 1.
     """
     found, problems = checked(BackupFiles(path), "verifying")
     if target.json:
@@ -163,11 +163,11 @@ async def verify_command(target: Target, path: Path) -> None:
             click.echo(problem)
     if problems:
         count = "1 problem" if len(problems) == 1 else f"{len(problems)} problems"
-        raise CommandFailed("DAMAGED", f"{path} is no sound backup ({count}): {problems[0]}")
+        raise CommandFailed("DAMAGED", f"{path} is not a valid backup ({count}): {problems[0]}")
     assert found is not None
     if not target.json:
         pieces = counted(len(found.pieces), "piece")
-        click.echo(f"{path} is whole and sound: {counted(found.records, 'key')} in {pieces}")
+        click.echo(f"{path} is valid: {counted(found.records, 'key')} in {pieces}")
 
 
 def _summary(found: Manifest | None) -> dict[str, Any]:

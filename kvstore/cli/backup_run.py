@@ -115,8 +115,8 @@ class BackupRun:
     def _stuck(self) -> CommandFailed:
         return CommandFailed(
             "UNAVAILABLE",
-            f"no shard could be read for {STUCK_SECONDS:g} s: {self._problem or 'the routes do not name all shards'}",
-            hint=f"{len(self.pieces)} pieces are kept: run the command again to go on; kvctl status shows the nodes",
+            f"no shard could be read for {STUCK_SECONDS:g} s: {self._problem or 'some shards have no route'}",
+            hint=f"check kvctl status, then run the command again to resume; {len(self.pieces)} pieces are kept",
             exit_code=failure.FAILED,
         )
 
@@ -233,9 +233,9 @@ class BackupRun:
         header = decode_header(frame.body)
         low, high = user_range(header)
         if header.cluster != self.cluster:
-            raise Failed(f"it belongs to another cluster, {header.cluster}")
+            raise Failed(f"the node belongs to another cluster, {header.cluster}")
         if header.keyspace != wish.keyspace or low != wish.range[0] or not low < high <= wish.range[1]:
-            raise Failed(f"it answers for the keys from {low!r} to {high!r} of keyspace {header.keyspace}")
+            raise Failed(f"the node returned the wrong range: {low!r} to {high!r} of keyspace {header.keyspace}")
 
     def _advance(self, records: int, size: int) -> None:
         self._size += size

@@ -62,13 +62,19 @@ class Setup:
     "  kvctl bench --workload put --clients 256 --duration 10\n"
     "  kvctl bench --workload ycsb-a --keys 1000000 --value-size 1024 -o json",
 )
-@click.option("--workload", type=click.Choice(list(WORKLOADS)), default="mixed", show_default=True, help="See below.")
+@click.option(
+    "--workload",
+    type=click.Choice(list(WORKLOADS)),
+    default="mixed",
+    show_default=True,
+    help="Operation mix; see below.",
+)
 @click.option(
     "--clients",
     type=click.IntRange(1, 100_000),
     default=64,
     show_default=True,
-    help="Callers at the same time, each with one operation under way.",
+    help="Number of concurrent callers, each with one operation in flight.",
 )
 @click.option(
     "--duration",
@@ -84,7 +90,7 @@ class Setup:
     default=1.0,
     show_default=True,
     metavar="SECONDS",
-    help="How long to run before that.",
+    help="How long to run before measuring.",
 )
 @click.option(
     "--value-size",
@@ -92,7 +98,7 @@ class Setup:
     default=100,
     show_default=True,
     metavar="BYTES",
-    help="Of each value.",
+    help="Size of each value.",
 )
 @click.option(
     "--keys",
@@ -100,21 +106,21 @@ class Setup:
     default=100_000,
     show_default=True,
     metavar="N",
-    help="How many different keys.",
+    help="Number of distinct keys.",
 )
 @click.option(
     "--distribution",
     type=click.Choice(["uniform", "zipfian", "latest"]),
-    help="How keys are chosen. [the workload's own]",
+    help="Key distribution. [depends on the workload]",
 )
-@click.option("--seed", type=int, default=1, show_default=True, help="Of the random choices.")
-@click.option("--load/--no-load", default=True, help="Write the keys first, where the workload reads. [--load]")
-@click.option("--keep", is_flag=True, help="Leave the keys there at the end.")
+@click.option("--seed", type=int, default=1, show_default=True, help="Random seed.")
+@click.option("--load/--no-load", default=True, help="Preload the keys if the workload reads them. [--load]")
+@click.option("--keep", is_flag=True, help="Do not delete the benchmark keys afterwards.")
 @kvctl_command
 async def bench(
     target: Target, workload: str, distribution: str | None, load: bool, keep: bool, **numbers: Any
 ) -> None:
-    """Measure the cluster's speed."""
+    """Measure throughput and latency."""
     chosen = WORKLOADS[workload]
     setup = Setup(workload=workload, distribution=distribution or chosen.distribution, **numbers)
     rng = random.Random(setup.seed)
@@ -172,16 +178,16 @@ async def _remove_keys(client: Client, setup: Setup) -> None:
     if sys.stderr.isatty():
         note("removing the keys ...")
     bounds = [key_of(setup.keys * part // REMOVERS) for part in range(REMOVERS + 1)]
-    by_hand = f"kvctl delete-range --prefix {KEY_PREFIX.decode()} removes them"
+    by_hand = f"remove them with kvctl delete-range --prefix {KEY_PREFIX.decode()}"
     try:
         async with _kv_errors(), asyncio.TaskGroup() as group:
             for start, end in itertools.pairwise(bounds):
                 group.create_task(client.delete_range(start, end))
         await client.delete_range(prefix=KEY_PREFIX)
     except KVError as error:
-        note(f"kvctl: keys of the benchmark are left: {error.message}; {by_hand}")
+        note(f"kvctl: benchmark keys were not deleted: {error.message}; {by_hand}")
     except asyncio.CancelledError:
-        note(f"kvctl: keys of the benchmark are left; {by_hand}")
+        note(f"kvctl: benchmark keys were not deleted; {by_hand}")
         raise
 
 

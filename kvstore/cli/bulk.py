@@ -81,7 +81,7 @@ class Reader:
                 if line < self.from_line:
                     continue
                 if not isinstance(content, BadLine) and not 0 < len(content[0]) <= KEY_BYTES_MAX:
-                    content = BadLine(f"the key has {len(content[0])} bytes; a key has 1 to {KEY_BYTES_MAX}")
+                    content = BadLine(f"the key has {len(content[0])} bytes; it must have 1 to {KEY_BYTES_MAX}")
                 if isinstance(content, BadLine):
                     self.reject(line, f"record {ordinal}: {content}" if ordinal else str(content))
                     continue
@@ -219,9 +219,9 @@ class Import:
                 task.cancel()
             with contextlib.suppress(KVError, CommandFailed):
                 self._collect(done)
-        standing = f"{self.keys:,} keys are in, with all lines before {self.next_line}"
+        standing = f"imported {counted(self.keys, 'key')} and stopped at line {self.next_line}"
         failed.message = f"{failed.message.rstrip('.')}; {standing}"
-        go_on = f"go on with --from-line {self.next_line}"
+        go_on = f"resume with --from-line {self.next_line}"
         failed.hint = f"{failed.hint.rstrip('.')}; {go_on}" if failed.hint else go_on
         failed.fields |= {"imported": self.keys, "next_line": self.next_line}
         return failed
@@ -263,22 +263,22 @@ def _delimiter(_context: click.Context, _parameter: click.Parameter, text: str |
 
 @click.command(
     "import",
-    epilog='A record is {"key": "a", "value": "1"}, with key_base64 / value_base64 for what is not UTF-8. '
+    epilog='A record is {"key": "a", "value": "1"}, with key_base64 / value_base64 for binary data. '
     "CSV columns have the same names.\n\n"
     "\b\nExamples:\n  kvctl import users.ndjson.gz\n  kvctl import users.csv --encoding cp1252\n"
     "  etcdctl get '' --prefix -w json | kvctl import -\n  consul kv export | kvctl import -\n"
-    "  kvctl import users.ndjson --from-line 120001     go on after an import that stopped",
+    "  kvctl import users.ndjson --from-line 120001     resume an interrupted import",
 )
 @click.argument("file", metavar="FILE")
-@click.option("--from-line", type=click.IntRange(min=1), default=1, metavar="N", help="Begin with line N. [1]")
-@click.option("--skip-bad", is_flag=True, help="Tell bad lines and go on; exit code 1 if there was one.")
+@click.option("--from-line", type=click.IntRange(min=1), default=1, metavar="N", help="Start at line N. [1]")
+@click.option("--skip-bad", is_flag=True, help="Report and skip bad records; exit with 1 if there were any.")
 @click.option("--format", type=click.Choice(FORMATS), default="auto", help="The format of the records. [auto]")
 @click.option("--encoding", metavar="NAME", callback=_encoding, help="The text encoding. [UTF-8, UTF-16 or UTF-32]")
 @click.option("--delimiter", metavar="CHAR", callback=_delimiter, help="The CSV separator. [detected]")
 @click.option("--no-header", is_flag=True, help="FILE is CSV with two columns, key and value, and no header row.")
 @kvctl_command
 async def import_command(target: Target, file: str, from_line: int, skip_bad: bool, **flags: Any) -> None:
-    """Put every record of a file into the store.
+    """Import keys and values from a file.
 
     FILE is JSON Lines, JSON, CSV, or a dump from etcd or Consul, and may be compressed; - is standard input.
     """
@@ -306,8 +306,8 @@ async def import_command(target: Target, file: str, from_line: int, skip_bad: bo
 
 @click.command(
     "export",
-    epilog="The lines are in key order and as kvctl import reads them. Pages are read one after the other: "
-    "the whole is not one snapshot.\n\n"
+    epilog="Records are written in key order, in the format that kvctl import reads. "
+    "The export is read page by page and is not a snapshot.\n\n"
     "\b\nExamples:\n  kvctl export all.ndjson\n  kvctl export --prefix user/ users.ndjson.gz",
 )
 @click.argument("file", metavar="FILE")
@@ -316,9 +316,9 @@ async def import_command(target: Target, file: str, from_line: int, skip_bad: bo
 async def export_command(
     target: Target, file: str, prefix: bytes | None, start: bytes | None, end: bytes | None
 ) -> None:
-    """Write the store, or a range, to a file.
+    """Export a keyspace or a range to a file.
 
-    FILE becomes JSON Lines, compressed if its name ends in .gz, .bz2 or .xz; - is standard output.
+    FILE is written as JSON Lines, compressed if its name ends in .gz, .bz2 or .xz; - is standard output.
     """
     begun = time.monotonic()
     check_range(prefix=prefix, start=start, end=end)

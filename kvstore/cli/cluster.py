@@ -45,7 +45,7 @@ def _list(content: Any, name: str) -> list[dict[str, Any]]:
 @click.command()
 @kvctl_command
 async def status(target: Target) -> None:
-    """Show the nodes and who leads each shard."""
+    """Show node health and shard leaders."""
     async with target.rest(seconds=STATUS_SECONDS) as rest:
         members = await _members_of(rest)
         views = await asyncio.gather(*(_view_of(rest, member) for member in members))
@@ -72,7 +72,7 @@ async def status(target: Target) -> None:
     if orphans:
         note(f"without a leader: shard {', '.join(orphans)}")
     if healthy:
-        note(f"{_count(len(views), 'node')}, {_count(len(shards), 'shard')}, all well")
+        note(f"{_count(len(views), 'node')}, {_count(len(shards), 'shard')}, healthy")
 
 
 def _count(number: int, noun: str) -> str:
@@ -142,10 +142,11 @@ def _number(values: Any, name: str) -> int | None:
 @click.command()
 @kvctl_command
 async def members(target: Target) -> None:
-    """List the nodes of the cluster, and how each is.
+    """List the cluster's members and their states.
 
-    As the node that is asked believes: FOR is how long in that state, RTT the round trip of its probes, HEARD when it
-    had an answer last; INCARNATION rises with each start and each denial. A narrow terminal shows less, -o json all.
+    This is the gossip view of the node that answers. FOR is the time in the current state, RTT the probe round-trip
+    time, and HEARD the time since the last reply. INCARNATION increases when a node restarts or refutes a report that
+    it is down. Narrow terminals omit some columns; -o json includes all fields.
     """
     async with target.rest() as rest:
         content = await rest.get("/v1/members")
@@ -187,7 +188,7 @@ def _seconds(milliseconds: Any) -> float | None:
 @click.group(invoke_without_command=True)
 @click.pass_context
 def shards(context: click.Context) -> None:
-    """List the shards, or change one."""
+    """List, split, merge or move shards."""
     if context.invoked_subcommand is None:
         target = target_of(context)
         run(target, lambda: _list_shards(target))
@@ -222,7 +223,7 @@ async def _list_shards(target: Target) -> None:
     )
     for row in rows:
         if row.get("taken_in_by"):
-            note(f"shard {row['id']} is being taken in by shard {row['taken_in_by']}")
+            note(f"shard {row['id']} is being merged into shard {row['taken_in_by']}")
         group = row.get("large_group")
         if group:
             name = readable(field_bytes(group, "name"))
@@ -271,7 +272,10 @@ def _replicas_text(replicas: Any) -> str:
 @click.argument("to_node", metavar="NODE")
 @kvctl_command
 async def transfer(target: Target, shard: int, to_node: str) -> None:
-    """Let NODE lead SHARD. Writes go on; callers see no error."""
+    """Transfer the leadership of SHARD to NODE.
+
+    Clients see no errors during the transfer.
+    """
     async with target.rest(seconds=CHANGE_SECONDS) as rest:
         answer = await rest.change("POST", f"/v1/shards/{shard}/transfer", {"node": to_node})
     _done(target, answer, f"{to_node} leads shard {shard}")
@@ -284,13 +288,13 @@ async def transfer(target: Target, shard: int, to_node: str) -> None:
 )
 @kvctl_command
 async def split(target: Target, shard: int | None, key: bytes | None) -> None:
-    """Cut SHARD in two, or the shard that holds KEY.
+    """Split SHARD, or the shard that holds KEY.
 
-    Nothing is copied and nobody is refused for longer than an election takes. Keys of one group, from their start
-    through the first } after the first {, stay together.
+    No data is copied, and requests are delayed by one election at most. A key group is never split: its keys share a
+    prefix that ends at the first } after the first {.
     """
     if shard is None and key is None:
-        raise click.UsageError("name a SHARD, or a KEY with --at")
+        raise click.UsageError("specify a SHARD, or a KEY with --at")
     async with target.rest(seconds=CHANGE_SECONDS) as rest:
         if shard is None:
             assert key is not None
@@ -299,7 +303,7 @@ async def split(target: Target, shard: int | None, key: bytes | None) -> None:
         answer = await rest.change("POST", f"/v1/shards/{shard}/split", body)
     at = typed(field_bytes(answer, "at"))
     child = answer.get("child")
-    text = f"shard {shard} ends at {at} already"
+    text = f"shard {shard} already ends at {at}"
     _done(target, answer, text if child is None else f"shard {shard} ends at {at} now; shard {child} begins there")
 
 
@@ -308,13 +312,13 @@ async def split(target: Target, shard: int | None, key: bytes | None) -> None:
 @click.option("--at", "key", type=KEY, metavar="KEY", help="Merge the two shards that meet at KEY.")
 @kvctl_command
 async def merge(target: Target, shard: int | None, key: bytes | None) -> None:
-    """Let SHARD take its right neighbour in: the two become one.
+    """Merge the next shard in key order into SHARD.
 
-    Callers of the right one wait some milliseconds. Where their replicas are on different nodes, the right one's are
-    moved first; `kvctl operators` shows how far that is.
+    Requests to the right-hand shard pause for a few milliseconds. If the shards are on different nodes, its replicas
+    are moved first; `kvctl operators` shows the progress.
     """
     if (shard is None) == (key is None):
-        raise click.UsageError("name a SHARD, or a KEY with --at")
+        raise click.UsageError("specify a SHARD, or a KEY with --at")
     async with target.rest(seconds=CHANGE_SECONDS) as rest:
         content = await rest.get(f"/v1/routes?keyspace={quote(target.keyspace, safe='')}")
         bounds = {
@@ -325,9 +329,13 @@ async def merge(target: Target, shard: int | None, key: bytes | None) -> None:
         end = bounds.get(shard or 0, (b"", b""))[1]
         neighbour = next((one for one, (start, _) in bounds.items() if end and start == end), None)
         if shard is None or neighbour is None:
-            raise CommandFailed("INVALID", "no two shards meet there", hint="See `kvctl shards` for where they do.")
+            raise CommandFailed(
+                "INVALID",
+                "there is no adjacent shard to merge at that position",
+                hint="List the shard boundaries with `kvctl shards`.",
+            )
         answer = await rest.change("POST", f"/v1/shards/{shard}/merge", {"absorb": neighbour})
-    _done(target, answer, f"shard {shard} has taken shard {neighbour} in")
+    _done(target, answer, f"merged shard {neighbour} into shard {shard}")
 
 
 async def _shard_of(rest: Rest, keyspace: str, key: bytes) -> int:
@@ -340,7 +348,7 @@ async def _shard_of(rest: Rest, keyspace: str, key: bytes) -> int:
     for start, end, shard in rows:
         if start <= key and (not end or key < end):
             return shard
-    raise CommandFailed("UNAVAILABLE", "no shard is known that holds the key", hint="Try again in a moment.")
+    raise CommandFailed("UNAVAILABLE", "no route is known for the key", hint="Try again in a moment.")
 
 
 def _done(target: Target, answer: Any, text: str) -> None:
@@ -356,9 +364,9 @@ def _done(target: Target, answer: Any, text: str) -> None:
 @click.command()
 @kvctl_command
 async def routes(target: Target) -> None:
-    """Show who leads which range of keys.
+    """Show the leader of each key range.
 
-    This is what clients learn.
+    This is the routing table that clients use.
     """
     async with target.rest() as rest:
         content = await rest.get("/v1/routes")
@@ -387,7 +395,7 @@ async def routes(target: Target) -> None:
 
 @click.group()
 def node() -> None:
-    """Look after one node."""
+    """Drain, undrain or remove a node."""
 
 
 node.add_command(drain)
@@ -396,13 +404,13 @@ node.add_command(undrain)
 
 @node.command("remove", epilog="\b\nExample:\n  kvctl node remove n2")
 @click.argument("name")
-@click.option("--yes", is_flag=True, help="Do not ask.")
+@click.option("--yes", is_flag=True, help="Skip the confirmation prompt.")
 @kvctl_command
 async def node_remove(target: Target, name: str, yes: bool) -> None:
-    """Take a node out of the cluster, for good.
+    """Permanently remove a node from the cluster.
 
-    One that still runs ends by that, so drain it first. Its replicas are built on other members where there are any,
-    and it may not come back as it is. A node that is only to be restarted needs nothing of the kind.
+    A running node shuts down when it is removed, so drain it first. Its replicas are rebuilt on other members, if any
+    are available. It cannot rejoin with its old data directory. Do not remove a node just to restart it.
     """
     async with target.rest(seconds=CHANGE_SECONDS) as rest:
         # The node that has the name now is meant: a request that is late must not hit its successor.
@@ -411,7 +419,7 @@ async def node_remove(target: Target, name: str, yes: bool) -> None:
         known = len(ids) == 1  # two: nobody has the records just now, and gossip remembers a former one
         if not yes and sys.stdin.isatty():
             which = f" ({ids[0][:ID_DIGITS]})" if known else ""
-            click.confirm(f"Remove {name}{which} for good?", abort=True, err=True)
+            click.confirm(f"Permanently remove {name}{which}?", abort=True, err=True)
         path = f"/v1/members/{quote(name, safe='')}" + (f"?node_id={ids[0]}" if known else "")
         answer = await rest.change("DELETE", path)
     _done(target, answer, f"removed {name}")
@@ -427,9 +435,10 @@ def replicas() -> None:
 @click.argument("on_node", metavar="NODE")
 @kvctl_command
 async def replicas_add(target: Target, shard: int, on_node: str) -> None:
-    """Put a replica of SHARD on NODE.
+    """Add a replica of SHARD on NODE.
 
-    It learns first and votes when it has caught up. Where a shard then has more than three, the cluster takes one off.
+    The replica starts as a learner and becomes a voter once it has caught up. If the shard then exceeds its replication
+    factor, the placement driver removes a replica.
     """
     async with target.rest(seconds=CHANGE_SECONDS) as rest:
         answer = await rest.change("POST", f"/v1/shards/{shard}/replicas", {"node": on_node})
@@ -441,9 +450,9 @@ async def replicas_add(target: Target, shard: int, on_node: str) -> None:
 @click.argument("on_node", metavar="NODE")
 @kvctl_command
 async def replicas_remove(target: Target, shard: int, on_node: str) -> None:
-    """Take the replica of SHARD off NODE.
+    """Remove the replica of SHARD from NODE.
 
-    Where another member can take its place, a copy is made there first: the shard never has fewer replicas than before.
+    If another member is available, a replacement is added there first, so the replica count does not drop.
     """
     async with target.rest(seconds=CHANGE_SECONDS) as rest:
         answer = await rest.change("DELETE", f"/v1/shards/{shard}/replicas/{quote(on_node, safe='')}")

@@ -52,15 +52,15 @@ class Bytes(click.ParamType[bytes]):
 
 KEY = Bytes()
 VALUE = Bytes(stdin=True)
-BYTES_HELP = "A key or value that is no text is given as @base64:AAEC (its base64)."
+BYTES_HELP = "Pass a binary key or value in base64, as in @base64:AAEC."
 
 
 def range_options(function: Callable[..., Any]) -> Callable[..., Any]:
     """--prefix, or --start and --end."""
     for decorate in (
-        click.option("--end", type=KEY, metavar="KEY", help="Up to this key, exclusive."),
-        click.option("--start", type=KEY, metavar="KEY", help="From this key on."),
-        click.option("--prefix", type=KEY, metavar="TEXT", help="Only keys that begin so."),
+        click.option("--end", type=KEY, metavar="KEY", help="End of the range (exclusive)."),
+        click.option("--start", type=KEY, metavar="KEY", help="Start of the range (inclusive)."),
+        click.option("--prefix", type=KEY, metavar="TEXT", help="Only keys with this prefix."),
     ):
         function = decorate(function)
     return function
@@ -69,7 +69,7 @@ def range_options(function: Callable[..., Any]) -> Callable[..., Any]:
 def check_range(*, prefix: bytes | None, start: bytes | None, end: bytes | None) -> None:
     """Raises click.UsageError."""
     if prefix is not None and (start is not None or end is not None):
-        raise click.UsageError("--prefix excludes --start and --end")
+        raise click.UsageError("--prefix cannot be combined with --start or --end")
 
 
 @click.command(epilog=BYTES_HELP + "\n\n\b\nExamples:\n  kvctl put fruit apple\n  kvctl put config/app - < app.toml")
@@ -77,7 +77,7 @@ def check_range(*, prefix: bytes | None, start: bytes | None, end: bytes | None)
 @click.argument("value", type=VALUE)
 @kvctl_command
 async def put(target: Target, key: bytes, value: bytes) -> None:
-    """Store VALUE under KEY. VALUE - is read from standard input."""
+    """Store VALUE under KEY. If VALUE is -, read it from standard input."""
     async with target.client() as client:
         revision = await client.put(key, value)
     if target.json:
@@ -88,10 +88,10 @@ async def put(target: Target, key: bytes, value: bytes) -> None:
 
 @click.command(epilog=BYTES_HELP + "\n\n\b\nExamples:\n  kvctl get fruit\n  kvctl get config/app --raw > app.toml")
 @click.argument("key", type=KEY)
-@click.option("--raw", is_flag=True, help="The value's bytes and nothing else.")
+@click.option("--raw", is_flag=True, help="Print the exact bytes, without escaping or a newline.")
 @kvctl_command
 async def get(target: Target, key: bytes, raw: bool) -> None:
-    """Print the value of KEY. Exit code 3 when there is none."""
+    """Print the value of KEY. Exits with 3 if the key does not exist."""
     async with target.client() as client:
         found = await reading(client.get_record(key))
     if found is None:
@@ -117,7 +117,7 @@ async def reading(awaitable: Any) -> Any:
 @click.argument("key", type=KEY)
 @kvctl_command
 async def delete(target: Target, key: bytes) -> None:
-    """Delete KEY. Deleting what is not there is no error."""
+    """Delete KEY. Succeeds even if the key does not exist."""
     async with target.client() as client:
         deleted = await client.delete(key)
     if target.json:
@@ -128,8 +128,8 @@ async def delete(target: Target, key: bytes) -> None:
 
 @click.command(
     epilog=BYTES_HELP + "\n\n\b\nExamples:\n"
-    "  kvctl cas lock me --absent            take it if nobody has it\n"
-    "  kvctl cas fruit pear --expect apple   from apple to pear\n"
+    "  kvctl cas lock me --absent            create the key if it does not exist\n"
+    "  kvctl cas fruit pear --expect apple   change apple to pear\n"
     "  kvctl cas fruit plum --revision 12    unless it changed since revision 12",
 )
 @click.argument("key", type=KEY)
@@ -143,7 +143,7 @@ async def cas(
 ) -> None:
     """Compare and set.
 
-    Stores NEW under KEY if the condition holds; exit code 4 when it does not.
+    Stores NEW under KEY if the condition holds; otherwise exits with 4.
     """
     if (expected is not None) + absent + (revision is not None) != 1:
         raise click.UsageError("give exactly one of --expect, --absent and --revision")
@@ -182,16 +182,16 @@ def _conflict(key: bytes, conflict: Conflict) -> CommandFailed:
 )
 @range_options
 @click.option(
-    "--limit", type=click.IntRange(1, 1_000_000), default=100, show_default=True, help="At most so many keys."
+    "--limit", type=click.IntRange(1, 1_000_000), default=100, show_default=True, help="Maximum number of keys."
 )
-@click.option("--reverse", is_flag=True, help="From the end backwards.")
+@click.option("--reverse", is_flag=True, help="List in descending order.")
 @kvctl_command
 async def scan(
     target: Target, prefix: bytes | None, start: bytes | None, end: bytes | None, limit: int, reverse: bool
 ) -> None:
     """List keys with their values.
 
-    They come in bytewise order. kvctl export is the way to get all of a large range.
+    Keys are sorted bytewise. Use kvctl export for large ranges.
     """
     check_range(prefix=prefix, start=start, end=end)
     async with target.client() as client:
@@ -210,7 +210,7 @@ async def scan(
     print_table(
         ("KEY", "VALUE", ">REVISION", ">VERSION"),
         [(key, shortened(value, width), revision, version) for key, value, revision, version in rows],
-        empty="no keys there",
+        empty="no keys found",
     )
     if more:
         last = typed(items[-1].key)
@@ -223,14 +223,14 @@ async def scan(
 )
 @range_options
 @click.option("--all", "all_keys", is_flag=True, help="Delete every key of the keyspace.")
-@click.option("--yes", is_flag=True, help="Do not ask.")
+@click.option("--yes", is_flag=True, help="Skip the confirmation prompt.")
 @kvctl_command
 async def delete_range(
     target: Target, prefix: bytes | None, start: bytes | None, end: bytes | None, all_keys: bool, yes: bool
 ) -> None:
-    """Delete all keys of a range.
+    """Delete all keys in a range.
 
-    It goes on in steps of up to 1,000 keys; each step is atomic, the whole is not.
+    Keys are deleted in batches of up to 1,000. Each batch is atomic, but the command as a whole is not.
     """
     if all_keys == any(bound is not None for bound in (prefix, start, end)):
         raise click.UsageError("name a range: either --prefix, or --start and --end, or --all")

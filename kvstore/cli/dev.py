@@ -31,24 +31,32 @@ STATUS_SECONDS = 1.0
 
 @click.command(
     epilog="\b\nExamples:\n"
-    "  kvstore dev                          three nodes on ports 7001 to 7003, data thrown away at the end\n"
+    "  kvstore dev                          three nodes on ports 7001 to 7003, data deleted on exit\n"
     "  kvstore dev --nodes 1 --port 8001    a single node\n"
-    "  kvstore dev --data ./data            keep the data; the same command goes on with it",
+    "  kvstore dev --data ./data            keep the data; rerun the command to reuse it",
 )
-@click.option("--nodes", type=click.IntRange(1, 9), default=3, show_default=True, help="How many.")
-@click.option("--port", type=click.IntRange(1, 65_526), default=7001, show_default=True, help="Of n1; n2 has the next.")
+@click.option("--nodes", type=click.IntRange(1, 9), default=3, show_default=True, help="Number of nodes.")
 @click.option(
-    "--data", type=click.Path(file_okay=False, path_type=Path), help="Keep the data here. [a temporary folder]"
+    "--port",
+    type=click.IntRange(1, 65_526),
+    default=7001,
+    show_default=True,
+    help="Port of the first node; the others use consecutive ports.",
+)
+@click.option(
+    "--data",
+    type=click.Path(file_okay=False, path_type=Path),
+    help="Directory for persistent data. [a temporary directory]",
 )
 @click.option(
     "--log-level",
     type=click.Choice(["debug", "info", "warning", "error"]),
     default="info",
     show_default=True,
-    help="Of the nodes, which log to files in the data folder.",
+    help="Log level of the nodes. Logs are written to the data directory.",
 )
 def dev(nodes: int, port: int, data: Path | None, log_level: str) -> None:
-    """Run a cluster on this machine and watch it."""
+    """Run a local development cluster."""
     try:
         with temporary_data() if data is None else contextlib.nullcontext(data.resolve()) as folder:
             planned = plan_nodes(nodes=nodes, port=port, data=folder, log_level=log_level)
@@ -85,7 +93,7 @@ class Dev:
         finally:
             self.stopping = True
             with contextlib.suppress(OSError):  # the nodes must stop even if the output is gone
-                self.view.say("stopping (Ctrl-C again: at once)")
+                self.view.say("stopping (press Ctrl-C again to force)")
             await self.nodes.stop(self.hard)
             self.view.close()
             print("stopped", flush=True)
@@ -112,7 +120,7 @@ class Dev:
         ]
         self.view.say(f"{node.name} is down: {describe_exit(node.exit_code)}")
         if node.exit_code > 0 and node.last_words():
-            self.view.say(f"  its last words: {node.last_words()}")
+            self.view.say(f"  last log line: {node.last_words()}")
         self.view.say(f"  to start it again: {shlex.join(node.command)}")
 
     async def _watch(self) -> None:
@@ -127,7 +135,7 @@ class Dev:
                 told_what_to_try = True
                 self.view.tell(what_to_try(self.nodes.all))
             if not any(node.running for node in self.nodes.all) and not any(node.up for node in pictures):
-                self.view.say("every node has ended")
+                self.view.say("all nodes have exited")
                 return
 
     async def _poll(self) -> AsyncIterator[list[NodeView]]:

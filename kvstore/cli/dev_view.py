@@ -89,7 +89,7 @@ def render(title: str, nodes: Sequence[NodeProcess], views: Sequence[NodeView]) 
     parts: list[RenderableType] = [Text(""), Text(title, style="bold"), Text(""), _node_table(nodes, views)]
     if shard_views(views):
         parts += [Text(""), _shard_table(views)]
-    parts += [Text(""), Text("Ctrl-C stops all", style="dim")]
+    parts += [Text(""), Text("Press Ctrl-C to stop the cluster", style="dim")]
     return Group(*parts)
 
 
@@ -168,7 +168,7 @@ def what_to_try(nodes: Sequence[NodeProcess]) -> list[str]:
         f"  {kvctl} get fruit",
         f"  {kvctl} status",
         f"  {kvctl} bench --workload mixed --duration 5",
-        f"  kill -9 {first.pid}    # {first.name}: the others carry on, nothing that was acknowledged is lost",
+        f"  kill -9 {first.pid}    # {first.name}: the others keep serving; no acknowledged write is lost",
         "",
         "From Python:",
         "",

@@ -57,10 +57,10 @@ class Evidence:
 @click.command(epilog="\b\nExamples:\n  kvctl doctor\n  kvctl doctor -o json | jq '.[] | select(.level == \"bad\")'")
 @kvctl_command
 async def doctor(target: Target) -> None:
-    """Find what is wrong, and say what to type next.
+    """Diagnose problems and suggest next steps.
 
-    Looks at every node: quorums, leaders, replicas that are missing, behind, broken or inconsistent, disks, clocks,
-    versions. Exits with 0 where nothing is wrong, else with 1.
+    Checks quorums, leaders, disks, clocks and versions on every node, and looks for missing, lagging, failed or
+    inconsistent replicas. Exits with 0 if there are no problems, otherwise with 1.
     """
     evidence = await _gather(target)
     findings = diagnose(evidence)
@@ -147,7 +147,8 @@ def _quorums(evidence: Evidence) -> Iterator[Finding]:
             why=f"{len(down)} of {len(enough.voters)} replicas are down, on {', '.join(down)}; a majority must be up",
             next=[
                 f"start {'one' if needed == 1 else needed} of {', '.join(down)} again (systemctl start kvstore)",
-                "only if those disks are lost for good: kvctl restore --help; without a backup kvctl recover --help",
+                "only if those disks are permanently lost: kvctl restore --help; without a backup, kvctl recover "
+                "--help",
             ],
         )
 
@@ -169,11 +170,11 @@ def _leaders(evidence: Evidence) -> Iterator[Finding]:
             check="no_leader",
             level=BAD,
             what=f"{_named(shards)} {'has' if len(shards) == 1 else 'have'} no leader, though a majority is up",
-            why="an election takes one or two seconds; if this lasts, the replicas do not hear each other",
+            why="an election takes 1 to 2 seconds; if this persists, the replicas cannot reach each other",
             next=[
                 f"kvctl status  # roles of shard {shards[0].id} on its nodes",
-                "kvctl members  # whom they hear",
-                "if it lasts: KvstoreNoLeader in docs/operations.md",
+                "kvctl members  # check connectivity",
+                "if it persists: KvstoreNoLeader in docs/operations.md",
             ],
         )
 
@@ -184,14 +185,14 @@ def _nodes(evidence: Evidence) -> Iterator[Finding]:
             continue
         age = node.row["state_age_ms"]
         since = f" for {duration_text(age / 1_000)}" if age is not None and node.row["state"] != "alive" else ""
-        how = "gives no answer" if node.text == "no answer" else f"is {node.text}"
+        how = "is not responding" if node.text == "no answer" else f"is {node.text}"
         seconds = evidence.settings.get("dead_after_seconds")
-        replaced = f"; after {duration_text(seconds)} its replicas are made elsewhere" if seconds else ""
+        replaced = f"; after {duration_text(seconds)} its replicas are rebuilt elsewhere" if seconds else ""
         yield Finding(
             check="node_down",
             level=WARNING if node.is_up else BAD,
             what=f"node {node.name} ({node.row['address']}) {how}{since}",
-            why=f"it has {node.replicas:,} replicas; the loss of another node may stop shards{replaced}",
+            why=f"it holds {node.replicas:,} replicas; another node failure may make shards unavailable{replaced}",
             next=[
                 f"on its machine: systemctl status kvstore; journalctl -u kvstore -n 50  # {node.name}",
                 f"if it never comes back: kvctl node remove {node.name}",
@@ -210,10 +211,10 @@ def _disks(evidence: Evidence) -> Iterator[Finding]:
             check="disk",
             level=BAD if row["disk_full"] else WARNING,
             what=f"the disk of {node.name} is {'full: it refuses writes' if row['disk_full'] else f'{used:.0%} full'}",
-            why=f"{free} are free of {bytes_text(row['capacity_bytes'])}; below 5 % (or 1 GiB) it refuses writes",
+            why=f"{free} of {bytes_text(row['capacity_bytes'])} free; the node rejects writes below 5% (or 1 GiB)",
             next=[
                 f"delete keys, then: kvctl defrag {node.name}",
-                "make room on that disk, or add a node: kvstore serve --join ...",
+                "free space on that disk, or add a node: kvstore serve --join ...",
                 f"kvctl node drain {node.name} --wait",
             ],
         )
@@ -249,10 +250,10 @@ def _replicas(evidence: Evidence) -> Iterator[Finding]:
                     check="replica_failed",
                     level=BAD,
                     what=f"the replica of shard {replica['id']} on {name} has stopped: {replica['problem']}",
-                    why="its other replicas go on; one that fails while applying would fail at each start",
+                    why="the other replicas keep serving; a failure to apply an entry recurs on every restart",
                     next=[
-                        f"kvctl replicas remove {replica['id']} {name}  # another one is made",
-                        "report the log line",
+                        f"kvctl replicas remove {replica['id']} {name}  # a replacement is created",
+                        "report the error in the node's log as a bug",
                     ],
                 )
             elif replica.get("damaged"):
@@ -260,7 +261,7 @@ def _replicas(evidence: Evidence) -> Iterator[Finding]:
                     check="replica_damaged",
                     level=WARNING,
                     what=f"the replica of shard {replica['id']} on {name} lost a part of its log",
-                    why="it does not vote until the leader has healed it, which it does by itself; look at the disk",
+                    why="it cannot vote until it has caught up from the leader, which is automatic; check the disk",
                     next=[f"on {name}: dmesg | grep -i error; smartctl -a /dev/...", "kvctl doctor"],
                 )
 
@@ -271,7 +272,7 @@ def _replicas_of(evidence: Evidence, name: str) -> Iterable[Mapping[str, Any]]:
         told: Sequence[Mapping[str, Any]] = evidence.statuses[name].get("shards", ())
         return told
     row = evidence.observed.nodes[name].row
-    failed = [{"id": shard, "problem": "the node's log says why"} for shard in row["failed"]]
+    failed = [{"id": shard, "problem": "see the node's log"} for shard in row["failed"]]
     return [*failed, *({"id": shard, "damaged": True} for shard in row["damaged"])]
 
 
@@ -292,9 +293,9 @@ def _missing(evidence: Evidence) -> Iterator[Finding]:
         yield Finding(
             check="under_replicated",
             level=WARNING,
-            what=f"{named} {have} fewer replicas than wished for",
-            why=f"{text} of shard {worst} are on nodes that are up; the rest is made elsewhere where that can be done",
-            next=["kvctl operators  # is something being done?", "kvctl members"],
+            what=f"{named} {have} too few live replicas",
+            why=f"shard {worst} has {text} replicas on live nodes; the rest are rebuilt if other nodes are available",
+            next=["kvctl operators  # check for repairs in progress", "kvctl members"],
         )
     if "replication_factor" not in settings:
         return
@@ -304,7 +305,9 @@ def _missing(evidence: Evidence) -> Iterator[Finding]:
             check="few_nodes",
             level=REMARK,
             what=f"{members} node{'s' if members > 1 else ''} can't hold {factor} replicas of a shard",
-            why="with one or two nodes the loss of one stops every shard" if members < 3 else "replicas are fewer",
+            why="with fewer than 3 nodes, one node failure makes every shard unavailable"
+            if members < 3
+            else "shards have fewer replicas than the replication factor",
             next=["kvstore serve --name ... --data ... --join HOST:PORT  # on another machine"],
         )
 
@@ -328,9 +331,10 @@ def _lagging(evidence: Evidence) -> Iterator[Finding]:
         yield Finding(
             check="lagging",
             level=WARNING,
-            what=f"{name} is behind: by {most}" + (f", and {len(lags) - 1:,} more" if len(lags) > 1 else ""),
-            why="until it has caught up it is no help when another replica is lost",
-            next=["kvctl top  # fsync and round trip of the node", "kvctl shards"],
+            what=f"{name} lags by {most}"
+            + (f", and on {counted(len(lags) - 1, 'other shard')}" if len(lags) > 1 else ""),
+            why="if another replica fails, writes may stall until this one catches up",
+            next=["kvctl top  # check the node's fsync and round-trip times", "kvctl shards"],
         )
 
 
@@ -346,7 +350,7 @@ def _clocks(evidence: Evidence) -> Iterator[Finding]:
                 check="clock",
                 level=BAD if abs(off) >= CLOCK_MS_BAD else WARNING,
                 what=f"the clock of {name} is {abs(off) / 1_000:.1f} s {'ahead' if off > 0 else 'behind'}",
-                why="against the other nodes'; the stamps of clients and leaders must be within seconds of each other",
+                why="compared with the median of all nodes; write timestamps must agree to within a few seconds",
                 next=[f"on {name}: timedatectl status; chronyc tracking"],
             )
 
@@ -358,24 +362,24 @@ def _slow(evidence: Evidence) -> Iterator[Finding]:
             yield Finding(
                 check="stall",
                 level=WARNING,
-                what=f"the loop of {node.name} stalls for {stall:,.0f} ms",
-                why="everything on that node waits meanwhile, heartbeats too; it is short of processor time",
+                what=f"the event loop of {node.name} stalls for {stall:,.0f} ms",
+                why="stalls delay all requests and heartbeats on the node; the usual cause is too little CPU",
                 next=[f"on {node.name}: top -H; vmstat 1"],
             )
         if node.row.get("disk_slow"):  # nodes of 0.1 do not tell
             yield Finding(
                 check="disk_slow",
                 level=WARNING,
-                what=f"the disk of {node.name} hangs or is much slower than the others': it hands its leaderships over",
-                why="a write of its log has waited for more than two seconds within the last ten",
+                what=f"the disk of {node.name} is stalled or unusually slow: the node is transferring its leaderships",
+                why="a log write took more than 2 seconds within the last 10 seconds",
                 next=[f"on {node.name}: iostat -x 1; dmesg | tail", f"kvctl node drain {node.name} --wait"],
             )
         elif fsync > WARN.fsync_ms:
             yield Finding(
                 check="fsync",
                 level=WARNING,
-                what=f"the disk of {node.name} takes {fsync:,.0f} ms for a commit of the log",
-                why="each write waits for the disks of a majority",
+                what=f"the disk of {node.name} takes {fsync:,.0f} ms to sync the log (p99)",
+                why="every write waits for an fsync on a majority of replicas",
                 next=[f"on {node.name}: iostat -x 1"],
             )
 
@@ -387,7 +391,7 @@ def _driver(evidence: Evidence) -> Iterator[Finding]:
             check="no_placement_driver",
             level=WARNING,
             what="there is no placement driver",
-            why=f"nothing is repaired, moved or split until there is one ({beat['driver_error']})",
+            why=f"repairs, rebalancing and splits are paused ({beat['driver_error']})",
             next=["kvctl members  # the meta group needs a majority of its nodes", "kvctl doctor"],
         )
     failed = [one for one in beat["operators"] if one["state"] not in ("running", "done", "cancelled")]
@@ -396,8 +400,8 @@ def _driver(evidence: Evidence) -> Iterator[Finding]:
         yield Finding(
             check="operators_failed",
             level=REMARK,
-            what=f"{len(failed)} of the last {len(beat['operators'])} operators came to nothing",
-            why=f"the last one: {last['kind']} of shard {last['shard']}: {last['error'] or last['state']}",
+            what=f"{len(failed)} of the last {len(beat['operators'])} operators did not complete",
+            why=f"most recent: {last['kind']} of shard {last['shard']}: {last['error'] or last['state']}",
             next=["kvctl operators"],
         )
 
@@ -411,10 +415,10 @@ def _groups(evidence: Evidence) -> Iterator[Finding]:
             check="large_group",
             level=WARNING,
             what=f"shard {shard['id']} holds the key group {group['name']}, {bytes_text(group['bytes'])}",
-            why="keys of a group stay together: it cannot be split, and all of it is work for one leader",
+            why="a key group cannot be split, so one leader handles all of its load",
             next=[
                 f"kvctl scan --prefix '{typed(field_bytes(group, 'name'))}' --limit 5",
-                "let new keys begin with another group, as {order-18}/ after {order-17}/; delete what is old",
+                "put new keys in a new group, such as {order-18}/ after {order-17}/, and delete old keys",
             ],
         )
 
@@ -430,8 +434,8 @@ def _versions(evidence: Evidence) -> Iterator[Finding]:
             check="versions",
             level=WARNING,
             what=f"versions are mixed: {what}",
-            why="that is fine during an upgrade, and should end with it",
-            next=["upgrade the others, one after the other; kvctl members"],
+            why="this is expected only during a rolling upgrade",
+            next=["upgrade the remaining nodes one at a time; kvctl members shows their versions"],
         )
 
 
@@ -442,15 +446,15 @@ def _desired(evidence: Evidence) -> Iterator[Finding]:
             check="draining",
             level=REMARK,
             what=f"{name} is being drained",
-            why="it gets nothing new, and what it has goes elsewhere",
+            why="it receives no new replicas, and its existing ones are moved to other nodes",
             next=[f"kvctl node drain {name} --wait", f"kvctl node undrain {name}"],
         )
     if evidence.settings.get("rebalance") is False:
         yield Finding(
             check="rebalance_off",
             level=REMARK,
-            what="balancing is switched off",
-            why="only repairs and drains move anything",
+            what="rebalancing is disabled",
+            why="replicas move only for repairs and drains",
             next=["kvctl settings set rebalance=default"],
         )
 
@@ -462,9 +466,9 @@ def _endpoints(evidence: Evidence) -> Iterator[Finding]:
         yield Finding(
             check="endpoints",
             level=REMARK,
-            what=f"nobody answers at {', '.join(strange)}, and no member has that address",
-            why="a wrong endpoint costs each command time",
-            next=["set KVCTL_ENDPOINTS to addresses of kvctl members"],
+            what=f"no response from {', '.join(strange)}, and no member has that address",
+            why="an unreachable endpoint slows down every command",
+            next=["set KVCTL_ENDPOINTS to addresses listed by kvctl members"],
         )
 
 

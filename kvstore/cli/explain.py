@@ -45,16 +45,16 @@ class Explained:
 
 
 @click.command(
-    short_help="Tell where KEY lives, and what a request spends where.",
+    short_help="Show a key's shard, replicas and latency.",
     epilog=BYTES_HELP + "\n\n\b\nExamples:\n  kvctl explain user/42\n  kvctl explain user/42 -o json",
 )
 @click.argument("key", type=KEY)
 @kvctl_command
 async def explain(target: Target, key: bytes) -> None:
-    """Tell where KEY lives, who answers for it, and what a request spends where."""
+    """Show the shard and replicas that hold KEY, and a breakdown of read and write latency."""
     observed = await look(target.endpoints)
     if not key:
-        raise CommandFailed("INVALID", "a key has at least one byte", exit_code=failure.USAGE)
+        raise CommandFailed("INVALID", "the key must not be empty", exit_code=failure.USAGE)
     shard = _shard_of(observed, target.keyspace, key)
     explained = Explained(key, shard, observed)
     async with target.rest() as rest:
@@ -72,7 +72,7 @@ def _shard_of(observed: Observed, keyspace: str, key: bytes) -> ShardSeen:
             return shard
     if all(shard.keyspace != keyspace for shard in observed.shards):
         raise NotFound(f"there is no keyspace {keyspace!r}")
-    raise CommandFailed("UNAVAILABLE", "the node that was asked knows no shard for this key yet", hint="Try again.")
+    raise CommandFailed("UNAVAILABLE", "the node has no route for this key yet", hint="Try again.")
 
 
 async def _measure(rest: Rest, target: Target, explained: Explained) -> None:
@@ -128,10 +128,11 @@ def histograms(text: str) -> dict[str, tuple[float | None, float | None]]:
 def lines_of(explained: Explained) -> list[str]:
     shard, observed, timings = explained.shard, explained.observed, explained.timings
     leader = observed.nodes.get(shard.leader or "")
-    there = {True: "is there", False: "is not there", None: "can't be read now"}[explained.is_there]
+    state = TROUBLES[shard.trouble] if shard.trouble else "healthy"  # JSON keeps "well"
+    there = {True: "exists", False: "does not exist", None: "can't be read now"}[explained.is_there]
     lines = [
         click.style(f"{records.typed(explained.key)} {there}", bold=True),
-        f"  shard     {shard.id} of keyspace {shard.keyspace}, {TROUBLES[shard.trouble]}",
+        f"  shard     {shard.id} of keyspace {shard.keyspace}, {state}",
         f"  keys      {records.typed(shard.start) or 'first key'} to {records.typed(shard.end) or 'last key'}",
         f"  epoch     version {shard.version}, conf {shard.conf}; term {shard.term}",
         f"  size      {bytes_text(shard.data_bytes)}; {shard.reads:,} reads and {shard.writes:,} writes a second",
@@ -149,30 +150,30 @@ def lines_of(explained: Explained) -> list[str]:
 def _read_lines(explained: Explained) -> list[str]:
     timings, shard, node = explained.timings, explained.shard, explained.observed.hello.get("node")
     here, there = timings.get("read_ms"), timings.get("leader_read_ms")
-    lines = [click.style(f"a read through {node}", bold=True) + f"  {_ms(here)} in all"]
-    lines.append(f"  {_ms(timings.get('empty_ms')):>9}  the way to {node} and back, with HTTP (measured: /healthz)")
+    lines = [click.style(f"a read through {node}", bold=True) + f"  {_ms(here)} total"]
+    lines.append(f"  {_ms(timings.get('empty_ms')):>9}  HTTP round trip to {node} (GET /healthz)")
     if node == shard.leader:
-        lines.append("             this node leads the shard: nothing is passed on")
+        lines.append("             this node leads the shard: no forwarding")
     elif here is not None and there is not None:
-        lines.append(f"  {_ms(max(0.0, here - there)):>9}  passed on to {shard.leader}, the leader (against asking it)")
+        lines.append(f"  {_ms(max(0.0, here - there)):>9}  forwarding to leader {shard.leader} (over a direct read)")
     stale = timings.get("stale_read_ms")
     if there is not None and stale is not None:
         confirm = max(0.0, there - stale)
-        lines.append(f"  {_ms(confirm):>9}  a majority confirms that {shard.leader} still leads (against a stale read)")
-        lines.append(f"  {_ms(stale):>9}  a stale read of {shard.leader}: HTTP and the value itself")
+        lines.append(f"  {_ms(confirm):>9}  leadership confirmation on {shard.leader} (over a stale read)")
+        lines.append(f"  {_ms(stale):>9}  stale read on {shard.leader}: HTTP and key lookup")
     return lines
 
 
 def _write_lines(timings: Mapping[str, float | None]) -> list[str]:
     names = {
-        "kvstore_raft_commit_seconds": "from the proposal to the answer: the disks of a majority, and applying",
-        "kvstore_log_fsync_seconds": "of it one fsynced commit of the leader's log (the followers' go on beside it)",
-        "kvstore_apply_seconds": "of it applying a batch of entries",
+        "kvstore_raft_commit_seconds": "proposal to response, including replication and apply",
+        "kvstore_log_fsync_seconds": "log fsync on the leader (followers sync in parallel)",
+        "kvstore_apply_seconds": "applying one batch of entries",
     }
-    lines = [click.style("a write at the leader", bold=True) + "  since that node was started: p50, p99"]
+    lines = [click.style("a write at the leader", bold=True) + "  p50, p99 since the node started"]
     for name, text in names.items():
         lines.append(f"  {_ms(timings.get(f'{name} p50')):>9} {_ms(timings.get(f'{name} p99')):>9}  {text}")
-    return [*lines, "  single requests that were slow: kvctl can't tell; see slow requests in docs/operations.md"]
+    return [*lines, "  for individual slow requests, see the node's log (--slow-request-ms)"]
 
 
 def _document(explained: Explained) -> dict[str, Any]:

@@ -39,12 +39,15 @@ async def _list_keyspaces(target: Target) -> None:
 
 @keyspaces.command(epilog="\b\nExamples:\n  kvctl keyspaces create orders\n  kvctl keyspaces create cache --replicas 1")
 @click.argument("name")
-@click.option("--replicas", metavar="N", type=click.IntRange(1, 7), help="Default: the setting replication_factor.")
+@click.option(
+    "--replicas", metavar="N", type=click.IntRange(1, 7), help="Replication factor. [the replication_factor setting]"
+)
 @kvctl_command
 async def create(target: Target, name: str, replicas: int | None) -> None:
-    """Create a keyspace: keys of its own, shards of its own.
+    """Create a keyspace: a namespace with its own shards.
 
-    Its name is bound for ever; there is no way to delete it, but its keys. Done twice it says that it is there.
+    A keyspace cannot be renamed or deleted; only its keys can be deleted. Creating an existing keyspace is not an
+    error.
     """
     body = {} if replicas is None else {"replication_factor": replicas}
     async with target.rest(seconds=CHANGE_SECONDS) as rest:
@@ -52,4 +55,4 @@ async def create(target: Target, name: str, replicas: int | None) -> None:
     if target.json:
         print_json(answer)
     else:
-        click.echo(f"keyspace {name} " + ("is there" if answer["created"] else "was there already"))
+        click.echo(f"keyspace {name} " + ("created" if answer["created"] else "already exists"))

@@ -80,7 +80,7 @@ class Program(GuardedGroup):
 def kvstore() -> None:
     """A sharded, strongly consistent, Raft-replicated key-value store.
 
-    `kvstore dev` tries it on this machine, `kvstore serve` runs a node for real, `kvctl` talks to a cluster.
+    `kvstore dev` runs a local cluster, `kvstore serve` runs a production node, and `kvctl` is the client.
     """
 
 
@@ -88,8 +88,8 @@ def kvstore() -> None:
     cls=Program,
     places=KVCTL,
     context_settings=CONTEXT,
-    epilog="Exit codes: 0 done, 1 refused or failed without effect, 2 wrong usage, 3 not found, 4 conflict (the "
-    "condition did not hold), 5 unknown outcome (it may have happened), 130 interrupted.\n\n"
+    epilog="Exit codes: 0 success, 1 refused or failed without effect, 2 usage error, 3 not found, 4 conflict (the "
+    "condition did not hold), 5 unknown outcome (the change may have been applied), 130 interrupted.\n\n"
     "\b\nExamples:\n"
     "  kvctl put fruit apple\n"
     "  kvctl get fruit\n"
@@ -101,7 +101,7 @@ def kvstore() -> None:
 @click.version_option(__version__, prog_name="kvctl")
 @functools.partial(target_options, outermost=True)
 def kvctl() -> None:
-    """Read, write and look after a kvstore cluster.
+    """Read, write and administer a kvstore cluster.
 
-    -o, --endpoints, --keyspace and --timeout may stand before or after the command.
+    -o, --endpoints, --keyspace and --timeout are accepted before or after the command.
     """

@@ -237,7 +237,7 @@ async def _events(session: aiohttp.ClientSession, endpoint: str) -> AsyncIterato
         async for data in response.content.iter_any():
             waiting += data
             if len(waiting) > MESSAGE_BYTES_MAX:
-                raise CommandFailed("INVALID", f"{endpoint} sends what is no event")
+                raise CommandFailed("INVALID", f"{endpoint} sent an oversized or malformed event")
             while (end := waiting.find(b"\n\n")) >= 0:
                 fields = dict(line.split(b": ", 1) for line in bytes(waiting[:end]).split(b"\n") if b": " in line)
                 del waiting[: end + 2]

@@ -27,10 +27,13 @@ CHANGE_SECONDS = 15.0
 
 
 @target_options
-@click.group(invoke_without_command=True, short_help="List what is being moved and lately was, and why.")
+@click.group(invoke_without_command=True, short_help="List or cancel placement operators.")
 @click.pass_context
 def operators(context: click.Context) -> None:
-    """List what the cluster does about its shards, now and lately, and why; or end one."""
+    """List running and recent operators, or cancel one.
+
+    An operator is a placement task, such as moving a replica or splitting a shard.
+    """
     if context.invoked_subcommand is None:
         target = target_of(context)
         run(target, lambda: _list_operators(target))
@@ -57,7 +60,7 @@ async def _list_operators(target: Target) -> None:
             )
             for row in rows
         ],
-        empty="no operators, now or lately",
+        empty="no running or recent operators",
     )
 
 
@@ -71,7 +74,7 @@ def _step_text(step: Mapping[str, Any]) -> str:
 @click.argument("operator", metavar="ID", type=click.IntRange(min=1))
 @kvctl_command
 async def cancel(target: Target, operator: int) -> None:
-    """End an operator. What it has done stays; a replica without a vote that nobody needs is taken back."""
+    """Cancel an operator. Completed steps are not undone, but unneeded learners are removed."""
     async with target.rest(seconds=CHANGE_SECONDS) as rest:
         answer = await rest.change("DELETE", f"/v1/operators/{operator}")
     if target.json:
@@ -84,10 +87,11 @@ async def cancel(target: Target, operator: int) -> None:
 @click.argument("shards", metavar="[SHARD]...", nargs=-1, type=click.IntRange(min=1))
 @kvctl_command
 async def scatter(target: Target, shards: tuple[int, ...]) -> None:
-    """Spread shards over all nodes: those named, or all of the keyspace.
+    """Spread shards across all nodes.
 
-    What was split lately sits together on the nodes of its first shard; this parts replicas and leaderships, counting
-    these shards alone. It goes on in the background, within the limits; asked again it only goes on.
+    Newly split shards stay on their parent's nodes. This command balances the replicas and leaders of the given shards
+    (by default, the whole keyspace), ignoring all others. Moves run in the background, within the placement limits. It
+    is safe to repeat.
     """
     body = {"shards": list(shards)} if shards else {"keyspace": target.keyspace}
     async with target.rest(seconds=CHANGE_SECONDS) as rest:
@@ -100,17 +104,17 @@ async def scatter(target: Target, shards: tuple[int, ...]) -> None:
         steps = " > ".join(map(_step_text, row["steps"]))
         click.echo(f"operator {row['id']}: shard {row['shard']}: {steps}")
     shards_text = "1 shard" if count == 1 else f"{count} shards"
-    click.echo(f"{shards_text}: " + (f"{len(begun)} moves under way" if begun else "nothing to move"))
+    click.echo(f"{shards_text}: " + (f"{len(begun)} moves in progress" if begun else "nothing to move"))
 
 
 # -------------------------------------------------------------------------------------------------------- settings
 
 
 @target_options
-@click.group(invoke_without_command=True, short_help="Show or change what placement goes by.")
+@click.group(invoke_without_command=True, short_help="Show or change placement settings.")
 @click.pass_context
 def settings(context: click.Context) -> None:
-    """Show or change what placement goes by: thresholds, limits, replication factors."""
+    """Show or change placement settings: thresholds, limits and replication factors."""
     if context.invoked_subcommand is None:
         target = target_of(context)
         run(target, lambda: _get_settings(target, None))
@@ -145,7 +149,7 @@ async def _get_settings(target: Target, name: str | None) -> None:
 @click.argument("changes", metavar="NAME=VALUE...", nargs=-1, required=True)
 @kvctl_command
 async def settings_set(target: Target, changes: tuple[str, ...]) -> None:
-    """Change settings, all or none. The value `default` goes back to the default."""
+    """Change settings atomically. The value `default` resets a setting."""
     body: dict[str, Any] = {}
     for change in changes:
         name, equals, value = change.partition("=")
@@ -161,7 +165,7 @@ def _value_of(text: str) -> Any:
     try:
         return orjson.loads(text)
     except orjson.JSONDecodeError:
-        raise click.UsageError(f"{text!r} is neither a number, true, false nor default") from None
+        raise click.UsageError(f"{text!r} must be a number, true, false or default") from None
 
 
 def _show_settings(target: Target, rows: list[dict[str, Any]], *, single: bool) -> None:
@@ -185,22 +189,23 @@ def _value_text(value: Any) -> str:
 
 @click.command(epilog="\b\nExamples:\n  kvctl node drain n2 --wait\n  kvctl node drain n2 --wait --wait-max 600")
 @click.argument("name")
-@click.option("--wait", is_flag=True, help="Until the node is empty, telling how far it is.")
+@click.option("--wait", is_flag=True, help="Wait until the node is empty, and show progress.")
 @click.option(
     "--wait-max",
     type=NumberRange(min=0),
     metavar="SECONDS",
-    help="Fail after so long, and say what is in the way; the drain itself goes on. [default: never]",
+    help="Fail after waiting this long and report what blocks the drain, which continues. [default: no limit]",
 )
 @kvctl_command
 async def drain(target: Target, name: str, wait: bool, wait_max: float | None) -> None:
-    """Move everything off a node: first what it leads, then its replicas.
+    """Move all leaders, then all replicas, off a node.
 
-    It serves on and is not removed; it gets nothing until `kvctl node undrain`. Callers see no error.
+    The node remains a member and keeps serving requests, but receives no replicas until `kvctl node undrain`. Clients
+    see no errors.
     """
     path = f"/v1/members/{quote(name, safe='')}/drain"
     if wait_max is not None and not wait:
-        raise click.UsageError("--wait-max goes with --wait")
+        raise click.UsageError("--wait-max requires --wait")
     async with target.rest(seconds=CHANGE_SECONDS) as rest:
         progress = await rest.change("POST", path)
         if wait:
@@ -210,7 +215,7 @@ async def drain(target: Target, name: str, wait: bool, wait_max: float | None) -
     elif progress.get("done"):
         click.echo(f"{name} is empty")
     else:
-        click.echo(f"{name} is being drained; kvctl node drain {name} --wait tells how far it is")
+        click.echo(f"{name} is being drained; kvctl node drain {name} --wait shows the progress")
 
 
 async def _watch(
@@ -224,7 +229,7 @@ async def _watch(
             raise CommandFailed(
                 "TIMEOUT",
                 f"after {seconds_max:g} s the node is not empty: {_progress_text(progress)}",
-                hint="the drain goes on; kvctl node undrain NAME ends it",
+                hint="the drain continues; cancel it with kvctl node undrain NAME",
                 fields={"progress": progress},
             )
         text = _progress_text(progress)
@@ -239,23 +244,23 @@ async def _watch(
                 raise
             continue
         if not progress.get("draining"):
-            raise CommandFailed("CONFLICT", "somebody has ended the drain", hint="kvctl node drain NAME begins it anew")
+            raise CommandFailed("CONFLICT", "the drain was cancelled", hint="restart it with kvctl node drain NAME")
     return progress
 
 
 def _progress_text(progress: Mapping[str, Any]) -> str:
     """One line: what is left, for how long, and what is in the way."""
     if not progress.get("ready"):
-        return "the placement driver has just begun and hears the nodes first"
+        return "the placement driver has just started and is waiting for node reports"
     text = (
         f"{progress['leaders']} leaderships and {progress['replicas']} replicas "
         f"({bytes_text(progress['bytes'])}) left, {progress['moving']} moving"
     )
     if progress.get("unheard"):
-        text += f"; what {', '.join(progress['unheard'])} leads is not known: its log says why it can't report"
+        text += f"; no leader report from {', '.join(progress['unheard'])}: check the log there"
     left, blocked = progress.get("seconds_left"), progress.get("blocked", ())
     if left:
-        text += f", about {duration_text(left)}{' for what is not blocked' if blocked else ''}"
+        text += f", about {duration_text(left)}{' excluding blocked shards' if blocked else ''}"
     for one in blocked[:3]:
         text += f"\n  shard {one['shard']}: {one['reason']}"
     return text
@@ -265,10 +270,10 @@ def _progress_text(progress: Mapping[str, Any]) -> str:
 @click.argument("name")
 @kvctl_command
 async def undrain(target: Target, name: str) -> None:
-    """Let a node that was drained take part again."""
+    """Allow a drained node to receive replicas again."""
     async with target.rest(seconds=CHANGE_SECONDS) as rest:
         answer = await rest.change("DELETE", f"/v1/members/{quote(name, safe='')}/drain")
     if target.json:
         print_json(answer)
     else:
-        click.echo(f"{name} takes part again")
+        click.echo(f"{name} accepts replicas again")

@@ -66,7 +66,7 @@ def _bytes_of(fields: dict[str, Any], name: str, encoded_name: str) -> bytes:
     if text is None and encoded is not None:
         return from_base64(encoded_name, encoded)
     if encoded is not None or name not in fields:
-        raise BadLine(f"exactly one of {name!r} and {encoded_name!r} must be there")
+        raise BadLine(f"exactly one of {name!r} and {encoded_name!r} is required")
     if not isinstance(text, str):
         raise _not_a_string(name, text)
     try:

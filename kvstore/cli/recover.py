@@ -26,28 +26,28 @@ from kvstore.recovery.plan import Fate, NoPlan, Plan, ShardPlan, make_plan
 from kvstore.recovery.survey import FORMAT, NodeSurvey, NotUsable, stopped_node, survey
 
 WARNING = """\
-WARNING: this gives up what a majority guarantees.
-- What only the lost nodes had is gone, also writes that were acknowledged.
-- Writes that never were acknowledged may have taken effect.
-- Clients' retries of writes from before may be refused, or be done a second time where their answers were lost.
-- The nodes that are not in the plan must never start again on their old disks: wipe them. The new cluster does not let
-  them in, but clients that reach them would read old data.
-If there is a backup, and it is new enough, kvctl restore into a new cluster is the safer way."""
+WARNING: this recovery bypasses the quorum and can lose data.
+- Writes stored only on the lost nodes are gone, even if they were acknowledged.
+- Writes that were never acknowledged may have taken effect.
+- Retries of earlier writes may be rejected, or applied twice if their stored results were lost.
+- Wipe the nodes that are not in the plan: they must never restart with their old data. The new cluster rejects
+  them, but clients that reach them would read stale data.
+If you have a recent backup, kvctl restore into a new cluster is safer."""
 
 FILE_BYTES_MAX = 256 * MIB
 
 Read = TypeVar("Read", NodeSurvey, Plan)
 
 
-@click.group(short_help="Offline: go on when majorities are lost for good.")
+@click.group(short_help="Recover offline from permanent quorum loss.")
 def recover() -> None:
-    """Offline: go on from what is left when majorities are lost for good.
+    """Recover offline from permanent quorum loss, using the surviving nodes' data.
 
     \b
     1. Stop all surviving nodes, and be sure that the lost ones will not come back.
     2. On each survivor:   kvctl recover survey DIR > n1.json
-    3. Somewhere:          kvctl recover plan n1.json n4.json --out plan.json
-    4. On each survivor:   kvctl recover apply DIR --plan plan.json --dry-run, then without
+    3. On any machine:     kvctl recover plan n1.json n4.json --out plan.json
+    4. On each survivor:   kvctl recover apply DIR --plan plan.json --dry-run, then without --dry-run
     5. Start the survivors, then new nodes with --join; kvctl node remove the lost ones.
     """
 
@@ -75,7 +75,7 @@ def _write(path: Path, plan: Plan) -> None:
 @click.argument("directory", metavar="DIR", type=click.Path(path_type=Path, exists=True, file_okay=False))
 @kvctl_command
 async def survey_command(target: Target, directory: Path) -> None:
-    """Print what a stopped node's data directory holds, as JSON."""
+    """Describe a stopped node's replicas as JSON."""
     try:
         async with stopped_node(directory) as node:
             found = survey(node)
@@ -86,17 +86,19 @@ async def survey_command(target: Target, directory: Path) -> None:
 
 @recover.command("plan")
 @click.argument("surveys", metavar="SURVEY...", nargs=-1, required=True, type=click.Path(path_type=Path))
-@click.option("--out", type=click.Path(path_type=Path), required=True, metavar="FILE", help="Where the plan goes.")
+@click.option(
+    "--out", type=click.Path(path_type=Path), required=True, metavar="FILE", help="File to write the plan to."
+)
 @kvctl_command
 async def plan_command(target: Target, surveys: tuple[Path, ...], out: Path) -> None:
-    """Decide which replica of each shard goes on. Give the surveys of all survivors."""
+    """Choose the replica to recover each shard from. Pass the surveys of all surviving nodes."""
     try:
         plan = make_plan([_read(path, NodeSurvey) for path in surveys], new_cluster=secrets.token_hex(16))
     except NoPlan as error:
         for reason in error.reasons:
             note(reason)
         raise CommandFailed(
-            "REFUSED", f"there is no plan: {error.reasons[0]}", hint="kvctl restore brings back a backup"
+            "REFUSED", f"cannot plan a recovery: {error.reasons[0]}", hint="restore a backup with kvctl restore"
         ) from None
     _write(out, plan)
     if target.json:
@@ -108,9 +110,9 @@ async def plan_command(target: Target, surveys: tuple[Path, ...], out: Path) -> 
 
 def _tell(plan: Plan, shards: Sequence[ShardPlan]) -> None:
     kept = sum(1 for shard in shards if not shard.keeper)
-    click.echo(f"cluster {plan.cluster} goes on as {plan.new_cluster}, on {', '.join(sorted(plan.nodes.values()))}")
+    click.echo(f"cluster {plan.cluster} becomes {plan.new_cluster}, on {', '.join(sorted(plan.nodes.values()))}")
     if kept:
-        click.echo(f"{kept} shards have their majority and stay as they are")
+        click.echo(f"{kept} shards still have a quorum and are unchanged")
     for shard in shards:
         if shard.keeper:
             click.echo(_line(plan, shard))
@@ -118,13 +120,13 @@ def _tell(plan: Plan, shards: Sequence[ShardPlan]) -> None:
 
 def _line(plan: Plan, shard: ShardPlan) -> str:
     when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(shard.stamp / 1_000)) if shard.stamp else "never"
-    line = f"shard {shard.group}: goes on from {plan.nodes[shard.keeper]} alone; last flushed write {when}"
+    line = f"shard {shard.group}: recovers from {plan.nodes[shard.keeper]} alone; last flushed write {when}"
     if shard.unsure:
         line += f"; {shard.unsure} entries that may never have been acknowledged take effect"
     if shard.cut:
-        line += f"; {shard.cut} entries behind a change of the shard that may not have been committed are LEFT OUT"
+        line += f"; {shard.cut} entries after a possibly uncommitted shard change are DISCARDED"
     if shard.damaged:
-        line += "; this replica HAS LOST records of its log"
+        line += "; this replica HAS LOST log records"
     dropped = [plan.nodes[node] for node, fate in sorted(shard.fates.items()) if fate is Fate.DROP]
     return line + (f"; dropped on {', '.join(dropped)}" if dropped else "")
 
@@ -132,11 +134,11 @@ def _line(plan: Plan, shard: ShardPlan) -> str:
 @recover.command("apply")
 @click.argument("directory", metavar="DIR", type=click.Path(path_type=Path, exists=True, file_okay=False))
 @click.option("--plan", "plan_file", type=click.Path(path_type=Path), required=True, metavar="FILE")
-@click.option("--dry-run", is_flag=True, help="Say what would be done here, and do nothing.")
-@click.option("--yes", is_flag=True, help="Do not ask.")
+@click.option("--dry-run", is_flag=True, help="Show the changes without making them.")
+@click.option("--yes", is_flag=True, help="Skip the confirmation prompt.")
 @kvctl_command
 async def apply_command(target: Target, directory: Path, plan_file: Path, dry_run: bool, yes: bool) -> None:
-    """Carry the plan out in one survivor's directory. If it was cut off, do it again."""
+    """Apply the plan to one survivor's data directory. Rerun the command if it is interrupted."""
     plan = _read(plan_file, Plan)
     try:
         async with stopped_node(directory) as node:
@@ -147,8 +149,8 @@ async def apply_command(target: Target, directory: Path, plan_file: Path, dry_ru
                 note(f"nothing was changed in {directory}")
                 return
             if not yes:
-                click.confirm(f"Change {directory} for good?", abort=True, err=True)
+                click.confirm(f"Irreversibly modify {directory}?", abort=True, err=True)
             changed = await carry_out(node, plan)
     except NotUsable as error:
         raise CommandFailed("REFUSED", str(error)) from None
-    click.echo(f"{directory}: {len(changed)} shards changed; start the node when all survivors are done")
+    click.echo(f"{directory}: {len(changed)} shards changed; start the node once all survivors have applied the plan")

@@ -95,8 +95,8 @@ class Rest:
             except (aiohttp.ClientError, TimeoutError, OSError) as error:
                 raise CommandFailed(
                     "TIMEOUT",
-                    f"no answer from {endpoint}: {describe(error)}; it may have been done",
-                    hint="Look with kvctl status, members or shards before you repeat it.",
+                    f"no answer from {endpoint}: {describe(error)}; the change may have been applied",
+                    hint="Check kvctl status, members or shards before retrying.",
                     exit_code=failure.UNKNOWN,
                 ) from None
         raise unreachable(self.endpoints)
@@ -124,7 +124,7 @@ def unreachable(endpoints: tuple[str, ...]) -> CommandFailed:
     return CommandFailed(
         "UNREACHABLE",
         f"no node answers at {', '.join(endpoints)}",
-        hint="Is the cluster running (kvstore dev)? Name its nodes with --endpoints or KVCTL_ENDPOINTS",
+        hint="Is the cluster running (kvstore dev)? Set its addresses with --endpoints or KVCTL_ENDPOINTS",
     )
 
 

@@ -93,7 +93,9 @@ class KeyspaceRestore:
                 return await self.send(records[middle].key, revision, records[middle:])
             message = str(answer.get("detail", ""))
             if code in FINAL or time.monotonic() > deadline:
-                raise CommandFailed(code, message, hint="run the same command again to go on", exit_code=failure.FAILED)
+                raise CommandFailed(
+                    code, message, hint="run the same command again to resume", exit_code=failure.FAILED
+                )
             self._routes_until = 0.0
             await asyncio.sleep(pause)
             pause = min(2 * pause, 1.0)
@@ -230,31 +232,31 @@ def _batches(reader: PieceReader) -> Iterator[tuple[list[Item], int]]:
 
 
 @click.command(
-    epilog="Kept as they were: keys and values, create_revision, mod_revision and version of each. The revisions of "
-    "new writes begin above all of them. Sessions are not kept: do not retry a mutation from before.\n\n"
+    epilog="Each key keeps its value, create_revision, mod_revision and version. New writes get higher revisions. "
+    "Client sessions are not restored: do not retry writes that were sent before the restore.\n\n"
     "\b\nExamples:\n  kvctl restore /backups/monday\n  kvctl restore /backups/monday --settings",
 )
 @click.argument("path", metavar="PATH", type=click.Path(path_type=Path))
-@click.option("--settings", "with_settings", is_flag=True, help="Also the settings of placement that had been changed.")
+@click.option("--settings", "with_settings", is_flag=True, help="Also restore non-default placement settings.")
 @kvctl_command
 async def restore(target: Target, path: Path, with_settings: bool) -> None:
-    """Put a backup's keys into an empty cluster of any size.
+    """Restore a backup into an empty cluster.
 
-    PATH is the folder or the .tar, whose checksums are verified first.
-    If it is stopped, run it again to go on; write nothing until it is done.
+    PATH is a backup directory or .tar file, and is verified first. The cluster can have any number of nodes. Rerun the
+    command to resume an interrupted restore. Do not write to the cluster until it finishes.
     """
     begun = time.monotonic()
     files = BackupFiles(path)
     manifest, problems = checked(files, "verifying")
     if problems or manifest is None:
-        raise CommandFailed("DAMAGED", f"{path} is no sound backup: {problems[0]}", fields={"problems": problems})
+        raise CommandFailed("DAMAGED", f"{path} is not a valid backup: {problems[0]}", fields={"problems": problems})
     floors = {keyspace.name: floor_of(keyspace, manifest) for keyspace in manifest.keyspaces}
     timeout = aiohttp.ClientTimeout(total=TIMEOUT_MS / 1_000 + 5.0, connect=CONNECT_SECONDS)
     async with target.rest(seconds=30.0) as rest, aiohttp.ClientSession(timeout=timeout) as session:
         known = {row["name"] for row in await rest.get("/v1/keyspaces")}
         parts = [KeyspaceRestore(rest, session, one, floors[one.name]) for one in manifest.keyspaces]
         if any([await part.survey() for part in parts if part.name in known]):
-            note("a restore of this backup was begun here; going on with it")
+            note("resuming an earlier restore of this backup")
         for keyspace in manifest.keyspaces:
             if keyspace.name not in known:
                 await _create(rest, keyspace)
@@ -297,6 +299,6 @@ async def _restore_settings(rest: Rest, manifest: Manifest) -> list[str]:
         except CommandFailed as failed:
             if failed.exit_code == failure.UNKNOWN:
                 raise
-            note(f"the setting {name} = {value} is left out: {failed.message}")
+            note(f"skipped the setting {name} = {value}: {failed.message}")
             skipped.append(name)
     return skipped

@@ -70,11 +70,11 @@ def _is_comment(line: bytes) -> bool:
 
 def _problem(secrets: list[bytes]) -> str | None:
     if len(secrets) > 2:
-        return f"has {len(secrets)} lines: it holds one secret, or the new and the old one"
+        return f"has {len(secrets)} lines: expected one secret, or two during rotation"
     shortest = min(map(len, secrets), default=0)
     if shortest < SECRET_BYTES_MIN:
         return (
-            f"holds a secret of {shortest} bytes, which needs {SECRET_BYTES_MIN} or more "
-            "(make one: head -c 32 /dev/urandom | base64 > FILE)"
+            f"holds a secret of {shortest} bytes; the minimum is {SECRET_BYTES_MIN} "
+            "(generate one: head -c 32 /dev/urandom | base64 > FILE)"
         )
     return None

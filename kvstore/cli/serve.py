@@ -52,26 +52,32 @@ def _settings_options(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 @click.command(
-    epilog="Every flag may also come from a variable (--max-value-bytes: KVSTORE_MAX_VALUE_BYTES) or from the --config "
-    "file (max-value-bytes = 4096). A flag beats a variable, a variable beats the file.\n\n"
+    epilog="Flags can also be set in the environment (--max-value-bytes: KVSTORE_MAX_VALUE_BYTES) or in the --config "
+    "file (max-value-bytes = 4096). Flags override the environment, which overrides the file.\n\n"
     "\b\nExamples:\n"
-    "  a cluster of one\n"
+    "  a single-node cluster\n"
     "    kvstore serve --name n1 --data ./n1\n"
-    "  one of three founders (run the like on the other two)\n"
+    "  bootstrap three nodes (repeat on n2 and n3 with their names and addresses)\n"
     "    kvstore serve --name n1 --data /var/lib/kvstore --listen 10.0.0.1:7001 \\\n"
     "      --cluster-secret-file /etc/kvstore/secret \\\n"
     "      --initial-cluster n1=10.0.0.1:7001,n2=10.0.0.2:7001,n3=10.0.0.3:7001\n"
-    "  a later node\n"
+    "  join an existing cluster\n"
     "    kvstore serve --name n4 --data /var/lib/kvstore --listen 10.0.0.4:7001 \\\n"
     "      --cluster-secret-file /etc/kvstore/secret --join 10.0.0.1:7001",
 )
-@click.option("--config", "config_file", metavar="FILE", type=click.Path(path_type=Path), help="TOML, same names.")
+@click.option(
+    "--config",
+    "config_file",
+    metavar="FILE",
+    type=click.Path(path_type=Path),
+    help="TOML configuration file, with flag names as keys.",
+)
 @_settings_options
 def serve(config_file: Path | None, **flags: Any) -> None:
     """Run one node of the store."""
     try:
         if not __debug__:
-            raise StartRefused("python -O (PYTHONOPTIMIZE) takes away the checks that guard the data: run without")
+            raise StartRefused("python -O (PYTHONOPTIMIZE) disables assertions that protect the data: run without it")
         settings = resolve(
             flags={name.replace("_", "-"): value for name, value in flags.items()},
             variables=os.environ,
@@ -168,7 +174,7 @@ async def _die(node: Node, data: Path) -> NoReturn:
     if isinstance(error, StartRefused):
         await node.stop()
         raise error
-    log.critical("fatal, the node ends now", exc_info=None if explain_limit(error, data) else error)
+    log.critical("fatal error, exiting", exc_info=None if explain_limit(error, data) else error)
     logging.shutdown()
     os._exit(1)
 
@@ -176,7 +182,7 @@ async def _die(node: Node, data: Path) -> NoReturn:
 def _on_signals(stop: asyncio.Event) -> None:
     def on_signal(number: signal.Signals) -> None:
         if stop.is_set():
-            log.warning("second signal: ending at once", extra={"signal": number.name})
+            log.warning("second signal: exiting immediately", extra={"signal": number.name})
             logging.shutdown()
             os._exit(128 + number)
         log.info("stopping", extra={"signal": number.name})
@@ -192,9 +198,9 @@ def _on_hangup(node: Node, secret_file: Path) -> None:
         try:
             secrets = read_secrets(secret_file, log.warning)
         except ValueError as error:
-            log.error("the cluster's secret stays as it was: %s", error)
+            log.error("cluster secret not reloaded, keeping the current one: %s", error)
             return
         node.set_secrets(with_bom_variants(secrets))
-        log.info("the cluster's secret was read again", extra={"file": str(secret_file), "accepted": len(secrets)})
+        log.info("cluster secret reloaded", extra={"file": str(secret_file), "accepted": len(secrets)})
 
     asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, on_hangup)

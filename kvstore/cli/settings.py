@@ -41,7 +41,7 @@ class ServeSettings:
 
 def _text(raw: Any) -> str:
     if not isinstance(raw, str) or not raw:
-        raise ValueError("needs a text that is not empty")
+        raise ValueError("must be a non-empty string")
     return raw
 
 
@@ -78,7 +78,7 @@ def _names(raw: Any) -> dict[str, str]:
     """`a=x,b=y`, or a table of texts in the file."""
     if isinstance(raw, dict):
         if not all(isinstance(value, str) for value in raw.values()):
-            raise ValueError("needs texts as values")
+            raise ValueError("values must be strings")
         return dict(raw)
     pairs: dict[str, str] = {}
     for part in filter(None, str(raw).split(",")):
@@ -130,43 +130,43 @@ class Setting:
 
 SETTINGS = (
     Setting("name", "name", _text, "NAME", "This node's name, unique in the cluster."),
-    Setting("data", "data", _path, "DIR", "Where it keeps everything; made if missing."),
-    Setting("listen", "listen", _text, "HOST:PORT", "Address of REST, stream, peers and metrics. [127.0.0.1:7001]"),
-    Setting("advertise", "advertise", _text, "HOST:PORT", "The address that others reach it by. [what --listen says]"),
+    Setting("data", "data", _path, "DIR", "Data directory; created if missing."),
+    Setting("listen", "listen", _text, "HOST:PORT", "Listen address for clients, peers and metrics. [127.0.0.1:7001]"),
+    Setting("advertise", "advertise", _text, "HOST:PORT", "Address for peers and clients to use. [same as --listen]"),
     Setting("initial-cluster", "initial_cluster", _names, "n1=HOST:PORT,...",
-            "The founding nodes, the same list on each. Only an empty data directory looks at it."),
-    Setting("join", "join", _addresses, "HOST:PORT,...", "Any members of the cluster to join (for every later node)."),
-    Setting("labels", "labels", _names, "zone=a,host=b", "Where the node stands, for the spread of replicas."),
+            "Initial members, identical on each of them. Used only if the data directory is empty."),
+    Setting("join", "join", _addresses, "HOST:PORT,...", "Join an existing cluster through any of these members."),
+    Setting("labels", "labels", _names, "zone=a,host=b", "Failure domain labels, used to spread replicas."),
     Setting("cluster-secret-file", "cluster_secrets", _path, "FILE",
-            "Holds the secret that all nodes share, or two lines while it is changed. Needed beyond loopback."),
+            "File with the shared cluster secret (two lines during rotation). Required beyond loopback."),
     Setting("insecure", "insecure", _switch, "",
-            "Listen beyond loopback without a secret; anyone there may do anything."),
+            "Listen beyond loopback without a secret. Anyone who can connect has full access."),
     Setting("read-mode", "read_mode", _read_mode, "index|lease",
-            "How reads are made linearizable: asking a quorum, or trusting a lease and thus the clocks' rate. [index]"),
-    Setting("max-value-bytes", "value_bytes_max", _number, "BYTES", "The largest value that is taken. [1048576]"),
-    Setting("tick-ms", "tick_ms", _number, "MS", "Raft's unit of time. [50]"),
-    Setting("heartbeat-ms", "heartbeat_ms", _number, "MS", "How often a leader shows itself. [100]"),
+            "Linearizable read method: ReadIndex, or a leader lease, which assumes bounded clock drift. [index]"),
+    Setting("max-value-bytes", "value_bytes_max", _number, "BYTES", "Maximum value size. [1048576]"),
+    Setting("tick-ms", "tick_ms", _number, "MS", "Raft tick interval. [50]"),
+    Setting("heartbeat-ms", "heartbeat_ms", _number, "MS", "Leader heartbeat interval. [100]"),
     Setting("election-ms", "election_ms", _number, "MS",
-            "The shortest election timeout; the longest is twice it. [1000]"),
-    Setting("flush-interval-ms", "flush_interval_ms", _number, "MS", "How often applied data goes to the disk. [5000]"),
+            "Minimum election timeout; the maximum is twice this value. [1000]"),
+    Setting("flush-interval-ms", "flush_interval_ms", _number, "MS", "Interval between state flushes to disk. [5000]"),
     Setting("map-bytes", "map_bytes", _number, "BYTES", "Address space for each database file (sparse). [256 GiB]"),
     Setting("reserve-bytes", "reserve_bytes", _number, "BYTES",
-            "Disk space kept for compaction when the disk is full; 0 = none. [256 MiB]"),
-    Setting("start-timeout-ms", "start_timeout_ms", _number, "MS", "When founding or joining gives up. [60000]"),
+            "Disk space reserved for compaction on a full disk; 0 = none. [256 MiB]"),
+    Setting("start-timeout-ms", "start_timeout_ms", _number, "MS", "Timeout for bootstrapping or joining. [60000]"),
     Setting("gossip-ms", "gossip_ms", _number, "MS",
-            "How often a node looks after another one; other times of gossip follow. [1000]"),
+            "Gossip probe interval; the other gossip timers scale with it. [1000]"),
     Setting("dashboard-writes", "dashboard_writes", _switch, "",
-            "Let the page at / change keys, not only show them (the API takes writes in any case)."),
+            "Allow editing keys in the dashboard. The API accepts writes regardless."),
     Setting("allowed-origins", "allowed_origins", _addresses, "ORIGIN,...",
             "Web origins, such as https://kv.example.com, whose pages may use this node from a browser."),
     Setting("dead-after", "dead_after_seconds", _number, "SECONDS",
-            "A node that is down for longer is replaced. Founders only, the same on each: it is the first value of the "
-            "cluster's setting dead_after_seconds, which `kvctl settings set` changes. [300]"),
+            "Downtime after which a node's replicas are rebuilt elsewhere. Bootstrap only: use the same value on all "
+            "initial members. Change it later with `kvctl settings set dead_after_seconds=N`. [300]"),
     Setting("consistency-check-seconds", "consistency_check_seconds", _number, "SECONDS",
             "How often the replicas of each shard are compared; 0 = only on demand. [21600]"),
     Setting("slow-request-ms", "slow_request_ms", _number, "MS",
-            "Reads and writes that take longer are told in the log, with what they waited for; 0 = none. [1000]"),
-    Setting("log-format", "log_format", _choice(*LOG_FORMATS), "text|json", "Form of the log lines on stderr. [text]"),
+            "Log reads and writes slower than this, with a timing breakdown; 0 = off. [1000]"),
+    Setting("log-format", "log_format", _choice(*LOG_FORMATS), "text|json", "Format of the log on stderr. [text]"),
     Setting("log-level", "log_level", _choice(*LOG_LEVELS), "LEVEL", "debug, info, warning or error. [info]"),
 )  # fmt: skip
 _BY_NAME: Mapping[str, Setting] = {setting.name: setting for setting in SETTINGS}
@@ -260,5 +260,5 @@ def _refuse_open_door(config: NodeConfig) -> None:
     if not is_loopback(host):
         raise StartRefused(
             f"--listen {config.listen} is open to the network: give --cluster-secret-file FILE (the same on all "
-            "nodes), or --insecure to do without"
+            "nodes), or --insecure to run without a secret"
         )

@@ -128,7 +128,7 @@ def target_options(function: FC, *, outermost: bool = False) -> FC:
             show_default="KVCTL_ENDPOINTS, or the nodes of kvstore dev" if outermost else False,
             callback=_set_endpoints,
             expose_value=False,
-            help="Any nodes of the cluster; the others are found from there.",
+            help="Addresses of one or more nodes; the rest are discovered.",
         ),
         click.option(
             "--keyspace",
@@ -136,7 +136,7 @@ def target_options(function: FC, *, outermost: bool = False) -> FC:
             envvar="KVCTL_KEYSPACE" if outermost else None,
             callback=_set("keyspace"),
             expose_value=False,
-            help="The keyspace that keys are of. [default: default]",
+            help="Keyspace to use. [default: default]",
         ),
         click.option(
             "-o",
@@ -144,7 +144,7 @@ def target_options(function: FC, *, outermost: bool = False) -> FC:
             type=click.Choice(["table", "json"]),
             callback=_set("output"),
             expose_value=False,
-            help="Form of the result on stdout. [default: table]",
+            help="Output format. [default: table]",
         ),
         click.option(
             "--timeout",
@@ -152,7 +152,7 @@ def target_options(function: FC, *, outermost: bool = False) -> FC:
             metavar="SECONDS",
             callback=_set("timeout"),
             expose_value=False,
-            help="For each operation, retries included. [default: 10, changes of the cluster 70]",
+            help="Timeout per operation, including retries. [default: 10; 70 for cluster changes]",
         ),
     )
     for decorate in reversed(decorators):

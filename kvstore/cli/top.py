@@ -47,16 +47,16 @@ LOADS_COLUMNS = 34
 
 
 @click.command(
-    short_help="Watch the cluster, live.",
-    epilog="Ctrl-C ends it. Without a terminal, or with --once, one picture is printed.\n\n"
+    short_help="Monitor the cluster live.",
+    epilog="Press Ctrl-C to exit. Without a terminal, or with --once, the status is printed once.\n\n"
     "\b\nExamples:\n  kvctl top\n  kvctl top --once -o json | jq '.nodes[] | {name, state, writes}'",
 )
-@click.option("--once", is_flag=True, help="Print how it is now, and end.")
+@click.option("--once", is_flag=True, help="Print the current status and exit.")
 @kvctl_command
 async def top(target: Target, once: bool) -> None:
-    """Watch the cluster: what is wrong, load, key space, nodes, operators, what happens.
+    """Monitor the cluster's health, load, shards, nodes, operators and events.
 
-    In the key space a shard has the colour of its leader, and is filled as high as it is busy.
+    In each keyspace bar, a shard's colour shows its leader and the fill height shows its load.
     """
     if target.json:
         await _print_beats(target, once=once)
@@ -154,13 +154,13 @@ def verdict(observed: Observed, found: Sequence[Finding]) -> Text:
     nodes = observed.nodes.values()
     alive = sum(node.is_up for node in nodes)
     if observed.is_lost:
-        text, style = f"no connection to {observed.endpoint}; trying again. This is how it was.", "bold red"
+        text, style = f"no connection to {observed.endpoint}; retrying. Showing the last known state.", "bold red"
     elif worst >= Trouble.NO_QUORUM or any(node.row["disk_full"] for node in nodes):
-        text, style = "a part of the store does not serve", "bold red"
+        text, style = "some shards are unavailable or a disk is full", "bold red"
     elif any(node.level != "good" for node in nodes) or any(finding.level != REMARK for finding in found):
-        text, style = "every shard serves, and something needs a look", "bold yellow"
+        text, style = "all shards are available, with warnings", "bold yellow"
     else:
-        text = f"all is well: {counted(alive, 'node')} alive, {counted(len(observed.shards), 'shard')} led"
+        text = f"healthy: {counted(alive, 'node')} alive, {counted(len(observed.shards), 'shard')} available"
         style = "bold green"
     return Text(f"● {text}", style, no_wrap=True, overflow="ellipsis")
 
@@ -292,7 +292,7 @@ def _operators(observed: Observed, shown: int, columns: int) -> list[Text]:
     running = sum(one["state"] == "running" for one in operators)
     driver = observed.beat["driver"]
     who = f"placement by {driver}" if driver else f"no placement driver: {observed.beat['driver_error']}"
-    lines = [Text.assemble(("OPERATORS  ", "dim"), (f"{running} under way, {who}", "" if driver else "yellow"))]
+    lines = [Text.assemble(("OPERATORS  ", "dim"), (f"{running} running, {who}", "" if driver else "yellow"))]
     for one in operators[:shown]:
         style = {"running": "bold", "done": "dim", "failed": "red"}.get(one["state"], "yellow")
         text = f"{one['state']:<9} {one['kind']}, shard {one['shard']}: {one['reason']}"

@@ -46,9 +46,9 @@ def conflict_text(mismatch: Mismatch) -> str:
 
 
 def half_done(error: KVError, deleted: int) -> KVError:
-    return Timeout(f"{deleted} keys were deleted, then: {error.message}", definite=False, detail=deleted)
+    return Timeout(f"{deleted} keys were deleted before this error: {error.message}", definite=False, detail=deleted)
 
 
 def unexpected(result: Any) -> KVError:
     """The node answered with something that is no answer to this; what it did is anybody's guess."""
-    return Timeout(f"the outcome is unknown: the node's answer was a {type(result).__name__}", definite=False)
+    return Timeout(f"the outcome is unknown: unexpected response type {type(result).__name__}", definite=False)

@@ -93,12 +93,14 @@ def make_batch(operations: Iterable[BatchOperation], *, operations_max: int, val
     """Raises Invalid or TooLarge; what the node would refuse never leaves the client."""
     batch = Batch(0, list(operations))
     if not 0 < len(batch.operations) <= operations_max:
-        raise Invalid(f"a batch has 1 to {operations_max} operations, not {len(batch.operations)}")
+        raise Invalid(f"a batch must have 1 to {operations_max} operations, not {len(batch.operations)}")
     for operation in batch.operations:
         if not isinstance(operation, (Put, Delete, Cas, Get)):
-            raise Invalid(f"a batch is made of Put, Delete, Cas and Get, not {type(operation).__name__}")
+            raise Invalid(f"a batch accepts only Put, Delete, Cas and Get, not {type(operation).__name__}")
         if not isinstance(operation.key, bytes):
-            raise TypeError(f"the key of a {type(operation).__name__} is bytes, not {type(operation.key).__name__}")
+            raise TypeError(
+                f"the key of a {type(operation).__name__} must be bytes, not {type(operation.key).__name__}"
+            )
         check_key(operation.key)
         if isinstance(operation, Put):
             check_size(operation.value, value_bytes_max)
@@ -110,9 +112,9 @@ def make_batch(operations: Iterable[BatchOperation], *, operations_max: int, val
 def check_cas(operation: Cas, value_bytes_max: int) -> None:
     """Raises Invalid or TooLarge."""
     if (operation.revision is None) == (operation.expected is None):
-        raise Invalid("a compare-and-set names exactly one of revision and expected value")
+        raise Invalid("a compare-and-set needs exactly one of revision and expected value")
     if operation.revision is not None and not 0 <= operation.revision < 1 << 63:
-        raise Invalid("a revision is 0 to 2^63 - 1")
+        raise Invalid("a revision must be between 0 and 2^63 - 1")
     check_size(operation.value or b"", value_bytes_max)
     check_size(operation.expected or b"", value_bytes_max)
 

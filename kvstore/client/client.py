@@ -91,9 +91,9 @@ class Client:
         learned. `timeout`: seconds that one call may take, retries included. `max_staleness`: seconds, for read_mode
         "stale". `connector` and `rng` are for simulations. Raises ValueError (InvalidEndpoint for an endpoint)."""
         if not (timeout > 0 and max_staleness >= 0 and waiting_max >= 1):
-            raise ValueError("timeout and waiting_max are positive, max_staleness is not negative")
+            raise ValueError("timeout and waiting_max must be positive, and max_staleness must not be negative")
         if read_mode not in ("linearizable", "stale"):
-            raise ValueError(f"read_mode is linearizable or stale, not {read_mode!r}")
+            raise ValueError(f"read_mode must be linearizable or stale, not {read_mode!r}")
         self._endpoints = parse_endpoints(endpoints)
         self._keyspace = keyspace
         self._timeout = timeout
@@ -107,7 +107,7 @@ class Client:
     async def open(self) -> Self:
         """Begin to connect, in the background; the first call waits for it. `async with` does the same."""
         if self._runtime is not None:
-            raise RuntimeError("the client was opened before")
+            raise RuntimeError("the client was already opened")
         self._loop = asyncio.get_running_loop()
         self._runtime = Runtime(
             self._endpoints,
@@ -344,7 +344,7 @@ class Client:
         None when the whole range has been read."""
         first, last = range_of(prefix, start, end)
         if not 0 < limit <= SCAN_KEYS_MAX or not 0 < bytes_max <= SCAN_BYTES_MAX:
-            raise Invalid(f"a page has 1 to {SCAN_KEYS_MAX} keys and 1 to {SCAN_BYTES_MAX} bytes")
+            raise Invalid(f"a page must have 1 to {SCAN_KEYS_MAX} keys and 1 to {SCAN_BYTES_MAX} bytes")
         span = ScanSpan(first, last, reverse=reverse)
         operation = Scan(0, first, last, index(limit), index(bytes_max), bool(reverse))
         result = await self._submit(operation, first, self._mode(max_staleness), span, timeout)
@@ -354,7 +354,7 @@ class Client:
         rest = span.rest(page.cursor)
         cursor = None if rest is None else rest[1] if reverse else rest[0]
         if cursor is not None and cursor == (last if reverse else first):
-            raise Unavailable("the node's page made no progress")
+            raise Unavailable("the scan cursor did not advance")
         return Page(page.items, cursor, page.revision)
 
     async def delete_range(
@@ -388,7 +388,7 @@ class Client:
             deleted += result.deleted
             before, rest = rest, span.rest(result.cursor)
             if rest is not None and rest[0] <= before[0]:
-                raise half_done(Unavailable("the node made no progress"), deleted)
+                raise half_done(Unavailable("the delete-range cursor did not advance"), deleted)
         return deleted
 
     async def routes(self, *, timeout: float | None = None) -> list[Route]:
@@ -500,7 +500,7 @@ class Client:
         if max_staleness is None:
             return self._read_mode_ms
         if not max_staleness >= 0:
-            raise Invalid("max_staleness is not negative")
+            raise Invalid("max_staleness must not be negative")
         return _staleness_ms(max_staleness)
 
 
@@ -508,7 +508,7 @@ def _time_left(timeout: float) -> float:
     """Raises Unavailable when there is none: who counts down to a deadline of his own wants nothing sent after it."""
     if timeout > 0:
         return timeout
-    raise Unavailable(f"not done: no time is left (timeout={timeout})", definite=True)
+    raise Unavailable(f"not sent: the timeout has already expired (timeout={timeout})", definite=True)
 
 
 def _staleness_ms(seconds: float) -> int:

@@ -89,7 +89,7 @@ class WebSocketConnection:
             data: bytes = message.data
             return data
         if message.type is aiohttp.WSMsgType.TEXT:
-            raise ConnectionLost("the node sent text where binary messages belong")
+            raise ConnectionLost("the node sent a text message; expected binary")
         if message.type is aiohttp.WSMsgType.ERROR:
             raise ConnectionLost(f"the connection broke: {message.data}")
         raise ConnectionLost(f"the node closed the connection (code {self._socket.close_code})")
@@ -145,7 +145,7 @@ _ENDPOINT = re.compile(
 def parse_address(endpoint: str) -> str:
     """HOST:PORT of an endpoint written as HOST:PORT or http://HOST:PORT. Raises InvalidEndpoint."""
     text = endpoint.strip()
-    problem = f"an endpoint is HOST:PORT or http://HOST:PORT, not {endpoint!r}"
+    problem = f"an endpoint must be HOST:PORT or http://HOST:PORT, not {endpoint!r}"
     if text.lower().startswith(("https://", "wss://")):
         raise InvalidEndpoint(f"TLS is not supported: {problem}")
     match = _ENDPOINT.fullmatch(text)
@@ -163,7 +163,7 @@ def parse_endpoints(endpoints: str | Sequence[str]) -> tuple[str, ...]:
     """Addresses in the order given, without repetition; a string may hold several, separated by commas."""
     texts = list(endpoints) if isinstance(endpoints, Iterable) and not isinstance(endpoints, str) else [endpoints]
     if not all(isinstance(text, str) for text in texts):
-        raise InvalidEndpoint(f"endpoints are a string or a list of strings like 'HOST:PORT', not {endpoints!r}")
+        raise InvalidEndpoint(f"endpoints must be a string or a list of strings like 'HOST:PORT', not {endpoints!r}")
     addresses = tuple(dict.fromkeys(parse_address(part) for text in texts for part in text.split(",") if part.strip()))
     if not addresses:
         raise InvalidEndpoint("at least one endpoint is needed")

@@ -102,7 +102,7 @@ class Dispatcher:
     def admit(self) -> None:
         """Count one more operation. Raises Overloaded when too many wait."""
         if self.waiting >= self._waiting_max:
-            raise Overloaded(f"{self.waiting} operations of this client are waiting already", definite=True)
+            raise Overloaded(f"this client already has {self.waiting} pending operations (waiting_max)", definite=True)
         self.waiting += 1
 
     def settle(self, pending: Pending) -> None:

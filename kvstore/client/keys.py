@@ -24,7 +24,7 @@ def to_bytes(text: bytes | str | bytearray | memoryview) -> bytes:
         return text.encode()
     if isinstance(text, (bytes, bytearray, memoryview)):  # a subclass of bytes could not be encoded
         return bytes(text)
-    raise TypeError(f"a key or value is bytes or str, not {type(text).__name__}")
+    raise TypeError(f"a key or value must be bytes or str, not {type(text).__name__}")
 
 
 def keys_of(keys: Iterable[Key]) -> Iterator[bytes]:
@@ -49,7 +49,7 @@ def pairs_of(items: Pairs) -> Iterator[tuple[bytes, bytes]]:
 def range_to_delete(prefix: Key | None, start: Key | None, end: Key | None, *, everything: bool) -> tuple[bytes, bytes]:
     """The range named by the arguments of `delete_range`. A warning points at that method's caller."""
     if not isinstance(everything, bool):  # the string "false" is true
-        raise TypeError(f"all is True or False, not {everything!r}")
+        raise TypeError(f"all must be True or False, not {everything!r}")
     if everything:
         if (prefix, start, end) != (None, None, None):
             raise Invalid("all=True cannot be combined with prefix, start or end")
@@ -71,12 +71,12 @@ def range_of(prefix: Key | None, start: Key | None, end: Key | None) -> tuple[by
     """The range that a caller names by prefix or by bounds (none = no bound). Raises Invalid or TooLarge."""
     if prefix is not None:
         if start is not None or end is not None:
-            raise Invalid("a range is given by prefix= or by start= and end=, not by both")
+            raise Invalid("prefix= cannot be combined with start= or end=")
         first, last = prefix_range(to_bytes(prefix))
     else:
         first, last = b"" if start is None else to_bytes(start), b"" if end is None else to_bytes(end)
     if max(len(first), len(last)) > KEY_BYTES_MAX:
         raise TooLarge(f"a bound of the range has more than {KEY_BYTES_MAX} bytes")
     if last and first > last:
-        raise Invalid("the range's start lies behind its end")
+        raise Invalid("the range's start is greater than its end")
     return first, last

@@ -319,9 +319,9 @@ class Link:
         replies = decode_replies(await connection.receive())
         for reply in replies:
             if type(reply) is Refused:
-                raise ConnectionLost(f"the node refused us: {reply.message}")
+                raise ConnectionLost(f"the node rejected the handshake: {reply.message}")
         if len(replies) != 1 or type(replies[0]) is not Welcome:
-            raise ConnectionLost("the node did not begin with a welcome")
+            raise ConnectionLost("the node's first message was not a Welcome frame")
         welcome = replies[0]
         if welcome.protocol != STREAM_PROTOCOL:
             raise ConnectionLost(f"the node speaks protocol {welcome.protocol}, this client {STREAM_PROTOCOL}")
@@ -438,7 +438,7 @@ class Link:
         elif type(reply) is Pong:
             self._set_stamp(reply.stamp, now)
         else:
-            raise Invalid("a second welcome")
+            raise Invalid("unexpected second Welcome frame")
         return 0
 
     def _on_stray(self, reply: Results | Refused) -> int:
@@ -480,7 +480,7 @@ class Link:
         silence = now - self._heard
         # The loop itself may have stood still: then the answers may be there, unread, and silence says nothing.
         if self._pinged and silence >= self._silence_max() and late < PING_SECONDS:
-            self.drop(f"nothing was heard for {silence:.1f} s")
+            self.drop(f"no response for {silence:.1f} s")
             return
         if silence >= PING_SECONDS * 0.9:
             self._pinged = True

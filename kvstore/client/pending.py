@@ -142,7 +142,7 @@ class KeySet:
         for key in self.keys:
             if key < route.start or (route.end and key >= route.end):
                 return Invalid(
-                    f"a batch is atomic in one shard, but {self.keys[0]!r} and {key!r} lie in different ones"
+                    f"a batch must stay within one shard, but {self.keys[0]!r} and {key!r} are in different shards"
                 )
         return None
 

@@ -66,12 +66,12 @@ def final_error(error: KVError, *, uncertain: bool) -> KVError:
     """What the caller gets when nothing more is tried; `error` is the last thing heard."""
     if uncertain:
         return Timeout(
-            f"the outcome is unknown: the operation may or may not have taken effect; last heard: {error.message}",
+            f"the outcome is unknown: the operation may or may not have taken effect; last error: {error.message}",
             definite=False,
             detail=error.detail,
         )
     if error.info.retry is Retry.REROUTE or error.code is Code.TIMEOUT:
-        return Unavailable(f"not done: {error.message}", definite=True, detail=error.detail)
+        return Unavailable(f"not executed: {error.message}", definite=True, detail=error.detail)
     # A new one for each caller: raising writes into an exception.
     return type(error)(error.message, definite=True, retry_after_ms=error.retry_after_ms, detail=error.detail)
 

@@ -159,7 +159,7 @@ class Load:
         lost = [key for key, value in acknowledged.items() if found.get(key) != value]
         assert not lost, f"{len(lost)} acknowledged writes are lost: {lost[:5]}"
         risen = [key for key in refused if key in found]
-        assert not risen, f"{len(risen)} refused writes are there: {risen[:5]}"
+        assert not risen, f"{len(risen)} refused writes were applied: {risen[:5]}"
 
     def summary(self) -> str:
         told = self.told

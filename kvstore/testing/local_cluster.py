@@ -44,7 +44,7 @@ class LocalCluster:
         `settings` go to every NodeConfig (election_ms, read_mode, ...).
         """
         if nodes < 1:
-            raise ValueError("a cluster has at least one node")
+            raise ValueError("a cluster needs at least one node")
         self._data = None if data is None else Path(data)
         self._settings = {"map_bytes": TEST_MAP_BYTES, "reserve_bytes": 0, **settings}
         self._names = [f"n{number}" for number in range(1, nodes + 1)]
@@ -148,7 +148,7 @@ class LocalCluster:
     async def start(self, name: str) -> Node:
         """Start a node that was stopped or killed, on its old directory and port."""
         if name in self.nodes:
-            raise ValueError(f"{name} runs already")
+            raise ValueError(f"{name} is already running")
         return await self._start(name, join=() if name in self._founders else tuple(self._running_addresses()))
 
     async def add(self, name: str, *, folder: str = "") -> Node:

@@ -190,7 +190,7 @@ class ProcessCluster:
 
         async def all_ready() -> bool:
             for name in wanted:
-                assert self.nodes[name].running, f"{name} has ended: {self.nodes[name].output()[-3:]}"
+                assert self.nodes[name].running, f"{name} has exited: {self.nodes[name].output()[-3:]}"
             return None not in await asyncio.gather(*(self.get(name, "/readyz") for name in wanted))
 
         await until(all_ready, seconds=seconds)

@@ -46,7 +46,7 @@ class ServeProcess:
     ) -> None:
         """Begin to run, with more variables than this process has, after `before_exec` in the child (which has only one
         thread, and may find any lock taken). It is not ready yet."""
-        assert not self.running, f"{self.name} runs already"
+        assert not self.running, f"{self.name} is already running"
         tie = tie_to_parent()
 
         def in_child() -> None:

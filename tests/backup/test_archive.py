@@ -65,7 +65,7 @@ def test_killed_at_any_change_it_is_whole_or_goes_on(tmp_path: Path) -> None:
         path = folder / "monday.tar"
         if path.exists():
             assert problems(path) == []
-            with pytest.raises(DirectoryRefused, match=r"is there already.*monday.tar.part, left by"):
+            with pytest.raises(DirectoryRefused, match=r"already exists.*monday.tar.part, left by"):
                 take_backup(path)
             continue
         assert problems(path) == [f"{MANIFEST} is missing: the backup was never finished"]
@@ -78,7 +78,7 @@ def test_killed_at_any_change_it_is_whole_or_goes_on(tmp_path: Path) -> None:
 
 def test_a_name_is_never_taken_from_another_file(tmp_path: Path) -> None:
     path = tmp_path / "monday.tar"
-    with pytest.raises(DirectoryRefused, match="is there already"), place_for(path) as folder:
+    with pytest.raises(DirectoryRefused, match="already exists"), place_for(path) as folder:
         path.write_text("somebody was quicker")
         piece = write_piece(folder.new_piece(), header(), SOME_DATA)
         finished = manifest.finished(
@@ -109,12 +109,12 @@ def test_a_tar_that_is_cut_off_or_altered(tmp_path: Path) -> None:
     for size in [0, 1, 511, 512, 513, end - 1, end - 512, *rng.sample(range(end), 200)]:
         path.write_bytes(whole[:size])
         (problem,) = problems(path)
-        assert "is cut off" in problem or "truncated header" in problem
+        assert "is truncated" in problem or "truncated header" in problem
     for member in members:
         for place in [member.offset + rng.randrange(148), member.offset + rng.randrange(156, 512)]:
             path.write_bytes(whole[:place] + bytes([whole[place] ^ 1]) + whole[place + 1 :])
             (problem,) = problems(path)
-            assert f"damaged at byte {member.offset:,}" in problem
+            assert f"corrupt at byte {member.offset:,}" in problem
 
 
 def _member(name: str, kind: bytes = tarfile.REGTYPE, link: str = "") -> tarfile.TarInfo:
@@ -126,15 +126,15 @@ def _member(name: str, kind: bytes = tarfile.REGTYPE, link: str = "") -> tarfile
 @pytest.mark.parametrize(
     ("member", "why"),
     [
-        (_member("/etc/passwd"), "'/etc/passwd', which is no part"),
-        (_member("../piece-000003.kvb"), "which is no part"),
-        (_member("piece-000003.kvb", tarfile.SYMTYPE, "/etc/passwd"), "which is no part"),
-        (_member("piece-000003.kvb", tarfile.LNKTYPE, "piece-000001.kvb"), "which is no part"),
-        (_member("piece-000003.kvb", tarfile.DIRTYPE), "which is no part"),
-        (_member("piece-000003.kvb", tarfile.GNUTYPE_SPARSE), "which is no part"),
-        (_member("piece-000003.kvb", tarfile.CHRTYPE), "which is no part"),
-        (_member("long" * 50), "which is no part"),
-        (_member("letters.txt"), "'letters.txt', which is no part"),
+        (_member("/etc/passwd"), "'/etc/passwd', which is not part"),
+        (_member("../piece-000003.kvb"), "which is not part"),
+        (_member("piece-000003.kvb", tarfile.SYMTYPE, "/etc/passwd"), "which is not part"),
+        (_member("piece-000003.kvb", tarfile.LNKTYPE, "piece-000001.kvb"), "which is not part"),
+        (_member("piece-000003.kvb", tarfile.DIRTYPE), "which is not part"),
+        (_member("piece-000003.kvb", tarfile.GNUTYPE_SPARSE), "which is not part"),
+        (_member("piece-000003.kvb", tarfile.CHRTYPE), "which is not part"),
+        (_member("long" * 50), "which is not part"),
+        (_member("letters.txt"), "'letters.txt', which is not part"),
         (_member("piece-000001.kvb"), "piece-000001.kvb twice"),
     ],
 )
@@ -157,11 +157,11 @@ def test_sizes_that_lie(tmp_path: Path) -> None:
         member = _member("piece-000001.kvb")
         member.size = size
         path.write_bytes(member.tobuf(tarfile.GNU_FORMAT) + bytes(1_024))
-        assert problems(path) == [f"{path} is cut off in piece-000001.kvb"]
+        assert problems(path) == [f"{path} is truncated in piece-000001.kvb"]
 
 
 def test_what_is_no_tar(tmp_path: Path) -> None:
     path = tmp_path / "monday.tar"
     path.write_text("Dear Ada, " * 100)
     (problem,) = problems(path)
-    assert problem.startswith(f"{path} is no tar, or damaged at byte 0")
+    assert problem.startswith(f"{path} is not a tar file, or is corrupt at byte 0")

@@ -312,7 +312,7 @@ async def test_killed_in_the_middle_it_goes_on(tmp_path: Path, name: str, taken_
         pieces = count_pieces(folder)
         assert 0 < pieces < 4
         assert "never finished" in await kvctl_fails([], "backup", "verify", str(path))
-        assert "no sound backup" in await kvctl_fails(cluster.endpoints, "restore", str(path))
+        assert "not a valid backup" in await kvctl_fails(cluster.endpoints, "restore", str(path))
         told = await kvctl(cluster.endpoints, "backup", str(path))
         assert (told["kept"], told["pieces"], told["records"]) == (pieces, 4, 1_000)
         assert left_over(tmp_path) == []

@@ -29,7 +29,7 @@ def run(*arguments: str) -> Result:
 def test_verify(tmp_path: Path) -> None:
     write_backup(tmp_path, DATA, (b"k4",))
     result = run("backup", "verify", str(tmp_path))
-    assert (result.exit_code, result.stdout) == (0, f"{tmp_path} is whole and sound: 7 keys in 2 pieces\n")
+    assert (result.exit_code, result.stdout) == (0, f"{tmp_path} is valid: 7 keys in 2 pieces\n")
     for arguments in (
         ("-o", "json", "backup", "verify", str(tmp_path)),
         ("backup", "verify", str(tmp_path), "-o", "json"),

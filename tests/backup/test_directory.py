@@ -35,7 +35,7 @@ def test_it_goes_on_from_what_is_whole(tmp_path: Path) -> None:
     with BackupDirectory(tmp_path) as folder:
         kept, dropped = take_over(folder)
         assert kept == ["piece-000001.kvb", "piece-000004.kvb"]
-        assert [one.split(" is taken again: ")[0] for one in dropped] == ["piece-000002.kvb", "piece-000003.kvb"]
+        assert [one.split()[1] for one in dropped] == ["piece-000002.kvb", "piece-000003.kvb"]
         assert folder.new_piece().name == "piece-000005.kvb"
     assert sorted(path.name for path in tmp_path.iterdir()) == kept
 
@@ -57,7 +57,7 @@ def test_what_is_refused_is_left_alone(tmp_path: Path) -> None:
     write_backup(whole, DATA, ())
     (foreign / "thesis.tex").write_text("years of work")
     (foreign / "piece-000001.kvb.part").write_text("")
-    for folder, why in ((whole, "a whole backup already"), (foreign, "thesis.tex")):
+    for folder, why in ((whole, "already holds a complete backup"), (foreign, "thesis.tex")):
         before = sorted(folder.iterdir())
         with pytest.raises(DirectoryRefused, match=why), BackupDirectory(folder):
             pass

@@ -105,9 +105,9 @@ def test_a_frame_that_is_lost_repeated_or_out_of_its_place() -> None:
 @pytest.mark.parametrize(
     ("head", "blocks", "why"),
     [
-        (header(b"b"), blocks_of(DATA), "out of its place"),
-        (header(b"", b"c"), blocks_of(DATA), "out of its place"),
-        (header(shard=3), blocks_of(DATA), "stands where"),
+        (header(b"b"), blocks_of(DATA), "out of order or out of range"),
+        (header(b"", b"c"), blocks_of(DATA), "out of order or out of range"),
+        (header(shard=3), blocks_of(DATA), "expected block"),
         (header(format=2), [], "format 2"),
         (header(b"x", b"b"), [], "range is empty"),
     ],
@@ -132,7 +132,7 @@ def test_a_record_that_rotted_before_it_was_sent() -> None:
 
 def test_what_the_node_says_when_it_gives_up() -> None:
     stream = encode_header(header()) + encode_frame(Kind.FAILED, b"the map has grown")
-    with pytest.raises(BackupDamaged, match="the node gave up: the map has grown"):
+    with pytest.raises(BackupDamaged, match="the node aborted the stream: the map has grown"):
         checked(stream)
 
 
@@ -149,7 +149,7 @@ def test_only_what_shrinks_is_compressed() -> None:
 
 def test_a_bomb_and_a_length_that_lies() -> None:
     bomb = zlib.compress(bytes(9 << 20))
-    with pytest.raises(BackupDamaged, match="does not end where"):
+    with pytest.raises(BackupDamaged, match="truncated, oversized"):
         block_of(frames_of(encode_frame(Kind.COMPRESSED, bomb))[0])
-    with pytest.raises(BackupDamaged, match="says that it has"):
+    with pytest.raises(BackupDamaged, match="exceeds the limit"):
         list(FrameReader().feed(b"B\xff\xff\xff\xff"))

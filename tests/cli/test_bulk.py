@@ -68,7 +68,7 @@ def test_a_bad_line_is_named_and_what_stood_before_it_is_in(ctl: Kvctl, bad: byt
     stopped = ctl("import", "-", stdin=content, exit_code=1)
     assert stopped.stderr.startswith("kvctl: BAD_INPUT: stdin:2201: ")
     assert says in stopped.stderr
-    assert "go on with --from-line 2201)" in stopped.stderr
+    assert "resume with --from-line 2201)" in stopped.stderr
     assert len(stopped.stderr.splitlines()) == 1
     assert len(ctl.json("scan", "--limit", "5000")["items"]) == 2_200
     fixed = content.replace(bad, b'{"key": "fixed", "value": "1"}')
@@ -201,7 +201,7 @@ def test_ctrl_c_ends_an_import_from_a_quiet_pipe(cluster: ClusterThread, ctl: Kv
         assert process.wait(10) == 130
         assert process.stderr is not None
         said = process.stderr.read().decode()
-    assert said.startswith("kvctl: INTERRUPTED: stopped by Ctrl-C; 1,000 keys are in, with all lines before 1001")
+    assert said.startswith("kvctl: INTERRUPTED: stopped by Ctrl-C; imported 1,000 keys and stopped at line 1001")
     assert len(said.splitlines()) == 1
 
 

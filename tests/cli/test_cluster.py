@@ -20,7 +20,7 @@ from tests.cli.conftest import ClusterThread, Kvctl, all_know
 def test_status(ctl: Kvctl) -> None:
     shown = ctl("status")
     assert [line.split()[:2] for line in shown.stdout.splitlines()[2:]] == [["n1", "up"], ["n2", "up"], ["n3", "up"]]
-    assert shown.stderr == "3 nodes, 2 shards, all well\n"
+    assert shown.stderr == "3 nodes, 2 shards, healthy\n"
     told = ctl.json("status")
     assert told["healthy"] is True
     assert len(told["cluster"]) == 32
@@ -277,7 +277,7 @@ def test_split_at_a_key_and_in_the_middle() -> None:
         assert bounds == {2: ("", "split-4"), child: ("split-4", "split-6"), last: ("split-6", "")}
         assert len(ctl.json("scan", "--prefix", "split-")["items"]) == 8
         assert "key group '{a}'" in ctl("shards", "split", "--at", "{a}b", exit_code=1).stderr
-        assert "name a SHARD" in ctl("shards", "split", exit_code=None).stderr
+        assert "specify a SHARD" in ctl("shards", "split", exit_code=None).stderr
 
 
 def test_a_key_that_is_no_text_means_the_same_to_every_command() -> None:
@@ -293,9 +293,9 @@ def test_a_key_that_is_no_text_means_the_same_to_every_command() -> None:
         assert (bounds[2], bounds[child]) == (("", "AP8="), ("AP8=", ""))
         assert [ctl(command).stdout.count(key) for command in ("shards", "routes")] == [2, 2]
         told = ctl("explain", key).stdout.splitlines()
-        assert told[0] == f"{key} is there"
+        assert told[0] == f"{key} exists"
         assert told[1].startswith(f"  shard     {child} of ")
         assert told[2] == f"  keys      {key} to last key"
-        assert ctl("explain", "@base64:AA==").stdout.splitlines()[0] == "@base64:AA== is not there"
-        assert ctl("explain", "\udcff").stdout.startswith("@base64:/w== is not there\n"), "a byte that a shell passed"
-        assert ctl("shards", "merge", "--at", key).stdout == f"shard 2 has taken shard {child} in\n"
+        assert ctl("explain", "@base64:AA==").stdout.splitlines()[0] == "@base64:AA== does not exist"
+        assert ctl("explain", "\udcff").stdout.startswith("@base64:/w== does not exist\n"), "a byte that a shell passed"
+        assert ctl("shards", "merge", "--at", key).stdout == f"merged shard {child} into shard 2\n"

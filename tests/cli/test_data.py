@@ -96,7 +96,7 @@ def test_scan_ranges(ctl: Kvctl) -> None:
     assert ctl.json("scan", "--limit", "2")["more"] is True
     assert ctl.json("scan", "--limit", "5")["more"] is False
     nothing = ctl("scan", "--prefix", "zzz")
-    assert (nothing.stdout, nothing.stderr) == ("", "no keys there\n")
+    assert (nothing.stdout, nothing.stderr) == ("", "no keys found\n")
 
 
 def test_scan_crosses_pages(ctl: Kvctl) -> None:

@@ -161,7 +161,7 @@ def test_it_ends_when_every_node_has_ended(tmp_path: Path) -> None:
     (tmp_path / "data" / "n1").write_text("in the way")
     with dev("--nodes", "1", "--data", str(tmp_path / "data"), temporary=tmp_path) as run:
         run.wait_for("^n1 is down: exit code 2$")
-        run.wait_for("its last words: kvstore: ")
+        run.wait_for("last log line: kvstore: ")
         run.wait_for("^every node has ended$")
         assert run.process.wait(WAIT_SECONDS) == 1
 

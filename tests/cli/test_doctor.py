@@ -1,6 +1,6 @@
 """What kvctl top, doctor and explain say of a cluster: on paper for each thing that may be wrong, and of a real one.
 
-Method: events as GET /v1/events sends them, made by the very code that makes them (kvstore/api/dashboard/snapshot), changed in
+Method: events as GET /v1/events sends them, built by kvstore/api/dashboard/snapshot, changed in
 one place each; then kvctl against a real cluster.
 """
 
@@ -139,7 +139,7 @@ def test_replicas_that_are_broken_behind_or_missing() -> None:
     replicas = [{"node": "n1", "match": 9_000}, {"node": "n2", "match": 7_000}, {"node": "n3", "match": 8_990}]
     behind.led = {7: {"id": 7, "replicas": replicas}}
     (finding,) = diagnose(behind)
-    assert (finding.check, finding.what) == ("lagging", "n2 is behind: by 2,000 entries of shard 7")
+    assert (finding.check, finding.what) == ("lagging", "n2 lags by 2,000 entries of shard 7")
     missing = evidence()
     missing.settings["replication_factor"] = 5
     assert checks(missing) == [("under_replicated", WARNING)]
@@ -189,7 +189,7 @@ def test_the_picture_fits_the_terminal(columns: int, rows: int, shards: int) -> 
     lines = shown(observed, columns=columns, rows=rows)
     assert len(lines) <= rows
     assert max(map(len, lines)) <= columns
-    assert lines[0].startswith("● all is well: 7 nodes alive")
+    assert lines[0].startswith("● healthy: 7 nodes alive")
     assert sum(line.startswith("■ n") for line in lines) >= 4
 
 
@@ -197,9 +197,9 @@ def test_the_picture_tells_the_worst_first() -> None:
     cluster = SampleCluster(nodes=5, shards=40)
     cluster.kill("n3", heal=False)
     lines = shown(observe(cluster))
-    assert lines[0] == "● a part of the store does not serve"
+    assert lines[0] == "● some shards are unavailable or a disk is full"
     assert re.fullmatch(r"  ✗ [0-9]+ shards \(.*\) have no leader, though a majority is up", lines[1])
-    assert lines[2] == "  ✗ node n3 (10.0.0.3:7001) gives no answer"
+    assert lines[2] == "  ✗ node n3 (10.0.0.3:7001) is not responding"
     assert any("✗" in line for line in lines)
     assert next(line for line in lines if line.startswith("■")).split()[1:4] == ["n3", "no", "answer"]
 
@@ -213,10 +213,10 @@ def test_the_picture_names_all_that_wants_a_look_though_every_shard_serves(rows:
     for name, field, value in (("n3", "used_bytes", 190 << 30), ("n1", "stall_p99_ms", 900.0), ("n2", "version", "9")):
         observed.nodes[name].row = {**observed.nodes[name].row, field: value}
     assert shown(observed, columns=80, rows=rows)[:6] == [
-        "● every shard serves, and something needs a look",
+        "● all shards are available, with warnings",
         "  ✗ the clock of n2 is 6.0 s ahead",
         "  ! the disk of n3 is 95% full",
-        "  ! the loop of n1 stalls for 900 ms",
+        "  ! the event loop of n1 stalls for 900 ms",
         "  ! there is no placement driver",
         "  ! versions are mixed: 0.1.0 on n1, n3; 9 on n2",
     ]
@@ -276,10 +276,10 @@ def test_explain_splits_what_was_measured() -> None:
     shard = next(one for one in observed.shards if one.leader == "n2")
     timings: dict[str, float | None] = {"empty_ms": 1.0, "read_ms": 5.0, "leader_read_ms": 3.0, "stale_read_ms": 1.5}
     text = "\n".join(lines_of(Explained(b"device/1", shard, observed, True, timings)))
-    assert "device/1 is there" in text
+    assert "device/1 exists" in text
     assert "replica   n2: leads, alive" in text
-    assert "2.00 ms  passed on to n2" in text
-    assert "1.50 ms  a majority confirms that n2 still leads" in text
+    assert "2.00 ms  forwarding to leader n2" in text
+    assert "1.50 ms  leadership confirmation on n2" in text
 
 
 def test_histograms_of_a_scrape() -> None:
@@ -309,16 +309,16 @@ def test_a_real_cluster_is_well_and_explained(ctl: Kvctl) -> None:
     assert document["timings_ms"]["read_ms"] > 0
     assert document["timings_ms"]["kvstore_log_fsync_seconds p50"] > 0
     text = ctl("explain", "nothing").stdout
-    assert text.startswith("nothing is not there\n")
+    assert text.startswith("nothing does not exist\n")
     assert "a write at the leader" in text
     assert ctl.error("--keyspace", "nowhere", "explain", "k", exit_code=3).startswith("kvctl: NOT_FOUND: ")
-    assert "at least one byte" in ctl.error("explain", "", exit_code=2)
+    assert "must not be empty" in ctl.error("explain", "", exit_code=2)
 
 
 def test_a_real_cluster_in_one_picture(ctl: Kvctl) -> None:
     """How full this machine's disk is, and how busy, is not for a test to say."""
     lines = ctl("top", "--once").stdout.splitlines()
-    assert lines[0].startswith(("● all is well: 3 nodes alive", "● every shard serves, and something needs a look"))
+    assert lines[0].startswith(("● healthy: 3 nodes alive", "● all shards are available, with warnings"))
     assert sum(line.startswith("■ n") for line in lines) == 3
     document = ctl.json("top", "--once")
     assert [node["name"] for node in document["nodes"]] == ["n1", "n2", "n3"]

@@ -46,7 +46,7 @@ def test_a_node_is_drained_and_takes_part_again() -> None:
         driver = thread.ask(lambda running: running.leader(1))  # it would have to hear all nodes anew
         name = next(one for one in ("n1", "n2", "n3") if one != driver)
         assert ctl("node", "drain", name).stdout.startswith(f"{name} is being drained; ")
-        assert ctl("node", "undrain", name).stdout == f"{name} takes part again\n"
+        assert ctl("node", "undrain", name).stdout == f"{name} accepts replicas again\n"
         thread.ask(lambda running: running.add("n4"))
         thread.ask(lambda running: running.until(lambda: all_know(running, 4)))
         done = ctl("node", "drain", name, "--wait")
@@ -72,7 +72,7 @@ def test_the_wait_for_a_drain_that_nobody_can_take_over_is_bounded() -> None:
 
 
 def test_what_is_not_there(ctl: Kvctl) -> None:
-    assert "--wait-max goes with --wait" in ctl("node", "drain", "n1", "--wait-max", "1", exit_code=2).stderr
+    assert "--wait-max requires --wait" in ctl("node", "drain", "n1", "--wait-max", "1", exit_code=2).stderr
     assert ctl.error("node", "drain", "n9", exit_code=3).startswith("kvctl: NOT_FOUND: ")
     assert ctl.error("node", "undrain", "n9", exit_code=3).startswith("kvctl: NOT_FOUND: ")
     assert ctl.error("operators", "cancel", "1", exit_code=3).startswith("kvctl: NOT_FOUND: ")
@@ -106,11 +106,11 @@ def test_what_blocks_a_drain_is_told() -> None:
     from kvstore.cli.placement import _progress_text
 
     assert _progress_text(progress) == (
-        "0 leaderships and 3 replicas (1.5 KiB) left, 1 moving, about 1m 1s for what is not blocked\n"
+        "0 leaderships and 3 replicas (1.5 KiB) left, 1 moving, about 1m 1s excluding blocked shards\n"
         "  shard 7: no node can take its replica: n4: it is down"
     )
     assert _progress_text({**progress, "blocked": []}).endswith("1 moving, about 1m 1s")
-    assert "hears the nodes first" in _progress_text({**progress, "ready": False})
+    assert "waiting for node reports" in _progress_text({**progress, "ready": False})
 
 
 def test_shards_are_scattered() -> None:
@@ -153,8 +153,8 @@ def test_a_key_group_that_is_too_large_is_named() -> None:
 def test_keyspaces_are_created_and_listed() -> None:
     with ClusterThread() as thread:
         ctl = Kvctl(thread.endpoints)
-        assert ctl("keyspaces", "create", "orders", "--replicas", "2").stdout == "keyspace orders is there\n"
-        assert ctl("keyspaces", "create", "orders").stdout == "keyspace orders was there already\n"
+        assert ctl("keyspaces", "create", "orders", "--replicas", "2").stdout == "keyspace orders created\n"
+        assert ctl("keyspaces", "create", "orders").stdout == "keyspace orders already exists\n"
         assert ctl.error("keyspaces", "create", "orders", "--replicas", "3", exit_code=4).startswith(
             "kvctl: CONFLICT: "
         )

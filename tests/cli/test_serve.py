@@ -189,7 +189,7 @@ command(["serve", "--name", "n1", "--data", "/d"])
         ("fatal", 1, "OSError: fsync failed"),
         ("callback", 1, "AssertionError: ranges overlap"),
         ("task", 1, "AssertionError: ranges overlap"),
-        ("signals", 128 + signal.SIGTERM, "second signal: ending at once"),
+        ("signals", 128 + signal.SIGTERM, "second signal: exiting immediately"),
     ],
 )
 def test_a_fatal_error_and_a_second_signal_end_at_once(how: str, exit_code: int, says: str) -> None:

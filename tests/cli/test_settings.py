@@ -183,7 +183,7 @@ def test_beyond_loopback_with_a_secret_or_insecure(tmp_path: Path) -> None:
     secret = tmp_path / "secret"
     secret.write_bytes(b"short")
     flags = BASE | {"listen": "10.0.0.1:7001", "cluster-secret-file": str(secret)}
-    with pytest.raises(StartRefused, match="a secret of 5 bytes, which needs 16"):
+    with pytest.raises(StartRefused, match="a secret of 5 bytes; the minimum is 16"):
         settings(tmp_path, flags=flags)
     secret.write_bytes(b"long enough a secret")
     assert settings(tmp_path, flags=flags).config.cluster_secrets == (b"long enough a secret",)
