@@ -326,7 +326,7 @@ async def test_killed_in_the_middle_it_goes_on(tmp_path: Path, name: str, taken_
         await kill(process)
         code, _, err = await end_of(await start(cluster.endpoints, "restore", str(path)))
         assert code == 0, err
-        assert "was begun here" in err
+        assert "resuming an earlier restore" in err
         assert await everything(client) == before
 
 

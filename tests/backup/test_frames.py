@@ -98,7 +98,7 @@ def test_a_frame_that_is_lost_repeated_or_out_of_its_place() -> None:
             checked(b"".join(frames[:place] + frames[place + 1 :]))
         with pytest.raises(BackupDamaged):
             checked(b"".join(frames[: place + 1] + frames[place:]))
-    with pytest.raises(BackupDamaged, match="where 0 should"):
+    with pytest.raises(BackupDamaged, match="expected block 0"):
         checked(b"".join([frames[0], frames[2], frames[1], frames[3]]))
 
 

@@ -268,7 +268,7 @@ def test_split_at_a_key_and_in_the_middle() -> None:
         answer = ctl.json("shards", "split", "--at", "split-4")
         assert (answer["shard"], answer["at"]) == (2, "split-4")
         child = answer["child"]
-        assert ctl("shards", "split", "--at", "split-4").stdout == "shard 2 ends at split-4 already\n"
+        assert ctl("shards", "split", "--at", "split-4").stdout == "shard 2 already ends at split-4\n"
         told = ctl("shards", "split", str(child)).stdout
         found = re.fullmatch(rf"shard {child} ends at split-6 now; shard ([0-9]+) begins there\n", told)
         assert found, told
@@ -288,7 +288,7 @@ def test_a_key_that_is_no_text_means_the_same_to_every_command() -> None:
         ctl("put", key, "v")
         assert ctl.json("explain", key)["exists"] is True
         child = ctl.json("shards", "split", "--at", key)["child"]
-        assert ctl("shards", "split", "--at", key).stdout == f"shard 2 ends at {key} already\n"
+        assert ctl("shards", "split", "--at", key).stdout == f"shard 2 already ends at {key}\n"
         bounds = {row["id"]: (row["start_base64"], row["end_base64"]) for row in ctl.json("shards")}
         assert (bounds[2], bounds[child]) == (("", "AP8="), ("AP8=", ""))
         assert [ctl(command).stdout.count(key) for command in ("shards", "routes")] == [2, 2]

@@ -162,7 +162,7 @@ def test_it_ends_when_every_node_has_ended(tmp_path: Path) -> None:
     with dev("--nodes", "1", "--data", str(tmp_path / "data"), temporary=tmp_path) as run:
         run.wait_for("^n1 is down: exit code 2$")
         run.wait_for("last log line: kvstore: ")
-        run.wait_for("^every node has ended$")
+        run.wait_for("^all nodes have exited$")
         assert run.process.wait(WAIT_SECONDS) == 1
 
 

@@ -76,7 +76,7 @@ def test_a_dead_node_and_what_it_takes_with_it() -> None:
     cluster.kill("n3")
     assert checks(evidence(cluster)) == [("node_down", BAD), ("under_replicated", WARNING)]
     (short,) = [one for one in diagnose(evidence(cluster)) if one.check == "under_replicated"]
-    assert short.why.startswith("2 of 3 of shard ")
+    assert short.why.startswith("shard 2 has 2 of 3 replicas")
     cluster.kill("n4")
     found = diagnose(evidence(cluster))
     assert {one.check for one in found} == {"node_down", "no_quorum", "under_replicated"}
@@ -265,7 +265,7 @@ def test_the_past_goes_on_with_each_beat_and_from_another_node() -> None:
 def test_a_lost_connection_is_said() -> None:
     observed = observe(SampleCluster())
     observed.is_lost = True
-    assert shown(observed)[0].startswith("● no connection to http://127.0.0.1:7001; trying again")
+    assert shown(observed)[0].startswith("● no connection to http://127.0.0.1:7001; retrying")
 
 
 # -- explain -----------------------------------------------------------------------------------------------------------

@@ -145,7 +145,7 @@ def test_the_file_may_be_named_by_a_variable(tmp_path: Path) -> None:
         (BASE, {}, "tick-ms = true", r"tick-ms in .*: True is not a whole number"),
         (BASE, {}, 'labels = "zone"', r"labels in .*: 'zone' is not NAME=VALUE"),
         (BASE | {"labels": "a=1,a=2"}, {}, "", r"--labels: 'a' is given twice"),
-        (BASE, {}, "labels = {a = 1}", r"labels in .*: needs texts"),
+        (BASE, {}, "labels = {a = 1}", r"labels in .*: values must be strings"),
         (BASE, {}, "lisen = 'x'", r"unknown key 'lisen'; did you mean 'listen'\?"),
         (BASE, {}, "= 1", r"not TOML"),
         (BASE | {"read-mode": "magic"}, {}, "", r"--read-mode: 'magic' is not one of index, lease"),
