@@ -1,4 +1,4 @@
-"""`python -m kvstore.cli serve ...`: how `kvstore dev` starts its nodes, with the interpreter that it runs under."""
+"""Lets `kvstore dev` start nodes with its own interpreter: `python -m kvstore.cli serve ...`."""
 
 from kvstore.cli.main import kvstore
 

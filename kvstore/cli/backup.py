@@ -1,6 +1,6 @@
-"""kvctl backup PATH and kvctl backup verify PATH: take a backup of a running cluster, and check one.
+"""`kvctl backup` and `kvctl backup verify`.
 
-Invariant: PATH verifies only when the command has ended well; if it stops early, running it again goes on.
+Invariant: a backup passes verification only once it is complete; rerunning an interrupted backup resumes it.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ from kvstore.cli.render import bytes_text, counted, note, print_json
 from kvstore.cli.rest import NotReached, Rest
 from kvstore.cli.target import NumberRange, Target, kvctl_command
 
-RATE_MIB = 14.0  # a gigabyte in 75 s; faster, the callers of a small cluster notice it (docs/backup.md)
+RATE_MIB = 14.0  # higher rates raise client latency on a small cluster
 SHOWN_MAX = 20  # problems that are printed
-NICENESS = 10  # where it runs on a node's machine, its checking and compressing must not hold the node up
+NICENESS = 10  # checksums and compression must not starve a node on the same machine
 
 
 class BackupGroup(click.Group):
@@ -97,11 +97,11 @@ async def take(target: Target, path: Path, rate: float, no_compress: bool) -> No
         ) from None
     except OSError as error:
         raise CommandFailed("DISK", f"{error.filename or path}: {error.strerror}") from None
-    _tell(target, path, finished, kept=kept, seconds=time.monotonic() - begun)
+    _print_summary(target, path, finished, kept=kept, seconds=time.monotonic() - begun)
 
 
 async def _begin(run: BackupRun, rest: Rest, folder: BackupDirectory) -> int:
-    """Take over what an earlier run has left; how many pieces."""
+    """Reuse the pieces of an interrupted run, and return their count."""
     run.cluster = str((await rest.get("/v1/status"))["cluster_id"])
     now_ms = time.time_ns() // 1_000_000
     kept = folder.take_over(cluster=run.cluster, now_ms=now_ms, on_piece=run.adopt, on_dropped=note)
@@ -112,7 +112,7 @@ async def _begin(run: BackupRun, rest: Rest, folder: BackupDirectory) -> int:
 
 
 async def _bytes_of(rest: Rest) -> int | None:
-    """About how much there is, for the bar; None where not every node tells."""
+    """Estimate the total size for the progress bar; None if any node fails to answer."""
     sizes: dict[int, int] = {}
     try:
         for member in await rest.get("/v1/members"):
@@ -124,7 +124,7 @@ async def _bytes_of(rest: Rest) -> int | None:
     return sum(sizes.values()) or None
 
 
-def _tell(target: Target, path: Path, finished: Manifest, *, kept: int, seconds: float) -> None:
+def _print_summary(target: Target, path: Path, finished: Manifest, *, kept: int, seconds: float) -> None:
     if target.json:
         print_json(
             {
@@ -177,7 +177,7 @@ def _summary(found: Manifest | None) -> dict[str, Any]:
 
 
 def checked(files: BackupFiles, what: str) -> tuple[Manifest | None, list[str]]:
-    """The manifest and all that is wrong with the backup; with a progress bar."""
+    """Verify with a progress bar. Returns the manifest and the problems found."""
     try:
         known = manifest.read(files)
     except BackupDamaged as error:

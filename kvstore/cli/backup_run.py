@@ -1,11 +1,11 @@
-"""Takes a backup: asks for range after range until every key of every keyspace has been covered once.
+"""Fetches key ranges until every keyspace is covered exactly once.
 
-What is asked for is a range; how much of it one shard holds, its answer says. So a shard that is split, merged or moved
-meanwhile only changes into how many pieces the rest is cut. A range that failed is asked for again, elsewhere.
+Each response states how much of the requested range the shard holds, so splits, merges and moves only change the number
+of pieces. A failed range is retried on another node.
 
-Invariant: no key is in two pieces: ranges under way never overlap, and a piece lies inside the range asked for.
-Invariant: memory is bounded: PARALLEL streams of one block each.
-Invariant: the manifest is written only when the ranges of the pieces were found to be the whole.
+Invariant: no key is in two pieces: ranges in flight never overlap, and a piece lies within its requested range.
+Invariant: memory is bounded by PARALLEL streams of one block each.
+Invariant: the manifest is written only after coverage has been checked.
 """
 
 from __future__ import annotations
@@ -36,14 +36,14 @@ from kvstore.meta.desired_state import FACTOR_PREFIX
 from kvstore.transport.rate_limit import TokenBucket
 
 PARALLEL = 2
-READ_SECONDS = 45.0  # a node may wait that long for its flush before it says anything
-STUCK_SECONDS = 60.0  # without one more piece
+READ_SECONDS = 45.0  # a node may wait this long for a flush before it responds
+STUCK_SECONDS = 60.0  # give up after this long without a new piece
 PAUSE_SECONDS = 0.3
 
 
 @dataclass(frozen=True, slots=True)
-class Wish:
-    """A range, of user keys, and the shard that should hold its beginning."""
+class RangeRequest:
+    """A range of user keys to fetch, and the shard expected to hold its start."""
 
     keyspace: int
     route: ShardRoute
@@ -51,7 +51,7 @@ class Wish:
 
 
 class Failed(Exception):
-    """This source did not give the piece; the text says why."""
+    """A source node failed to deliver the piece."""
 
 
 def user_range(header: PieceHeader) -> Range:
@@ -69,7 +69,7 @@ class BackupRun:
         self._progress = progress
         self._bucket = TokenBucket(rate=bytes_per_second, burst=SNAPSHOT_CHUNK_BYTES)
         self._compress = compress
-        self._size = 0  # bytes as stored, that have come or were there
+        self._size = 0  # stored bytes, fetched or reused
         self._unreached: set[str] = set()  # sources that are tried last
         self._problem = ""  # the last one
         self._session: aiohttp.ClientSession | None = None
@@ -87,9 +87,9 @@ class BackupRun:
         timeout = aiohttp.ClientTimeout(total=None, connect=CONNECT_SECONDS, sock_read=READ_SECONDS)
         async with aiohttp.ClientSession(timeout=timeout, read_bufsize=SNAPSHOT_CHUNK_BYTES) as self._session:
             last = time.monotonic()
-            while desired := await self._desired():
+            while requests := await self._missing_ranges():
                 before = len(self.pieces)
-                await self._take_all(desired)
+                await self._take_all(requests)
                 if len(self.pieces) > before:
                     last = time.monotonic()
                 elif time.monotonic() - last > STUCK_SECONDS:
@@ -122,30 +122,32 @@ class BackupRun:
 
     # -- what is missing
 
-    async def _desired(self) -> list[Wish]:
-        """What is missing of the keyspaces that there are, cut as the routes say; [] = nothing. Waits until the routes
-        name a shard for some of it. Raises CommandFailed."""
+    async def _missing_ranges(self) -> list[RangeRequest]:
+        """Return the missing ranges, split by shard; [] if the backup is complete.
+
+        Waits until at least one missing range has a route. Raises CommandFailed.
+        """
         began = time.monotonic()
         while True:
             routes = await self._routes()
             missing = {number: self._gaps(number) for number in sorted(self.keyspaces.values())}
             if routes and not any(missing.values()):
                 return []
-            desired = [
-                Wish(number, route, part)
+            requests = [
+                RangeRequest(number, route, part)
                 for route in routes
                 for number in (self._number(route.keyspace),)
                 for gap in missing.get(number, ())
                 if (part := overlap(gap, (route.start, route.end))) is not None
             ]
-            if desired:
-                return _apart(desired)
+            if requests:
+                return _disjoint(requests)
             if time.monotonic() - began > STUCK_SECONDS:
                 raise self._stuck()
             await asyncio.sleep(PAUSE_SECONDS)
 
     async def _routes(self) -> list[ShardRoute]:
-        """And the keyspaces that there are now; [] while nobody tells them."""
+        """Fetch the routes and refresh `keyspaces`. Returns [] while the cluster is unavailable."""
         try:
             listed = await self._rest.get("/v1/keyspaces")
             self.keyspaces = {row["name"]: row["number"] for row in listed}
@@ -157,7 +159,7 @@ class BackupRun:
             return []
 
     def _number(self, name: str) -> int:
-        """Of a route's keyspace; a node that has not heard its name tells the number instead."""
+        """The keyspace's number. A node that does not know the name reports the number in its place."""
         return self.keyspaces.get(name) or (int(name) if name.isdecimal() else 0)
 
     def _gaps(self, keyspace: int) -> list[Range]:
@@ -169,8 +171,8 @@ class BackupRun:
 
     # -- one piece
 
-    async def _take_all(self, desired: Sequence[Wish]) -> None:
-        queue = list(reversed(desired))
+    async def _take_all(self, requests: Sequence[RangeRequest]) -> None:
+        queue = list(reversed(requests))
 
         async def work() -> None:
             while queue:
@@ -184,57 +186,59 @@ class BackupRun:
                 worker.cancel()
             await asyncio.gather(*workers, return_exceptions=True)
 
-    async def _take(self, wish: Wish) -> None:
-        """From the first source that gives it; if none does, it stays missing. The endpoints come last: they may have
-        other names here than the nodes give each other (containers)."""
-        sources = dict.fromkeys((*[f"http://{address}" for address in wish.route.sources], *self._rest.endpoints))
+    async def _take(self, request: RangeRequest) -> None:
+        """Try each source until one delivers; otherwise the range stays missing.
+
+        The user's endpoints are the fallback, because advertised addresses may be unreachable (containers).
+        """
+        sources = dict.fromkeys((*[f"http://{address}" for address in request.route.sources], *self._rest.endpoints))
         for endpoint in sorted(sources, key=lambda source: source in self._unreached):
             before = self._size
             try:
-                self.pieces.append(await self._take_from(endpoint, wish))
+                self.pieces.append(await self._take_from(endpoint, request))
                 self._unreached.discard(endpoint)
                 return
             except (Failed, NotReached, BackupDamaged) as error:
                 if isinstance(error, NotReached):
                     self._unreached.add(endpoint)
-                self._problem = f"shard {wish.route.shard} at {endpoint}: {error}"
+                self._problem = f"shard {request.route.shard} at {endpoint}: {error}"
                 self._advance(0, before - self._size)
 
-    async def _take_from(self, endpoint: str, wish: Wish) -> PieceInfo:
+    async def _take_from(self, endpoint: str, request: RangeRequest) -> PieceInfo:
         assert self._session is not None
-        low, high = wish.range
+        low, high = request.range
         query = f"start={quote_from_bytes(low, safe='')}"
         if high != END:
             query += f"&end={quote_from_bytes(high, safe='')}"
-        url = f"{endpoint}/v1/shards/{wish.route.shard}/backup?{query}"
+        url = f"{endpoint}/v1/shards/{request.route.shard}/backup?{query}"
         with PieceWriter(self._folder.new_piece(), compress=self._compress) as piece:
             try:
                 async with self._session.get(url, headers={"Kvstore-Forward": "true"}) as response:
                     if response.status != 200:
                         raise Failed(await _reason(response))
-                    await self._write(response, piece, wish)
+                    await self._write(response, piece, request)
             except (aiohttp.ClientError, TimeoutError, ConnectionError) as error:
                 raise NotReached(describe(error)) from None
             return piece.finish()
 
-    async def _write(self, response: aiohttp.ClientResponse, piece: PieceWriter, wish: Wish) -> None:
+    async def _write(self, response: aiohttp.ClientResponse, piece: PieceWriter, request: RangeRequest) -> None:
         reader = FrameReader()
         loop = asyncio.get_running_loop()
         async for data in response.content.iter_any():
             for frame in reader.feed(data):
                 if frame.kind is Kind.HEADER:
-                    self._check_header(frame, wish)
+                    self._check_header(frame, request)
                 records = piece.add(frame)
                 self._advance(records, len(frame.body))
             await asyncio.sleep(self._bucket.reserve(len(data), now=loop.time()))
         reader.finish()
 
-    def _check_header(self, frame: Frame, wish: Wish) -> None:
+    def _check_header(self, frame: Frame, request: RangeRequest) -> None:
         header = decode_header(frame.body)
         low, high = user_range(header)
         if header.cluster != self.cluster:
             raise Failed(f"the node belongs to another cluster, {header.cluster}")
-        if header.keyspace != wish.keyspace or low != wish.range[0] or not low < high <= wish.range[1]:
+        if header.keyspace != request.keyspace or low != request.range[0] or not low < high <= request.range[1]:
             raise Failed(f"the node returned the wrong range: {low!r} to {high!r} of keyspace {header.keyspace}")
 
     def _advance(self, records: int, size: int) -> None:
@@ -242,12 +246,14 @@ class BackupRun:
         self._progress.advance(keys=records, position=self._size)
 
 
-def _apart(desired: Sequence[Wish]) -> list[Wish]:
-    """Without those that share keys with one before: routes are hints, and those of two epochs may overlap."""
-    apart: list[Wish] = []
-    for wish in desired:
-        if not any(one.keyspace == wish.keyspace and overlap(one.range, wish.range) is not None for one in apart[-1:]):
-            apart.append(wish)
+def _disjoint(requests: Sequence[RangeRequest]) -> list[RangeRequest]:
+    """Drop overlapping requests, which routes from different shard epochs can produce."""
+    apart: list[RangeRequest] = []
+    for request in requests:
+        if not any(
+            one.keyspace == request.keyspace and overlap(one.range, request.range) is not None for one in apart[-1:]
+        ):
+            apart.append(request)
     return apart
 
 

@@ -1,9 +1,7 @@
-"""`kvctl bench`: how fast is this cluster, for this mix of operations, with so many callers.
+"""`kvctl bench`: preload keys, warm up, measure, then delete the keys.
 
-The run: load the keys that the workload reads, warm up, measure, remove the keys. Only the measured part is reported.
-
-Invariant: the JSON on stdout has the fields that other tools rely on: ops_per_second, errors, latency_ms.
-Invariant: it touches only keys that begin with `kvctl-bench/`, and removes them at the end unless --keep is given.
+Invariant: the JSON output keeps the public fields ops_per_second, errors and latency_ms.
+Invariant: only keys under `kvctl-bench/` are modified, and they are deleted at the end unless --keep is given.
 """
 
 from __future__ import annotations
@@ -36,14 +34,14 @@ if TYPE_CHECKING:
 TICK_SECONDS = 0.5  # of the live view
 LOAD_CHUNK = 1_000
 LOAD_FRAMES_MAX = 8
-REMOVERS = 8  # a delete-range takes 1,000 keys a command, and waits for each command
+REMOVERS = 8  # each delete-range removes 1,000 keys per round trip, so run several
 TABLE_FIGURES = ("p50", "p90", "p99", "p99_9", "max")
 PERCENTILES = (("p50", 50.0), ("p90", 90.0), ("p99", 99.0), ("p99_9", 99.9))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Setup:
-    """What was asked for; part of the report. Times are seconds."""
+    """The benchmark's parameters, included in the report. Times are in seconds."""
 
     workload: str
     distribution: str
@@ -160,7 +158,7 @@ async def _load_keys(client: Client, setup: Setup, rng: random.Random) -> None:
 
 @contextlib.asynccontextmanager
 async def _kv_errors() -> AsyncIterator[None]:
-    """The first of a group's errors, as itself."""
+    """Unwrap an exception group and raise its first KVError."""
     try:
         yield
     except* KVError as group:
@@ -174,7 +172,7 @@ async def _kv_errors() -> AsyncIterator[None]:
 
 
 async def _remove_keys(client: Client, setup: Setup) -> None:
-    """The loaded range in several parts at once, then what was inserted behind it."""
+    """Delete the preloaded range in parallel, then any keys inserted after it."""
     if sys.stderr.isatty():
         note("removing the keys ...")
     bounds = [key_of(setup.keys * part // REMOVERS) for part in range(REMOVERS + 1)]
@@ -192,7 +190,7 @@ async def _remove_keys(client: Client, setup: Setup) -> None:
 
 
 async def _measure(client: Client, plan: Plan, setup: Setup, rng: random.Random) -> Tally:
-    """What happened between warm-up and end."""
+    """Run the load and return the counts, excluding the warm-up."""
     load = Load(client, plan, clients=setup.clients, value_size=setup.value_size, rng=rng)
     running = asyncio.create_task(load.run())
     live = Live(setup) if sys.stderr.isatty() else None
@@ -252,7 +250,7 @@ def latency_json(histogram: Histogram) -> dict[str, float]:
 
 
 def report(setup: Setup, tally: Tally) -> dict[str, Any]:
-    """The one JSON object."""
+    """Build the JSON report."""
     kinds = {KIND_NAMES[kind]: histogram for kind, histogram in tally.latencies.items() if histogram.count}
     return {
         **asdict(setup),

@@ -1,11 +1,10 @@
-"""kvctl import and export: files in and out of a keyspace. See import_formats.py and output_file.py for the files.
+"""`kvctl import` and `kvctl export`. File handling is in import_formats.py and output_file.py.
 
-Import puts line by line, in frames of many keys, several frames under way. Lines of one key take effect in no
-particular order, so a file should name a key once, as an export does.
+Import keeps several frames in flight, so records with the same key are applied in no particular order.
 
-Invariant: what is in memory is bounded: FRAMES_MAX frames of CHUNK_LINES lines or CHUNK_BYTES bytes.
-Invariant: when an import stops early, every line before the line that it names is in the store; going on with
-           `--from-line` there loses nothing and, puts being what they are, does no harm where it repeats.
+Invariant: memory is bounded by FRAMES_MAX frames of CHUNK_LINES lines or CHUNK_BYTES bytes.
+Invariant: when an import stops, all lines before the reported one are stored. Resuming there with `--from-line` loses
+           nothing, and repeated puts are harmless.
 """
 
 from __future__ import annotations
@@ -43,8 +42,8 @@ if TYPE_CHECKING:
 
 CHUNK_LINES = 1_000  # a frame that a node takes in a few milliseconds
 CHUNK_BYTES = 512 * KIB  # of keys and values: large values make small frames
-PATIENCE_SECONDS = 60.0  # while the store refuses more: a slow disk can take some seconds for what it has taken in
-FRAMES_MAX = 8  # under way: covers the time of a commit several times, holds at most a few MiB
+PATIENCE_SECONDS = 60.0  # how long to retry while the store is overloaded, for example by a slow disk
+FRAMES_MAX = 8  # in flight: enough to hide commit latency, and only a few MiB
 
 T = TypeVar("T")
 
@@ -157,7 +156,7 @@ async def _put_fitting(client: Client, pairs: Sequence[tuple[bytes, bytes]]) -> 
 
 
 class Import:
-    """One run: keeps FRAMES_MAX frames under way and knows up to where everything is in the store."""
+    """Keeps FRAMES_MAX frames in flight and tracks the line to resume from."""
 
     def __init__(self, client: Client, progress: Progress, *, from_line: int) -> None:
         self._client = client
@@ -172,7 +171,7 @@ class Import:
         return next((chunk.first for chunk in self._unfinished.values()), self._last + 1)
 
     async def run(self, reader: Reader) -> None:
-        """Raises CommandFailed that names the line to go on from."""
+        """Raises CommandFailed with the line to resume from."""
         try:
             chunks = reader.chunks()
             while (chunk := await _in_daemon_thread(lambda: next(chunks, None))) is not None:
@@ -204,7 +203,7 @@ class Import:
         return done
 
     def _collect(self, done: set[asyncio.Task[None]]) -> None:
-        """Raises what the first failed one raised, after the others have been removed."""
+        """Remove the successful tasks, then raise the first failure."""
         failed = [task for task in self._unfinished if task in done and task.exception() is not None]
         for task in done.difference(failed):
             del self._unfinished[task]
@@ -212,7 +211,7 @@ class Import:
             failed[0].result()
 
     async def _stopped(self, failed: CommandFailed) -> CommandFailed:
-        """Let the frames that are under way end, if they soon do, then say where things stand."""
+        """Wait briefly for frames in flight, then add the resume position to the error."""
         if self._unfinished:
             done, waiting = await asyncio.wait(self._unfinished, timeout=OPERATION_SECONDS)
             for task in waiting:

@@ -26,11 +26,11 @@ from kvstore.cli.rest import NotReached, Rest
 from kvstore.cli.shard_routes import field_bytes
 from kvstore.cli.target import Target, kvctl_command, run, target_of, target_options
 
-CHANGE_SECONDS = 70.0  # a node itself gives up a change after 60: a replica may have a whole shard to copy
+CHANGE_SECONDS = 70.0  # longer than the node's 60 s limit; a change may copy a whole shard
 ID_DIGITS = 8  # as the log shows them
 MEMBERS_WIDE = (">HEARD", "ID")  # columns of `members` that a narrow terminal has no room for
 MEMBERS_COLUMNS = 115
-STATUS_SECONDS = 2.0  # a paused node must not hold up the picture of the others
+STATUS_SECONDS = 2.0  # a paused node must not delay the others' status
 
 
 def _list(content: Any, name: str) -> list[dict[str, Any]]:
@@ -80,7 +80,7 @@ def _count(number: int, noun: str) -> str:
 
 
 async def _members_of(rest: Rest) -> list[dict[str, Any]]:
-    """All members; when nobody can name them (no quorum, say), the endpoints that answer at all."""
+    """List the members. If that fails, for example without a quorum, fall back to the endpoints."""
     try:
         members = _list(await rest.get("/v1/members"), "members")
     except CommandFailed as failed:
@@ -231,11 +231,11 @@ async def _list_shards(target: Target) -> None:
 
 
 async def _all_shards(rest: Rest) -> list[dict[str, Any]]:
-    """Every shard once, as its leader has it: a node knows of those only that it has a replica of."""
+    """Merge all nodes' shard lists, preferring the leader's row. A node lists only its own replicas."""
     members = await _members_of(rest)
     answers = await asyncio.gather(*(_shards_of(rest, str(member.get("address"))) for member in members))
     if all(answer is None for answer in answers):
-        return _list(await rest.get("/v1/shards"), "shards")  # says what is wrong
+        return _list(await rest.get("/v1/shards"), "shards")  # raises a descriptive error
     best: dict[int, tuple[tuple[int, int, int, bool], dict[str, Any]]] = {}
     for member, answer in zip(members, answers, strict=True):
         for row in answer or ():
@@ -339,7 +339,7 @@ async def merge(target: Target, shard: int | None, key: bytes | None) -> None:
 
 
 async def _shard_of(rest: Rest, keyspace: str, key: bytes) -> int:
-    """The shard that holds the key, or ends at it: cut there already."""
+    """The shard that ends at the key, if it is already a boundary; otherwise the shard that holds it."""
     content = await rest.get(f"/v1/routes?keyspace={quote(keyspace, safe='')}")
     rows = [(field_bytes(row, "start"), field_bytes(row, "end"), int(row["id"])) for row in _list(content, "shards")]
     for _, end, shard in rows:
@@ -413,10 +413,10 @@ async def node_remove(target: Target, name: str, yes: bool) -> None:
     are available. It cannot rejoin with its old data directory. Do not remove a node just to restart it.
     """
     async with target.rest(seconds=CHANGE_SECONDS) as rest:
-        # The node that has the name now is meant: a request that is late must not hit its successor.
+        # Pin the node id, so that a delayed request cannot remove a new node with the same name.
         members = _list(await rest.get("/v1/members"), "members")
         ids = [str(row["node_id"]) for row in members if row.get("name") == name and row.get("state") != "left"]
-        known = len(ids) == 1  # two: nobody has the records just now, and gossip remembers a former one
+        known = len(ids) == 1  # gossip may also list a former node while the member records are unavailable
         if not yes and sys.stdin.isatty():
             which = f" ({ids[0][:ID_DIGITS]})" if known else ""
             click.confirm(f"Permanently remove {name}{which}?", abort=True, err=True)

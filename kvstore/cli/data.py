@@ -1,7 +1,6 @@
-"""kvctl's commands on keys: put, get, delete, cas, scan, delete-range.
+"""Key commands: put, get, delete, cas, scan and delete-range.
 
-Invariant: `get --raw` writes exactly the value's bytes; what people see otherwise is escaped, so that a value can't
-           play tricks on a terminal.
+Invariant: `get --raw` writes the exact bytes. Other output is escaped, so a value cannot control the terminal.
 """
 
 from __future__ import annotations
@@ -25,8 +24,7 @@ from kvstore.cli.target import Target, kvctl_command, stop, target_of
 
 
 class Bytes(click.ParamType[bytes]):
-    """An argument as the bytes that the shell passed. `@base64:...` gives what no shell can pass; with `stdin`, `-`
-    reads standard input."""
+    """A bytes argument. `@base64:...` is decoded; with `stdin`, `-` reads standard input."""
 
     name = "text"
 
@@ -106,7 +104,7 @@ async def get(target: Target, key: bytes, raw: bool) -> None:
 
 
 async def reading(awaitable: Any) -> Any:
-    """A read has no outcome that could be unknown: its time-out is a plain failure."""
+    """Await a read. Its timeout is a plain failure, never an unknown outcome."""
     try:
         return await awaitable
     except KVError as error:

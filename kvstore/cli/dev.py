@@ -1,9 +1,8 @@
-"""`kvstore dev`: a real cluster on this machine, one process a node, shown live; Ctrl-C stops all and tidies up.
+"""`kvstore dev`: a local cluster with one process per node and a live view.
 
-It restarts nothing: whoever kills a node wants to see what happens. An exit is shown with the reason and the command
-that would start the node again.
+Nodes are not restarted, so that users can observe failures. An exit is reported with its cause and a restart command.
 
-Invariant: when it ends, every node has ended, and a temporary data folder is gone.
+Invariant: on exit, all nodes have stopped and a temporary data directory has been removed.
 """
 
 from __future__ import annotations
@@ -70,13 +69,13 @@ def dev(nodes: int, port: int, data: Path | None, log_level: str) -> None:
 
 
 class Dev:
-    """One run. Exit code: 0 stopped as told, 1 every node ended by itself."""
+    """One run. Exits with 0 if stopped by a signal, or 1 if all nodes exited on their own."""
 
     def __init__(self, planned: list[NodeProcess], *, title: str) -> None:
         self.nodes = Nodes(planned, on_exit=self._on_exit)
         self.title = title
-        self.told = asyncio.Event()  # to stop
-        self.hard = asyncio.Event()  # to stop at once
+        self.stop_requested = asyncio.Event()  # first signal
+        self.hard = asyncio.Event()  # second signal: kill the nodes
         self.stopping = False
         self.view: View = PlainView()
         self.pictures = [NodeView(node.name, node.address, up=False) for node in planned]
@@ -97,7 +96,7 @@ class Dev:
             await self.nodes.stop(self.hard)
             self.view.close()
             print("stopped", flush=True)
-        return 0 if self.told.is_set() else 1
+        return 0 if self.stop_requested.is_set() else 1
 
     def _make_view(self) -> View:
         if not sys.stdout.isatty():
@@ -107,43 +106,43 @@ class Dev:
         return LiveView(Console(), self.nodes.all, title=self.title)
 
     def _on_signal(self) -> None:
-        if self.told.is_set():
+        if self.stop_requested.is_set():
             self.hard.set()
-        self.told.set()
+        self.stop_requested.set()
 
     def _on_exit(self, node: NodeProcess) -> None:
         assert node.exit_code is not None
-        if self.stopping or self.told.is_set():
+        if self.stopping or self.stop_requested.is_set():
             return
-        self.pictures = [  # so that it is not told twice
+        self.pictures = [  # avoid reporting the exit twice
             NodeView(view.name, view.address, up=False) if view.name == node.name else view for view in self.pictures
         ]
         self.view.say(f"{node.name} is down: {describe_exit(node.exit_code)}")
-        if node.exit_code > 0 and node.last_words():
-            self.view.say(f"  last log line: {node.last_words()}")
+        if node.exit_code > 0 and node.last_log_line():
+            self.view.say(f"  last log line: {node.last_log_line()}")
         self.view.say(f"  to start it again: {shlex.join(node.command)}")
 
     async def _watch(self) -> None:
-        """Until told to stop, or nothing is left to watch."""
-        told_what_to_try = False
+        """Update the view until a stop is requested or all nodes have exited."""
+        examples_shown = False
         async for pictures in self._poll():
             for line in changes(self.pictures, pictures):
                 self.view.say(line)
             self.pictures = pictures
             self.view.show(pictures)
-            if not told_what_to_try and all(node.up for node in pictures) and _led(pictures):
-                told_what_to_try = True
-                self.view.tell(what_to_try(self.nodes.all))
+            if not examples_shown and all(node.up for node in pictures) and _led(pictures):
+                examples_shown = True
+                self.view.print_block(what_to_try(self.nodes.all))
             if not any(node.running for node in self.nodes.all) and not any(node.up for node in pictures):
                 self.view.say("all nodes have exited")
                 return
 
     async def _poll(self) -> AsyncIterator[list[NodeView]]:
         async with Rest((), timeout=STATUS_SECONDS) as rest:
-            while not self.told.is_set():
+            while not self.stop_requested.is_set():
                 yield list(await asyncio.gather(*(self._ask(rest, node) for node in self.nodes.all)))
                 with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(self.told.wait(), POLL_SECONDS)
+                    await asyncio.wait_for(self.stop_requested.wait(), POLL_SECONDS)
 
     async def _ask(self, rest: Rest, node: NodeProcess) -> NodeView:
         try:
@@ -155,6 +154,6 @@ class Dev:
 
 
 def _led(pictures: list[NodeView]) -> bool:
-    """Every shard that any node knows has a leader, and there is one."""
+    """Whether there is at least one shard and all shards have a leader."""
     shards = shard_views(pictures)
     return bool(shards) and all(shard.leader for shard in shards)

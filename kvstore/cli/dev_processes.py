@@ -61,12 +61,12 @@ class NodeProcess:
         return self.process is not None and self.exit_code is None
 
     def signal(self, number: signal.Signals) -> None:
-        """To the whole group; one that has ended is left alone."""
+        """Signal the node's process group, if it is still running."""
         if self.running:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(self.pid, number)
 
-    def last_words(self) -> str:
+    def last_log_line(self) -> str:
         """The last line of the log."""
         try:
             with self.log.open("rb") as file:
@@ -87,7 +87,7 @@ def describe_exit(exit_code: int) -> str:
 
 
 def plan_nodes(*, nodes: int, port: int, data: Path, log_level: str) -> list[NodeProcess]:
-    """n1.. on port.., with the commands that start them."""
+    """Assign names, consecutive ports and command lines to the nodes."""
     names = [f"n{number}" for number in range(1, nodes + 1)]
     founders = ",".join(f"{name}={HOST}:{port + place}" for place, name in enumerate(names))
     planned = []
@@ -109,14 +109,14 @@ def plan_nodes(*, nodes: int, port: int, data: Path, log_level: str) -> list[Nod
             "--log-level",
             log_level,
             "--reserve-bytes",
-            "0",  # three times 256 MiB of a laptop's disk for nothing
+            "0",  # a development cluster does not need 256 MiB of reserve per node
         )
         planned.append(NodeProcess(name, port + place, data / name, data / f"{name}.log", command))
     return planned
 
 
 def refuse_busy_ports(nodes: list[NodeProcess]) -> None:
-    """Said before anything is started. Raises StartRefused."""
+    """Raise StartRefused if any of the ports is in use."""
     for node in nodes:
         with socket.socket() as probe, socket.socket(type=socket.SOCK_DGRAM) as datagrams:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -158,7 +158,7 @@ class Nodes:
         self._on_exit(node)
 
     async def stop(self, hard: asyncio.Event) -> None:
-        """SIGTERM to all at once, SIGKILL to who is left when time is up or `hard` is set. Ends when all have ended."""
+        """Send SIGTERM to all nodes, then SIGKILL after STOP_SECONDS or when `hard` is set. Waits for them to exit."""
         for node in self.all:
             node.signal(signal.SIGTERM)
         if self._watchers:
@@ -173,7 +173,7 @@ class Nodes:
 
 @contextlib.contextmanager
 def temporary_data() -> Iterator[Path]:
-    """A folder that is gone afterwards. Locked while in use, so that a later run can tell a stale one."""
+    """A temporary directory, locked while in use so that later runs can detect abandoned ones."""
     _remove_stale(Path(tempfile.gettempdir()))
     folder = Path(tempfile.mkdtemp(prefix=TEMPORARY_PREFIX))
     lock = os.open(folder / ".in-use", os.O_CREAT | os.O_RDWR | os.O_CLOEXEC, 0o600)

@@ -1,6 +1,6 @@
-"""What `kvstore dev` shows: a live table in a terminal, lines of text elsewhere, and what to try next.
+"""Output of `kvstore dev`: live tables on a terminal, plain lines elsewhere.
 
-Invariant: where stdout is no terminal, only whole lines are printed, each flushed at once.
+Invariant: without a terminal, only complete lines are printed, each flushed immediately.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ SHARDS_SHOWN_MAX = 12
 
 class View(Protocol):
     def say(self, line: str) -> None:
-        """Something happened; the line stays."""
+        """Print an event."""
 
-    def tell(self, lines: Sequence[str]) -> None:
-        """A text to be copied from; it stays too."""
+    def print_block(self, lines: Sequence[str]) -> None:
+        """Print text for the user to copy."""
 
     def show(self, views: Sequence[NodeView]) -> None:
-        """The newest picture."""
+        """Redraw the cluster status."""
 
     def close(self) -> None: ...
 
@@ -42,7 +42,7 @@ class PlainView:
     def say(self, line: str) -> None:
         print(line, flush=True)
 
-    def tell(self, lines: Sequence[str]) -> None:
+    def print_block(self, lines: Sequence[str]) -> None:
         print(*lines, sep="\n", flush=True)
 
     def show(self, views: Sequence[NodeView]) -> None:
@@ -69,7 +69,7 @@ class LiveView:
 
         self._live.console.print(Text(f"{time.strftime('%H:%M:%S')}  {line}"), soft_wrap=True)
 
-    def tell(self, lines: Sequence[str]) -> None:
+    def print_block(self, lines: Sequence[str]) -> None:
         from rich.text import Text
 
         self._live.console.print(Text("\n".join(lines)), soft_wrap=True)
@@ -141,7 +141,7 @@ def _shard_table(views: Sequence[NodeView]) -> Table:
 
 
 def kvctl_path() -> str:
-    """How the person may call kvctl: by name where it is on the PATH, else beside this interpreter."""
+    """The command for kvctl: its name if it is on PATH, otherwise its path next to this interpreter."""
     beside = Path(sys.executable).parent / "kvctl"
     found = shutil.which("kvctl")
     if found and Path(found).resolve() == beside.resolve():

@@ -1,8 +1,7 @@
-"""`kvctl doctor`: what is wrong with the cluster, why it matters, and what to type next.
+"""`kvctl doctor`: reports problems, their impact and next steps. It changes nothing.
 
-`diagnose` is pure: from what was gathered to findings. Everything is read; nothing is changed.
-`kvctl top` gives it what it sees each second, and no more.
-Exit codes: 0 nothing is wrong (remarks may be there), 1 something is, or no node answers.
+`diagnose` is a pure function of the gathered evidence; `kvctl top` also calls it on every status update. The exit code
+is 0 if there are only remarks, and 1 if there is a problem or no node answers.
 """
 
 from __future__ import annotations
@@ -26,8 +25,8 @@ from kvstore.cli.rest import NotReached, Rest
 from kvstore.cli.shard_routes import field_bytes
 from kvstore.cli.target import Target, kvctl_command
 
-CLOCK_MS_BAD = 5_000  # a client's stamp that is so far ahead is refused
-LAG_ENTRIES = 1_000  # a follower of a busy shard is some batches behind, not so many entries
+CLOCK_MS_BAD = 5_000  # writes with a timestamp this far ahead are rejected
+LAG_ENTRIES = 1_000  # well above the normal lag of a busy follower
 NAMED_MAX = 6
 GATHER_SECONDS = 5.0
 BAD, WARNING, REMARK = "bad", "warning", "remark"
@@ -45,7 +44,7 @@ class Finding:
 
 @dataclass(slots=True)
 class Evidence:
-    """Whatever could be had."""
+    """The data gathered from the cluster; may be incomplete."""
 
     observed: Observed
     statuses: dict[str, Mapping[str, Any]] = field(default_factory=dict)  # GET /v1/status of each node that answers
@@ -99,7 +98,7 @@ async def _ask_node(rest: Rest, node: NodeSeen, evidence: Evidence) -> None:
             if shard["leader"] == node.name:
                 evidence.led[shard["id"]] = shard
     except (CommandFailed, NotReached):
-        return  # the page's own view of it is in `observed`
+        return  # `observed` still has this node's summary
 
 
 async def _answers(rest: Rest, endpoint: str) -> bool:
@@ -110,11 +109,11 @@ async def _answers(rest: Rest, endpoint: str) -> bool:
     return True
 
 
-# -- what is wrong -----------------------------------------------------------------------------------------------------
+# -- checks
 
 
 def diagnose(evidence: Evidence) -> list[Finding]:
-    """The worst first."""
+    """Run all checks and return the findings, most severe first."""
     checks = (
         _quorums,
         _leaders,
@@ -135,7 +134,7 @@ def diagnose(evidence: Evidence) -> list[Finding]:
 
 
 def _quorums(evidence: Evidence) -> Iterator[Finding]:
-    """By which nodes are down: those shards have one cause."""
+    """Shards without a quorum, grouped by the down nodes that cause it."""
     observed = evidence.observed
     for down, shards in _grouped(observed, _without_quorum(observed)):
         enough = next(iter(shards))
@@ -267,17 +266,17 @@ def _replicas(evidence: Evidence) -> Iterator[Finding]:
 
 
 def _replicas_of(evidence: Evidence, name: str) -> Iterable[Mapping[str, Any]]:
-    """As the node itself tells them; where it was not asked, those in trouble."""
+    """The node's own replica list; without its status, only the failed and corrupt replicas."""
     if name in evidence.statuses:
-        told: Sequence[Mapping[str, Any]] = evidence.statuses[name].get("shards", ())
-        return told
+        reported: Sequence[Mapping[str, Any]] = evidence.statuses[name].get("shards", ())
+        return reported
     row = evidence.observed.nodes[name].row
     failed = [{"id": shard, "problem": "see the node's log"} for shard in row["failed"]]
     return [*failed, *({"id": shard, "damaged": True} for shard in row["damaged"])]
 
 
 def _missing(evidence: Evidence) -> Iterator[Finding]:
-    """Fewer replicas on nodes that are up than wished for, of shards that have a quorum all the same."""
+    """Shards that have a quorum but fewer live replicas than the replication factor."""
     observed, settings = evidence.observed, evidence.settings
     members = sum(node.row["state"] != "left" for node in observed.nodes.values())
     stuck = {shard.id for shard in _without_quorum(observed)}
@@ -317,7 +316,7 @@ def _factor(settings: Mapping[str, Any], keyspace: str) -> int:
 
 
 def _lagging(evidence: Evidence) -> Iterator[Finding]:
-    """As the leaders see their followers that are up. By node: a slow disk or network is its node's."""
+    """Live followers that lag, grouped by node because the usual cause is its disk or network."""
     behind: dict[str, list[tuple[int, int]]] = {}
     for shard in evidence.led.values():
         matches = [one["match"] for one in shard["replicas"] if one.get("match") is not None]
@@ -339,7 +338,7 @@ def _lagging(evidence: Evidence) -> Iterator[Finding]:
 
 
 def _clocks(evidence: Evidence) -> Iterator[Finding]:
-    """Against the middle one of all: the clock of the node that is asked may be the wrong one."""
+    """Compare with the median, because the answering node's clock may be the wrong one."""
     known = {node.name: node.row["clock_ms"] for node in evidence.observed.nodes.values()}
     offsets = {name: int(ms) for name, ms in known.items() if ms is not None}
     middle = median_low(offsets.values()) if offsets else 0
@@ -366,7 +365,7 @@ def _slow(evidence: Evidence) -> Iterator[Finding]:
                 why="stalls delay all requests and heartbeats on the node; the usual cause is too little CPU",
                 next=[f"on {node.name}: top -H; vmstat 1"],
             )
-        if node.row.get("disk_slow"):  # nodes of 0.1 do not tell
+        if node.row.get("disk_slow"):  # not reported by version 0.1
             yield Finding(
                 check="disk_slow",
                 level=WARNING,
@@ -473,7 +472,7 @@ def _endpoints(evidence: Evidence) -> Iterator[Finding]:
 
 
 def _grouped(observed: Observed, shards: Iterable[ShardSeen]) -> list[tuple[tuple[str, ...], list[ShardSeen]]]:
-    """By the nodes that are down of each."""
+    """Group shards by which of their voters are down."""
     groups: dict[tuple[str, ...], list[ShardSeen]] = {}
     for shard in shards:
         groups.setdefault(tuple(sorted(name for name in shard.voters if not observed.is_up(name))), []).append(shard)
@@ -487,7 +486,7 @@ def _named(shards: Sequence[ShardSeen]) -> str:
     return f"{len(shards):,} shards ({names}{', ...' if len(shards) > NAMED_MAX else ''})"
 
 
-# -- how it is told ----------------------------------------------------------------------------------------------------
+# -- output
 
 
 def _show(observed: Observed, findings: Sequence[Finding]) -> None:

@@ -1,7 +1,6 @@
-"""`kvctl explain KEY`: where a key lives, who answers for it, and what a request spends where.
+"""`kvctl explain KEY`: the key's shard and replicas, and a latency breakdown.
 
-Measured here: requests to the node that was asked and to the leader's node. Told by the leader's node: what the last
-commits and fsyncs took. Nothing is written.
+Read latency is measured here. Write latency comes from the leader's metrics, so nothing is written.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ from kvstore.cli.rest import NotReached, Rest
 from kvstore.cli.shard_routes import field_bytes
 from kvstore.cli.target import Target, kvctl_command
 
-ROUNDS = 7  # of each measurement; the median is told
+ROUNDS = 7  # samples per measurement; the median is reported
 _BUCKET = re.compile(r'^(kvstore_\w+)_bucket\{le="([^"]+)"\} (\S+)$', re.MULTILINE)
 HISTOGRAMS = ("kvstore_raft_commit_seconds", "kvstore_log_fsync_seconds", "kvstore_apply_seconds")
 
@@ -80,7 +79,7 @@ async def _measure(rest: Rest, target: Target, explained: Explained) -> None:
     entry = explained.observed.endpoint
     explained.timings["empty_ms"] = await _median_ms(rest, entry, "/healthz")
     explained.timings["read_ms"] = await _median_ms(rest, entry, path)
-    with contextlib.suppress(CommandFailed, NotReached):  # a node finds a leader that moves
+    with contextlib.suppress(CommandFailed, NotReached):  # the entry node follows leader changes
         items: Sequence[Mapping[str, Any]] = (await rest.get_from(entry, path))["items"]
         explained.is_there = bool(items) and field_bytes(items[0], "key") == explained.key
     leader = explained.observed.nodes.get(explained.shard.leader or "")
@@ -108,7 +107,7 @@ async def _median_ms(rest: Rest, url: str, path: str) -> float | None:
 
 
 def histograms(text: str) -> dict[str, tuple[float | None, float | None]]:
-    """(p50, p99) in ms since the node's start, of those that are named above, from Prometheus' text."""
+    """Parse Prometheus text into (p50, p99) in ms for each of HISTOGRAMS."""
     buckets: dict[str, list[tuple[float, int]]] = {}
     for name, bound, count in _BUCKET.findall(text):
         buckets.setdefault(name, []).append((float(bound), int(float(count))))
@@ -122,7 +121,7 @@ def histograms(text: str) -> dict[str, tuple[float | None, float | None]]:
     return found
 
 
-# -- how it is told ----------------------------------------------------------------------------------------------------
+# -- output
 
 
 def lines_of(explained: Explained) -> list[str]:

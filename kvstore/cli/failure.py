@@ -22,7 +22,7 @@ INTERRUPTED = 130
 
 
 class CommandFailed(Exception):
-    """A failure with its own words. `code` is the store's, or the tool's (UNREACHABLE, ...)."""
+    """A command's failure. `code` is a store error code or one of kvctl's own, such as UNREACHABLE."""
 
     def __init__(
         self, code: str, message: str, *, hint: str = "", exit_code: int = FAILED, fields: dict[str, Any] | None = None
@@ -63,7 +63,7 @@ def exit_code_of(error: KVError) -> int:
 
 
 def from_error(error: KVError, *, reading: bool = False) -> CommandFailed:
-    """`reading`: nothing can have happened, so a time-out is a plain failure."""
+    """Convert a client error. With `reading`, a timeout is a plain failure."""
     exit_code = exit_code_of(error)
     if reading and exit_code == UNKNOWN:
         return CommandFailed(error.code.name, error.message, hint="Try again; kvctl status shows the nodes.")
@@ -71,7 +71,7 @@ def from_error(error: KVError, *, reading: bool = False) -> CommandFailed:
 
 
 def from_problem(status: int, problem: dict[str, Any], *, reading: bool) -> CommandFailed:
-    """The REST API's problem details (RFC 9457, with a stable `code`); others' error pages, too."""
+    """Convert a REST problem document (RFC 9457), or an error response from another server."""
     name = str(problem.get("code", f"HTTP_{status}"))
     message = str(problem.get("detail") or problem.get("title") or f"HTTP status {status}")
     if name not in Code.__members__:

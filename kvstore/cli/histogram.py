@@ -62,7 +62,7 @@ class Histogram:
             self.record(value)
 
     def add(self, other: Histogram) -> None:
-        """Count everything that the other one holds, too."""
+        """Merge another histogram into this one."""
         self.counts = [mine + theirs for mine, theirs in zip(self.counts, other.counts, strict=True)]
         self.count += other.count
         self.total += other.total

@@ -1,4 +1,4 @@
-"""kvctl keyspaces: which there are, and one more.
+"""kvctl keyspaces: list and create keyspaces.
 
 Invariant: the JSON has the REST API's fields.
 """

@@ -1,11 +1,10 @@
-"""The load of `kvctl bench`: N concurrent callers in one event loop, each with one operation under way at a time.
+"""The load generator of `kvctl bench`: N callers on one event loop, each with one operation in flight.
 
-It is a closed loop: a caller asks again when it has its answer, so a stall of the store shows as few long latencies
-and a dip in the rate, not as a queue (docs/benchmarks.md says how to read that).
+The loop is closed, so a stall appears as a few high latencies and lower throughput, not as a growing queue.
 
-Invariant: an operation is counted in the interval in which it ended; its latency runs from just before the call to just
-           after the answer, and is recorded only for operations that succeeded.
-Invariant: callers share one client, so that their operations travel in shared frames, as those of a real service do.
+Invariant: an operation counts in the interval in which it completes. Latency covers the whole client call and is
+           recorded only on success.
+Invariant: callers share one client, so their operations are batched as in a real service.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ ERROR_PAUSE_SECONDS = 0.01  # a caller that is refused at once must not spin
 
 @dataclass(slots=True)
 class Tally:
-    """What happened in one interval. `begun` and `ended` are of time.perf_counter, seconds."""
+    """The results of one interval. `begun` and `ended` are time.perf_counter values."""
 
     latencies: dict[Kind, Histogram] = field(default_factory=lambda: {kind: Histogram() for kind in Kind})
     errors: Counter[str] = field(default_factory=Counter)
@@ -67,7 +66,7 @@ class Load:
         self.tally = Tally()
 
     def begin_interval(self) -> Tally:
-        """Count anew from here; gives what was counted until now."""
+        """Start a new interval and return the previous one's results."""
         old, now = self.tally, time.perf_counter()
         old.ended = now
         self.tally = Tally(begun=now)
@@ -77,7 +76,7 @@ class Load:
         self._running = False
 
     async def run(self) -> None:
-        """Ends when every caller has its last answer. An error that is not the store's ends it at once."""
+        """Return once all callers have finished. Any exception other than KVError aborts the run."""
         async with asyncio.TaskGroup() as group:
             for number in range(self._clients):
                 group.create_task(self._caller(number))

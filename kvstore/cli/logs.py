@@ -85,7 +85,7 @@ def _plain(value: Any) -> Any:
 
 
 def configure(*, node: str, form: str, level: str, stream: TextIO | None = None) -> logging.Handler:
-    """Send everything from `level` up to stderr (or `stream`). Gives the handler, so that it can be taken off again."""
+    """Log records at `level` and above to stderr or `stream`. Returns the installed handler."""
     handler = logging.StreamHandler(stream or sys.stderr)
     handler.setFormatter(JsonFormatter(node) if form == "json" else TextFormatter(node))
     root = logging.getLogger()

@@ -1,4 +1,4 @@
-"""The entry points of the two programs: `kvstore` runs nodes, `kvctl` uses and looks after a cluster."""
+"""Entry points of `kvstore` and `kvctl`."""
 
 from __future__ import annotations
 
@@ -42,13 +42,13 @@ KVCTL = {
     "settings": "placement:settings",
     "bench": "bench:bench",
 }
-"""Where each command is, in the order in which they are listed: data first, then the cluster."""
+"""Each command's module and attribute, in --help order."""
 
 CONTEXT = {"help_option_names": ["-h", "--help"], "max_content_width": 110}
 
 
 class Program(GuardedGroup):
-    """Imports a command when it is asked for: `kvctl get` need not wait for what a backup or a node is made of."""
+    """Imports commands on demand, to keep startup fast."""
 
     def __init__(self, *arguments: Any, places: Mapping[str, str], **options: Any) -> None:
         super().__init__(*arguments, **options)

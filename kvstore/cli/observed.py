@@ -1,7 +1,6 @@
-"""The cluster as GET /v1/events tells it: nodes, shards with what is wrong with them, operators, what has happened.
+"""A model of the cluster built from GET /v1/events, for top, doctor and explain.
 
-Invariant: what is said of a node or a shard here is what the dashboard says (kvstore/api/dashboard/feed.js).
-Called by: top, doctor, explain.
+Invariant: node and shard states are derived as in the dashboard's feed.js.
 """
 
 from __future__ import annotations
@@ -18,16 +17,16 @@ import orjson
 from kvstore.cli.failure import CommandFailed, from_problem
 from kvstore.cli.rest import CONNECT_SECONDS, unreachable
 
-SILENT_SECONDS = 5.0  # beats come each second
+SILENT_SECONDS = 5.0  # status updates arrive every second
 AGAIN_SECONDS = 1.0
 EVENTS_MAX = 200
-SERIES_MAX = 300  # seconds, as many as a node tells
+SERIES_MAX = 300  # seconds of history, as on the node
 SERIES_FIELDS = ("at_ms", "reads", "writes", "p50_ms", "p99_ms")
 MESSAGE_BYTES_MAX = 64 << 20  # a map of several hundred thousand shards
 
 
 class Trouble(IntEnum):
-    """What is wrong with a shard, the worst last."""
+    """Shard problems, in order of increasing severity."""
 
     NONE = 0
     LEARNING = 1  # a replica is being added
@@ -85,7 +84,7 @@ class ShardSeen:
 
 @dataclass(slots=True)
 class Observed:
-    """One moment."""
+    """The latest known state of the cluster."""
 
     endpoint: str
     hello: Mapping[str, Any] = field(default_factory=dict)
@@ -95,10 +94,10 @@ class Observed:
     events: list[Mapping[str, Any]] = field(default_factory=list)  # the newest first
     series: list[Mapping[str, Any]] = field(default_factory=list)  # SERIES_FIELDS of the last beats, the newest last
     version: int = -1
-    is_lost: bool = False  # nothing comes any more; this is how it was
+    is_lost: bool = False  # disconnected: this is the last known state
 
     def take(self, event: str, body: dict[str, Any]) -> bool:
-        """Whether it was a beat: something to show."""
+        """Apply an event. Returns True for a status update ("beat")."""
         if event == "hello":
             self.hello, self.events = body, body["events"][::-1][:EVENTS_MAX]
             if len(body["series"]) >= len(self.series):
@@ -181,7 +180,7 @@ def _node_of(row: Mapping[str, Any]) -> NodeSeen:
         return seen("suspect", "warning")
     if row["disk_full"]:
         return seen("disk full", "bad")
-    if row.get("disk_slow"):  # nodes of 0.1 do not tell
+    if row.get("disk_slow"):  # not reported by version 0.1
         return seen("disk slow", "warning")
     if row["failed"] or row["damaged"]:
         return seen("replica failed" if row["failed"] else "healing", "warning")
@@ -189,12 +188,14 @@ def _node_of(row: Mapping[str, Any]) -> NodeSeen:
 
 
 async def watch(endpoints: tuple[str, ...], *, again: bool = False) -> AsyncIterator[Observed]:
-    """A new moment with each beat, until the connection ends. `again`: then the last one once more, as lost, and on at
-    any endpoint that answers. Raises CommandFailed where nobody ever answered."""
+    """Yield the state after each status update, until the connection ends.
+
+    With `again`, yield the last state marked as lost and reconnect. Raises CommandFailed if no endpoint ever answers.
+    """
     timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_SECONDS, sock_read=SILENT_SECONDS)
     async with aiohttp.ClientSession(timeout=timeout) as session:
         reached = False
-        series: list[Mapping[str, Any]] = []  # goes on where another node is looked at
+        series: list[Mapping[str, Any]] = []  # kept across reconnections
         while True:
             for endpoint in endpoints:
                 observed = Observed(endpoint, series=series)
@@ -216,7 +217,7 @@ async def watch(endpoints: tuple[str, ...], *, again: bool = False) -> AsyncIter
 
 
 async def look(endpoints: tuple[str, ...], *, beats: int = 1) -> Observed:
-    """How it is now. With two beats the rates of the last second are known. Raises CommandFailed."""
+    """Return the state after `beats` updates; rates need two. Raises CommandFailed."""
     seen = 0
     watching = watch(endpoints)
     try:

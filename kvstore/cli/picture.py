@@ -1,9 +1,7 @@
-"""The cluster as its nodes describe it: each node's /v1/status and one /v1/shards, put together for people.
+"""Combines the nodes' /v1/status responses for `kvctl status` and `kvstore dev`. No I/O.
 
-Used by `kvctl status` and `kvstore dev`. Nothing here does I/O.
-
-Invariant: of two nodes that claim to lead a shard the one with the higher term is believed.
-Invariant: a field that a node does not tell is shown as missing, never an exception: versions of nodes may differ.
+Invariant: if two nodes claim to lead a shard, the higher term wins.
+Invariant: missing fields are tolerated, because nodes may run different versions.
 """
 
 from __future__ import annotations
@@ -15,7 +13,7 @@ from typing import Any
 
 @dataclass(frozen=True, slots=True)
 class ReplicaView:
-    """One replica as its own node tells it."""
+    """A replica as reported by its node."""
 
     shard: int
     role: str  # leader, follower, candidate, pre-candidate, learner, ...
@@ -77,7 +75,7 @@ class ShardView:
 
 
 def shard_views(nodes: Sequence[NodeView]) -> list[ShardView]:
-    """Who leads what, by the nodes' own words."""
+    """Each shard's leader, according to the nodes' reports."""
     numbers = sorted({shard for node in nodes for shard in node.replicas})
     views = []
     for shard in numbers:
@@ -89,7 +87,7 @@ def shard_views(nodes: Sequence[NodeView]) -> list[ShardView]:
 
 
 def changes(before: Sequence[NodeView], after: Sequence[NodeView]) -> list[str]:
-    """What a person should be told between two pictures: who came, who went, who leads."""
+    """Describe the node and leader changes between two observations."""
     lines = []
     was_up = {node.name: node.up for node in before}
     for node in after:

@@ -221,8 +221,8 @@ async def drain(target: Target, name: str, wait: bool, wait_max: float | None) -
 async def _watch(
     target: Target, rest: Rest, path: str, progress: dict[str, Any], *, seconds_max: float | None
 ) -> dict[str, Any]:
-    """Until it is done. A driver that has just begun, or is looked for, is waited for."""
-    told = ""
+    """Poll until the drain completes, retrying through placement driver failovers."""
+    reported = ""
     until = time.monotonic() + (float("inf") if seconds_max is None else seconds_max)
     while not progress.get("done"):
         if time.monotonic() >= until:
@@ -233,9 +233,9 @@ async def _watch(
                 fields={"progress": progress},
             )
         text = _progress_text(progress)
-        if text != told and not target.json:
+        if text != reported and not target.json:
             note(text)
-            told = text
+            reported = text
         await asyncio.sleep(LOOK_SECONDS)
         try:
             progress = await rest.get(path)
@@ -249,7 +249,7 @@ async def _watch(
 
 
 def _progress_text(progress: Mapping[str, Any]) -> str:
-    """One line: what is left, for how long, and what is in the way."""
+    """Describe the remaining work, the time estimate and any blocked shards."""
     if not progress.get("ready"):
         return "the placement driver has just started and is waiting for node reports"
     text = (

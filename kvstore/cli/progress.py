@@ -45,7 +45,7 @@ class Progress:
         return self
 
     def advance(self, *, keys: int, position: int) -> None:
-        """`keys` more are done; `position` is the byte of the file that they reach to."""
+        """Count `keys` more keys as done, up to byte offset `position`."""
         self._keys += keys
         if self._bar is None or self._task is None:
             return

@@ -20,7 +20,7 @@ AS_BASE64 = "@base64:"  # before a key or value on the command line that no shel
 
 
 class BadLine(ValueError):
-    """A line of an import that is no key with a value; the text says what is wrong with it."""
+    """An import line is not a valid record."""
 
 
 _decode = msgspec.json.Decoder().decode
@@ -119,7 +119,7 @@ def record(key: bytes, found: Any) -> dict[str, Any]:
 
 
 def readable(data: bytes) -> str:
-    """For people: UTF-8 as it is; what can't be printed, and the backslash, escaped as in a Python literal."""
+    """Decode as UTF-8, escaping backslashes and unprintable characters as in a Python literal."""
     text = data.decode("utf-8", "surrogateescape")
     if text.isprintable() and "\\" not in text:
         return text
@@ -143,7 +143,7 @@ def _visible(character: str) -> str:
 
 
 def shortened(data: bytes, width: int) -> str:
-    """At most `width` characters; what was cut is told as a number of bytes."""
+    """Truncate to `width` characters; a truncated value ends with its total size."""
     text = readable(data[: width * 4])
     if len(text) <= width and len(data) <= width * 4:
         return text

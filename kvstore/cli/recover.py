@@ -1,8 +1,6 @@
-"""kvctl recover: when majorities are lost for good, let what the surviving nodes' directories hold go on.
+"""`kvctl recover`: offline recovery from permanent quorum loss, in three steps: survey, plan and apply.
 
-No node runs meanwhile. On each survivor's machine `survey`, then `plan` with all surveys, then `apply` on each machine.
-
-Invariant: nothing is written to a directory but by `apply` without --dry-run, and only after the warning was accepted.
+Invariant: only `apply` without --dry-run modifies a data directory, and only after confirmation.
 """
 
 from __future__ import annotations
@@ -104,11 +102,11 @@ async def plan_command(target: Target, surveys: tuple[Path, ...], out: Path) -> 
     if target.json:
         click.echo(msgspec.json.encode(plan).decode())
     else:
-        _tell(plan, plan.shards)
+        _print_summary(plan, plan.shards)
     note(WARNING)
 
 
-def _tell(plan: Plan, shards: Sequence[ShardPlan]) -> None:
+def _print_summary(plan: Plan, shards: Sequence[ShardPlan]) -> None:
     kept = sum(1 for shard in shards if not shard.keeper)
     click.echo(f"cluster {plan.cluster} becomes {plan.new_cluster}, on {', '.join(sorted(plan.nodes.values()))}")
     if kept:
@@ -143,7 +141,7 @@ async def apply_command(target: Target, directory: Path, plan_file: Path, dry_ru
     try:
         async with stopped_node(directory) as node:
             own = [shard for shard in plan.shards if node.identity.node in shard.fates]
-            _tell(plan, own)
+            _print_summary(plan, own)
             note(WARNING)
             if dry_run:
                 note(f"nothing was changed in {directory}")

@@ -32,7 +32,7 @@ def to_json(value: Any, *, pretty: bool = False) -> bytes:
 
 
 def note(text: str) -> None:
-    """Something for the person, not part of the result."""
+    """Print a message that is not part of the result to stderr."""
     click.echo(text, err=True)
 
 
@@ -50,8 +50,10 @@ def columns() -> int:
 def print_table(
     headings: Sequence[str], rows: Iterable[Sequence[Any]], *, empty: str = "nothing", folds: str = ""
 ) -> None:
-    """A heading that begins with ">" is of numbers: its column is aligned to the right. `folds`: the only column that
-    may be folded where the terminal is narrow; "" = any."""
+    """Print a table. Headings that start with ">" are right-aligned.
+
+    `folds` names the only column that may wrap on a narrow terminal; "" allows any.
+    """
     from rich import box
     from rich.console import Console
     from rich.table import Table

@@ -1,7 +1,6 @@
-"""The administrative side of the REST API, as kvctl uses it: any endpoint that answers will do.
+"""The REST client for kvctl's administrative commands.
 
-Invariant: a request that changes something goes to one endpoint, and to the next one only when the first was certainly
-           not reached; so it is never sent twice by accident.
+Invariant: a mutating request moves to the next endpoint only if it could not connect, so it is never sent twice.
 """
 
 from __future__ import annotations
@@ -16,11 +15,11 @@ import orjson
 from kvstore.cli import failure
 from kvstore.cli.failure import CommandFailed
 
-CONNECT_SECONDS = 2.0  # one dead endpoint must not eat the time of the live ones
+CONNECT_SECONDS = 2.0  # a dead endpoint must not use up the whole timeout
 
 
 class NotReached(Exception):
-    """No whole answer came from the endpoint; the text says why."""
+    """The endpoint did not return a complete response."""
 
 
 class Rest:
@@ -65,7 +64,7 @@ class Rest:
             raise NotReached(describe(error)) from None
 
     async def text_from(self, endpoint: str, path: str) -> str:
-        """What is no JSON (/metrics). Raises NotReached."""
+        """Fetch a text resource such as /metrics. Raises NotReached."""
         assert self._session is not None, "use it as a context manager"
         try:
             async with self._session.get(endpoint + path) as response:
@@ -75,7 +74,7 @@ class Rest:
             raise NotReached(describe(error)) from None
 
     async def change(self, method: str, path: str, body: Any = None) -> Any:
-        """POST or DELETE. Raises CommandFailed, with an unknown outcome when the answer was lost."""
+        """Send a mutating request. Raises CommandFailed, with an unknown outcome if the response is lost."""
         assert self._session is not None, "use it as a context manager"
         try:
             data = None if body is None else orjson.dumps(body)

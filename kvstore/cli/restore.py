@@ -1,14 +1,12 @@
-"""kvctl restore PATH: the keys of a backup into an empty cluster, as they were, with their revisions.
+"""`kvctl restore`: writes a backup's keys, with their revisions, into an empty cluster.
 
-Before the first key, every shard's revision is raised to a floor above all revisions of the backup and, by
-REVISION_GAP, above those that the old cluster may have given after it. So a revision never stands for two things: one
-that a client remembers from before is the restored record's, or nobody's. The floor ends in digits of the manifest's
-checksum. That is how a restore that was stopped is known when it is run again: no key is there, or every shard's
-revision is that very floor, which no write has raised.
+Every shard's revision is first raised to a floor REVISION_GAP above the backup's highest, so revisions that the old
+cluster issued after the backup are never reused. The floor's low bits come from the manifest checksum. An interrupted
+restore is therefore recognizable: every shard's revision equals the floor.
 
-Invariant: a cluster that holds anything else is refused before anything is changed.
-Invariant: records are sent only after every checksum of the backup was found right, and every shard has the floor.
-Invariant: everything that is sent may be sent again: a record never replaces a newer one.
+Invariant: any other non-empty cluster is rejected before it is modified.
+Invariant: records are sent only after the backup is verified and every shard has the floor.
+Invariant: requests are idempotent: a record never replaces a newer one.
 """
 
 from __future__ import annotations
@@ -44,14 +42,14 @@ from kvstore.storage.keys import DATA
 from kvstore.storage.records import decode_data
 
 REVISION_GAP = 10**12
-"""What a shard may have been written since the backup: 100,000 changes a second for four months."""
+"""Allows for 100,000 writes per second to one shard for four months after the backup."""
 FLOOR_BITS = 20  # of the floor, that come from the manifest's checksum
 BATCH_BYTES = 512 * KIB
-PARALLEL = 8  # requests under way
+PARALLEL = 8  # requests in flight
 STUCK_SECONDS = 60.0  # how long one request is tried
 TIMEOUT_MS = 20_000
 ROUTES_SECONDS = 1.0
-UNREACHED_SECONDS = 60.0  # a node that did not answer is spared so long
+UNREACHED_SECONDS = 60.0  # how long to avoid an unreachable node
 FINAL = ("INVALID", "TOO_LARGE", "NOT_FOUND", "FORBIDDEN", "UNAUTHENTICATED")
 
 
@@ -76,10 +74,10 @@ class KeyspaceRestore:
         self._index = RouteIndex([], keyspace.name)
         self._routes_until = 0.0
         self._unreached: dict[str, float] = {}  # endpoint -> until when it is not tried
-        self._turn = 0  # of the endpoints that were given
+        self._turn = 0  # round-robin index into the user's endpoints
 
     async def send(self, key: bytes, revision: int, records: list[Item]) -> dict[str, Any]:
-        """Until it is done. A batch that two shards share by now is cut in two. Raises CommandFailed."""
+        """Send with retries, halving a batch that spans two shards. Raises CommandFailed."""
         body = msgspec.msgpack.encode((key, revision, records))
         deadline = time.monotonic() + STUCK_SECONDS
         pause = 0.05
@@ -117,7 +115,7 @@ class KeyspaceRestore:
         return str(answer.get("code", f"HTTP_{response.status}")), answer
 
     async def _endpoint(self, key: bytes) -> str:
-        """The leader's node, as far as is known and it can be reached; any node would pass it on."""
+        """The leader if it is known and reachable; otherwise any endpoint, which forwards the request."""
         if time.monotonic() > self._routes_until:
             self._routes_until = time.monotonic() + ROUTES_SECONDS
             try:
@@ -138,7 +136,7 @@ class KeyspaceRestore:
     # -- before the records
 
     async def survey(self) -> bool:
-        """Whether a restore of this very backup was begun here. Raises CommandFailed where anything else is."""
+        """Whether this backup is partly restored here. Raises CommandFailed if the keyspace holds other data."""
         if not await self._holds_keys():
             return False
         key = b""
@@ -165,7 +163,7 @@ class KeyspaceRestore:
         return False
 
     async def raise_revisions(self) -> None:
-        """Of every shard: one that is split later passes it on to both halves."""
+        """Raise every shard's revision to the floor. Later splits inherit it."""
         key = b""
         while True:
             answer = await self.send(key, self._floor, [])
@@ -177,7 +175,7 @@ class KeyspaceRestore:
     # -- the records
 
     async def write(self, files: BackupFiles, manifest: Manifest, progress: Progress, position: int) -> int:
-        """All pieces of the keyspace; the position afterwards. Raises CommandFailed."""
+        """Restore the keyspace's pieces and return the new progress position. Raises CommandFailed."""
         in_flight: set[asyncio.Task[dict[str, Any]]] = set()
         try:
             for piece in manifest.pieces:
@@ -201,7 +199,7 @@ class KeyspaceRestore:
 
 
 async def _first_done(tasks: set[asyncio.Task[dict[str, Any]]]) -> set[asyncio.Task[dict[str, Any]]]:
-    """Those that are left. Raises what one of the others raised."""
+    """Wait for a task to finish, raise its error if any, and return the pending tasks."""
     done, left = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
     try:
         for task in done:
@@ -291,7 +289,7 @@ async def _create(rest: Rest, keyspace: Keyspace) -> None:
 
 
 async def _restore_settings(rest: Rest, manifest: Manifest) -> list[str]:
-    """One by one: another version may not know all of them. Gives those that were refused."""
+    """Apply settings singly, because this version may not know them all. Returns the rejected names."""
     skipped = []
     for name, value in manifest.settings.items():
         try:

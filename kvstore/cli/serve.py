@@ -1,12 +1,12 @@
-"""`kvstore serve`: run one node until it is told to stop.
+"""`kvstore serve`: run one node until it receives a stop signal.
 
-Invariant: what is wrong with the configuration or the data directory is said in one line on stderr, exit code 2.
-Invariant: SIGHUP reads the secret's file again, and changes nothing if there is anything wrong with it.
-Invariant: the first SIGTERM or SIGINT stops gracefully (leadership is handed over, what is under way is answered); the
-           second ends the process at once, which is as safe as a crash.
-Invariant: a broken invariant ends the process wherever it shows: the loop is this node's alone, and its exception
-           handler sees what callbacks and tasks leave to it, which by itself it would only log.
-Exit codes: 0 stopped as told, 1 a fatal error while running, 2 refused to start.
+Invariant: configuration and data directory errors are reported in one line on stderr.
+Invariant: SIGHUP reloads the secret file; an invalid file changes nothing.
+Invariant: the first SIGTERM or SIGINT transfers leadership and completes requests in flight. A second one exits
+           immediately, which is as safe as a crash.
+Invariant: a failed assertion in any callback or task stops the process; asyncio alone would only log it.
+
+Exit codes: 0 stopped on request, 1 fatal error, 2 refused to start.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ EXIT_WITH_STDIN = "_KVSTORE_EXIT_WITH_STDIN"  # an environment variable that kvs
 
 
 def _settings_options(function: Callable[..., Any]) -> Callable[..., Any]:
-    """One flag for each row of SETTINGS. All are texts here; `resolve` parses them like those of the other sources."""
+    """Add a flag for each of SETTINGS. Values stay strings until `resolve` parses them."""
     for setting in reversed(SETTINGS):
         destination = setting.name.replace("-", "_")
         if setting.metavar:
@@ -127,27 +127,27 @@ async def run_node(settings: ServeSettings) -> int:
     _on_signals(stop)
     if settings.secret_file is not None:
         _on_hangup(node, settings.secret_file)
-    told = asyncio.create_task(stop.wait(), name="told-to-stop")
+    stop_requested = asyncio.create_task(stop.wait(), name="stop-signal")
     starting = asyncio.create_task(node.start(), name="start")
     try:
-        await _first_of(starting, told, node.fatal)
+        await _first_of(starting, stop_requested, node.fatal)
         if node.fatal.done():
             await _die(node, settings.config.data)
         if starting.done():
             starting.result()
             Collector(node.metrics).begin()
             log.info("serving", extra={"address": settings.config.advertise_address})
-            await _first_of(told, node.fatal)
+            await _first_of(stop_requested, node.fatal)
             if node.fatal.done():
                 await _die(node, settings.config.data)
             await node.stop()
         else:
-            starting.cancel()  # which undoes what it began
+            starting.cancel()  # start() cleans up when cancelled
             await asyncio.wait([starting])
         log.info("stopped")
         return 0
     finally:
-        told.cancel()
+        stop_requested.cancel()
 
 
 async def _first_of(*futures: asyncio.Future[Any]) -> None:
@@ -155,18 +155,18 @@ async def _first_of(*futures: asyncio.Future[Any]) -> None:
 
 
 def _on_unhandled(node: Node, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    """A callback or a task broke off half way, and nobody else was there to hear of it."""
+    """Handle an exception that escaped from a callback or task."""
     loop.default_exception_handler(context)
     error = context.get("exception")
-    # An asyncio protocol that breaks off has lost its connection, and that is all; what it calls of ours is guarded.
+    # A failed asyncio protocol only loses its connection; the node code it calls has its own fail-stop guard.
     if isinstance(error, AssertionError | StorageFault) and "protocol" not in context:
         node.on_fatal(error)
 
 
 async def _die(node: Node, data: Path) -> NoReturn:
-    """A failed fsync or a broken invariant: end now, without a farewell that might write more.
+    """Exit immediately after a failed fsync or assertion, because a graceful stop could write more data.
 
-    A node that its cluster does not want (any more) is no such case: that is said in one line.
+    A node rejected by its cluster instead stops cleanly and raises StartRefused.
     """
     from kvstore.storage.os_limits import explain_limit
 

@@ -1,10 +1,9 @@
-"""Where a node's configuration comes from: flags, then KVSTORE_* variables, then the --config file, then defaults.
+"""Node configuration. Precedence: flags, KVSTORE_* variables, the --config file, defaults.
 
-`SETTINGS` is the one table: the flags of `kvstore serve`, the variables, the keys of the file and the table in
-docs/operations.md are made from it or checked against it.
+Flags, variables, file keys and the documentation are all generated from or checked against `SETTINGS`. Unknown
+KVSTORE_* variables are ignored, because Kubernetes sets some (KVSTORE_PORT) for a service named kvstore.
 
-Invariant: `resolve` gives a valid NodeConfig or raises StartRefused with one line that names the source of the mistake.
-Unknown KVSTORE_* variables are left alone: Kubernetes sets some (KVSTORE_PORT, ...) for a service named kvstore.
+Invariant: `resolve` returns a valid configuration, or raises StartRefused naming the source of the bad value.
 """
 
 from __future__ import annotations
@@ -197,7 +196,7 @@ def read_file(path: Path) -> dict[str, Any]:
 
 
 def resolve(*, flags: Mapping[str, Any], variables: Mapping[str, str], config_file: Path | None) -> ServeSettings:
-    """What the three sources say together. `flags` are by setting name, None = not given. Raises StartRefused."""
+    """Merge the three sources. `flags` is keyed by setting name, with None for unset. Raises StartRefused."""
     if config_file is None and variables.get("KVSTORE_CONFIG"):
         config_file = Path(variables["KVSTORE_CONFIG"])
     from_file = read_file(config_file) if config_file else {}
@@ -226,14 +225,14 @@ def resolve(*, flags: Mapping[str, Any], variables: Mapping[str, str], config_fi
     log_format, log_level = chosen.pop("log_format", "text"), chosen.pop("log_level", "info")
     _fill_advertise(chosen)
     config = NodeConfig(**chosen)
-    _refuse_open_door(config)
+    _require_secret(config)
     return ServeSettings(
         config=config, log_format=log_format, log_level=log_level, secret_file=secret_file, warnings=tuple(warnings)
     )
 
 
 def _fill_advertise(chosen: dict[str, Any]) -> None:
-    """A node that listens everywhere has no address in --listen; the founders' list may name it."""
+    """With a wildcard --listen address, take the advertised address from --initial-cluster."""
     host, _ = split_address(chosen.get("listen", NodeConfig.__dataclass_fields__["listen"].default))
     if host not in ("0.0.0.0", "::") or "advertise" in chosen:
         return
@@ -244,7 +243,7 @@ def _fill_advertise(chosen: dict[str, Any]) -> None:
 
 
 def is_loopback(host: str) -> bool:
-    """Names other than localhost count as foreign: what they resolve to may change."""
+    """Host names other than localhost do not count, because their resolution can change."""
     if host == "localhost":
         return True
     try:
@@ -253,7 +252,7 @@ def is_loopback(host: str) -> bool:
         return False
 
 
-def _refuse_open_door(config: NodeConfig) -> None:
+def _require_secret(config: NodeConfig) -> None:
     if config.cluster_secrets or config.insecure:
         return
     host, _ = split_address(config.listen)

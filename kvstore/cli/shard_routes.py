@@ -1,6 +1,6 @@
-"""The routes of a cluster as the REST API tells them, in bytes: which shard holds a user's key, and who has it.
+"""Parses REST routes and maps user keys to shards.
 
-Invariant: `END` lies behind every key that can be, so that a range without an upper bound is a range like any other.
+Invariant: `END` sorts after every valid key, so unbounded ranges need no special case.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class ShardRoute:
 
     @property
     def sources(self) -> tuple[str, ...]:
-        """Whom to ask for data: a follower first, another one for each shard, the leader last."""
+        """Addresses to read from: followers first, rotated by shard to spread the load, then the leader."""
         turn = self.shard % max(1, len(self.others))
         followers = self.others[turn:] + self.others[:turn]
         return (*followers, self.leader) if self.leader else followers

@@ -1,9 +1,9 @@
-"""What every kvctl command shares: which cluster and keyspace it means, how it prints, and how it ends.
+"""Options and error handling shared by all kvctl commands.
 
-`-o`, `--endpoints`, `--keyspace` and `--timeout` may stand before or after the subcommand; the later one counts.
+Shared options are accepted before or after the subcommand; the later value wins.
 
-Invariant: `Target` is complete before a command's body runs; bodies are coroutines run by `run`, which turns every
-           error of the store or the network into one line and an exit code.
+Invariant: `Target` is complete before a command runs, and `run` turns every store or network error into one line and an
+           exit code.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class NumberRange(click.FloatRange):
 
 @dataclass(slots=True)
 class Target:
-    """`timeout` is seconds, for each operation with all its retries; None = as long as suits the operation."""
+    """The shared options. `timeout` is in seconds and includes retries; None selects the command's default."""
 
     endpoints: tuple[str, ...] = ()
     keyspace: str = DEFAULT_KEYSPACE_NAME
@@ -118,7 +118,7 @@ def target_of(context: click.Context) -> Target:
 
 
 def target_options(function: FC, *, outermost: bool = False) -> FC:
-    """The shared options. Outermost they also come from the environment; on a subcommand they overrule that."""
+    """Add the shared options. Only the outermost command reads the environment; subcommands override it."""
     decorators = (
         click.option(
             "--endpoints",
@@ -172,7 +172,7 @@ def kvctl_command(function: Callable[..., Coroutine[Any, Any, None]]) -> Callabl
 
 
 def run(target: Target, body: Callable[[], Awaitable[None]]) -> None:
-    """Run the body in an event loop of its own and end the command as it ended."""
+    """Run the body on a new event loop and map its errors to exit codes."""
     try:
         with asyncio.Runner(loop_factory=new_event_loop) as runner:
             runner.run(_as_coroutine(body))
@@ -183,7 +183,7 @@ def run(target: Target, body: Callable[[], Awaitable[None]]) -> None:
     except KeyboardInterrupt:
         stop(target, CommandFailed("INTERRUPTED", "stopped by Ctrl-C", exit_code=failure.INTERRUPTED))
     except BrokenPipeError:
-        sys.stderr.close()  # the reader of a pipe has gone (kvctl scan | head): no complaint, also not at exit
+        sys.stderr.close()  # the reader has exited (kvctl scan | head): stay silent, also at exit
         sys.exit(failure.FAILED)
     except (click.ClickException, click.Abort, click.exceptions.Exit):
         raise

@@ -1,6 +1,6 @@
-"""`kvctl top`: the dashboard in a terminal, redrawn each second.
+"""`kvctl top`: the dashboard in a terminal, redrawn every second.
 
-Invariant: where stdout is no terminal, one picture is printed, as text of whole lines, and that is all.
+Invariant: without a terminal, the table view is printed once, as plain lines.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from rich.table import Table
     from rich.text import Text
 
-NODES_MIN = 4  # rows of the terminal are shared out, but so many are always there
+NODES_MIN = 4  # minimum rows, however small the terminal
 FINDINGS_MIN = 3
 OPERATORS_MAX = 8
 BAR_ROWS_MAX = 6
@@ -41,8 +41,8 @@ COLOURS = (
 )
 LEVELS = {"good": "green", "warning": "yellow", "bad": "bold red", "info": "blue"}
 SPARKS = " ▁▂▃▄▅▆▇█"
-HEAT_STEPS = 5  # above the lowest; the leader's colour is to be seen above the highest
-HOT_MIN = 20  # operations a second, of the busiest shard: below them nothing is called hot
+HEAT_STEPS = 5  # the highest fill must leave the leader's colour visible
+HOT_MIN = 20  # ops/s: the heat scale's minimum, so that an idle cluster does not look hot
 LOADS_COLUMNS = 34
 
 
@@ -67,7 +67,7 @@ async def top(target: Target, once: bool) -> None:
 
 
 async def _print_beats(target: Target, *, once: bool) -> None:
-    """One JSON object a beat, with the shards."""
+    """Print one JSON object per status update."""
     if once:
         print_json(_document(await look(target.endpoints, beats=2)))
         return
@@ -120,11 +120,11 @@ async def _watch(target: Target) -> None:
             live.update(picture(observed, rows=console.height, columns=console.width), refresh=True)
 
 
-# -- the picture -------------------------------------------------------------------------------------------------------
+# -- output
 
 
 def picture(observed: Observed, *, rows: int, columns: int) -> RenderableType:
-    """As much as `rows` lines hold: what is wrong, loads, the bar and the nodes first; then what is done and was."""
+    """Fit the view into `rows` lines. Operators and events get the space that is left."""
     from rich.console import Group
     from rich.text import Text
 
@@ -206,8 +206,10 @@ def _spark(values: Sequence[float]) -> str:
 
 
 def key_space(observed: Observed, columns: int) -> list[Text]:
-    """A bar for each keyspace in the order of keys: colour = leader, height = load, ▔ = a replica is down, red ✗ = it
-    does not serve. One cell a shard, or several shards that share one: then the worst and the busiest are told."""
+    """Draw one bar per keyspace: colour = leader, height = load, ▔ = replica down, ✗ = unavailable.
+
+    A cell shared by several shards shows their worst state and highest load.
+    """
     from rich.text import Text
 
     lines: list[Text] = []
@@ -245,7 +247,7 @@ def _cell(shards: Sequence[ShardSeen], wide: int, hottest: int, places: Mapping[
 
 
 def _heat(load: int, hottest: int) -> str:
-    """As on the page at /: what is busy stands out, what is not can be told from what is idle."""
+    """The dashboard's scale: hot shards stand out, and light load is distinct from none."""
     return SPARKS[1 + round(HEAT_STEPS * (math.log1p(load) / math.log1p(hottest)) ** 3)] if load else " "
 
 

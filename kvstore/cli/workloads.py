@@ -6,7 +6,7 @@
                                           ycsb-d  95 % read of the latest, 5 % insert       status updates
                                           ycsb-e  95 % scan of 1 to 100 keys, 5 % insert    threaded conversations
                                           ycsb-f  50 % read, 50 % read-modify-write         user database
-put, get and mixed are uniform unless told otherwise; ycsb-a to -f are zipfian (d: latest), as the paper has them:
+put, get and mixed are uniform by default; ycsb-a to -f are zipfian (d: latest), as in:
 B. Cooper et al., "Benchmarking cloud serving systems with YCSB", SoCC 2010.
 
 Invariant: the sequence of a plan depends on the workload, the numbers and the seed only.
@@ -100,7 +100,7 @@ class Plan:
         name = self.key_of
         if len(kinds) == 1 and self.distribution == "uniform" and kinds[0] in (Kind.READ, Kind.UPDATE):
             kind, numbers = kinds[0], range(self.loaded)
-            while True:  # cheap, so that a generator on the same machine leaves it to the store
+            while True:  # fast path: leaves CPU for nodes on the same machine
                 yield [(kind, name(number), 0) for number in self.rng.choices(numbers, k=CHUNK)]
         while True:
             chunk: list[Operation] = []
