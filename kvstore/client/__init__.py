@@ -1,13 +1,14 @@
-"""The Python client of the store: `Client` for asyncio, `SyncClient` for threads, the same methods.
+"""The Python client: `Client` for asyncio, and `SyncClient` with the same methods for blocking code.
 
-Read first: client (what can be asked), dispatcher (what becomes of each operation), batcher (how they travel together),
-link (one connection), then the small ones: retry, session, routes, nodes, pending. connection.py is where a network is
-plugged in. docs/client.md is for users, docs/protocol.md for other languages.
+Read first: client (public API), dispatcher (routing, retries, deadlines), batcher (framing), link (one connection). See
+docs/client.md for usage and docs/protocol.md for the wire format.
 
-Invariant: imports nothing of the store but kvstore.base.
-Invariant: nothing here makes a task or a timer per operation. Per-operation costs are the enemy: one future, one
-           `Pending`, one operation, one step in each of a few loops.
-If you change frames or codes, look at docs/protocol.md; a test compares it with the code.
+Invariant: this package imports only kvstore.base from the rest of the store.
+Invariant: an operation costs one future and one `Pending`, never a task or a timer.
+Invariant: time comes from `loop.time()`, randomness from `rng` and the network from a `Connector`, so that the client
+           can be simulated.
+
+After changing retries, run tests/client/test_exactly_once.py. Measure fast path changes with benchmarks/client.py.
 """
 
 from kvstore.base.errors import (

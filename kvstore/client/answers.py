@@ -1,7 +1,4 @@
-"""From raw answers to what a caller gets: values, conflicts, and errors that say what is known.
-
-Called by: client.py.
-"""
+"""Converts raw results into the values and errors that `Client` returns."""
 
 from __future__ import annotations
 
@@ -16,7 +13,7 @@ from kvstore.client.dispatcher import StaleAnswer
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StaleRead:
-    """A read that any replica may have answered: what it knew, and how old that was."""
+    """The result of a stale read, with the replica's applied index and an upper bound on the data's age."""
 
     record: Found | None
     applied_index: int
@@ -24,7 +21,7 @@ class StaleRead:
 
 
 async def outcome_of(future: asyncio.Future[Any]) -> Any:
-    """The result or the error, but not being cancelled."""
+    """Return the result or the KVError. Cancellation propagates."""
     try:
         return await future
     except KVError as error:
@@ -50,5 +47,5 @@ def half_done(error: KVError, deleted: int) -> KVError:
 
 
 def unexpected(result: Any) -> KVError:
-    """The node answered with something that is no answer to this; what it did is anybody's guess."""
+    """The error for a response of the wrong type, which leaves the outcome unknown."""
     return Timeout(f"the outcome is unknown: unexpected response type {type(result).__name__}", definite=False)

@@ -15,7 +15,7 @@ BatchOperation = Put | Delete | Cas | Get
 
 
 class BatchConflict(Conflict):
-    """A condition in a batch failed; nothing was done. `index` is the operation's place in the batch."""
+    """A batch condition failed and nothing was applied. `index` is the position of the failed operation."""
 
     def __init__(self, message: str, *, index: int, detail: Found | None) -> None:
         super().__init__(message, detail=detail)
@@ -72,7 +72,7 @@ class BatchBuilder(BatchOperations):
         self._commit = commit
 
     async def commit(self, *, timeout: float | None = None) -> BatchDone:
-        """Raises BatchConflict when a condition fails, Invalid when the keys lie in different shards."""
+        """Apply the batch atomically. Raises BatchConflict if a condition fails, or Invalid if it spans shards."""
         return await self._commit(self.operations, timeout=timeout)
 
 
@@ -90,7 +90,7 @@ def make_cas(key: Key, value: Value | None, *, revision: int | None, expected: V
 
 
 def make_batch(operations: Iterable[BatchOperation], *, operations_max: int, value_bytes_max: int) -> Batch:
-    """Raises Invalid or TooLarge; what the node would refuse never leaves the client."""
+    """Build and validate a batch before it is sent. Raises Invalid or TooLarge."""
     batch = Batch(0, list(operations))
     if not 0 < len(batch.operations) <= operations_max:
         raise Invalid(f"a batch must have 1 to {operations_max} operations, not {len(batch.operations)}")

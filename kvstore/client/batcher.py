@@ -1,12 +1,11 @@
-"""Gathers the operations of one turn of the loop into as few frames as possible.
+"""Packs the operations of one event loop iteration into as few frames as possible.
 
-The two usual operations have lists of their own, so that their path has no branch per operation: new mutations of one
-key, and linearizable gets. Everything else (retries, scans, batches, stale reads) goes through `_sort`.
+New single-key mutations and linearizable gets take a fast path with their own lists. Retries, scans, batches and stale
+reads go through `_sort`.
 
-Invariant: an operation is put into a frame of its shard, its mode and its `issued_at`; a mutation that is sent again
-           carries the number and the stamp of its first sending.
-Invariant: a frame is within the node's limits of operations and bytes.
-Called by: client.py (add_*), dispatcher.py (retry), the loop (flush).
+Invariant: a frame's operations share a shard, a mode and `issued_at`. A resent mutation keeps its sequence number and
+           timestamp (see pending.py for the exception).
+Invariant: frames respect the node's operation and byte limits.
 """
 
 from __future__ import annotations
@@ -32,18 +31,20 @@ class Placer(Protocol):
     """What the batcher asks of the dispatcher."""
 
     def place(self, route: Route, pendings: list[Pending], mode: int, now: float, *, fresh: bool) -> Link | None:
-        """An open link with room for them; None when the placer has put them elsewhere (a queue, a parking lot).
-        `fresh`: they come from the lists of the usual operations, and may wait to come back to them by `go_first`."""
+        """Return an open link with capacity, or None after queueing or parking the operations.
+
+        `fresh` marks fast path operations, which may be held back and returned through `go_first`.
+        """
 
     def on_sent(self, flight: Flight) -> None:
-        """A frame is under way; its deadline is to be watched."""
+        """Track the deadline of a frame that was sent."""
 
     def on_unrouted(self, pendings: list[Pending]) -> None:
         """No route is known for them."""
 
     def fail(self, pending: Pending, error: KVError) -> None: ...
     def settle(self, pending: Pending) -> None:
-        """Nobody waits for it any more."""
+        """Release the accounting of a finished operation."""
 
 
 class Batcher:
@@ -55,22 +56,22 @@ class Batcher:
         self.others: list[Pending] = []
         self._released: dict[int, list[tuple[Route, list[Pending]]]] = {MUTATION: [], LINEARIZABLE: []}
         self.scheduled = False
-        self._submitted: dict[Link, None] = {}  # those that are to send what this flush has given them
+        self._submitted: dict[Link, None] = {}  # links to push at the end of this flush
         self._loop = loop
         self._routes = routes
         self._session = session
         self._placer = placer
 
     def schedule(self) -> None:
-        """Flush in the next turn: all callers that this turn wakes get into the same frames."""
+        """Flush in the next loop iteration, so that all callers woken in this one share frames."""
         if not self.scheduled:
             self.scheduled = True
             self._loop.call_soon(self.flush)
 
     def go_first(self, route: Route, pendings: list[Pending], mode: int) -> None:
-        """Usual operations of one shard that were held back, in front of those that came after them."""
+        """Queue held-back operations ahead of newer ones for the same shard."""
         self._released[mode].append((route, pendings))
-        # A turn later: with what those callers ask next whom the other answers of this turn wake.
+        # Wait one more iteration, to include the next operations of the callers that were just woken.
         self._loop.call_soon(self.schedule)
 
     def take_all(self) -> list[Pending]:
@@ -122,7 +123,7 @@ class Batcher:
             self._placer.on_unrouted(unrouted)
 
     def _take_released(self, mode: int) -> tuple[dict[int, tuple[Route, list[Pending]]], list[Pending]]:
-        """What was held back, by shard; and that whose shard has become another one meanwhile."""
+        """Return the released operations by shard, and separately those whose shard has changed."""
         groups: dict[int, tuple[Route, list[Pending]]] = {}
         astray: list[Pending] = []
         for before, pendings in self._released[mode]:
@@ -137,7 +138,7 @@ class Batcher:
         return groups, astray
 
     def _sort(self, pendings: list[Pending], now: float) -> None:
-        """The general way: any shape, any mode, retries."""
+        """The general path: group operations of any shape and mode, including retries."""
         groups: dict[tuple[int, int, int, int], tuple[Route, list[Pending]]] = {}
         unrouted: list[Pending] = []
         for pending in pendings:
@@ -173,8 +174,7 @@ class Batcher:
     def _send(
         self, route: Route, pendings: list[Pending], mode: int, issued_at: int, now: float, *, fresh: bool = False
     ) -> None:
-        """In as many frames as it takes. Each finds its own way: a link has room for so many only, and stale reads may
-        go to another node each time."""
+        """Send as many frames as needed. Each is placed separately: links fill up, and stale reads vary the node."""
         while (link := self._placer.place(route, pendings, mode, now, fresh=fresh)) is not None:
             scans = pendings[0].shape is not None
             size = link.frame_operations_max if mode == MUTATION else link.reads_max(scans=scans)
@@ -228,7 +228,7 @@ class Batcher:
         self._placer.on_sent(flight)
 
     def _number(self, pendings: list[Pending], issued_at: int) -> SeqBlock | None:
-        """Stamp all, and number those that have no number yet; the block, if it holds exactly these."""
+        """Assign the timestamp and any missing sequence numbers. Returns the block if it covers all of `pendings`."""
         new = [pending for pending in pendings if pending.block is None]
         for pending in pendings:
             pending.issued_at = issued_at
@@ -254,8 +254,7 @@ class Batcher:
         *,
         fresh: bool,
     ) -> None:
-        """They make no frame: two halves, each with the numbers and stamps already given. One alone ends with the
-        error."""
+        """Halve an oversized or unencodable frame, keeping numbers and timestamps. A single operation fails."""
         if len(pendings) == 1:
             self._placer.fail(pendings[0], error)
             return

@@ -4,12 +4,12 @@
         await kv.put("a", "1")
         assert await kv.get("a") == b"1"
 
-Calls that are made at the same time travel together; nothing need be batched by hand. An error says by `outcome`
+Concurrent calls are batched automatically. An error's `outcome` states
 whether the operation certainly had no effect ("failed") or may have had one ("unknown").
 
 Invariant: a call returns or raises within its timeout, whatever the cluster does (delete_range, scan and the *_many
            calls: each of their steps).
-Invariant: what the store would refuse for its size or form is refused here, before it can spoil a frame that others
+Invariant: oversized and malformed operations are rejected here, so that they cannot fail a frame that others
            share.
 """
 
@@ -62,11 +62,11 @@ from kvstore.client.pending import MUTATION, DeleteSpan, KeySet, Pending, ScanSp
 from kvstore.client.runtime import NOT_OPEN, Runtime
 
 TIMEOUT_SECONDS = 5.0
-WAITING_MAX = 100_000  # operations of one client; past it calls raise Overloaded at once
-MANY_WINDOW = 8_192  # operations of one get_many or put_many that wait at a time
+WAITING_MAX = 100_000  # pending operations per client; further calls raise Overloaded
+MANY_WINDOW = 8_192  # operations in flight per get_many or put_many
 MANY_BYTES = 32 * MIB
-STALENESS_SECONDS = 10.0  # of read_mode "stale" when nothing else is said
-STALENESS_MS_MAX = 1 << 62  # what a frame can say; older than any replica
+STALENESS_SECONDS = 10.0  # default for stale reads
+STALENESS_MS_MAX = 1 << 62  # fits in a frame, and is effectively unlimited
 
 ReadMode = Literal["linearizable", "stale"]
 
@@ -87,9 +87,15 @@ class Client:
         connector: Connector | None = None,
         rng: random.Random | None = None,
     ) -> None:
-        """`endpoints`: HOST:PORT or http://HOST:PORT of some nodes, a list or one string with commas; the others are
-        learned. `timeout`: seconds that one call may take, retries included. `max_staleness`: seconds, for read_mode
-        "stale". `connector` and `rng` are for simulations. Raises ValueError (InvalidEndpoint for an endpoint)."""
+        """Configure a client; open it with `async with`.
+
+        `endpoints` names one or more nodes as HOST:PORT or http://HOST:PORT, in a list or a comma-separated string. The
+        other nodes are discovered. `timeout` limits each call, including retries. `max_staleness` applies if
+        `read_mode` is "stale". Both are in seconds. `waiting_max` limits pending operations. `connector` and `rng` are
+        for simulations.
+
+        Raises ValueError for a bad argument, or its subclass InvalidEndpoint for a bad endpoint.
+        """
         if not (timeout > 0 and max_staleness >= 0 and waiting_max >= 1):
             raise ValueError("timeout and waiting_max must be positive, and max_staleness must not be negative")
         if read_mode not in ("linearizable", "stale"):
@@ -103,9 +109,9 @@ class Client:
         self._rng = rng
         self._runtime: Runtime | None = None
 
-    # -- life
+    # -- lifecycle
     async def open(self) -> Self:
-        """Begin to connect, in the background; the first call waits for it. `async with` does the same."""
+        """Start connecting in the background, as `async with` does. The first call waits for the connection."""
         if self._runtime is not None:
             raise RuntimeError("the client was already opened")
         self._loop = asyncio.get_running_loop()
@@ -119,7 +125,7 @@ class Client:
         return self
 
     async def close(self) -> None:
-        """End what is under way (as failed or unknown, as the case may be) and close the connections."""
+        """Close the connections. Pending calls raise, with an unknown outcome if they may have taken effect."""
         if self._runtime is not None:
             await self._runtime.close()
 
@@ -152,7 +158,7 @@ class Client:
 
     # -- one key
     async def put(self, key: Key, value: Value, *, timeout: float | None = None) -> int:
-        """Store the value; the revision of the change."""
+        """Store the value and return the revision of the write."""
         if type(key) is not bytes:
             key = to_bytes(key)
         if type(value) is not bytes:
@@ -168,7 +174,7 @@ class Client:
         raise unexpected(result)
 
     async def get(self, key: Key, *, max_staleness: float | None = None, timeout: float | None = None) -> bytes | None:
-        """The value, or None. `max_staleness`: any replica may answer that is not older than these seconds."""
+        """Return the value, or None. `max_staleness` allows any replica's data up to that many seconds old."""
         if type(key) is not bytes:
             key = to_bytes(key)
         if max_staleness is None and self._read_mode_ms == LINEARIZABLE:
@@ -186,7 +192,7 @@ class Client:
     async def get_record(
         self, key: Key, *, max_staleness: float | None = None, timeout: float | None = None
     ) -> Found | None:
-        """The value with its revisions, or None."""
+        """Return the value with its revisions and version, or None."""
         key = to_bytes(key)
         if max_staleness is not None or self._read_mode_ms != LINEARIZABLE:
             return (await self._read_stale(key, max_staleness, timeout)).record
@@ -199,11 +205,11 @@ class Client:
     async def get_stale(
         self, key: Key, *, max_staleness: float = STALENESS_SECONDS, timeout: float | None = None
     ) -> StaleRead:
-        """What some replica knows, with its applied index and age."""
+        """Read from any replica, and return the record with the replica's applied index and the data's age."""
         return await self._read_stale(to_bytes(key), max_staleness, timeout)
 
     async def delete(self, key: Key, *, timeout: float | None = None) -> bool:
-        """Whether there was anything to delete."""
+        """Delete the key and return whether it existed."""
         key = to_bytes(key)
         check_key(key)
         result = await self._change(self._running(), Delete(0, key), key, timeout)
@@ -221,8 +227,11 @@ class Client:
         absent: bool = False,
         timeout: float | None = None,
     ) -> int:
-        """Store the value (None = delete) if the key is at `revision`, or has the value `expected`, or is `absent`;
-        the revision of the change. Raises Conflict with the current Found (or None) as `detail`."""
+        """Compare and set: store the value (None deletes the key) and return the revision of the write.
+
+        Give exactly one condition: the key's mod `revision`, its `expected` value, or `absent=True`. If it fails,
+        raises Conflict with the current Found (or None) as `detail`.
+        """
         operation = make_cas(key, value, revision=revision, expected=expected, absent=absent)
         check_key(operation.key)
         dispatcher = self._running()
@@ -244,8 +253,10 @@ class Client:
     def batch(
         self, operations: Iterable[BatchOperation] | None = None, *, timeout: float | None = None
     ) -> BatchBuilder | Coroutine[Any, Any, BatchDone]:
-        """All or nothing, on keys of one shard. Without operations: a builder, whose `commit()` does it.
-        Raises BatchConflict, Invalid when the keys lie in different shards."""
+        """Apply operations atomically within one shard. Without arguments, return a builder to `commit()`.
+
+        Raises BatchConflict if a condition fails, or Invalid if the keys span shards.
+        """
         if operations is None:
             return BatchBuilder(self.batch)
         return self._commit(operations, timeout)
@@ -268,7 +279,7 @@ class Client:
     async def get_many(
         self, keys: Iterable[Key], *, max_staleness: float | None = None, timeout: float | None = None
     ) -> list[bytes | KVError | None]:
-        """One result a key, in their order: the value, None, or the error of that key. Not one snapshot."""
+        """Return a value, None or an error for each key, in order. The reads are not one snapshot."""
         mode = self._mode(max_staleness)
 
         def submit() -> Iterator[tuple[asyncio.Future[Any], int]]:
@@ -279,8 +290,10 @@ class Client:
         return [value_of(result) for result in results]
 
     async def put_many(self, items: Pairs, *, timeout: float | None = None) -> list[int | KVError]:
-        """Each put is on its own. One result an item, in their order: the revision, or the error of that item.
-        The timeout is for each of them; the iterable is read as far as there is room for more."""
+        """Store items independently, and return a revision or an error for each, in order.
+
+        `timeout` applies to each put. The iterable is consumed lazily.
+        """
 
         def submit() -> Iterator[tuple[asyncio.Future[Any], int]]:
             for data, stored in pairs_of(items):
@@ -303,8 +316,10 @@ class Client:
         max_staleness: float | None = None,
         timeout: float | None = None,
     ) -> AsyncIterator[Item]:
-        """The items of [start, end) or with the prefix, in order, over all shards, read page by page. A page is
-        consistent in itself; pages are not one snapshot. `timeout` is for each page."""
+        """Iterate in key order over [start, end) or a prefix, across shards.
+
+        Each page is consistent, but the scan is not a snapshot. `timeout` applies to each page.
+        """
         first, last = range_of(prefix, start, end)
         left = limit
         while left is None or left > 0:
@@ -366,10 +381,12 @@ class Client:
         all: bool = False,
         timeout: float | None = None,
     ) -> int:
-        """Delete all keys of [start, end) or with the prefix; how many there were. Done in steps of at most 1,000 keys
-        of a shard, each atomic; `timeout` is for each step. When a later step fails, the error's outcome is unknown,
-        and its `detail` is the number of keys deleted for certain. `all=True` deletes every key of the keyspace; so
-        does an empty prefix, with a warning."""
+        """Delete the keys in [start, end) or with the prefix, and return their count.
+
+        Runs in atomic steps of up to 1,000 keys; `timeout` applies to each step. If it fails after deleting keys, the
+        error's outcome is unknown and its `detail` is the confirmed count. `all=True` deletes every key of the
+        keyspace; so does an empty prefix, with a warning.
+        """
         rest: tuple[bytes, bytes] | None = range_to_delete(prefix, start, end, everything=all)
         deleted = 0
         while rest is not None:
@@ -384,7 +401,7 @@ class Client:
                     raise
                 raise half_done(error, deleted) from error
             if span.only_asks and result.deleted == 0:
-                continue  # the same range once more, as another mutation
+                continue  # repeat the range as a new mutation (see DeleteSpan)
             deleted += result.deleted
             before, rest = rest, span.rest(result.cursor)
             if rest is not None and rest[0] <= before[0]:
@@ -392,7 +409,7 @@ class Client:
         return deleted
 
     async def routes(self, *, timeout: float | None = None) -> list[Route]:
-        """The keyspace's shards in key order, with their leaders, as some node knows them now."""
+        """Fetch the keyspace's shards and their leaders from a node, in key order."""
         return await self._running().fresh_routes(self._timeout if timeout is None else _time_left(timeout))
 
     # -- submitting
@@ -439,7 +456,7 @@ class Client:
         shape: Shape | None,
         timeout: float | None,
     ) -> asyncio.Future[Any]:
-        """The general way."""
+        """The general path, for any operation."""
         dispatcher = self._running()
         deadline = self._loop.time() + (self._timeout if timeout is None else _time_left(timeout))
         dispatcher.admit()
@@ -452,7 +469,7 @@ class Client:
     def _submit_checked(
         self, operation: Put | Get, key: bytes, mode: int, timeout: float | None
     ) -> asyncio.Future[Any]:
-        """For the *_many calls: what is refused here becomes the result of this one."""
+        """For the *_many calls: a validation error becomes this operation's result."""
         dispatcher = self._running()
         try:
             check_key(key)
@@ -468,7 +485,7 @@ class Client:
             return future
 
     async def _many(self, submitting: Iterator[tuple[asyncio.Future[Any], int]]) -> list[Any]:
-        """Results, or errors in their places. A window of operations is kept under way."""
+        """Collect results and errors in order, with a bounded window of operations in flight."""
         in_flight: deque[tuple[asyncio.Future[Any], int]] = deque()
         results: list[Any] = []
         size = 0
@@ -505,7 +522,7 @@ class Client:
 
 
 def _time_left(timeout: float) -> float:
-    """Raises Unavailable when there is none: who counts down to a deadline of his own wants nothing sent after it."""
+    """Raise Unavailable if the timeout has expired: nothing may be sent after the caller's deadline."""
     if timeout > 0:
         return timeout
     raise Unavailable(f"not sent: the timeout has already expired (timeout={timeout})", definite=True)

@@ -1,10 +1,8 @@
-"""What the client needs of a network, and the WebSocket that fulfils it.
+"""The client's transport interface and its WebSocket implementation.
 
-A connection carries whole messages both ways, in order, until it ends. Nothing above this file knows of HTTP, so
-that a simulated network (or a test) plugs in by giving the client another `Connector`.
+Other modules do not depend on HTTP, so tests and simulations can supply their own `Connector`.
 
-Invariant: every failure of the network leaves this file as `ConnectionLost`; a message is delivered whole or not at
-           all, and never after a later one.
+Invariant: every network failure is raised as `ConnectionLost`. Messages arrive complete and in order, or not at all.
 """
 
 from __future__ import annotations
@@ -24,21 +22,21 @@ from kvstore.client.forks import make_socket
 from kvstore.client.resolver import DaemonResolver
 
 STREAM_PATH = "/v1/stream"
-CLOSE_SECONDS_MAX = 0.5  # a peer that does not answer the closing handshake is cut off then
+CLOSE_SECONDS_MAX = 0.5  # limit for the closing handshake
 
 
 class ConnectionLost(Exception):
-    """The connection could not be made, or has ended. The text is one line for people."""
+    """The connection could not be established, or was lost."""
 
 
 class Connection(Protocol):
     """One stream of messages to one node, used by one reader and one writer."""
 
     async def send(self, message: bytes) -> None:
-        """Returns when there is room for more; raises ConnectionLost."""
+        """Send a message, waiting for buffer space. Raises ConnectionLost."""
 
     def send_at_once(self, message: bytes) -> bool:
-        """Send it without waiting. False: it was not sent, and must be by `send`; so it is for whoever can't tell."""
+        """Try to send without waiting. False means not sent: use `send`. May always return False."""
 
     async def receive(self) -> bytes:
         """The next message; raises ConnectionLost at the end of the stream."""
@@ -61,7 +59,7 @@ class WebSocketConnection:
 
     def __init__(self, socket: aiohttp.ClientWebSocketResponse) -> None:
         self._socket = socket
-        self._full: asyncio.Future[None] | None = None  # it takes nothing until then
+        self._full: asyncio.Future[None] | None = None  # done when the socket accepts data again
 
     def send_at_once(self, message: bytes) -> bool:
         if self._full is not None and not self._full.done():
@@ -69,7 +67,7 @@ class WebSocketConnection:
         try:
             self._full = hand_over(self._socket.send_bytes(message))
         except (aiohttp.ClientError, OSError, RuntimeError):
-            return False  # `send` tells why
+            return False  # `send` raises the error
         return True
 
     async def send(self, message: bytes) -> None:
@@ -98,7 +96,7 @@ class WebSocketConnection:
         try:
             await self._socket.close()
         except (aiohttp.ClientError, OSError, RuntimeError):
-            return  # it is gone; that is what was wanted
+            return  # already closed
 
 
 class WebSocketConnector:

@@ -1,12 +1,10 @@
-"""What becomes of each operation: where it goes, what its answer means, when it is tried again, when it ends.
+"""Routes operations, interprets responses, retries, and enforces deadlines.
 
-There is no task and no timer per operation. An operation ends by its answer, by an error that no retry can help, by
-its deadline (one timer for all: `_sweep`), or because its caller went away.
+An operation ends with a result, a non-retryable error, its deadline (one shared timer, `_sweep`) or cancellation.
 
-Invariant: each operation is counted in `waiting` from `admit` until `settle`, and settled exactly once.
-Invariant: a mutation that was in a frame which was lost, or was refused as not definite, is `uncertain` from then on;
-           an uncertain mutation ends with an answer from the store or with an outcome that is told as unknown.
-Called by: client.py.
+Invariant: each operation counts in `waiting` from `admit` to `settle`, and is settled exactly once.
+Invariant: a mutation whose frame was lost or failed indefinitely stays `uncertain`. It then ends with a result from the
+           store or with an unknown outcome.
 """
 
 from __future__ import annotations
@@ -34,7 +32,7 @@ from kvstore.client.session import Session
 
 SWEEP_SECONDS_MIN = 0.005
 REDIAL_MISSES = 20  # about one second of looking for a leader
-DIVISOR = 8  # a refused frame of 4,096 operations is taken apart into single ones in four rounds
+DIVISOR = 8  # isolates one bad operation out of 4,096 in four rounds
 
 
 class StaleAnswer:
@@ -49,7 +47,7 @@ class StaleAnswer:
 
 
 class Parked:
-    """Operations that wait for a moment to be tried again."""
+    """Operations waiting for a retry timer."""
 
     __slots__ = ("pendings", "timer")
 
@@ -73,15 +71,15 @@ class Dispatcher:
     ) -> None:
         self.routes = RouteTable()
         self.waiting = 0
-        self.value_bytes_max = REQUEST_BYTES_MAX  # until a node has told its limits; it checks anyway
+        self.value_bytes_max = REQUEST_BYTES_MAX  # until a node reports its limits
         self.batch_operations_max = BATCH_OPERATIONS_MAX
         self._waiting_max = waiting_max
         self._keyspace = keyspace
         self._rng = rng
         self._loop = loop
         self._spawn = spawn
-        self._members: list[str] = []  # HOST:PORT of all nodes that are alive, as last told
-        self._cluster: str | None = None  # id of the first node that welcomed us; a client never mixes two clusters
+        self._members: list[str] = []  # HOST:PORT of the live nodes, as last reported
+        self._cluster: str | None = None  # cluster id from the first Welcome; a client never switches clusters
         self._foreign: KVError | None = None  # set if the latest welcome came from another cluster
 
         def make(address: str) -> Link:
@@ -90,7 +88,7 @@ class Dispatcher:
         self.nodes = Nodes(endpoints, make=make, rng=rng)
         self._session = session
         self.batcher = Batcher(loop=loop, routes=self.routes, session=self._session, placer=self)
-        self._paces: dict[int, Pace] = {}  # by shard, while its leader is looked for
+        self._paces: dict[int, Pace] = {}  # by shard, during a leader search
         self._unrouted: list[Pending] = []
         self._parked: set[Parked] = set()
         self._keeper = RouteKeeper(self.nodes, loop=loop, rng=rng, spawn=spawn, learn=self._on_routes)
@@ -106,7 +104,7 @@ class Dispatcher:
         self.waiting += 1
 
     def settle(self, pending: Pending) -> None:
-        """It is over, whatever became of it."""
+        """Release the accounting of a finished operation."""
         self.waiting -= 1
         assert self.waiting >= 0
         if pending.block is not None:
@@ -134,7 +132,7 @@ class Dispatcher:
                 pending.future.set_exception(final_error(error, uncertain=uncertain))
 
     def _stop(self) -> list[Pending]:
-        """No more connections, no more timers; all operations, wherever they are."""
+        """Stop all connections and timers, and return every pending operation."""
         self.closed = True
         self._keeper.close()
         if self._sweeper is not None:
@@ -205,7 +203,7 @@ class Dispatcher:
             self.batcher.go_first(route, waiting, mode)
 
     def _lose_patience(self, link: Link, key: Key, pendings: list[Pending]) -> None:
-        """They leave whatever is under way, if they still wait."""
+        """Send operations that are still held back, regardless of frames in flight."""
         if link.held.waiting.get(key) is pendings:
             del link.held.waiting[key]
             self._again(pendings)
@@ -226,13 +224,13 @@ class Dispatcher:
         self._again(parked.pendings)
 
     def _again(self, pendings: list[Pending]) -> None:
-        """Into the next flush."""
+        """Queue the operations for the next flush."""
         if pendings:
             self.batcher.others += pendings
             self.batcher.schedule()
 
     def _miss(self, route: Route, pendings: list[Pending], now: float, *, news: bool) -> None:
-        """The shard's leader was not there."""
+        """Schedule a retry after failing to reach the shard's leader."""
         pace = self._paces.get(route.id)
         if pace is None:
             pace = self._paces[route.id] = Pace()
@@ -347,8 +345,7 @@ class Dispatcher:
         return leader is not None and leader is not link and leader.usable
 
     def _on_refusal(self, flight: Flight, pendings: list[Pending], error: KVError, *, news: bool, crowd: int) -> None:
-        """Sort the operations by what the table of codes says. `crowd`: how many shared what was refused; 0 = each
-        was refused for itself."""
+        """Retry or fail each operation. `crowd` is the rejected frame's size, or 0 for individual rejections."""
         now = self._loop.time()
         reroute: list[Pending] = []
         backoff: list[Pending] = []
@@ -382,8 +379,9 @@ class Dispatcher:
             self._back_off(backoff, error, now)
 
     def _back_off(self, pendings: list[Pending], error: KVError, now: float) -> None:
-        """Wait for the time that the server asked for. Who can't wait that long is told at once, if the outcome is
-        certain; who must find it out asks once more before the deadline."""
+        """Retry after the backoff. If that would pass the deadline, fail now, unless the outcome is uncertain: then try
+        again before the deadline.
+        """
         delay = backoff_seconds(max(pending.attempts for pending in pendings), error.retry_after_ms, self._rng)
         patient: list[Pending] = []
         for pending in pendings:
@@ -409,7 +407,7 @@ class Dispatcher:
         self._again(lost + queued)
 
     def _doubt(self, flight: Flight) -> list[Pending]:
-        """A frame's operations after nobody can tell what became of it."""
+        """Count a lost frame as an attempt, and mark its mutations uncertain."""
         for pending in flight.pendings:
             pending.attempts += 1
             pending.uncertain = pending.uncertain or flight.mode == MUTATION
@@ -429,12 +427,12 @@ class Dispatcher:
             self._keeper.refresh()
 
     def _on_routes(self, answer: Routes) -> bool:
-        """Whether they are of use: a keeper's answer."""
+        """Apply a routes response, and return whether it was usable."""
         if not answer.whole:
-            self._on_news(answer)
+            self._merge_routes(answer)
             return True
         if not answer.keyspaces or (not answer.routes and self._keyspace in answer.keyspaces):
-            return False  # a node that has just started, or has no replica and was not told yet where the shards are
+            return False  # the node has not learned the routes yet
         number = answer.keyspaces.get(self._keyspace)
         if number is None and not answer.all_known:
             return False
@@ -445,12 +443,12 @@ class Dispatcher:
                 self.fail(pending, error)
             return True
         self.routes.keyspace = number
-        self._on_news(answer)
+        self._merge_routes(answer)
         self._again(unrouted)
         return True
 
-    def _on_news(self, answer: Routes) -> None:
-        """The routes that are told, and the nodes if they are."""
+    def _merge_routes(self, answer: Routes) -> None:
+        """Merge the reported routes and, if present, the member list."""
         if not answer.routes and not answer.nodes:
             return
         if answer.nodes:
@@ -480,7 +478,7 @@ class Dispatcher:
         self._sweeper = self._loop.call_at(at, self._sweep)
 
     def _sweep(self) -> None:
-        """End what is past its deadline, and set the timer for the next."""
+        """Fail expired operations and set the timer for the next deadline."""
         now = self._loop.time()
         self._sweeper = None
         self._sweep_at = float("inf")
@@ -490,7 +488,7 @@ class Dispatcher:
             link.queued, at = self._sweep_list(link.queued, now)
             next_at = min(next_at, at)
             for pendings in link.held.waiting.values():
-                pendings[:], at = self._sweep_list(pendings, now)  # the list by which they are known
+                pendings[:], at = self._sweep_list(pendings, now)  # in place: `_lose_patience` checks identity
                 next_at = min(next_at, at)
         for parked in list(self._parked):
             parked.pendings, at = self._sweep_list(parked.pendings, now)
@@ -505,8 +503,7 @@ class Dispatcher:
             self._arm_sweep(max(next_at, now + SWEEP_SECONDS_MIN))
 
     def _sweep_list(self, pendings: list[Pending], now: float) -> tuple[list[Pending], float]:
-        """Those that still wait, and their first deadline. They are not in a frame, so an end here is as certain as
-        their last attempt."""
+        """Expire operations that are not in flight. Returns the rest and their earliest deadline."""
         kept: list[Pending] = []
         earliest = float("inf")
         for pending in pendings:
@@ -528,7 +525,7 @@ class Dispatcher:
         return first
 
     def _sweep_flight(self, link: Link, flight: Flight, now: float) -> None:
-        """Operations that end here stay in the flight, so that answers keep their places; they are settled with it."""
+        """Expired operations stay in the flight, because results match by position. They are settled with it."""
         flight.earliest = float("inf")
         for pending in flight.pendings:
             if pending.future.done():

@@ -1,17 +1,15 @@
-"""Operations that wait at a link until the frame of their shard has come back, so that the next frame is a full one.
+"""Holds operations back while their shard has a frame in flight, so that the next frame is fuller.
 
-A frame, the answer to it, an entry and a round of messages cost nearly the same whether they carry one operation or a
-hundred. So each shard (and mode) has one frame under way, and what comes meanwhile shares the next one. Whoever is
-alone waits for nobody. Where callers are very many, two frames take turns: the node does the one while the callers of
-the other go on. Where shards are many, the frames of different shards do that.
+A frame and its Raft round cost about the same for one operation as for a hundred. Each shard and mode therefore has one
+frame in flight, and a lone caller never waits. Under heavy load on few shards, two frames alternate so that client and
+node work in parallel.
 
-Invariant: operations wait for a key only while frames of that key are under way. The end of the last one lets all of
-           them go, the end of another one does if they fill a frame, and so does the end of `patience`: the answer may
-           never come, and the node may lead the shard no more.
-Invariant: only frames of operations that would wait, too, are waited for: others (atomic batches, scans, retries) are
-           sent whatever is under way, so there might be no end of them.
-Invariant: they leave in the order in which they came, before what comes after them.
-Called by: link.py (on_sent, on_back), batcher.py (makes_two), dispatcher.py (the others). Pure.
+Invariant: operations are held only while their `Key` has frames in flight. They are released when the last frame
+           completes, when another completes and they fill a frame, or after `patience`, since the response may never
+           come.
+Invariant: only fast path frames are waited for. Batches, scans and retries are never held, so waiting for them could
+           starve the others.
+Invariant: operations are released in arrival order, ahead of newer ones.
 """
 
 from __future__ import annotations
@@ -21,19 +19,19 @@ from kvstore.client.pending import MUTATION, Pending
 
 FULL_FRAME = 200
 FULL_READ_FRAME = 32
-"""Operations that are worth a frame of their own while another one is under way. One of reads costs less: no disk."""
+"""Operation counts that justify a second frame in flight. Read frames are cheaper because they need no fsync."""
 
 FEW_KEYS = 3
-"""Up to so many that have frames under way at a node, each may have two."""
+"""A second frame is allowed only while at most this many keys have frames in flight to the node."""
 
 PATIENCE_SECONDS = 0.1
-"""Longer than a commit takes that nothing is wrong with, and that nothing else has to be done before."""
+"""Longer than a normal commit without queueing."""
 PATIENCE_SECONDS_MAX = 1.0
 PATIENCE_FRAMES = 4
-"""So many times as long as frames take now: of a node that is busy, more and emptier frames would ask still more."""
+"""Patience as a multiple of frame latency: more and smaller frames would add load to a busy node."""
 
 Key = tuple[int, int, int]
-"""Shard, its version, and mode: what waits for one key has one range to go to."""
+"""Shard id, shard version and mode. The version fixes the key range."""
 
 
 def key_of(route: Route, mode: int) -> Key:
@@ -54,18 +52,18 @@ class Held:
         return min(max(PATIENCE_SECONDS, PATIENCE_FRAMES * self._frame_seconds), PATIENCE_SECONDS_MAX)
 
     def must_wait(self, key: Key, count: int) -> bool:
-        """Whether so many new operations are to be added here."""
+        """Whether `count` new operations must be held."""
         in_flight = self._in_flight.get(key, 0)
         if in_flight != 1:
             return in_flight > 1
         return count < _full(key) or key in self.waiting or len(self._in_flight) > FEW_KEYS
 
     def makes_two(self, key: Key, count: int) -> bool:
-        """Whether so many operations should leave in two frames, which take turns from then on."""
+        """Whether `count` operations should be split into two alternating frames."""
         return count >= 2 * _full(key) and key not in self._in_flight and len(self._in_flight) < FEW_KEYS
 
     def add(self, key: Key, pendings: list[Pending]) -> bool:
-        """Whether they are the first to wait for it."""
+        """Hold the operations. Returns True if they are the first for this key."""
         assert key in self._in_flight
         waiting = self.waiting.setdefault(key, pendings)
         if waiting is pendings:
@@ -74,11 +72,11 @@ class Held:
         return False
 
     def on_sent(self, key: Key) -> None:
-        """A frame that is waited for goes out."""
+        """Count a fast path frame as in flight."""
         self._in_flight[key] = self._in_flight.get(key, 0) + 1
 
     def on_back(self, key: Key, seconds: float) -> list[Pending] | None:
-        """After so many seconds a frame has been answered, or is not waited for any more. What may go now."""
+        """Record that a frame was answered or discarded after `seconds`. Returns the operations to release."""
         self._frame_seconds += (seconds - self._frame_seconds) * 0.25
         left = self._in_flight[key] - 1
         if left:
@@ -90,13 +88,13 @@ class Held:
         return self.waiting.pop(key, None)
 
     def take(self) -> list[Pending]:
-        """All that waits."""
+        """Remove and return all held operations."""
         taken = [pending for pendings in self.waiting.values() for pending in pendings]
         self.waiting.clear()
         return taken
 
     def reset(self) -> list[Pending]:
-        """No frame is under way any more. All that waits."""
+        """Forget the frames in flight, and return all held operations."""
         self._in_flight.clear()
         return self.take()
 

@@ -1,4 +1,4 @@
-"""Keys and values as callers may write them. Text means its UTF-8 bytes; answers are always bytes."""
+"""Converts key, value and range arguments to bytes. Strings are encoded as UTF-8."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from kvstore.base.limits import KEY_BYTES_MAX
 Key = bytes | str
 Value = bytes | str
 Pairs = Mapping[str, Value] | Mapping[bytes, Value] | Mapping[Key, Value] | Iterable[tuple[Key, Value]]
-"""Of put_many. A mapping is invariant in its keys, hence the three."""
+"""The argument of put_many. Mapping is invariant in its key type, hence three variants."""
 
 _STRINGS = (str, bytes, bytearray, memoryview)
 

@@ -1,14 +1,11 @@
-"""The client's link to one node: connects, greets, sends frames, matches answers, notices silence.
+"""The link to one node: connects, sends frames, matches responses and detects an unresponsive peer.
 
-A link is made once per address and lives as long as the client knows the address; connections come and go under it.
-It decides nothing about operations: what becomes of a frame's operations is the owner's business (dispatcher.py).
+There is one link per address, and it outlives its connections. Retry decisions belong to its owner (dispatcher.py).
 
-Invariant: each frame handed to `submit` is given back exactly once: with an answer (on_results, on_refused), as lost
-           (on_lost), or taken out by the owner (`discard`).
-Invariant: `submit` is called only while the link is open and has room; what waits for either stands in `queued`.
-Invariant: a connection on which nothing is heard for SILENCE_SECONDS (or somewhat more, see `_silence_max`), although
-           something is under way and a ping was sent, is given up: a node that is paused or cut off must not hold
-           operations until their deadline.
+Invariant: each submitted frame ends exactly once: in on_results, on_refused, on_lost or `discard`.
+Invariant: `submit` is called only while the link is open and has capacity; other operations wait in `queued`.
+Invariant: a connection with requests in flight is dropped if it stays silent for `_silence_max` despite a ping, so that
+           a paused or partitioned node cannot hold operations until their deadline.
 """
 
 from __future__ import annotations
@@ -45,17 +42,17 @@ from kvstore.client.pending import MUTATION, Pending
 from kvstore.client.retry import error_of
 from kvstore.client.session import SeqBlock
 
-DIAL_SECONDS_MAX = 1.5  # connection and greeting together
+DIAL_SECONDS_MAX = 1.5  # includes the handshake
 DIAL_PATIENCE_SECONDS = 0.25  # operations wait this long for a connection before they try another node
 PING_SECONDS = 0.5
 SILENCE_SECONDS = 1.5  # below the time of an election, so that the client is ready when a new leader is
 SLOW_BYTES_PER_SECOND = 1 * MIB  # a network slower than this may be taken for a silent node
 RECONNECT_SECONDS_MIN = 0.02
 RECONNECT_SECONDS_MAX = 1.0
-FLIGHTS_MAX = 256  # frames under way; far below what a server allows, and more only makes them smaller
+FLIGHTS_MAX = 256  # frames in flight; well below the server's limit, since more would only be smaller
 FLIGHT_BYTES_MAX = 16 * MIB
-READ_REPLY_BYTES = MIB  # a frame of reads asks for about this much
-SCAN_REPLY_BYTES = MIB // 8  # one of scans: a whole frame is answered at once, and their many small records take long
+READ_REPLY_BYTES = MIB  # target response size for a read frame
+SCAN_REPLY_BYTES = MIB // 8  # smaller for scans: the node answers a frame in one step, and many records are slow
 
 
 class State(Enum):
@@ -66,7 +63,7 @@ class State(Enum):
 
 
 class Flight:
-    """One frame under way and the operations in it, in their order."""
+    """A frame in flight and its operations, in order."""
 
     __slots__ = ("block", "earliest", "fresh", "id", "mode", "pendings", "route", "sent_at", "size")
 
@@ -86,7 +83,7 @@ class Flight:
         self.mode = mode
         self.earliest = earliest  # the first deadline among the operations that still wait
         self.block = block  # set when all are mutations of this block
-        self.fresh = fresh  # others of the kind wait for it (see held.py)
+        self.fresh = fresh  # a fast path frame, which others wait for (see held.py)
         self.size = 0
         self.sent_at = 0.0  # loop time
 
@@ -107,10 +104,10 @@ class LinkOwner(Protocol):
     def on_results(self, link: Link, flight: Flight, reply: Results) -> None: ...
     def on_refused(self, link: Link, flight: Flight, reply: Refused) -> None: ...
     def on_released(self, route: Route, pendings: list[Pending], mode: int) -> None:
-        """What was held back until a frame of the shard is through may go (see held.py)."""
+        """Held operations may now be sent (see held.py)."""
 
     def on_lost(self, link: Link, flights: list[Flight], error: KVError) -> None:
-        """The connection ended or could not be made; the flights may have been taken or not."""
+        """The connection was lost or could not be established. The flights' outcomes are unknown."""
 
 
 class Link:
@@ -147,16 +144,16 @@ class Link:
         self._retry_at = 0.0  # loop time
         self._slow = False  # a connection attempt has exceeded DIAL_PATIENCE_SECONDS
         self._last_id = 0
-        self._stamp = 0  # ms, as last heard
-        self._stamp_at = 0.0  # loop time of hearing it
+        self._stamp = 0  # the node's last reported time, in ms
+        self._stamp_at = 0.0  # loop time when it was received
         self._outbox: list[tuple[bytes, int]] = []  # encoded frames with their size
         self._wake_writer = asyncio.Event()
         self._writing = False  # the writer is at work
         self._connection: Connection | None = None  # while it is open
         self._asks: dict[int, asyncio.Future[Routes]] = {}
-        self._listens: dict[int, asyncio.Future[Routes]] = {}  # asks that wait for a change: silence says nothing
+        self._listens: dict[int, asyncio.Future[Routes]] = {}  # long polls, exempt from silence detection
         self._opened: list[asyncio.Future[None]] = []  # of wait_open
-        self._heard = 0.0  # loop time of the last message, or of the first frame after a rest
+        self._heard = 0.0  # loop time of the last message, or of the first frame after an idle period
         self._pinged = False  # since then
         self._watch: asyncio.TimerHandle | None = None
         self._watch_at = 0.0
@@ -201,14 +198,14 @@ class Link:
         return self.is_open
 
     def close(self) -> None:
-        """No more connections. The owner cancels the tasks and settles what is queued or under way."""
+        """Stop reconnecting. The owner cancels the tasks and settles the pending operations."""
         self.state = State.CLOSED
         self._stop_watch()
         self._release(Unavailable("the client is closed"))
 
     # -- requests
     def stamp_ms(self, now: float) -> int:
-        """What this node's clock shows by our own reckoning; of use for a shard whose own stamp was not heard yet."""
+        """Estimate the node's clock, for shards that have not reported a timestamp yet."""
         return self._stamp + max(0, int((now - self._stamp_at) * 1000))
 
     def reads_max(self, *, scans: bool) -> int:
@@ -217,7 +214,7 @@ class Link:
         return max(1, min(self.frame_operations_max, int(reply_bytes / self.answer_bytes)))
 
     def submit(self, flight: Flight, frame: Mutate | Read) -> None:
-        """The frame is under way; its id is set here. It leaves with the next `push`."""
+        """Assign the frame's id and track it as in flight. The next `push` sends it."""
         assert self.state is State.OPEN
         frame.id = flight.id = self._next_id()
         encoded = encode(frame)
@@ -231,7 +228,7 @@ class Link:
         self._outbox.append((encoded, flight.size))
 
     def push(self) -> None:
-        """Send what was submitted, as one message; the writer does where that takes several, or must wait."""
+        """Send submitted frames in one message, or wake the writer task if that would block or exceed the limit."""
         connection, outbox = self._connection, self._outbox
         if not outbox:
             return
@@ -247,7 +244,7 @@ class Link:
             self._wake_writer.set()
 
     def discard(self, flight: Flight) -> None:
-        """Nobody waits for this frame any more; its answer, should it come, is dropped."""
+        """Stop tracking the frame. A late response is ignored."""
         del self.flights[flight.id]
         self.flight_bytes -= flight.size
         if flight.fresh:
@@ -284,7 +281,7 @@ class Link:
 
     # -- the connection
     async def _run(self) -> None:
-        """One connection, from dialling to its end. Cancelled, it only closes it: the state is the canceller's."""
+        """Run one connection. On cancellation this only closes it; the canceller updates the state."""
         connection: Connection | None = None
         writer: asyncio.Task[None] | None = None
         patience = self._loop.call_later(DIAL_PATIENCE_SECONDS, self._on_slow)
@@ -369,7 +366,7 @@ class Link:
                 task.cancel()
 
     def _fail(self, error: KVError) -> None:
-        """The connection is no more. Tell the owner, and pause before the next."""
+        """Reset after a connection failure, set the reconnect backoff and notify the owner."""
         self.state = State.IDLE
         self._task = None
         self._connection = None
@@ -414,7 +411,7 @@ class Link:
             self._owner.on_open(self)
 
     def _on_reply(self, reply: Reply, now: float) -> int:
-        """The number of reads that were answered by it."""
+        """Handle a reply, and return the number of reads it answered."""
         if isinstance(reply, (Results, Refused)):
             flight = self.flights.get(reply.id)
             if flight is None:
@@ -422,7 +419,7 @@ class Link:
             if isinstance(reply, Results) and len(reply.results) != len(flight.pendings):
                 raise Invalid(f"{len(reply.results)} results for {len(flight.pendings)} operations")
             self.failures = 0
-            # It leaves the table only afterwards: if the owner fails, its operations are still found there.
+            # Discard the flight last, so that its operations can still be found if the owner raises.
             if isinstance(reply, Refused):
                 self._owner.on_refused(self, flight, reply)
                 self.discard(flight)
@@ -478,7 +475,7 @@ class Link:
         if not self.flights and not self._asks:
             return
         silence = now - self._heard
-        # The loop itself may have stood still: then the answers may be there, unread, and silence says nothing.
+        # If our own event loop stalled, responses may be waiting unread, so silence proves nothing.
         if self._pinged and silence >= self._silence_max() and late < PING_SECONDS:
             self.drop(f"no response for {silence:.1f} s")
             return
@@ -488,8 +485,9 @@ class Link:
         self._arm_watch(now)
 
     def _silence_max(self) -> float:
-        """Seconds. Longer while large requests are on the way, behind which a ping waits too; and on every further
-        connection, in case it is large answers that take so long."""
+        """The silence limit in seconds. It grows with the bytes in flight, which delay pings, and with each failure, in
+        case large responses are the cause.
+        """
         return SILENCE_SECONDS * (1 + self.failures) + self.flight_bytes / SLOW_BYTES_PER_SECOND
 
     def _stop_watch(self) -> None:

@@ -1,9 +1,9 @@
-"""The nodes that the client knows, and the choice of the one to ask.
+"""Tracks known nodes and chooses one for each request.
 
-Invariant: a node that failed and is not connected again is not chosen while another can be; it is dialled in the
-           background meanwhile, so that operations do not wait for a dead machine.
-Invariant: the endpoints that the user gave are never forgotten; other nodes are, when they are no members that live,
-           no route names them and no connection to them is open, or being made.
+Invariant: a failed node is not chosen while another is usable. It is redialled in the background, so operations do not
+           wait for a dead machine.
+Invariant: the user's endpoints are never forgotten. Other nodes are pruned once they are not live members, appear in no
+           route and have no open or pending connection.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ class Nodes:
         return self._links[route.address]
 
     def to_lead(self, route: Route, misses: int) -> Link | None:
-        """Whom to ask for the shard's leader to act: the leader, or in turn the others, who may know or reach it."""
+        """Choose the leader if usable; otherwise rotate through nodes that may know it or forward to it."""
         leader = self.leader(route)
         if leader is None:
             return self._in_turn(self._others(route, None), misses)
@@ -101,7 +101,7 @@ class Nodes:
         return sorted(links, key=lambda link: (not link.is_open, link.failures))
 
     def errors(self) -> list[KVError]:
-        """Why the nodes that can't be reached can't."""
+        """The latest error of each unreachable node."""
         return [link.error for link in self._links.values() if link.error is not None and not link.is_open]
 
     def _others(self, route: Route, leader: Link | None) -> list[Link]:

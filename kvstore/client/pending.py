@@ -1,10 +1,9 @@
-"""One operation that a caller waits for, and the shapes of those that are more than one key.
+"""Pending operations, and the shapes that fit multi-key operations to shards.
 
-Invariant: a pending operation is at every moment in exactly one place: the batcher's inbox, a link's queue, a frame
-           under way, a parking lot (dispatcher.py), or the list of those without a route. Whoever takes it out puts it
-           somewhere else or settles it.
-Invariant: `operation.seq`, `issued_at` and `block` of a mutation are set when it is first put into a frame and stay,
-           except that a mutation which certainly did not happen may be stamped anew.
+Invariant: a pending operation is in exactly one place: the batcher, a link's queued or held list, a frame in flight, a
+           `Parked` group or the unrouted list. Code that removes it must move or settle it.
+Invariant: a mutation's `operation.seq`, `issued_at` and `block` are fixed when it is first framed. It gets a new
+           timestamp only if no attempt can have taken effect.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ MUTATION = -2
 """`Pending.mode` of a mutation; a read has its `max_staleness_ms` there, stream.LINEARIZABLE (-1) included."""
 
 UNSTAMPED = -1
-"""`Pending.issued_at` of a mutation that was not sent yet, or is to be stamped anew."""
+"""`Pending.issued_at` of a mutation that is unsent or needs a new timestamp."""
 
 
 class Shape(Protocol):
@@ -34,7 +33,7 @@ class Shape(Protocol):
     def find(self, routes: RouteTable) -> Route | None: ...
 
     def fit(self, operation: Any, route: Route, *, uncertain: bool) -> KVError | None:
-        """Change the operation to what lies in the shard; an error when that can't be."""
+        """Clip the operation to the shard's range, or return an error if that is impossible."""
 
 
 class Pending(msgspec.Struct, eq=False):
@@ -44,13 +43,13 @@ class Pending(msgspec.Struct, eq=False):
     deadline: float  # loop time
     mode: int
     shape: Shape | None = None
-    issued_at: int = UNSTAMPED  # ms stamp of the first sending
+    issued_at: int = UNSTAMPED  # timestamp of the first attempt, in ms
     block: SeqBlock | None = None
     attempts: int = 0  # refused or lost so far
     uncertain: bool = False  # some attempt may have taken effect
-    crowd_max: int = 0  # how many may share its frame, after a frame was refused that more shared; 0 = any number
-    rechecked: bool = False  # did not fit its shard, and the routes were asked for again because of it
-    error: KVError | None = None  # the last thing heard
+    crowd_max: int = 0  # frame size limit after a shared frame was rejected; 0 = none
+    rechecked: bool = False  # routes were refreshed once because it did not fit its shard
+    error: KVError | None = None  # the latest error
 
 
 class ScanSpan:
@@ -62,7 +61,7 @@ class ScanSpan:
         self.start = start
         self.end = end  # exclusive; b"" = no bound
         self.reverse = reverse
-        self.route: Route | None = None  # of the last sending: the page was made in this very range
+        self.route: Route | None = None  # of the last attempt, which bounds the page
 
     def find(self, routes: RouteTable) -> Route | None:
         return routes.find_below(self.end) if self.reverse else routes.find(self.start)
@@ -87,13 +86,13 @@ class ScanSpan:
 
 
 class DeleteSpan:
-    """A step of a delete-range. All attempts at it that may delete anything name the same range.
+    """One step of a delete-range. Every attempt that can delete keys uses the same range.
 
-    Why: the answer to a retry may be that of an earlier attempt, and does not say how far that one went. Taken for more
-    than it was (after a merge), it would leave keys out. Taken for less (after a split), the rest would be deleted a
-    second time, with what was put there in between. So once the shard has become too small for the range, a retry names
-    one without keys: it only asks. If it hears that nothing was deleted, no attempt has changed anything, and none will
-    any more, since their number is used up: the step is to be done anew, as another mutation.
+    A retry may return an earlier attempt's stored result, which does not state its range. Assuming a larger range
+    (after a merge) would skip keys. Assuming a smaller one (after a split) would delete the rest twice, including keys
+    written in between. So if the shard has shrunk, the retry is a probe with an empty range. If the probe reports no
+    deletions, no attempt took effect and none can, because the sequence number is used up. The step is then repeated as
+    a new mutation.
     """
 
     __slots__ = ("end", "only_asks", "sent_end", "start")
@@ -101,8 +100,8 @@ class DeleteSpan:
     def __init__(self, start: bytes, end: bytes) -> None:
         self.start = start
         self.end = end
-        self.sent_end: bytes | None = None  # of the last sending that was not a question
-        self.only_asks = False  # stays: once a question was sent, its answer may be that to any later attempt
+        self.sent_end: bytes | None = None  # of the last attempt that was not a probe
+        self.only_asks = False  # never reset: any later attempt may return the probe's result
 
     def find(self, routes: RouteTable) -> Route | None:
         return routes.find(self.start)

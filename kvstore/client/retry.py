@@ -1,6 +1,6 @@
-"""What follows from a refusal: pure decisions, made from the table of codes alone.
+"""Retry policy: pure decisions based on the error code table.
 
-Invariant: a mutation of which some attempt was not definite never ends in a definite error (`final_error`).
+Invariant: a mutation with any indefinite attempt never ends in a definite error (`final_error`).
 Invariant: pauses are jittered, grow, and have a ceiling.
 Source: AWS Architecture Blog, "Exponential Backoff and Jitter"; the outcomes are those of Jepsen's Maelstrom.
 """
@@ -14,8 +14,8 @@ from kvstore.base.errors import CODES, ERRORS, Code, KVError, Retry, Timeout, Un
 
 BACKOFF_SECONDS_MIN = 0.02
 BACKOFF_SECONDS_MAX = 1.0
-HUNT_SECONDS_MIN = 0.01  # between tries to find a shard's leader: an election takes a second or two,
-HUNT_SECONDS_MAX = 0.1  # and a try is cheap, so the new leader is found soon after it is there
+HUNT_SECONDS_MIN = 0.01  # delay between attempts to find a leader
+HUNT_SECONDS_MAX = 0.1  # attempts are cheap, and a new leader should be found quickly
 
 _KNOWN = {int(code): code for code in Code}
 
@@ -23,16 +23,19 @@ _KNOWN = {int(code): code for code in Code}
 class Verdict(Enum):
     """What to do with an operation that was refused."""
 
-    RAISE = "raise"  # tell the caller
-    RESTAMP = "restamp"  # nothing can have happened: stamp it anew and send it at once
-    REROUTE = "reroute"  # look for the right place
-    BACKOFF = "backoff"  # the same again after a pause
-    DIVIDE = "divide"  # something in the frame was bad, or it was too much: in smaller frames
+    RAISE = "raise"  # fail the call
+    RESTAMP = "restamp"  # no attempt took effect: resend with a new timestamp
+    REROUTE = "reroute"  # find the current leader or shard
+    BACKOFF = "backoff"  # resend after a delay
+    DIVIDE = "divide"  # the frame was too large or had a bad operation: resend in smaller frames
 
 
 def judge(code: int, *, uncertain: bool, crowd: bool, applied: bool) -> Verdict:
-    """`uncertain`: an attempt, this one included, may have taken effect. `crowd`: the refusal was of a shared frame.
-    `applied`: the shard refused this one mutation when it came to apply it."""
+    """Decide how to handle a rejection.
+
+    `uncertain`: some attempt may have taken effect. `crowd`: a shared frame was rejected as a whole. `applied`: this
+    mutation alone was rejected, at apply time.
+    """
     known = _KNOWN.get(code)
     if known is None:
         return Verdict.RAISE  # a code of a newer server: its `definite` still counts
@@ -40,8 +43,8 @@ def judge(code: int, *, uncertain: bool, crowd: bool, applied: bool) -> Verdict:
     if known is Code.SESSION_EXPIRED and not uncertain:
         return Verdict.RESTAMP
     if known is Code.INVALID and applied:
-        # The form was checked before; what is left is a stamp ahead of the shard's. If an earlier attempt may still
-        # be under way, the stamp must stay, and the shard's will catch up.
+        # The operation was already validated, so its timestamp must be ahead of the shard's clock. If an earlier
+        # attempt may be in flight, keep the timestamp and wait for the shard to catch up.
         return Verdict.BACKOFF if uncertain else Verdict.RESTAMP
     if known in (Code.INVALID, Code.TOO_LARGE) and crowd:
         return Verdict.DIVIDE
@@ -63,7 +66,7 @@ def error_of(code: int, message: str, *, definite: bool, retry_after_ms: int = 0
 
 
 def final_error(error: KVError, *, uncertain: bool) -> KVError:
-    """What the caller gets when nothing more is tried; `error` is the last thing heard."""
+    """The exception to raise when retries end; `error` is the latest error."""
     if uncertain:
         return Timeout(
             f"the outcome is unknown: the operation may or may not have taken effect; last error: {error.message}",
@@ -72,7 +75,7 @@ def final_error(error: KVError, *, uncertain: bool) -> KVError:
         )
     if error.info.retry is Retry.REROUTE or error.code is Code.TIMEOUT:
         return Unavailable(f"not executed: {error.message}", definite=True, detail=error.detail)
-    # A new one for each caller: raising writes into an exception.
+    # Copy it for each caller, because raising mutates an exception.
     return type(error)(error.message, definite=True, retry_after_ms=error.retry_after_ms, detail=error.detail)
 
 
@@ -85,7 +88,7 @@ def backoff_seconds(attempts: int, retry_after_ms: int, rng: random.Random) -> f
 
 
 class Pace:
-    """How fast a shard whose leader is not found is tried again. Forgotten with the first answer from the shard."""
+    """Backoff state of a leader search, discarded at the shard's first successful response."""
 
     __slots__ = ("misses", "not_before")
 
@@ -94,10 +97,12 @@ class Pace:
         self.not_before = 0.0  # loop time; until then operations for the shard wait
 
     def miss(self, now: float, *, news: bool, rng: random.Random) -> float:
-        """Seconds to wait. With news (another place to ask) the first two tries follow at once; not more, since
-        two nodes that each think that the other leads would be asked in a circle without a pause."""
+        """Return the delay in seconds. With a new leader hint (`news`), the first two retries are immediate.
+
+        Later ones wait, because two nodes that redirect to each other would cause a busy loop.
+        """
         if now < self.not_before:
-            return self.not_before - now  # one miss a pause, however many frames were under way
+            return self.not_before - now  # count one miss per delay, however many frames failed
         self.misses += 1
         if news and self.misses <= 2:
             return 0.0

@@ -1,13 +1,10 @@
-"""Asks the nodes for the routes: one after the other until one knows them, and then one for what changes.
+"""Fetches routes from any node that has them, and long-polls one node for changes.
 
-While the client is in use, one request waits on one node for a change (a second after the first operation, so that who
-asks once and goes does not leave it there). When the node is lost, another one is asked.
+Polling starts one second after the first operation, so short-lived clients skip it. It fails over to another node.
 
-Invariant: at most one round of asking is under way, and at most one request that waits.
-Invariant: however often routes turn out to be wrong, rounds are REFRESH_PAUSE_SECONDS apart; answers to requests that
-           wait are asked for LISTEN_PAUSE_SECONDS apart at least.
-Invariant: a client that is not in use asks for nothing.
-Called by: dispatcher.py.
+Invariant: at most one refresh and one long poll are in flight.
+Invariant: refreshes are at least REFRESH_PAUSE_SECONDS apart, and polls LISTEN_PAUSE_SECONDS.
+Invariant: an idle client sends no requests.
 """
 
 from __future__ import annotations
@@ -24,12 +21,12 @@ from kvstore.client.nodes import Nodes
 from kvstore.client.retry import backoff_seconds
 
 REFRESH_PAUSE_SECONDS = 0.05
-ASK_SECONDS = 1.0  # for an answer to GetRoutes, beyond what it waits for
+ASK_SECONDS = 1.0  # GetRoutes timeout, in addition to the poll duration
 STAGGER_SECONDS = 0.25  # how long one node may take to connect before the next one is asked too
-LISTEN_AFTER_SECONDS = 1.0  # from the first operation, or from the first one after a rest
-LISTEN_SECONDS = 10.0  # one request waits; also how long a node that says nothing any more is listened to
+LISTEN_AFTER_SECONDS = 1.0  # delay from first use, or from the end of an idle period
+LISTEN_SECONDS = 10.0  # poll duration, and thus the time to notice a silent node
 LISTEN_PAUSE_SECONDS = 0.1
-LISTEN_FAILED_SECONDS = 1.0  # after a node that does not let us wait
+LISTEN_FAILED_SECONDS = 1.0  # delay after a rejected poll
 
 
 class RouteKeeper:
@@ -42,7 +39,7 @@ class RouteKeeper:
         spawn: Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]],
         learn: Callable[[Routes], bool],
     ) -> None:
-        """`learn` says whether the answer was of use; if not, the next node is asked."""
+        """`learn` applies a response, and returns False if the next node should be tried."""
         self._nodes = nodes
         self._loop = loop
         self._rng = rng
@@ -50,15 +47,15 @@ class RouteKeeper:
         self._learn = learn
         self._task: asyncio.Task[None] | None = None
         self._learned_at = float("-inf")  # loop time
-        self.used = False  # since the listener looked
+        self.used = False  # since the last poll started
         self._listener: asyncio.Task[None] | None = None
         self._listen_timer: asyncio.TimerHandle | None = None
-        self._source: Link | None = None  # whose version it is
+        self._source: Link | None = None  # the node that issued `_version`
         self._version = 0
-        self._shunned: Link | None = None  # the last one that did not let us wait
+        self._shunned: Link | None = None  # the last node that rejected a poll
 
     def refresh(self) -> None:
-        """Ask, unless that is under way."""
+        """Start a refresh unless one is running."""
         if self._task is None:
             self._task = self._spawn(self._run())
 
@@ -74,14 +71,14 @@ class RouteKeeper:
             self._listen_timer.cancel()
 
     async def wait(self, seconds: float) -> bool:
-        """Ask; whether an answer came within that time."""
+        """Refresh, and return whether it completed within `seconds`."""
         self.refresh()
         task = self._task
         assert task is not None
         await asyncio.wait((task,), timeout=seconds)
         return task.done() and not task.cancelled()
 
-    # -- asking all
+    # -- refreshing
 
     async def _run(self) -> None:
         rounds = 0
@@ -113,14 +110,14 @@ class RouteKeeper:
         self._version = answer.version
         return True
 
-    # -- listening to one
+    # -- long polling
 
     def _begin_to_listen(self) -> None:
         self._listen_timer = None
         self._listener = self._spawn(self._listen())
 
     async def _listen(self) -> None:
-        """As long as the client is in use."""
+        """Poll while the client is in use."""
         try:
             while self.used:
                 self.used = False
@@ -129,7 +126,7 @@ class RouteKeeper:
             self._listener = None
 
     async def _listen_once(self) -> float:
-        """Seconds to wait before the next time."""
+        """Poll once, and return the delay before the next poll in seconds."""
         link = self._to_listen_to()
         if link is None:
             self.refresh()
@@ -151,12 +148,12 @@ class RouteKeeper:
             self._shunned = link
             return LISTEN_FAILED_SECONDS
         if answer.version == version and self._loop.time() < began + LISTEN_SECONDS / 2:
-            self._shunned = link  # it stops, or is of a version that does not wait
+            self._shunned = link  # it is shutting down, or too old to support long polls
             return LISTEN_FAILED_SECONDS
         return 0.0
 
     def _to_listen_to(self) -> Link | None:
-        """The same one as before, if that can be; only who is connected."""
+        """Choose a connected node, preferring the previous one."""
         links = [link for link in self._nodes.to_ask() if link.is_open]
         good = [link for link in links if link is not self._shunned] or links
         return self._source if self._source in good else next(iter(good), None)

@@ -1,10 +1,10 @@
-"""Which shard holds a key and who leads it, as far as this client has heard.
+"""The client's routing table.
 
-Routes come from GetRoutes and from refusals, late and in any order. They are hints: a wrong one costs a redirect,
-never a wrong answer, because the node checks the shard and its version.
+Routes arrive from GetRoutes and from rejections, possibly late and out of order. A wrong route costs a redirect but
+never causes a wrong result, because the node checks the shard and its version.
 
-Invariant: the routes held do not overlap and stand in key order; gaps are possible (then the client asks).
-Invariant: a route is only replaced by one with a higher (version, term), or by one that knows more at the same.
+Invariant: routes are sorted and do not overlap. A key in a gap triggers a refresh.
+Invariant: a route is replaced only by a higher (version, term), or by more information at the same pair.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ class RouteTable:
     """The routes of one keyspace."""
 
     def __init__(self) -> None:
-        self.keyspace: int | None = None  # number; None until a node has told it
+        self.keyspace: int | None = None  # number; None until a node reports it
         self.only: Route | None = None  # set when one shard is the whole keyspace: saves the search
         self._starts: list[bytes] = []  # of _routes, for bisect
         self._routes: list[Route] = []
@@ -55,7 +55,7 @@ class RouteTable:
         return route if end and end <= route.end else None
 
     def merge(self, routes: Iterable[Route]) -> bool:
-        """Take over what is newer. True when anything was."""
+        """Adopt newer routes, and return whether anything changed."""
         changed = False
         for route in routes:
             if route.keyspace == self.keyspace:
@@ -65,7 +65,7 @@ class RouteTable:
         return changed
 
     def deny(self, shard: int, *, address: str, node: str | None) -> Route | None:
-        """This node says that it does not lead the shard: do not ask it again on this route. The route as it is now."""
+        """Clear the route's leader if it is this node, which denied leading. Returns the current route."""
         route = self._by_id.get(shard)
         if route is None or (route.address != address and (route.leader is None or route.leader != node)):
             return route
@@ -114,7 +114,7 @@ class RouteTable:
         return first, max(first, last)
 
     def _check(self) -> None:
-        """Renew `only`, and look that the invariant holds."""
+        """Update `only` and assert the invariant."""
         whole = len(self._routes) == 1 and not self._routes[0].start and not self._routes[0].end
         self.only = self._routes[0] if whole else None
         for left, right in zip(self._routes, self._routes[1:], strict=False):

@@ -1,15 +1,12 @@
-"""The client's session: what makes a retried mutation take effect once.
+"""The client session, which makes retried mutations take effect exactly once.
 
-Each mutation gets a sequence number when it is first put into a frame, and keeps it. `low` tells the shards which
-answers nobody waits for any more. Numbers are given out in blocks of one frame, and counted down by block: a whole
-frame that is answered costs one subtraction.
+A mutation gets its sequence number when first framed. Numbers are allocated in one block per frame, so completing a
+frame costs one subtraction. `low` is the acknowledgement watermark: shards may discard results below it.
 
-Invariant: a number is never given twice.
-Invariant: `low()` never passes a mutation that somebody still waits for. It may lag behind the lowest such number by
-           the other numbers of its block; shards then keep a few answers longer, which is harmless.
-It also keeps what the clock of each shard showed: the stamps of shards may differ (a jump of a wall clock is absorbed
-at each shard's own pace), so a mutation is stamped by the clock of the shard that it goes to, where that was heard.
-Called by: batcher.py (begin, low, stamp_ms), dispatcher.py (counts the blocks down, hears the stamps).
+The session also tracks each shard's clock for timestamping, because shards absorb wall clock jumps independently.
+
+Invariant: a sequence number is never reused.
+Invariant: `low()` never passes a pending mutation. It may lag by up to a block, which only delays cleanup.
 """
 
 from __future__ import annotations
@@ -38,7 +35,7 @@ class Session:
         self.id = rng.getrandbits(8 * SESSION_BYTES).to_bytes(SESSION_BYTES, "big")
         self._next = 1  # 0 means "no sequence" on the wire
         self._blocks: deque[SeqBlock] = deque()
-        self._stamps: dict[int, tuple[int, float]] = {}  # by shard: (ms, loop time of hearing it)
+        self._stamps: dict[int, tuple[int, float]] = {}  # by shard: (ms, loop time when received)
 
     def begin(self, count: int) -> SeqBlock:
         """A block of `count` new numbers, from `first` up."""
@@ -49,7 +46,7 @@ class Session:
         return block
 
     def low(self) -> int:
-        """The lowest number that may still be waited for; the next one to be given when none is."""
+        """The lowest sequence number that may be pending, or the next unused one."""
         blocks = self._blocks
         while blocks and blocks[0].remaining == 0:
             blocks.popleft()
@@ -59,11 +56,11 @@ class Session:
         return blocks[0].first
 
     def heard(self, shard: int, stamp: int, now: float) -> None:
-        """The shard's clock shows `stamp` (ms)."""
+        """Record the shard's reported time, in ms."""
         self._stamps[shard] = (stamp, now)
 
     def stamp_ms(self, shard: int, now: float, default: int) -> int:
-        """What the shard's clock shows by our reckoning; `default` if it was never heard."""
+        """Estimate the shard's clock, or return `default` if it has not reported one."""
         heard = self._stamps.get(shard)
         if heard is None:
             return default
@@ -71,6 +68,6 @@ class Session:
         return stamp + max(0, int((now - heard_at) * 1000))
 
     def forget_stamps(self, shards: Container[int]) -> None:
-        """Of shards that are not among these."""
+        """Drop the timestamps of all shards except `shards`."""
         for shard in [shard for shard in self._stamps if shard not in shards]:
             del self._stamps[shard]

@@ -1,6 +1,6 @@
-"""The same client for programs without asyncio: a thread with a loop of its own, and calls that wait.
+"""The blocking client: runs a `Client` on a background event loop.
 
-Calls from several threads travel together like those of several tasks.
+Calls from several threads are batched together.
 
 Invariant: the loop's thread ends on `close()` or when the client is garbage collected, and never delays exit.
 Invariant: each process has its own thread, session and connections; a forked child creates them on its first call.
@@ -53,7 +53,7 @@ class SyncBatchBuilder(BatchOperations):
 
 
 class SyncClient:
-    """As `Client`, method by method; what they mean is told there. May be used by any number of threads."""
+    """A blocking, thread-safe client. See `Client` for the methods and their arguments."""
 
     def __init__(
         self,
@@ -66,7 +66,7 @@ class SyncClient:
         waiting_max: int = WAITING_MAX,
         connector: Connector | None = None,
     ) -> None:
-        """Open at once; close with `close()` or use `with`."""
+        """Open the client immediately. Use it in a `with` block, or call `close()`."""
         self._template = Client(  # never opened; each process opens a copy
             endpoints,
             keyspace=keyspace,
@@ -81,7 +81,7 @@ class SyncClient:
         self._opened: dict[tuple[int, int], tuple[Client, LoopThread]] = {}  # by process
         self._open()
 
-    # -- life
+    # -- lifecycle
     def close(self) -> None:
         """End the calls in flight and close the connections of this process. Other processes are not affected."""
         self._closed = True
