@@ -1,9 +1,8 @@
-"""A backup that is one file, PATH: a plain tar of its pieces and, behind them, the manifest.
+"""Single-file backups: an uncompressed tar of the pieces, followed by the manifest.
 
-It is taken into the folder PATH.part and packed there; then it gets its name, and the folder is deleted. So whoever
-kills it leaves either a folder from whose pieces the next run goes on, or the whole file.
+The backup is staged and packed in PATH.part, then renamed. A crash leaves either resumable pieces or the complete file.
 
-Invariant: PATH is whole and on the disk (fsync) before it has its name; a file that is there is never replaced.
+Invariant: the file is complete and fsynced before it is renamed to PATH. An existing file is never replaced.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ SUFFIX = ".tar"
 
 
 def place_for(path: Path) -> BackupDirectory:
-    """Where a backup of this name is taken: a name that ends in .tar is one file."""
+    """Choose the destination type: a single file if the name ends in .tar, otherwise a directory."""
     return ArchiveDirectory(path) if path.suffix == SUFFIX and not path.is_dir() else BackupDirectory(path)
 
 
@@ -44,7 +43,7 @@ class ArchiveDirectory(BackupDirectory):
             raise DirectoryRefused(f"{self._archive} already exists; choose another name{left}")
 
     async def seal(self, finished: manifest.Manifest) -> None:
-        """Needs the room of the pieces a second time. Raises DirectoryRefused, OSError; the pieces are kept then."""
+        """Pack the pieces, which doubles the space used. On DirectoryRefused or OSError the pieces are kept."""
         packed = self.path / PACKED
         try:
             await self._pack(packed, finished)
@@ -56,7 +55,7 @@ class ArchiveDirectory(BackupDirectory):
         for piece in finished.pieces:
             (self.path / piece.file).unlink()
         self._lock.close()  # it may be a file in the folder
-        with contextlib.suppress(OSError):  # somebody has put something else there
+        with contextlib.suppress(OSError):  # the directory may contain unrelated files
             self.path.rmdir()
 
     async def _pack(self, packed: Path, finished: manifest.Manifest) -> None:
@@ -65,7 +64,7 @@ class ArchiveDirectory(BackupDirectory):
                 for piece in finished.pieces:
                     with (self.path / piece.file).open("rb") as source:
                         tar.addfile(_member(piece.file, piece.file_bytes, finished), source)
-                    await asyncio.sleep(0)  # Ctrl-C is heard here
+                    await asyncio.sleep(0)  # lets Ctrl-C cancel the task
                 text = manifest.encode(finished)
                 tar.addfile(_member(MANIFEST, len(text), finished), io.BytesIO(text))
             file.flush()

@@ -1,6 +1,6 @@
-"""Ranges that must cover a whole without gap or overlap: what is still missing, and the proof that nothing is.
+"""Pure functions that check key ranges for gaps and overlaps.
 
-Invariant: pure; a range is [start, end) of full keys, and start < end.
+Invariant: a range is [start, end), with start < end.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ class Overlap(ValueError):
 
 
 def gaps(whole: Range, ranges: Iterable[Range]) -> list[Range]:
-    """What of `whole` no range covers, in order. Raises Overlap; ranges outside of it are Overlap as well."""
+    """The uncovered parts of `whole`, in order. Raises Overlap if ranges overlap or extend outside it."""
     at, end = whole
     missing: list[Range] = []
     for low, high in sorted(ranges):
@@ -30,6 +30,6 @@ def gaps(whole: Range, ranges: Iterable[Range]) -> list[Range]:
 
 
 def overlap(one: Range, other: Range) -> Range | None:
-    """The keys that both have."""
+    """The intersection, or None."""
     low, high = max(one[0], other[0]), min(one[1], other[1])
     return (low, high) if low < high else None

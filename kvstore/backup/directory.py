@@ -1,12 +1,10 @@
-"""The folder of a backup that is being taken: what is there already and still good, and names for what comes.
+"""The directory of a backup in progress: locking, file names and resuming.
 
-    piece-000001.kvb  one moment of one shard, whole        *.part  what was being written
-    manifest.json     written last: from then on it is a backup, and nothing more is written
-    packed.tar.part   where the backup is to be one file (archive.py): all of it, on the way there
+Files end in .part until they are complete. manifest.json is written last and marks the backup as finished.
 
-Invariant: two programs never write into one folder: whoever takes a backup holds its lock.
-Invariant: nothing that is not a part of a backup is touched.
-Invariant: a piece is taken over only after every checksum in it was read and fits.
+Invariant: only the lock holder writes to the directory.
+Invariant: unrelated files are never touched.
+Invariant: a piece is reused only after all its checksums are verified.
 """
 
 from __future__ import annotations
@@ -24,12 +22,12 @@ from kvstore.backup.lock import LOCK_FILE, locked
 from kvstore.backup.piece import PART, PieceInfo, read_info, sync_folder
 
 RESUME_MS_MAX = 24 * 3_600_000
-"""Older pieces are taken again: the parts of a backup should be of about one time."""
+"""Older pieces are fetched again, to bound the time span of a backup."""
 PACKED = "packed.tar" + PART
 
 
 class DirectoryRefused(Exception):
-    """The folder can't take a backup; the text says why."""
+    """The directory cannot be used for a backup."""
 
 
 class BackupDirectory:
@@ -87,8 +85,10 @@ class BackupDirectory:
     def take_over(
         self, *, cluster: str, now_ms: int, on_piece: Callable[[PieceInfo], None], on_dropped: Callable[[str], None]
     ) -> list[PieceInfo]:
-        """The pieces of an earlier run that are whole, sound, of this cluster and new enough; others are deleted.
-        Raises DirectoryRefused for those of another cluster."""
+        """Return an earlier run's valid, recent pieces and delete the rest.
+
+        Raises DirectoryRefused if a piece belongs to another cluster.
+        """
         files = BackupFiles(self.path)
         kept: list[PieceInfo] = []
         for path in sorted(self.path.iterdir()):
@@ -116,6 +116,6 @@ class BackupDirectory:
         return kept
 
     async def seal(self, finished: manifest.Manifest) -> None:
-        """Now it is a backup."""
+        """Finish the backup by writing its manifest."""
         sync_folder(self.path)
         manifest.write(self.path, finished)

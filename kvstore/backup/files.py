@@ -1,8 +1,8 @@
-"""The files of a backup, by name: those of a folder, or the members of one tar, read where they lie.
+"""Reads a backup's files from a directory, or from a tar without unpacking it.
 
-Invariant: of a tar only plain members with the names of a backup's files are taken, each once, and nothing is unpacked.
-Invariant: each header is one block: tar's extensions (links, long names, holes) are refused, so that whatever a tar
-           says of itself, little is held in memory.
+Invariant: a tar may contain only regular files with backup file names, each once.
+Invariant: tar extensions (links, long names, sparse files) are rejected, so each header is one block and a malformed
+           archive cannot force large allocations.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ READ_BYTES = 1 * MIB
 
 
 class BackupFiles:
-    """`path`: the folder or the tar; it is looked at by the first `read`."""
+    """`path` is a directory or a tar file. It is not accessed until the first `read`."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
 
     def read(self, name: str) -> Iterator[bytes]:
-        """The file in portions. Raises BackupDamaged (the tar is none), OSError (FileNotFoundError: no such file)."""
+        """Yield the file in chunks. Raises BackupDamaged for an invalid tar, or OSError."""
         if not self.path.is_file():
             with (self.path / name).open("rb", buffering=0) as file:
                 while data := file.read(READ_BYTES):

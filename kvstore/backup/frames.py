@@ -2,10 +2,10 @@
 
     frame   kind (1) | length of the body (4, big-endian) | body | crc32 of all before it (4, little-endian)
     H       header: MessagePack map, see PieceHeader
-    B       block: a snapshot chunk as of kvstore/storage/state/chunks, whose records carry their own checksums
+    B       block: a snapshot chunk from kvstore/storage/state/chunks, whose records carry their own checksums
     Z       a block, compressed by zlib
     E       end: MessagePack [blocks, records, bytes of keys and values as stored]
-    F       the node could not go on, and why; text
+    F       failure: the node's error message
 
 Invariant: a piece is H, then blocks numbered 0, 1, ..., then E; everything else is an incomplete or a damaged one.
 Invariant: decoding gives frames within FRAME_BYTES_MAX or raises BackupDamaged, whatever the bytes.
@@ -25,17 +25,17 @@ import msgspec
 from kvstore.base.limits import MIB
 
 FORMAT = 1
-FRAME_BYTES_MAX = 8 * MIB  # a chunk of records and one of the largest values behind it
+FRAME_BYTES_MAX = 8 * MIB  # a full chunk plus one maximum-size value
 COMPRESS_LEVEL = 1
-COMPRESSED_BELOW = 0.9  # of a block's size: what saves less is kept as it is
-SKIPPED_BLOCKS = 15  # after one that was not worth it: values that are compressed already stay so
+COMPRESSED_BELOW = 0.9  # store a block uncompressed unless it shrinks below this ratio
+SKIPPED_BLOCKS = 15  # after an incompressible block, since the next ones are likely the same
 
 _HEAD = struct.Struct(">BI")
 _CRC_BYTES = 4
 
 
 class BackupDamaged(Exception):
-    """What was read is no sound part of a backup; the text says what is wrong."""
+    """Backup data is corrupt, incomplete or in an unsupported format."""
 
 
 class Kind(IntEnum):
@@ -47,7 +47,7 @@ class Kind(IntEnum):
 
 
 class PieceHeader(msgspec.Struct, frozen=True, kw_only=True):
-    """What the records of a piece are: all that a shard held in [start, end) at one applied index."""
+    """Describes a piece: a shard's records in [start, end) at one applied index."""
 
     format: int = FORMAT
     cluster: str
@@ -97,7 +97,7 @@ def encode_end(end: PieceEnd) -> bytes:
 
 
 def decode_header(body: bytes) -> PieceHeader:
-    """Raises BackupDamaged, for a format that this program does not read, too."""
+    """Raises BackupDamaged if the header is corrupt or its format is unsupported."""
     try:
         header = _headers.decode(body)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
@@ -116,7 +116,7 @@ def decode_end(body: bytes) -> PieceEnd:
 
 
 class FrameReader:
-    """Bytes in any portions to frames. Holds one frame's bytes at most, and what was fed last."""
+    """An incremental frame decoder. Buffers at most one frame plus the latest input."""
 
     __slots__ = ("_buffer",)
 
@@ -124,7 +124,7 @@ class FrameReader:
         self._buffer = bytearray()
 
     def feed(self, data: bytes) -> Iterator[Frame]:
-        """The frames that are whole now. Raises BackupDamaged."""
+        """Yield the frames that `data` completes. Raises BackupDamaged."""
         buffer = self._buffer
         buffer += data
         while len(buffer) >= _HEAD.size:
@@ -135,9 +135,9 @@ class FrameReader:
             if len(buffer) < size:
                 return
             covered = bytes(memoryview(buffer)[: size - _CRC_BYTES])
-            told = int.from_bytes(buffer[size - _CRC_BYTES : size], "little")
+            expected = int.from_bytes(buffer[size - _CRC_BYTES : size], "little")
             del buffer[:size]
-            if crc32(covered) != told:
+            if crc32(covered) != expected:
                 raise BackupDamaged("a frame does not match its checksum")
             try:
                 frame = Frame(Kind(kind), covered[_HEAD.size :])
@@ -146,13 +146,13 @@ class FrameReader:
             yield frame
 
     def finish(self) -> None:
-        """Raises BackupDamaged unless everything that came was whole frames."""
+        """Raises BackupDamaged if the input ended inside a frame."""
         if self._buffer:
             raise BackupDamaged("it ends inside a frame")
 
 
 class Compressor:
-    """Blocks as they are kept: compressed where that pays."""
+    """Encodes blocks, compressing them if that saves enough space."""
 
     __slots__ = ("_skip", "enabled")
 

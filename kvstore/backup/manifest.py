@@ -1,7 +1,7 @@
-"""The manifest: which pieces make the backup, that they are all, and its own checksum. It is written last.
+"""The manifest: the checksummed list of a backup's pieces.
 
-Invariant: `finished` gives a manifest only for pieces that cover every keyspace without gap or overlap.
-Invariant: unknown fields are refused: a newer program raises FORMAT for what an older one must not overlook.
+Invariant: `finished` returns a manifest only if the pieces cover every keyspace without gaps or overlaps.
+Invariant: unknown fields are rejected. Increase FORMAT for anything that older readers must not ignore.
 """
 
 from __future__ import annotations
@@ -38,9 +38,9 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     begun_ms: int  # Unix time of the first piece
     ended_ms: int
     keyspaces: tuple[Keyspace, ...]
-    settings: dict[str, Any]  # of placement, those that were changed
+    settings: dict[str, Any]  # non-default placement settings
     pieces: tuple[PieceInfo, ...]  # in key order
-    checksum: str = ""  # sha256 of the same with an empty checksum, as msgspec writes it without spaces
+    checksum: str = ""  # SHA-256 of this manifest's compact JSON, with this field empty
 
     @property
     def records(self) -> int:
@@ -64,8 +64,7 @@ def finished(
     ended_ms: int,
     factors: Mapping[str, int] = MappingProxyType({}),
 ) -> Manifest:
-    """`factors`: of the keyspaces that have a replication factor of their own. Raises BackupDamaged unless the pieces
-    are all of the keyspaces."""
+    """Build the manifest. `factors` holds per-keyspace replication factors. Raises BackupDamaged if incomplete."""
     ordered = tuple(sorted(pieces, key=lambda piece: piece.range))
     manifest = Manifest(
         program=__version__,
@@ -96,7 +95,7 @@ def _keyspace(name: str, number: int, pieces: Iterable[PieceInfo], factor: int |
 
 
 def incomplete(manifest: Manifest) -> list[str]:
-    """What is missing from the keyspaces, too much, or contradicts itself, a line each."""
+    """Return one message per gap, overlap or inconsistency."""
     complaints = [
         f"{piece.file} belongs to another cluster, {piece.header.cluster}"
         for piece in manifest.pieces
@@ -120,12 +119,12 @@ def incomplete(manifest: Manifest) -> list[str]:
 
 
 def encode(manifest: Manifest) -> bytes:
-    """As it stands in its file."""
+    """The contents of manifest.json."""
     return msgspec.json.format(msgspec.json.encode(manifest), indent=1) + b"\n"
 
 
 def write(folder: Path, manifest: Manifest) -> None:
-    """The backup is whole from the moment that the name is there."""
+    """Write the manifest atomically. The rename completes the backup."""
     part = folder / (MANIFEST + PART)
     with part.open("wb") as file:
         file.write(encode(manifest))
@@ -136,7 +135,7 @@ def write(folder: Path, manifest: Manifest) -> None:
 
 
 def read(files: BackupFiles) -> Manifest:
-    """Checked in itself; not whether the pieces are there. Raises BackupDamaged."""
+    """Read and validate the manifest, without checking the pieces. Raises BackupDamaged."""
     try:
         manifest = msgspec.json.decode(b"".join(files.read(MANIFEST)), type=Manifest)
     except FileNotFoundError:

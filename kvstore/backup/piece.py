@@ -1,8 +1,8 @@
-"""One file of a backup: written whole or not at all, read with every check.
+"""Writes and reads pieces. A piece is one backup file, covering one key range.
 
-Invariant: a file without the suffix .part holds a whole piece that was on the disk (fsync) before it got its name.
-Invariant: `PieceCheck` lets a record pass only if the frame's, the block's and its own checksum fit, its key lies in
-           the piece's range, and follows the one before it.
+Invariant: a piece is complete and fsynced before it loses its .part suffix.
+Invariant: `PieceCheck` accepts a record only if its frame, block and record checksums match, and its key is in range
+           and in order.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ class PieceInfo(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PieceCheck:
-    """Frames of one piece in their order; gives the pairs (stored key, record) of each block."""
+    """Validates a piece's frames in order, and returns each block's (stored key, record) pairs."""
 
     def __init__(self) -> None:
         self.header: PieceHeader | None = None
@@ -134,8 +134,7 @@ class PieceCheck:
 
 
 class PieceWriter:
-    """A piece on its way into a file. `with PieceWriter(...) as piece: piece.add(frame) ...; info = piece.finish()`;
-    without `finish` nothing is left."""
+    """A context manager that writes one piece. Leaving it without calling `finish` deletes the file."""
 
     def __init__(self, path: Path, *, compress: bool) -> None:
         self._path = path
@@ -154,7 +153,7 @@ class PieceWriter:
         self._part.unlink(missing_ok=True)
 
     def add(self, frame: Frame) -> int:
-        """Check and write it; how many records it held. Raises BackupDamaged."""
+        """Validate and write a frame, and return its record count. Raises BackupDamaged."""
         pairs = self.check.accept(frame)
         if frame.kind is Kind.HEADER:
             assert self.check.header is not None
@@ -172,7 +171,7 @@ class PieceWriter:
         self._bytes += len(data)
 
     def finish(self) -> PieceInfo:
-        """The piece has its name, on the disk. Raises BackupDamaged if it is not whole."""
+        """Sync and rename the file. Raises BackupDamaged if the piece is incomplete."""
         info = self.check.info(self._path.name, self._sha256.hexdigest(), self._bytes)
         self._file.flush()
         sync_file(self._file.fileno())
@@ -183,7 +182,7 @@ class PieceWriter:
 
 
 class PieceReader:
-    """Goes once through a file, block by block; then `info` describes it."""
+    """Reads a piece once, block by block. Call `info` afterwards."""
 
     def __init__(self, files: BackupFiles, name: str) -> None:
         self._files = files

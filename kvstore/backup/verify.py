@@ -1,7 +1,7 @@
-"""Is this a whole, sound backup? Everything in it is read; every complaint names a file.
+"""Verifies a backup by reading all of it.
 
-Invariant: no complaints means: the manifest is there and sound, its pieces cover its keyspaces without gap or overlap,
-           and each of them is byte for byte the one that was written, with every record's own checksum right.
+Invariant: if no problem is reported, the manifest is valid, its pieces cover every keyspace exactly once, and all file
+           and record checksums match.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ def _nothing(_records: int, _size: int) -> None:
 def verify(
     files: BackupFiles, *, advance: Callable[[int, int], None] = _nothing, known: Manifest | None = None
 ) -> tuple[Manifest | None, list[str]]:
-    """The manifest, None where it is missing or damaged, and what is wrong, a line each; none = all is well.
+    """Return the manifest (None if missing or corrupt) and a list of problems, empty for a valid backup.
 
-    `advance(records, bytes as stored)` is called as the reading goes on; `known`: the manifest, if it was read already.
+    `advance(records, stored_bytes)` reports progress. Pass `known` if the manifest was already read.
     """
     try:
         found = known or manifest.read(files)
@@ -38,18 +38,18 @@ def verify(
     return found, complaints
 
 
-def _check_piece(files: BackupFiles, told: PieceInfo, advance: Callable[[int, int], None]) -> str:
-    reader = PieceReader(files, told.file)
-    if "/" in told.file:
-        return f"{MANIFEST} names a piece outside of the backup: {told.file}"
+def _check_piece(files: BackupFiles, expected: PieceInfo, advance: Callable[[int, int], None]) -> str:
+    reader = PieceReader(files, expected.file)
+    if "/" in expected.file:
+        return f"{MANIFEST} names a piece outside of the backup: {expected.file}"
     try:
         for pairs in reader.blocks():
             advance(len(pairs), sum([len(key) + len(record) for key, record in pairs]))
         found = reader.info()
     except FileNotFoundError:
-        return f"{told.file} is missing"
+        return f"{expected.file} is missing"
     except BackupDamaged as error:
-        return f"{told.file}: {error}"
+        return f"{expected.file}: {error}"
     except OSError as error:
-        return f"{told.file}: {error.strerror}"
-    return "" if found == told else f"{told.file} does not match its manifest entry"
+        return f"{expected.file}: {error.strerror}"
+    return "" if found == expected else f"{expected.file} does not match its manifest entry"
