@@ -1,10 +1,8 @@
-"""Writers that remember what was acknowledged, refused and left unknown, and check it against what the store has.
+"""A workload that records each write's outcome and checks the store against it.
 
-Three kinds, each a different promise:
-- counters: one writer a key puts 1, 2, 3, ...: what is there is not older than the last acknowledged one;
-- unique keys, written once with a short deadline: acknowledged ones are there, definitely refused ones are not;
-- increments: several tasks count one key up by compare-and-set: its value is at least the acknowledged and at most the
-  acknowledged and unknown increments, so none was lost and none was done twice.
+- Counters: one writer per key puts 1, 2, 3, ... The stored value is at least the last acknowledged one.
+- Unique keys, written once with a short deadline: acknowledged keys exist, and definitely rejected keys do not.
+- Compare-and-set increments: the total is between the acknowledged count and that count plus the unknown outcomes.
 """
 
 from __future__ import annotations
@@ -19,7 +17,7 @@ from kvstore.client import Client
 
 PUT_WRITERS = 4
 UNIQUE_WRITERS = 4
-INCREMENTERS = 3  # of each of the two keys
+INCREMENTERS = 3  # per key
 INCREMENT_KEYS = 2
 UNIQUE_SECONDS = 0.6  # shorter than an election: some writes are refused, some stay unknown
 PATIENT_SECONDS = 20.0  # longer than any outage here: these writes are retried until they are done
@@ -33,26 +31,26 @@ class Increments:
 
 
 @dataclass(slots=True)
-class Told:
-    """What the writers were told."""
+class Outcomes:
+    """The outcomes that the writers observed."""
 
     counters: dict[bytes, int] = field(default_factory=dict)
     acknowledged: dict[bytes, bytes] = field(default_factory=dict)  # unique keys
     refused: set[bytes] = field(default_factory=set)
     unknown: set[bytes] = field(default_factory=set)
     increments: dict[bytes, Increments] = field(default_factory=dict)
-    errors: list[KVError] = field(default_factory=list)  # of the patient writers
+    errors: list[KVError] = field(default_factory=list)  # from operations with the long timeout
 
 
 class Load:
-    """Runs from its making until `stop`, or the end of its context."""
+    """Starts writing when constructed, and runs until `stop` or the end of its context."""
 
     def __init__(self, client: Client, *, pause: float = 0.0) -> None:
-        """`pause`: seconds between two writes of a writer, for a machine that does other things as well."""
+        """`pause` is each writer's delay between writes, in seconds."""
         self._client = client
         self._pause = pause
         self._stopping = False
-        self.told = Told()
+        self.told = Outcomes()
         self.writes: list[tuple[float, float]] = []  # (begun, acknowledged), of the counters, by time.monotonic
         self._counted = asyncio.Event()
         self._tasks = [asyncio.ensure_future(self._count(b"count-%d" % n)) for n in range(PUT_WRITERS)]
@@ -89,35 +87,35 @@ class Load:
             await asyncio.sleep(self._pause)
 
     async def _increment(self, key: bytes) -> None:
-        told = self.told.increments[key]
+        outcomes = self.told.increments[key]
         while not self._stopping:
             try:
                 known = await self._client.get(key, timeout=PATIENT_SECONDS)
             except KVError as error:
                 self.told.errors.append(error)
                 continue
-            told.in_flight += 1
+            outcomes.in_flight += 1
             try:
                 following = b"%d" % (int(known or b"0") + 1)
                 if known is None:
                     await self._client.cas(key, following, absent=True, timeout=PATIENT_SECONDS)
                 else:
                     await self._client.cas(key, following, expected=known, timeout=PATIENT_SECONDS)
-                told.acknowledged += 1
+                outcomes.acknowledged += 1
             except Conflict:
                 pass  # another task was quicker
             except KVError as error:
                 self.told.errors.append(error)
-                told.unknown += not error.definite
+                outcomes.unknown += not error.definite
             finally:
-                told.in_flight -= 1
+                outcomes.in_flight -= 1
             await asyncio.sleep(self._pause)
 
     async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        """The writers end in any case: by themselves where all is well."""
+        """Stop the writers, or cancel them if the block raised."""
         if kind is None:
             await self.stop()
         for task in self._tasks:
@@ -134,7 +132,7 @@ class Load:
         return min(ends) - moment if ends else None
 
     async def accepted(self, moment: float, *, seconds: float) -> float:
-        """Waits for that. Raises TimeoutError."""
+        """Wait until `accepted_after(moment)` has a value, and return it. Raises TimeoutError."""
         async with asyncio.timeout(seconds):
             while (found := self.accepted_after(moment)) is None:
                 self._counted.clear()
@@ -142,17 +140,17 @@ class Load:
         return found
 
     async def check(self) -> None:
-        """Against linearizable reads; the writers may run meanwhile."""
+        """Assert that linearizable reads agree with the recorded outcomes. Writers may keep running."""
         kv = self._client
         for key, least in list(self.told.counters.items()):
             value = await kv.get(key, timeout=PATIENT_SECONDS)
             assert value is not None, key
             assert int(value) >= least, (key, value, least)
-        for key, told in self.told.increments.items():
-            before = told.acknowledged
+        for key, outcomes in self.told.increments.items():
+            before = outcomes.acknowledged
             count = int(await kv.get(key, timeout=PATIENT_SECONDS) or b"0")
-            assert before <= count, (key, count, told)
-            assert count <= told.acknowledged + told.unknown + told.in_flight, (key, count, told)
+            assert before <= count, (key, count, outcomes)
+            assert count <= outcomes.acknowledged + outcomes.unknown + outcomes.in_flight, (key, count, outcomes)
         acknowledged = dict(self.told.acknowledged)
         refused = sorted(self.told.refused)
         found = {item.key: item.value async for item in kv.scan(prefix=b"unique-", timeout=PATIENT_SECONDS)}
@@ -162,11 +160,11 @@ class Load:
         assert not risen, f"{len(risen)} refused writes were applied: {risen[:5]}"
 
     def summary(self) -> str:
-        told = self.told
-        counted = sum(told.counters.values())
-        added = sum(one.acknowledged for one in told.increments.values())
-        unknown = len(told.unknown) + sum(one.unknown for one in told.increments.values())
+        outcomes = self.told
+        counted = sum(outcomes.counters.values())
+        added = sum(one.acknowledged for one in outcomes.increments.values())
+        unknown = len(outcomes.unknown) + sum(one.unknown for one in outcomes.increments.values())
         return (
-            f"acknowledged {counted} puts, {len(told.acknowledged)} unique keys, {added} increments; "
-            f"refused {len(told.refused)}, unknown {unknown}"
+            f"acknowledged {counted} puts, {len(outcomes.acknowledged)} unique keys, {added} increments; "
+            f"refused {len(outcomes.refused)}, unknown {unknown}"
         )

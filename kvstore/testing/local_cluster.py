@@ -39,9 +39,9 @@ class LocalCluster:
     """Nodes n1, n2, ... in this process."""
 
     def __init__(self, nodes: int = 3, *, data: Path | str | None = None, **settings: Any) -> None:
-        """`data`: a folder to keep (one subfolder a node); None = a temporary one, removed at the end.
+        """`data` holds one subdirectory per node and is kept; by default a temporary directory is used.
 
-        `settings` go to every NodeConfig (election_ms, read_mode, ...).
+        `settings` are passed to every NodeConfig (election_ms, read_mode, ...).
         """
         if nodes < 1:
             raise ValueError("a cluster needs at least one node")
@@ -51,10 +51,10 @@ class LocalCluster:
         self._founders = list(self._names)
         self._addresses: dict[str, str] = {}
         self._temporary: Path | None = None
-        self.nodes: dict[str, Node] = {}  # those that run
+        self.nodes: dict[str, Node] = {}  # running nodes
         self._clients: list[Client] = []
 
-    # -- life ------------------------------------------------------------------------------------------------------
+    # -- lifecycle
 
     async def __aenter__(self) -> Self:
         if self._data is None:
@@ -71,7 +71,7 @@ class LocalCluster:
         return self
 
     async def _start_all(self, ports: Mapping[str, FreePort]) -> None:
-        """All at once; where one can't start, the others are stopped before its error is told."""
+        """Start all nodes concurrently. If one fails, cancel the others before raising."""
         starts = [asyncio.ensure_future(self._start(name, port)) for name, port in ports.items()]
         try:
             await asyncio.gather(*starts)
@@ -89,7 +89,7 @@ class LocalCluster:
     async def _end(self) -> None:
         # A client that cannot be closed from this loop must not keep the nodes running.
         await asyncio.gather(*(client.close() for client in self._clients), return_exceptions=True)
-        # All at once: a node that stops alone hands its leaderships over, which is no use when all go.
+        # Skip the graceful stop: transferring leadership is pointless when all nodes exit.
         await asyncio.gather(*(node.kill() for node in self.nodes.values()))
         self.nodes.clear()
         if self._temporary is not None:
@@ -111,7 +111,7 @@ class LocalCluster:
         return self._addresses[name]
 
     def client(self, **options: Any) -> Client:
-        """A client of this cluster; closed with the cluster at the latest."""
+        """Create a client for `async with`. It is closed with the cluster if still open."""
         client = Client(self.endpoints, **options)
         self._clients.append(client)
         return client
@@ -152,24 +152,24 @@ class LocalCluster:
         return await self._start(name, join=() if name in self._founders else tuple(self._running_addresses()))
 
     async def add(self, name: str, *, folder: str = "") -> Node:
-        """Start a new node that joins; its directory is called like it, or `folder`."""
+        """Start a new node and join it to the cluster. `folder` names its directory, and defaults to `name`."""
         return await self._start(name, FreePort.take(), tuple(self._running_addresses()), folder)
 
     def _running_addresses(self) -> list[str]:
         return [node.address for node in self.nodes.values()]
 
     async def stop(self, name: str) -> None:
-        """Gracefully: leaderships are handed over first."""
+        """Stop a node gracefully, transferring its leaderships first."""
         await self.nodes.pop(name).stop()
 
     async def kill(self, name: str) -> None:
-        """As abruptly as is possible inside one process: nothing is handed over, flushed or answered."""
+        """Simulate a crash: no leadership transfer, no flush, and no response to pending requests."""
         await self.nodes.pop(name).kill()
 
     # -- waiting ---------------------------------------------------------------------------------------------------
 
     async def wait_ready(self) -> None:
-        """Until every running node can commit and read (or START_SECONDS_MAX)."""
+        """Wait until every running node can commit and read. Raises TimeoutError after START_SECONDS_MAX."""
         await self.until(self._all_ready)
 
     async def _all_ready(self) -> bool:
@@ -197,7 +197,7 @@ class LocalCluster:
         return found
 
     async def until(self, true: Callable[[], Awaitable[bool]], *, seconds: float = START_SECONDS_MAX) -> None:
-        """Poll until it holds. Raises TimeoutError."""
+        """Poll until the condition is true. Raises TimeoutError."""
         async with asyncio.timeout(seconds):
             while not await true():  # noqa: ASYNC110  (the caller's condition may lie anywhere, over several nodes)
                 await asyncio.sleep(0.02)

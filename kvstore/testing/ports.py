@@ -1,4 +1,4 @@
-"""A port of 127.0.0.1 for a node that is to be started, or started again, and that nobody else takes meanwhile."""
+"""Picks loopback ports that are unlikely to be taken while a node is starting or stopped."""
 
 from __future__ import annotations
 
@@ -8,8 +8,7 @@ import socket
 
 WORKER = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
 PORTS = range(20_000 + 1_500 * (WORKER % 8), 21_500 + 1_500 * (WORKER % 8))
-"""Another part for each process of the suite; all below the range of ports that the kernel gives to outgoing
-connections: one of them might take a stopped node's."""
+"""One range per pytest-xdist worker, below the ephemeral ports that outgoing connections could take."""
 
 _given: set[int] = set()
 
@@ -17,7 +16,7 @@ _given: set[int] = set()
 def free_port() -> int:
     while True:
         port = random.SystemRandom().choice(PORTS)
-        if port in _given:  # perhaps to a node that has not begun to listen
+        if port in _given:  # its node may not be listening yet
             continue
         with socket.socket() as probe, socket.socket(type=socket.SOCK_DGRAM) as datagrams:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

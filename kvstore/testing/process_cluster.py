@@ -1,6 +1,6 @@
-"""A cluster of real `kvstore serve` processes that can be killed, paused, stopped and started again.
+"""A cluster of `kvstore serve` processes that can be killed, paused, stopped and restarted.
 
-Invariant: no process outlives the context: it is killed at its end, and by the kernel should the tests die before that.
+Invariant: leaving the context kills every node. On Linux the kernel also kills them if this process dies.
 """
 
 from __future__ import annotations
@@ -26,21 +26,21 @@ POLL_SECONDS = 0.02
 
 
 class NodeProcess(ServeProcess):
-    """A node at a port of this machine."""
+    """A node process on a loopback port."""
 
     def __init__(self, name: str, folder: Path, *, port: int, flags: Sequence[str], disk: Path | None = None) -> None:
-        """`folder`: where the log goes to, and the data directory, called like the node, if it is not on `disk`."""
+        """The log goes to `folder`. The data directory is `name` under `disk`, or under `folder` by default."""
         super().__init__(name, data=(disk or folder) / name, log=folder / f"{name}.log")
         self.address = f"127.0.0.1:{port}"
         self._flags = list(flags)
-        self.surroundings: dict[str, str] = {}  # more variables, from its next start on
+        self.surroundings: dict[str, str] = {}  # extra environment variables for the next start
 
     async def start(self, *flags: str) -> None:
-        """Begin to run; `flags` come behind those given at first. It is not ready yet."""
+        """Start the process with additional `flags`, without waiting for readiness."""
         await self.launch("--listen", self.address, *self._flags, *flags, surroundings=self.surroundings)
 
     async def ended(self, seconds: float = STOP_SECONDS_MAX) -> int:
-        """Its exit code, negative for a signal. Raises TimeoutError."""
+        """Wait for the exit code, which is negative for a signal. Raises TimeoutError."""
         return await self.exit_code(seconds)
 
     async def kill(self) -> None:
@@ -49,7 +49,7 @@ class NodeProcess(ServeProcess):
             await self.ended()
 
     async def stop(self) -> int:
-        """Gracefully; the exit code."""
+        """Stop gracefully and return the exit code."""
         self.send(signal.SIGTERM)
         return await self.ended()
 
@@ -63,7 +63,7 @@ class NodeProcess(ServeProcess):
 
 
 class ProcessCluster:
-    """Nodes n1, n2, ... in processes of their own."""
+    """Nodes n1, n2, ... in separate processes: `async with ProcessCluster(tmp_path) as cluster`."""
 
     def __init__(
         self,
@@ -73,7 +73,10 @@ class ProcessCluster:
         flags: Sequence[str] = (),
         disks: Mapping[str, Path] = MappingProxyType({}),
     ) -> None:
-        """`disks`: where the data of some nodes lies, if not in `folder`."""
+        """`folder` must exist and receives logs and data. `flags` are passed to every `kvstore serve`.
+
+        `disks` maps node names to other parent directories for their data.
+        """
         ports = [free_port() for _ in range(nodes)]
         while len(set(ports)) < nodes:
             ports = [free_port() for _ in range(nodes)]
@@ -116,31 +119,31 @@ class ProcessCluster:
         return [node.address for node in self.nodes.values()]
 
     def client(self, **options: Any) -> Client:
-        """To be used as a context."""
+        """Create a client for `async with`."""
         return Client(self.endpoints, **options)
 
     def joining(self, name: str, *, folder: Path | None = None) -> NodeProcess:
-        """A node that is to join the ones that run; it ends with the cluster. It is not started yet."""
+        """Add a node that joins the cluster when the caller starts it. It stops with the cluster."""
         others = ",".join(node.address for node in self.nodes.values() if node.running)
         node = NodeProcess(name, folder or self.folder, port=free_port(), flags=["--join", others, *self._flags])
         self.nodes[name] = node
         return node
 
-    # -- life and death
+    # -- lifecycle
 
     async def start(self, *names: str) -> None:
         await asyncio.gather(*(self.nodes[name].start() for name in names))
 
     async def kill(self, *names: str) -> None:
-        """SIGKILL, all at the same moment."""
+        """Send SIGKILL to the named nodes together and wait for them to exit."""
         for name in names:
             self.nodes[name].send(signal.SIGKILL)
         await asyncio.gather(*(self.nodes[name].ended() for name in names))
 
-    # -- asking
+    # -- REST requests
 
     async def get(self, name: str, path: str) -> Any:
-        """The JSON that the node answers, None where it does not answer 200."""
+        """GET JSON from a node. Returns None unless it responds with 200."""
         assert self._http is not None
         try:
             async with self._http.get(f"http://{self.nodes[name].address}{path}") as response:
@@ -149,7 +152,7 @@ class ProcessCluster:
             return None
 
     async def ask(self, through: str, method: str, path: str, body: Any = None) -> Any:
-        """A change by REST, which must succeed; its answer."""
+        """Send a request to the node `through`, assert success and return the JSON response."""
         assert self._http is not None
         url = f"http://{self.nodes[through].address}{path}"
         async with self._http.request(method, url, json=body, timeout=aiohttp.ClientTimeout(total=20)) as response:
@@ -164,7 +167,7 @@ class ProcessCluster:
             assert response.status < 300, await response.text()
 
     async def keep_leaders(self) -> None:
-        """From now on nobody but the test moves leaderships: balance would move some back."""
+        """Disable rebalancing, which would undo a test's leadership transfers."""
 
         async def kept() -> bool:
             assert self._http is not None
@@ -178,14 +181,14 @@ class ProcessCluster:
         await until(kept)
 
     async def transfer(self, through: str, shard: int, name: str) -> None:
-        """Ask for a transfer of the shard's leadership; it may be refused, and is not waited for."""
+        """Request a leadership transfer and ignore the result."""
         assert self._http is not None
         url = f"http://{self.nodes[through].address}/v1/shards/{shard}/transfer"
         async with self._http.post(url, json={"node": name}):
             pass
 
     async def wait_ready(self, *names: str, seconds: float = START_SECONDS_MAX) -> None:
-        """Until these (none named: all that run) can commit and read."""
+        """Wait until the named nodes (default: all running nodes) can commit and read."""
         wanted = names or tuple(name for name, node in self.nodes.items() if node.running)
 
         async def all_ready() -> bool:
@@ -196,7 +199,7 @@ class ProcessCluster:
         await until(all_ready, seconds=seconds)
 
     async def leader(self, shard: int = 2) -> str:
-        """The name of the node that leads the shard, as most recently elected."""
+        """Wait for the shard to have a leader, and return the name of the one with the highest term."""
         found = ""
 
         async def led() -> bool:
@@ -212,8 +215,10 @@ class ProcessCluster:
         return found
 
     async def wait_replicated(self, *names: str) -> None:
-        """Until both shards have a voter on each of these nodes and nowhere else. A node that began anew may have
-        a predecessor of its name, so it is asked which of the two it is."""
+        """Wait until shards 1 and 2 have voters on exactly these nodes.
+
+        Replica ids are compared too, because a new node may have its predecessor's name.
+        """
 
         async def everywhere() -> bool:
             for shard in (1, 2):
@@ -230,14 +235,14 @@ class ProcessCluster:
         await until(everywhere)
 
     async def replica(self, name: str, shard: int = 2) -> dict[str, Any] | None:
-        """What the node's status tells of its replica."""
+        """The shard's entry in the node's /v1/status, or None."""
         status = await self.get(name, "/v1/status")
         rows = [row for row in status["shards"] if row["id"] == shard] if status else []
         return rows[0] if rows else None
 
 
 async def until(true: Callable[[], Any], *, seconds: float = START_SECONDS_MAX) -> float:
-    """Poll a coroutine function until it says yes; the seconds that took. Raises TimeoutError."""
+    """Poll a coroutine function until it returns true, and return the elapsed seconds. Raises TimeoutError."""
     began = time.monotonic()
     async with asyncio.timeout(seconds):
         while not await true():  # noqa: ASYNC110 (what is waited for happens in other processes)

@@ -1,6 +1,6 @@
-"""One `kvstore serve` as a process of its own, that can be signalled and started again.
+"""A `kvstore serve` subprocess that can be signalled and restarted.
 
-Invariant: it never outlives this process: the kernel kills it, should this one die without having done so.
+Invariant: on Linux, the kernel kills it if this process dies.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from kvstore.base.child_process import environment, tie_to_parent
 
 
 class ServeProcess:
-    """Its output, over all its lives, is in `log`."""
+    """A node process. The output of every run is appended to `log`."""
 
     program: tuple[str, ...] = ("-m", "kvstore.cli")
-    """What the interpreter runs; a benchmark has it run within a watch."""
+    """Interpreter arguments; benchmarks override them to add instrumentation."""
 
     def __init__(self, name: str, *, data: Path, log: Path) -> None:
         self.name = name
@@ -44,8 +44,10 @@ class ServeProcess:
         surroundings: Mapping[str, str] = MappingProxyType({}),
         before_exec: Callable[[], None] = lambda: None,
     ) -> None:
-        """Begin to run, with more variables than this process has, after `before_exec` in the child (which has only one
-        thread, and may find any lock taken). It is not ready yet."""
+        """Start the process without waiting for readiness. `surroundings` adds environment variables.
+
+        `before_exec` runs in the forked child and must not take locks.
+        """
         assert not self.running, f"{self.name} is already running"
         tie = tie_to_parent()
 
@@ -71,7 +73,7 @@ class ServeProcess:
                 os.kill(self.pid, number)
 
     async def exit_code(self, seconds_max: float) -> int:
-        """Once it has ended; negative for a signal. Raises TimeoutError."""
+        """Wait for the exit code, which is negative for a signal. Raises TimeoutError."""
         assert self._process is not None
         async with asyncio.timeout(seconds_max):
             return await self._process.wait()
