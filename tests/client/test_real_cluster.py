@@ -16,7 +16,7 @@ GUIDE = Path(__file__).parents[2] / "docs" / "client.md"
 
 async def test_the_programs_of_the_guide_run() -> None:
     programs = re.findall(r"```python\n(.*?)```", GUIDE.read_text(), re.DOTALL)
-    assert len(programs) == 3
+    assert len(programs) == 4
     async with LocalCluster(nodes=1) as cluster:
         for text in programs:
             program = await asyncio.create_subprocess_exec(
