@@ -256,7 +256,7 @@ def test_constructor_arguments() -> None:
             Client(endpoints)
     wrong = ({"timeout": 0}, {"timeout": math.nan}, {"read_mode": "dirty"}, {"waiting_max": 0}, {"max_staleness": -1})
     for arguments in wrong:
-        with pytest.raises(ValueError, match="must be|is needed"):
+        with pytest.raises(ValueError, match="must be"):
             Client("a:1", **arguments)
 
 
