@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from kvstore.cli.dev_processes import tie_to_parent
+from kvstore.base.child_process import tie_to_parent
 from kvstore.cli.histogram import Histogram
 
 GRACE_SECONDS = 20.0  # beyond what it was asked to run

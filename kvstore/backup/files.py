@@ -1,8 +1,8 @@
-"""The files of a backup, by name: those of a folder, or the members of one tar, read where they lie.
+"""Reads a backup's files from a directory, or from a tar without unpacking it.
 
-Invariant: of a tar only plain members with the names of a backup's files are taken, each once, and nothing is unpacked.
-Invariant: each header is one block: tar's extensions (links, long names, holes) are refused, so that whatever a tar
-           says of itself, little is held in memory.
+Invariant: a tar may contain only regular files with backup file names, each once.
+Invariant: tar extensions (links, long names, sparse files) are rejected, so each header is one block and a malformed
+           archive cannot force large allocations.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ READ_BYTES = 1 * MIB
 
 
 class BackupFiles:
-    """`path`: the folder or the tar; it is looked at by the first `read`."""
+    """`path` is a directory or a tar file. It is not accessed until the first `read`."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
 
     def read(self, name: str) -> Iterator[bytes]:
-        """The file in portions. Raises BackupDamaged (the tar is none), OSError (FileNotFoundError: no such file)."""
+        """Yield the file in chunks. Raises BackupDamaged for an invalid tar, or OSError."""
         if not self.path.is_file():
             with (self.path / name).open("rb", buffering=0) as file:
                 while data := file.read(READ_BYTES):
@@ -54,12 +54,12 @@ class BackupFiles:
             end = os.fstat(file.fileno()).st_size
             while (member := self._header(file)) is not None:
                 if member.type not in (tarfile.REGTYPE, tarfile.AREGTYPE) or not _is_name(member.name):
-                    raise BackupDamaged(f"{self.path} holds {member.name!r}, which is no part of a backup")
+                    raise BackupDamaged(f"{self.path} holds {member.name!r}, which is not part of a backup")
                 if member.name in found:
                     raise BackupDamaged(f"{self.path} holds {member.name} twice")
                 begin = file.tell()
                 if not 0 <= member.size <= end - begin:
-                    raise BackupDamaged(f"{self.path} is cut off in {member.name}")
+                    raise BackupDamaged(f"{self.path} is truncated in {member.name}")
                 found[member.name] = begin, member.size
                 file.seek(begin + -(-member.size // tarfile.BLOCKSIZE) * tarfile.BLOCKSIZE)
         return found
@@ -70,12 +70,12 @@ class BackupFiles:
         block = file.read(tarfile.BLOCKSIZE)
         if not any(block):
             if len(block) + len(file.read(tarfile.BLOCKSIZE)) < 2 * tarfile.BLOCKSIZE:
-                raise BackupDamaged(f"{self.path} is cut off: its end is missing")
+                raise BackupDamaged(f"{self.path} is truncated: its end is missing")
             return None
         try:
             return tarfile.TarInfo.frombuf(block, "utf-8", "surrogateescape")
         except tarfile.HeaderError as error:
-            raise BackupDamaged(f"{self.path} is no tar, or damaged at byte {at:,}: {error}") from None
+            raise BackupDamaged(f"{self.path} is not a tar file, or is corrupt at byte {at:,}: {error}") from None
 
 
 def _is_name(name: str) -> bool:

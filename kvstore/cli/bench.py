@@ -1,9 +1,7 @@
-"""`kvctl bench`: how fast is this cluster, for this mix of operations, with so many callers.
+"""`kvctl bench`: preload keys, warm up, measure, then delete the keys.
 
-The run: load the keys that the workload reads, warm up, measure, remove the keys. Only the measured part is reported.
-
-Invariant: the JSON on stdout has the fields that other tools rely on: ops_per_second, errors, latency_ms.
-Invariant: it touches only keys that begin with `kvctl-bench/`, and removes them at the end unless --keep is given.
+Invariant: the JSON output keeps the public fields ops_per_second, errors and latency_ms.
+Invariant: only keys under `kvctl-bench/` are modified, and they are deleted at the end unless --keep is given.
 """
 
 from __future__ import annotations
@@ -36,14 +34,14 @@ if TYPE_CHECKING:
 TICK_SECONDS = 0.5  # of the live view
 LOAD_CHUNK = 1_000
 LOAD_FRAMES_MAX = 8
-REMOVERS = 8  # a delete-range takes 1,000 keys a command, and waits for each command
+REMOVERS = 8  # each delete-range removes 1,000 keys per round trip, so run several
 TABLE_FIGURES = ("p50", "p90", "p99", "p99_9", "max")
 PERCENTILES = (("p50", 50.0), ("p90", 90.0), ("p99", 99.0), ("p99_9", 99.9))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Setup:
-    """What was asked for; part of the report. Times are seconds."""
+    """The benchmark's parameters, included in the report. Times are in seconds."""
 
     workload: str
     distribution: str
@@ -62,13 +60,19 @@ class Setup:
     "  kvctl bench --workload put --clients 256 --duration 10\n"
     "  kvctl bench --workload ycsb-a --keys 1000000 --value-size 1024 -o json",
 )
-@click.option("--workload", type=click.Choice(list(WORKLOADS)), default="mixed", show_default=True, help="See below.")
+@click.option(
+    "--workload",
+    type=click.Choice(list(WORKLOADS)),
+    default="mixed",
+    show_default=True,
+    help="Operation mix; see below.",
+)
 @click.option(
     "--clients",
     type=click.IntRange(1, 100_000),
     default=64,
     show_default=True,
-    help="Callers at the same time, each with one operation under way.",
+    help="Number of concurrent callers, each with one operation in flight.",
 )
 @click.option(
     "--duration",
@@ -84,7 +88,7 @@ class Setup:
     default=1.0,
     show_default=True,
     metavar="SECONDS",
-    help="How long to run before that.",
+    help="How long to run before measuring.",
 )
 @click.option(
     "--value-size",
@@ -92,7 +96,7 @@ class Setup:
     default=100,
     show_default=True,
     metavar="BYTES",
-    help="Of each value.",
+    help="Size of each value.",
 )
 @click.option(
     "--keys",
@@ -100,21 +104,21 @@ class Setup:
     default=100_000,
     show_default=True,
     metavar="N",
-    help="How many different keys.",
+    help="Number of distinct keys.",
 )
 @click.option(
     "--distribution",
     type=click.Choice(["uniform", "zipfian", "latest"]),
-    help="How keys are chosen. [the workload's own]",
+    help="Key distribution. [depends on the workload]",
 )
-@click.option("--seed", type=int, default=1, show_default=True, help="Of the random choices.")
-@click.option("--load/--no-load", default=True, help="Write the keys first, where the workload reads. [--load]")
-@click.option("--keep", is_flag=True, help="Leave the keys there at the end.")
+@click.option("--seed", type=int, default=1, show_default=True, help="Random seed.")
+@click.option("--load/--no-load", default=True, help="Preload the keys if the workload reads them. [--load]")
+@click.option("--keep", is_flag=True, help="Do not delete the benchmark keys afterwards.")
 @kvctl_command
 async def bench(
     target: Target, workload: str, distribution: str | None, load: bool, keep: bool, **numbers: Any
 ) -> None:
-    """Measure the cluster's speed."""
+    """Measure throughput and latency."""
     chosen = WORKLOADS[workload]
     setup = Setup(workload=workload, distribution=distribution or chosen.distribution, **numbers)
     rng = random.Random(setup.seed)
@@ -154,7 +158,7 @@ async def _load_keys(client: Client, setup: Setup, rng: random.Random) -> None:
 
 @contextlib.asynccontextmanager
 async def _kv_errors() -> AsyncIterator[None]:
-    """The first of a group's errors, as itself."""
+    """Unwrap an exception group and raise its first KVError."""
     try:
         yield
     except* KVError as group:
@@ -168,25 +172,25 @@ async def _kv_errors() -> AsyncIterator[None]:
 
 
 async def _remove_keys(client: Client, setup: Setup) -> None:
-    """The loaded range in several parts at once, then what was inserted behind it."""
+    """Delete the preloaded range in parallel, then any keys inserted after it."""
     if sys.stderr.isatty():
         note("removing the keys ...")
     bounds = [key_of(setup.keys * part // REMOVERS) for part in range(REMOVERS + 1)]
-    by_hand = f"kvctl delete-range --prefix {KEY_PREFIX.decode()} removes them"
+    by_hand = f"remove them with kvctl delete-range --prefix {KEY_PREFIX.decode()}"
     try:
         async with _kv_errors(), asyncio.TaskGroup() as group:
             for start, end in itertools.pairwise(bounds):
                 group.create_task(client.delete_range(start, end))
         await client.delete_range(prefix=KEY_PREFIX)
     except KVError as error:
-        note(f"kvctl: keys of the benchmark are left: {error.message}; {by_hand}")
+        note(f"kvctl: benchmark keys were not deleted: {error.message}; {by_hand}")
     except asyncio.CancelledError:
-        note(f"kvctl: keys of the benchmark are left; {by_hand}")
+        note(f"kvctl: benchmark keys were not deleted; {by_hand}")
         raise
 
 
 async def _measure(client: Client, plan: Plan, setup: Setup, rng: random.Random) -> Tally:
-    """What happened between warm-up and end."""
+    """Run the load and return the counts, excluding the warm-up."""
     load = Load(client, plan, clients=setup.clients, value_size=setup.value_size, rng=rng)
     running = asyncio.create_task(load.run())
     live = Live(setup) if sys.stderr.isatty() else None
@@ -246,7 +250,7 @@ def latency_json(histogram: Histogram) -> dict[str, float]:
 
 
 def report(setup: Setup, tally: Tally) -> dict[str, Any]:
-    """The one JSON object."""
+    """Build the JSON report."""
     kinds = {KIND_NAMES[kind]: histogram for kind, histogram in tally.latencies.items() if histogram.count}
     return {
         **asdict(setup),

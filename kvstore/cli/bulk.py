@@ -1,11 +1,10 @@
-"""kvctl import and export: files in and out of a keyspace. See import_formats.py and output_file.py for the files.
+"""`kvctl import` and `kvctl export`. File handling is in import_formats.py and output_file.py.
 
-Import puts line by line, in frames of many keys, several frames under way. Lines of one key take effect in no
-particular order, so a file should name a key once, as an export does.
+Import keeps several frames in flight, so records with the same key are applied in no particular order.
 
-Invariant: what is in memory is bounded: FRAMES_MAX frames of CHUNK_LINES lines or CHUNK_BYTES bytes.
-Invariant: when an import stops early, every line before the line that it names is in the store; going on with
-           `--from-line` there loses nothing and, puts being what they are, does no harm where it repeats.
+Invariant: memory is bounded by FRAMES_MAX frames of CHUNK_LINES lines or CHUNK_BYTES bytes.
+Invariant: when an import stops, all lines before the reported one are stored. Resuming there with `--from-line` loses
+           nothing, and repeated puts are harmless.
 """
 
 from __future__ import annotations
@@ -43,8 +42,8 @@ if TYPE_CHECKING:
 
 CHUNK_LINES = 1_000  # a frame that a node takes in a few milliseconds
 CHUNK_BYTES = 512 * KIB  # of keys and values: large values make small frames
-PATIENCE_SECONDS = 60.0  # while the store refuses more: a slow disk can take some seconds for what it has taken in
-FRAMES_MAX = 8  # under way: covers the time of a commit several times, holds at most a few MiB
+PATIENCE_SECONDS = 60.0  # how long to retry while the store is overloaded, for example by a slow disk
+FRAMES_MAX = 8  # in flight: enough to hide commit latency, and only a few MiB
 
 T = TypeVar("T")
 
@@ -81,7 +80,7 @@ class Reader:
                 if line < self.from_line:
                     continue
                 if not isinstance(content, BadLine) and not 0 < len(content[0]) <= KEY_BYTES_MAX:
-                    content = BadLine(f"the key has {len(content[0])} bytes; a key has 1 to {KEY_BYTES_MAX}")
+                    content = BadLine(f"the key has {len(content[0])} bytes; it must have 1 to {KEY_BYTES_MAX}")
                 if isinstance(content, BadLine):
                     self.reject(line, f"record {ordinal}: {content}" if ordinal else str(content))
                     continue
@@ -157,7 +156,7 @@ async def _put_fitting(client: Client, pairs: Sequence[tuple[bytes, bytes]]) -> 
 
 
 class Import:
-    """One run: keeps FRAMES_MAX frames under way and knows up to where everything is in the store."""
+    """Keeps FRAMES_MAX frames in flight and tracks the line to resume from."""
 
     def __init__(self, client: Client, progress: Progress, *, from_line: int) -> None:
         self._client = client
@@ -172,7 +171,7 @@ class Import:
         return next((chunk.first for chunk in self._unfinished.values()), self._last + 1)
 
     async def run(self, reader: Reader) -> None:
-        """Raises CommandFailed that names the line to go on from."""
+        """Raises CommandFailed with the line to resume from."""
         try:
             chunks = reader.chunks()
             while (chunk := await _in_daemon_thread(lambda: next(chunks, None))) is not None:
@@ -204,7 +203,7 @@ class Import:
         return done
 
     def _collect(self, done: set[asyncio.Task[None]]) -> None:
-        """Raises what the first failed one raised, after the others have been removed."""
+        """Remove the successful tasks, then raise the first failure."""
         failed = [task for task in self._unfinished if task in done and task.exception() is not None]
         for task in done.difference(failed):
             del self._unfinished[task]
@@ -212,16 +211,16 @@ class Import:
             failed[0].result()
 
     async def _stopped(self, failed: CommandFailed) -> CommandFailed:
-        """Let the frames that are under way end, if they soon do, then say where things stand."""
+        """Wait briefly for frames in flight, then add the resume position to the error."""
         if self._unfinished:
             done, waiting = await asyncio.wait(self._unfinished, timeout=OPERATION_SECONDS)
             for task in waiting:
                 task.cancel()
             with contextlib.suppress(KVError, CommandFailed):
                 self._collect(done)
-        standing = f"{self.keys:,} keys are in, with all lines before {self.next_line}"
+        standing = f"imported {counted(self.keys, 'key')} and stopped at line {self.next_line}"
         failed.message = f"{failed.message.rstrip('.')}; {standing}"
-        go_on = f"go on with --from-line {self.next_line}"
+        go_on = f"resume with --from-line {self.next_line}"
         failed.hint = f"{failed.hint.rstrip('.')}; {go_on}" if failed.hint else go_on
         failed.fields |= {"imported": self.keys, "next_line": self.next_line}
         return failed
@@ -263,22 +262,22 @@ def _delimiter(_context: click.Context, _parameter: click.Parameter, text: str |
 
 @click.command(
     "import",
-    epilog='A record is {"key": "a", "value": "1"}, with key_base64 / value_base64 for what is not UTF-8. '
+    epilog='A record is {"key": "a", "value": "1"}, with key_base64 / value_base64 for binary data. '
     "CSV columns have the same names.\n\n"
     "\b\nExamples:\n  kvctl import users.ndjson.gz\n  kvctl import users.csv --encoding cp1252\n"
     "  etcdctl get '' --prefix -w json | kvctl import -\n  consul kv export | kvctl import -\n"
-    "  kvctl import users.ndjson --from-line 120001     go on after an import that stopped",
+    "  kvctl import users.ndjson --from-line 120001     resume an interrupted import",
 )
 @click.argument("file", metavar="FILE")
-@click.option("--from-line", type=click.IntRange(min=1), default=1, metavar="N", help="Begin with line N. [1]")
-@click.option("--skip-bad", is_flag=True, help="Tell bad lines and go on; exit code 1 if there was one.")
+@click.option("--from-line", type=click.IntRange(min=1), default=1, metavar="N", help="Start at line N. [1]")
+@click.option("--skip-bad", is_flag=True, help="Report and skip bad records; exit with 1 if there were any.")
 @click.option("--format", type=click.Choice(FORMATS), default="auto", help="The format of the records. [auto]")
 @click.option("--encoding", metavar="NAME", callback=_encoding, help="The text encoding. [UTF-8, UTF-16 or UTF-32]")
 @click.option("--delimiter", metavar="CHAR", callback=_delimiter, help="The CSV separator. [detected]")
 @click.option("--no-header", is_flag=True, help="FILE is CSV with two columns, key and value, and no header row.")
 @kvctl_command
 async def import_command(target: Target, file: str, from_line: int, skip_bad: bool, **flags: Any) -> None:
-    """Put every record of a file into the store.
+    """Import keys and values from a file.
 
     FILE is JSON Lines, JSON, CSV, or a dump from etcd or Consul, and may be compressed; - is standard input.
     """
@@ -306,8 +305,8 @@ async def import_command(target: Target, file: str, from_line: int, skip_bad: bo
 
 @click.command(
     "export",
-    epilog="The lines are in key order and as kvctl import reads them. Pages are read one after the other: "
-    "the whole is not one snapshot.\n\n"
+    epilog="Records are written in key order, in the format that kvctl import reads. "
+    "The export is read page by page and is not a snapshot.\n\n"
     "\b\nExamples:\n  kvctl export all.ndjson\n  kvctl export --prefix user/ users.ndjson.gz",
 )
 @click.argument("file", metavar="FILE")
@@ -316,9 +315,9 @@ async def import_command(target: Target, file: str, from_line: int, skip_bad: bo
 async def export_command(
     target: Target, file: str, prefix: bytes | None, start: bytes | None, end: bytes | None
 ) -> None:
-    """Write the store, or a range, to a file.
+    """Export a keyspace or a range to a file.
 
-    FILE becomes JSON Lines, compressed if its name ends in .gz, .bz2 or .xz; - is standard output.
+    FILE is written as JSON Lines, compressed if its name ends in .gz, .bz2 or .xz; - is standard output.
     """
     begun = time.monotonic()
     check_range(prefix=prefix, start=start, end=end)

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import ctypes
 import fcntl
 import os
 import shutil
@@ -18,11 +17,12 @@ import socket
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from kvstore.base.child_process import environment, tie_to_parent
 from kvstore.base.errors import StartRefused
 from kvstore.cli.serve import EXIT_WITH_STDIN
 
@@ -30,7 +30,6 @@ HOST = "127.0.0.1"
 STOP_SECONDS = 10.0  # a graceful stop hands leadership over and flushes; after that the node is killed
 TEMPORARY_PREFIX = "kvstore-dev-"
 STALE_SECONDS = 60.0  # younger folders may belong to a parent that has not locked its folder yet
-_PR_SET_PDEATHSIG = 1
 
 
 @dataclass(slots=True)
@@ -62,12 +61,12 @@ class NodeProcess:
         return self.process is not None and self.exit_code is None
 
     def signal(self, number: signal.Signals) -> None:
-        """To the whole group; one that has ended is left alone."""
+        """Signal the node's process group, if it is still running."""
         if self.running:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(self.pid, number)
 
-    def last_words(self) -> str:
+    def last_log_line(self) -> str:
         """The last line of the log."""
         try:
             with self.log.open("rb") as file:
@@ -88,7 +87,7 @@ def describe_exit(exit_code: int) -> str:
 
 
 def plan_nodes(*, nodes: int, port: int, data: Path, log_level: str) -> list[NodeProcess]:
-    """n1.. on port.., with the commands that start them."""
+    """Assign names, consecutive ports and command lines to the nodes."""
     names = [f"n{number}" for number in range(1, nodes + 1)]
     founders = ",".join(f"{name}={HOST}:{port + place}" for place, name in enumerate(names))
     planned = []
@@ -110,14 +109,14 @@ def plan_nodes(*, nodes: int, port: int, data: Path, log_level: str) -> list[Nod
             "--log-level",
             log_level,
             "--reserve-bytes",
-            "0",  # three times 256 MiB of a laptop's disk for nothing
+            "0",  # a development cluster does not need 256 MiB of reserve per node
         )
         planned.append(NodeProcess(name, port + place, data / name, data / f"{name}.log", command))
     return planned
 
 
 def refuse_busy_ports(nodes: list[NodeProcess]) -> None:
-    """Said before anything is started. Raises StartRefused."""
+    """Raise StartRefused if any of the ports is in use."""
     for node in nodes:
         with socket.socket() as probe, socket.socket(type=socket.SOCK_DGRAM) as datagrams:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -129,27 +128,6 @@ def refuse_busy_ports(nodes: list[NodeProcess]) -> None:
                     f"port {node.port} is not free ({error.strerror}): is a cluster running already? "
                     "Choose other ports with --port"
                 ) from None
-
-
-def tie_to_parent() -> Callable[[], None]:
-    """What the child does between fork and exec: ask to be killed when the parent's main thread ends."""
-    # Looked up before the fork: nothing may be loaded in the child. Only Linux has it.
-    prctl = getattr(ctypes.CDLL(None, use_errno=True), "prctl", None)
-    parent = os.getpid()
-
-    def in_child() -> None:
-        if prctl is not None:
-            prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
-        if os.getppid() != parent:  # it died before the request took effect
-            os._exit(1)
-
-    return in_child
-
-
-def environment(base: Mapping[str, str]) -> dict[str, str]:
-    """The nodes' surroundings: the parent's, without settings that would overrule the command line's defaults."""
-    kept = {name: value for name, value in base.items() if not name.startswith("KVSTORE_") and name != "PYTHONOPTIMIZE"}
-    return kept | {"PYTHONUNBUFFERED": "1"}
 
 
 class Nodes:
@@ -180,7 +158,7 @@ class Nodes:
         self._on_exit(node)
 
     async def stop(self, hard: asyncio.Event) -> None:
-        """SIGTERM to all at once, SIGKILL to who is left when time is up or `hard` is set. Ends when all have ended."""
+        """Send SIGTERM to all nodes, then SIGKILL after STOP_SECONDS or when `hard` is set. Waits for them to exit."""
         for node in self.all:
             node.signal(signal.SIGTERM)
         if self._watchers:
@@ -195,7 +173,7 @@ class Nodes:
 
 @contextlib.contextmanager
 def temporary_data() -> Iterator[Path]:
-    """A folder that is gone afterwards. Locked while in use, so that a later run can tell a stale one."""
+    """A temporary directory, locked while in use so that later runs can detect abandoned ones."""
     _remove_stale(Path(tempfile.gettempdir()))
     folder = Path(tempfile.mkdtemp(prefix=TEMPORARY_PREFIX))
     lock = os.open(folder / ".in-use", os.O_CREAT | os.O_RDWR | os.O_CLOEXEC, 0o600)

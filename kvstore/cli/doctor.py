@@ -1,8 +1,7 @@
-"""`kvctl doctor`: what is wrong with the cluster, why it matters, and what to type next.
+"""`kvctl doctor`: reports problems, their impact and next steps. It changes nothing.
 
-`diagnose` is pure: from what was gathered to findings. Everything is read; nothing is changed.
-`kvctl top` gives it what it sees each second, and no more.
-Exit codes: 0 nothing is wrong (remarks may be there), 1 something is, or no node answers.
+`diagnose` is a pure function of the gathered evidence; `kvctl top` also calls it on every status update. The exit code
+is 0 if there are only remarks, and 1 if there is a problem or no node answers.
 """
 
 from __future__ import annotations
@@ -26,8 +25,8 @@ from kvstore.cli.rest import NotReached, Rest
 from kvstore.cli.shard_routes import field_bytes
 from kvstore.cli.target import Target, kvctl_command
 
-CLOCK_MS_BAD = 5_000  # a client's stamp that is so far ahead is refused
-LAG_ENTRIES = 1_000  # a follower of a busy shard is some batches behind, not so many entries
+CLOCK_MS_BAD = 5_000  # writes with a timestamp this far ahead are rejected
+LAG_ENTRIES = 1_000  # well above the normal lag of a busy follower
 NAMED_MAX = 6
 GATHER_SECONDS = 5.0
 BAD, WARNING, REMARK = "bad", "warning", "remark"
@@ -45,7 +44,7 @@ class Finding:
 
 @dataclass(slots=True)
 class Evidence:
-    """Whatever could be had."""
+    """The data gathered from the cluster; may be incomplete."""
 
     observed: Observed
     statuses: dict[str, Mapping[str, Any]] = field(default_factory=dict)  # GET /v1/status of each node that answers
@@ -57,10 +56,10 @@ class Evidence:
 @click.command(epilog="\b\nExamples:\n  kvctl doctor\n  kvctl doctor -o json | jq '.[] | select(.level == \"bad\")'")
 @kvctl_command
 async def doctor(target: Target) -> None:
-    """Find what is wrong, and say what to type next.
+    """Diagnose problems and suggest next steps.
 
-    Looks at every node: quorums, leaders, replicas that are missing, behind, broken or inconsistent, disks, clocks,
-    versions. Exits with 0 where nothing is wrong, else with 1.
+    Checks quorums, leaders, disks, clocks and versions on every node, and looks for missing, lagging, failed or
+    inconsistent replicas. Exits with 0 if there are no problems, otherwise with 1.
     """
     evidence = await _gather(target)
     findings = diagnose(evidence)
@@ -99,7 +98,7 @@ async def _ask_node(rest: Rest, node: NodeSeen, evidence: Evidence) -> None:
             if shard["leader"] == node.name:
                 evidence.led[shard["id"]] = shard
     except (CommandFailed, NotReached):
-        return  # the page's own view of it is in `observed`
+        return  # `observed` still has this node's summary
 
 
 async def _answers(rest: Rest, endpoint: str) -> bool:
@@ -110,11 +109,11 @@ async def _answers(rest: Rest, endpoint: str) -> bool:
     return True
 
 
-# -- what is wrong -----------------------------------------------------------------------------------------------------
+# -- checks
 
 
 def diagnose(evidence: Evidence) -> list[Finding]:
-    """The worst first."""
+    """Run all checks and return the findings, most severe first."""
     checks = (
         _quorums,
         _leaders,
@@ -135,7 +134,7 @@ def diagnose(evidence: Evidence) -> list[Finding]:
 
 
 def _quorums(evidence: Evidence) -> Iterator[Finding]:
-    """By which nodes are down: those shards have one cause."""
+    """Shards without a quorum, grouped by the down nodes that cause it."""
     observed = evidence.observed
     for down, shards in _grouped(observed, _without_quorum(observed)):
         enough = next(iter(shards))
@@ -147,7 +146,8 @@ def _quorums(evidence: Evidence) -> Iterator[Finding]:
             why=f"{len(down)} of {len(enough.voters)} replicas are down, on {', '.join(down)}; a majority must be up",
             next=[
                 f"start {'one' if needed == 1 else needed} of {', '.join(down)} again (systemctl start kvstore)",
-                "only if those disks are lost for good: kvctl restore --help; without a backup kvctl recover --help",
+                "only if those disks are permanently lost: kvctl restore --help; without a backup, kvctl recover "
+                "--help",
             ],
         )
 
@@ -169,11 +169,11 @@ def _leaders(evidence: Evidence) -> Iterator[Finding]:
             check="no_leader",
             level=BAD,
             what=f"{_named(shards)} {'has' if len(shards) == 1 else 'have'} no leader, though a majority is up",
-            why="an election takes one or two seconds; if this lasts, the replicas do not hear each other",
+            why="an election takes 1 to 2 seconds; if this persists, the replicas cannot reach each other",
             next=[
                 f"kvctl status  # roles of shard {shards[0].id} on its nodes",
-                "kvctl members  # whom they hear",
-                "if it lasts: KvstoreNoLeader in docs/operations.md",
+                "kvctl members  # check connectivity",
+                "if it persists: KvstoreNoLeader in docs/operations.md",
             ],
         )
 
@@ -184,14 +184,14 @@ def _nodes(evidence: Evidence) -> Iterator[Finding]:
             continue
         age = node.row["state_age_ms"]
         since = f" for {duration_text(age / 1_000)}" if age is not None and node.row["state"] != "alive" else ""
-        how = "gives no answer" if node.text == "no answer" else f"is {node.text}"
+        how = "is not responding" if node.text == "no answer" else f"is {node.text}"
         seconds = evidence.settings.get("dead_after_seconds")
-        replaced = f"; after {duration_text(seconds)} its replicas are made elsewhere" if seconds else ""
+        replaced = f"; after {duration_text(seconds)} its replicas are rebuilt elsewhere" if seconds else ""
         yield Finding(
             check="node_down",
             level=WARNING if node.is_up else BAD,
             what=f"node {node.name} ({node.row['address']}) {how}{since}",
-            why=f"it has {node.replicas:,} replicas; the loss of another node may stop shards{replaced}",
+            why=f"it holds {node.replicas:,} replicas; another node failure may make shards unavailable{replaced}",
             next=[
                 f"on its machine: systemctl status kvstore; journalctl -u kvstore -n 50  # {node.name}",
                 f"if it never comes back: kvctl node remove {node.name}",
@@ -210,10 +210,10 @@ def _disks(evidence: Evidence) -> Iterator[Finding]:
             check="disk",
             level=BAD if row["disk_full"] else WARNING,
             what=f"the disk of {node.name} is {'full: it refuses writes' if row['disk_full'] else f'{used:.0%} full'}",
-            why=f"{free} are free of {bytes_text(row['capacity_bytes'])}; below 5 % (or 1 GiB) it refuses writes",
+            why=f"{free} of {bytes_text(row['capacity_bytes'])} free; the node rejects writes below 5% (or 1 GiB)",
             next=[
                 f"delete keys, then: kvctl defrag {node.name}",
-                "make room on that disk, or add a node: kvstore serve --join ...",
+                "free space on that disk, or add a node: kvstore serve --join ...",
                 f"kvctl node drain {node.name} --wait",
             ],
         )
@@ -249,10 +249,10 @@ def _replicas(evidence: Evidence) -> Iterator[Finding]:
                     check="replica_failed",
                     level=BAD,
                     what=f"the replica of shard {replica['id']} on {name} has stopped: {replica['problem']}",
-                    why="its other replicas go on; one that fails while applying would fail at each start",
+                    why="the other replicas keep serving; a failure to apply an entry recurs on every restart",
                     next=[
-                        f"kvctl replicas remove {replica['id']} {name}  # another one is made",
-                        "report the log line",
+                        f"kvctl replicas remove {replica['id']} {name}  # a replacement is created",
+                        "report the error in the node's log as a bug",
                     ],
                 )
             elif replica.get("damaged"):
@@ -260,23 +260,23 @@ def _replicas(evidence: Evidence) -> Iterator[Finding]:
                     check="replica_damaged",
                     level=WARNING,
                     what=f"the replica of shard {replica['id']} on {name} lost a part of its log",
-                    why="it does not vote until the leader has healed it, which it does by itself; look at the disk",
+                    why="it cannot vote until it has caught up from the leader, which is automatic; check the disk",
                     next=[f"on {name}: dmesg | grep -i error; smartctl -a /dev/...", "kvctl doctor"],
                 )
 
 
 def _replicas_of(evidence: Evidence, name: str) -> Iterable[Mapping[str, Any]]:
-    """As the node itself tells them; where it was not asked, those in trouble."""
+    """The node's own replica list; without its status, only the failed and corrupt replicas."""
     if name in evidence.statuses:
-        told: Sequence[Mapping[str, Any]] = evidence.statuses[name].get("shards", ())
-        return told
+        reported: Sequence[Mapping[str, Any]] = evidence.statuses[name].get("shards", ())
+        return reported
     row = evidence.observed.nodes[name].row
-    failed = [{"id": shard, "problem": "the node's log says why"} for shard in row["failed"]]
+    failed = [{"id": shard, "problem": "see the node's log"} for shard in row["failed"]]
     return [*failed, *({"id": shard, "damaged": True} for shard in row["damaged"])]
 
 
 def _missing(evidence: Evidence) -> Iterator[Finding]:
-    """Fewer replicas on nodes that are up than wished for, of shards that have a quorum all the same."""
+    """Shards that have a quorum but fewer live replicas than the replication factor."""
     observed, settings = evidence.observed, evidence.settings
     members = sum(node.row["state"] != "left" for node in observed.nodes.values())
     stuck = {shard.id for shard in _without_quorum(observed)}
@@ -292,9 +292,9 @@ def _missing(evidence: Evidence) -> Iterator[Finding]:
         yield Finding(
             check="under_replicated",
             level=WARNING,
-            what=f"{named} {have} fewer replicas than wished for",
-            why=f"{text} of shard {worst} are on nodes that are up; the rest is made elsewhere where that can be done",
-            next=["kvctl operators  # is something being done?", "kvctl members"],
+            what=f"{named} {have} too few live replicas",
+            why=f"shard {worst} has {text} replicas on live nodes; the rest are rebuilt if other nodes are available",
+            next=["kvctl operators  # check for repairs in progress", "kvctl members"],
         )
     if "replication_factor" not in settings:
         return
@@ -304,7 +304,9 @@ def _missing(evidence: Evidence) -> Iterator[Finding]:
             check="few_nodes",
             level=REMARK,
             what=f"{members} node{'s' if members > 1 else ''} can't hold {factor} replicas of a shard",
-            why="with one or two nodes the loss of one stops every shard" if members < 3 else "replicas are fewer",
+            why="with fewer than 3 nodes, one node failure makes every shard unavailable"
+            if members < 3
+            else "shards have fewer replicas than the replication factor",
             next=["kvstore serve --name ... --data ... --join HOST:PORT  # on another machine"],
         )
 
@@ -314,7 +316,7 @@ def _factor(settings: Mapping[str, Any], keyspace: str) -> int:
 
 
 def _lagging(evidence: Evidence) -> Iterator[Finding]:
-    """As the leaders see their followers that are up. By node: a slow disk or network is its node's."""
+    """Live followers that lag, grouped by node because the usual cause is its disk or network."""
     behind: dict[str, list[tuple[int, int]]] = {}
     for shard in evidence.led.values():
         matches = [one["match"] for one in shard["replicas"] if one.get("match") is not None]
@@ -328,14 +330,15 @@ def _lagging(evidence: Evidence) -> Iterator[Finding]:
         yield Finding(
             check="lagging",
             level=WARNING,
-            what=f"{name} is behind: by {most}" + (f", and {len(lags) - 1:,} more" if len(lags) > 1 else ""),
-            why="until it has caught up it is no help when another replica is lost",
-            next=["kvctl top  # fsync and round trip of the node", "kvctl shards"],
+            what=f"{name} lags by {most}"
+            + (f", and on {counted(len(lags) - 1, 'other shard')}" if len(lags) > 1 else ""),
+            why="if another replica fails, writes may stall until this one catches up",
+            next=["kvctl top  # check the node's fsync and round-trip times", "kvctl shards"],
         )
 
 
 def _clocks(evidence: Evidence) -> Iterator[Finding]:
-    """Against the middle one of all: the clock of the node that is asked may be the wrong one."""
+    """Compare with the median, because the answering node's clock may be the wrong one."""
     known = {node.name: node.row["clock_ms"] for node in evidence.observed.nodes.values()}
     offsets = {name: int(ms) for name, ms in known.items() if ms is not None}
     middle = median_low(offsets.values()) if offsets else 0
@@ -346,7 +349,7 @@ def _clocks(evidence: Evidence) -> Iterator[Finding]:
                 check="clock",
                 level=BAD if abs(off) >= CLOCK_MS_BAD else WARNING,
                 what=f"the clock of {name} is {abs(off) / 1_000:.1f} s {'ahead' if off > 0 else 'behind'}",
-                why="against the other nodes'; the stamps of clients and leaders must be within seconds of each other",
+                why="compared with the median of all nodes; write timestamps must agree to within a few seconds",
                 next=[f"on {name}: timedatectl status; chronyc tracking"],
             )
 
@@ -358,24 +361,24 @@ def _slow(evidence: Evidence) -> Iterator[Finding]:
             yield Finding(
                 check="stall",
                 level=WARNING,
-                what=f"the loop of {node.name} stalls for {stall:,.0f} ms",
-                why="everything on that node waits meanwhile, heartbeats too; it is short of processor time",
+                what=f"the event loop of {node.name} stalls for {stall:,.0f} ms",
+                why="stalls delay all requests and heartbeats on the node; the usual cause is too little CPU",
                 next=[f"on {node.name}: top -H; vmstat 1"],
             )
-        if node.row.get("disk_slow"):  # nodes of 0.1 do not tell
+        if node.row.get("disk_slow"):  # not reported by version 0.1
             yield Finding(
                 check="disk_slow",
                 level=WARNING,
-                what=f"the disk of {node.name} hangs or is much slower than the others': it hands its leaderships over",
-                why="a write of its log has waited for more than two seconds within the last ten",
+                what=f"the disk of {node.name} is stalled or unusually slow: the node is transferring its leaderships",
+                why="a log write took more than 2 seconds within the last 10 seconds",
                 next=[f"on {node.name}: iostat -x 1; dmesg | tail", f"kvctl node drain {node.name} --wait"],
             )
         elif fsync > WARN.fsync_ms:
             yield Finding(
                 check="fsync",
                 level=WARNING,
-                what=f"the disk of {node.name} takes {fsync:,.0f} ms for a commit of the log",
-                why="each write waits for the disks of a majority",
+                what=f"the disk of {node.name} takes {fsync:,.0f} ms to sync the log (p99)",
+                why="every write waits for an fsync on a majority of replicas",
                 next=[f"on {node.name}: iostat -x 1"],
             )
 
@@ -387,7 +390,7 @@ def _driver(evidence: Evidence) -> Iterator[Finding]:
             check="no_placement_driver",
             level=WARNING,
             what="there is no placement driver",
-            why=f"nothing is repaired, moved or split until there is one ({beat['driver_error']})",
+            why=f"repairs, rebalancing and splits are paused ({beat['driver_error']})",
             next=["kvctl members  # the meta group needs a majority of its nodes", "kvctl doctor"],
         )
     failed = [one for one in beat["operators"] if one["state"] not in ("running", "done", "cancelled")]
@@ -396,8 +399,8 @@ def _driver(evidence: Evidence) -> Iterator[Finding]:
         yield Finding(
             check="operators_failed",
             level=REMARK,
-            what=f"{len(failed)} of the last {len(beat['operators'])} operators came to nothing",
-            why=f"the last one: {last['kind']} of shard {last['shard']}: {last['error'] or last['state']}",
+            what=f"{len(failed)} of the last {len(beat['operators'])} operators did not complete",
+            why=f"most recent: {last['kind']} of shard {last['shard']}: {last['error'] or last['state']}",
             next=["kvctl operators"],
         )
 
@@ -411,10 +414,10 @@ def _groups(evidence: Evidence) -> Iterator[Finding]:
             check="large_group",
             level=WARNING,
             what=f"shard {shard['id']} holds the key group {group['name']}, {bytes_text(group['bytes'])}",
-            why="keys of a group stay together: it cannot be split, and all of it is work for one leader",
+            why="a key group cannot be split, so one leader handles all of its load",
             next=[
                 f"kvctl scan --prefix '{typed(field_bytes(group, 'name'))}' --limit 5",
-                "let new keys begin with another group, as {order-18}/ after {order-17}/; delete what is old",
+                "put new keys in a new group, such as {order-18}/ after {order-17}/, and delete old keys",
             ],
         )
 
@@ -430,8 +433,8 @@ def _versions(evidence: Evidence) -> Iterator[Finding]:
             check="versions",
             level=WARNING,
             what=f"versions are mixed: {what}",
-            why="that is fine during an upgrade, and should end with it",
-            next=["upgrade the others, one after the other; kvctl members"],
+            why="this is expected only during a rolling upgrade",
+            next=["upgrade the remaining nodes one at a time; kvctl members shows their versions"],
         )
 
 
@@ -442,15 +445,15 @@ def _desired(evidence: Evidence) -> Iterator[Finding]:
             check="draining",
             level=REMARK,
             what=f"{name} is being drained",
-            why="it gets nothing new, and what it has goes elsewhere",
+            why="it receives no new replicas, and its existing ones are moved to other nodes",
             next=[f"kvctl node drain {name} --wait", f"kvctl node undrain {name}"],
         )
     if evidence.settings.get("rebalance") is False:
         yield Finding(
             check="rebalance_off",
             level=REMARK,
-            what="balancing is switched off",
-            why="only repairs and drains move anything",
+            what="rebalancing is disabled",
+            why="replicas move only for repairs and drains",
             next=["kvctl settings set rebalance=default"],
         )
 
@@ -462,14 +465,14 @@ def _endpoints(evidence: Evidence) -> Iterator[Finding]:
         yield Finding(
             check="endpoints",
             level=REMARK,
-            what=f"nobody answers at {', '.join(strange)}, and no member has that address",
-            why="a wrong endpoint costs each command time",
-            next=["set KVCTL_ENDPOINTS to addresses of kvctl members"],
+            what=f"no response from {', '.join(strange)}, and no member has that address",
+            why="an unreachable endpoint slows down every command",
+            next=["set KVCTL_ENDPOINTS to addresses listed by kvctl members"],
         )
 
 
 def _grouped(observed: Observed, shards: Iterable[ShardSeen]) -> list[tuple[tuple[str, ...], list[ShardSeen]]]:
-    """By the nodes that are down of each."""
+    """Group shards by which of their voters are down."""
     groups: dict[tuple[str, ...], list[ShardSeen]] = {}
     for shard in shards:
         groups.setdefault(tuple(sorted(name for name in shard.voters if not observed.is_up(name))), []).append(shard)
@@ -483,7 +486,7 @@ def _named(shards: Sequence[ShardSeen]) -> str:
     return f"{len(shards):,} shards ({names}{', ...' if len(shards) > NAMED_MAX else ''})"
 
 
-# -- how it is told ----------------------------------------------------------------------------------------------------
+# -- output
 
 
 def _show(observed: Observed, findings: Sequence[Finding]) -> None:

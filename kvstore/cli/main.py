@@ -1,4 +1,4 @@
-"""The entry points of the two programs: `kvstore` runs nodes, `kvctl` uses and looks after a cluster."""
+"""Entry points of `kvstore` and `kvctl`."""
 
 from __future__ import annotations
 
@@ -42,13 +42,13 @@ KVCTL = {
     "settings": "placement:settings",
     "bench": "bench:bench",
 }
-"""Where each command is, in the order in which they are listed: data first, then the cluster."""
+"""Each command's module and attribute, in --help order."""
 
 CONTEXT = {"help_option_names": ["-h", "--help"], "max_content_width": 110}
 
 
 class Program(GuardedGroup):
-    """Imports a command when it is asked for: `kvctl get` need not wait for what a backup or a node is made of."""
+    """Imports commands on demand, to keep startup fast."""
 
     def __init__(self, *arguments: Any, places: Mapping[str, str], **options: Any) -> None:
         super().__init__(*arguments, **options)
@@ -80,7 +80,7 @@ class Program(GuardedGroup):
 def kvstore() -> None:
     """A sharded, strongly consistent, Raft-replicated key-value store.
 
-    `kvstore dev` tries it on this machine, `kvstore serve` runs a node for real, `kvctl` talks to a cluster.
+    `kvstore dev` runs a local cluster, `kvstore serve` runs a production node, and `kvctl` is the client.
     """
 
 
@@ -88,8 +88,8 @@ def kvstore() -> None:
     cls=Program,
     places=KVCTL,
     context_settings=CONTEXT,
-    epilog="Exit codes: 0 done, 1 refused or failed without effect, 2 wrong usage, 3 not found, 4 conflict (the "
-    "condition did not hold), 5 unknown outcome (it may have happened), 130 interrupted.\n\n"
+    epilog="Exit codes: 0 success, 1 refused or failed without effect, 2 usage error, 3 not found, 4 conflict (the "
+    "condition did not hold), 5 unknown outcome (the change may have been applied), 130 interrupted.\n\n"
     "\b\nExamples:\n"
     "  kvctl put fruit apple\n"
     "  kvctl get fruit\n"
@@ -101,7 +101,7 @@ def kvstore() -> None:
 @click.version_option(__version__, prog_name="kvctl")
 @functools.partial(target_options, outermost=True)
 def kvctl() -> None:
-    """Read, write and look after a kvstore cluster.
+    """Read, write and administer a kvstore cluster.
 
-    -o, --endpoints, --keyspace and --timeout may stand before or after the command.
+    -o, --endpoints, --keyspace and --timeout are accepted before or after the command.
     """

@@ -15,7 +15,7 @@ BatchOperation = Put | Delete | Cas | Get
 
 
 class BatchConflict(Conflict):
-    """A condition in a batch failed; nothing was done. `index` is the operation's place in the batch."""
+    """A batch condition failed and nothing was applied. `index` is the position of the failed operation."""
 
     def __init__(self, message: str, *, index: int, detail: Found | None) -> None:
         super().__init__(message, detail=detail)
@@ -72,7 +72,7 @@ class BatchBuilder(BatchOperations):
         self._commit = commit
 
     async def commit(self, *, timeout: float | None = None) -> BatchDone:
-        """Raises BatchConflict when a condition fails, Invalid when the keys lie in different shards."""
+        """Apply the batch atomically. Raises BatchConflict if a condition fails, or Invalid if it spans shards."""
         return await self._commit(self.operations, timeout=timeout)
 
 
@@ -90,15 +90,17 @@ def make_cas(key: Key, value: Value | None, *, revision: int | None, expected: V
 
 
 def make_batch(operations: Iterable[BatchOperation], *, operations_max: int, value_bytes_max: int) -> Batch:
-    """Raises Invalid or TooLarge; what the node would refuse never leaves the client."""
+    """Build and validate a batch before it is sent. Raises Invalid or TooLarge."""
     batch = Batch(0, list(operations))
     if not 0 < len(batch.operations) <= operations_max:
-        raise Invalid(f"a batch has 1 to {operations_max} operations, not {len(batch.operations)}")
+        raise Invalid(f"a batch must have 1 to {operations_max} operations, not {len(batch.operations)}")
     for operation in batch.operations:
         if not isinstance(operation, (Put, Delete, Cas, Get)):
-            raise Invalid(f"a batch is made of Put, Delete, Cas and Get, not {type(operation).__name__}")
+            raise Invalid(f"a batch accepts only Put, Delete, Cas and Get, not {type(operation).__name__}")
         if not isinstance(operation.key, bytes):
-            raise TypeError(f"the key of a {type(operation).__name__} is bytes, not {type(operation.key).__name__}")
+            raise TypeError(
+                f"the key of a {type(operation).__name__} must be bytes, not {type(operation.key).__name__}"
+            )
         check_key(operation.key)
         if isinstance(operation, Put):
             check_size(operation.value, value_bytes_max)
@@ -110,9 +112,9 @@ def make_batch(operations: Iterable[BatchOperation], *, operations_max: int, val
 def check_cas(operation: Cas, value_bytes_max: int) -> None:
     """Raises Invalid or TooLarge."""
     if (operation.revision is None) == (operation.expected is None):
-        raise Invalid("a compare-and-set names exactly one of revision and expected value")
+        raise Invalid("a compare-and-set needs exactly one of revision and expected value")
     if operation.revision is not None and not 0 <= operation.revision < 1 << 63:
-        raise Invalid("a revision is 0 to 2^63 - 1")
+        raise Invalid("a revision must be between 0 and 2^63 - 1")
     check_size(operation.value or b"", value_bytes_max)
     check_size(operation.expected or b"", value_bytes_max)
 

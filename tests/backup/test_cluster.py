@@ -312,7 +312,7 @@ async def test_killed_in_the_middle_it_goes_on(tmp_path: Path, name: str, taken_
         pieces = count_pieces(folder)
         assert 0 < pieces < 4
         assert "never finished" in await kvctl_fails([], "backup", "verify", str(path))
-        assert "no sound backup" in await kvctl_fails(cluster.endpoints, "restore", str(path))
+        assert "not a valid backup" in await kvctl_fails(cluster.endpoints, "restore", str(path))
         told = await kvctl(cluster.endpoints, "backup", str(path))
         assert (told["kept"], told["pieces"], told["records"]) == (pieces, 4, 1_000)
         assert left_over(tmp_path) == []
@@ -326,7 +326,7 @@ async def test_killed_in_the_middle_it_goes_on(tmp_path: Path, name: str, taken_
         await kill(process)
         code, _, err = await end_of(await start(cluster.endpoints, "restore", str(path)))
         assert code == 0, err
-        assert "was begun here" in err
+        assert "resuming an earlier restore" in err
         assert await everything(client) == before
 
 

@@ -19,8 +19,9 @@ from pathlib import Path
 import psutil  # type: ignore[import-untyped]
 import pytest
 
+from kvstore.base.child_process import environment
 from kvstore.cli import dev_processes
-from kvstore.cli.dev_processes import describe_exit, environment, plan_nodes, temporary_data
+from kvstore.cli.dev_processes import describe_exit, plan_nodes, temporary_data
 from kvstore.testing.ports import PORTS
 
 WAIT_SECONDS = 60.0
@@ -160,8 +161,8 @@ def test_it_ends_when_every_node_has_ended(tmp_path: Path) -> None:
     (tmp_path / "data" / "n1").write_text("in the way")
     with dev("--nodes", "1", "--data", str(tmp_path / "data"), temporary=tmp_path) as run:
         run.wait_for("^n1 is down: exit code 2$")
-        run.wait_for("its last words: kvstore: ")
-        run.wait_for("^every node has ended$")
+        run.wait_for("last log line: kvstore: ")
+        run.wait_for("^all nodes have exited$")
         assert run.process.wait(WAIT_SECONDS) == 1
 
 

@@ -163,7 +163,7 @@ async def test_the_secret_is_changed_by_its_file_while_clients_write(tmp_path: P
             for name in cluster.nodes:
                 before = cluster[name].output_bytes
                 cluster[name].send(signal.SIGHUP)
-                await _until_logged(cluster, name, "was read again", since=before)
+                await _until_logged(cluster, name, "cluster secret reloaded", since=before)
                 await load.accepted(time.monotonic(), seconds=10)
             restarted = f"n{number + 1}"
             assert await cluster[restarted].stop() == 0
@@ -174,7 +174,7 @@ async def test_the_secret_is_changed_by_its_file_while_clients_write(tmp_path: P
         file.write_text("short")
         before = cluster["n1"].output_bytes
         cluster["n1"].send(signal.SIGHUP)
-        await _until_logged(cluster, "n1", "the cluster's secret stays as it was", since=before)
+        await _until_logged(cluster, "n1", "cluster secret not reloaded", since=before)
         await load.stop()
         await load.check()
         assert not load.told.errors, load.told.errors[:3]

@@ -246,11 +246,11 @@ async def test_the_commands(tmp_path: Path) -> None:
         text = await kvctl_fails([], "recover", "plan", second, "--out", plan)
         assert "no survivor has the keys from" in text
         code, out, err = await end_of(await start([], "recover", "plan", first, "--out", plan))
-        assert (code, out.count(b"goes on from n1 alone")) == (0, 3), err
+        assert (code, out.count(b"recovers from n1 alone")) == (0, 3), err
         assert "WARNING" in err
         apply = ("recover", "apply", str(directory), "--plan", plan)
         code, out, err = await end_of(await start([], *apply, "--dry-run"))
-        assert (code, out.count(b"goes on from n1 alone")) == (0, 3)
+        assert (code, out.count(b"recovers from n1 alone")) == (0, 3)
         assert "nothing was changed" in err
         assert (await look_at(directory)).cluster == found["cluster"]
         code, _, err = await end_of(await start([], *apply))  # nobody answers the question
