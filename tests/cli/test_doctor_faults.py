@@ -33,7 +33,7 @@ def space(path: Path) -> tuple[int, int]:
 @pytest.fixture(scope="module")
 def own() -> Iterator[ClusterThread]:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(kvstore.node, "disk_space", space)
+        patch.setattr(kvstore.node.node, "disk_space", space)
         patch.setitem(DiskWatch.__init__.__kwdefaults__, "space", space)
         with ClusterThread() as thread:
             yield thread

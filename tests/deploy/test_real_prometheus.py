@@ -62,7 +62,7 @@ class Dials:
 def dials() -> Iterator[Dials]:
     dials = Dials()
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(kvstore.node, "disk_space", dials.space)
+        patch.setattr(kvstore.node.node, "disk_space", dials.space)
         patch.setitem(DiskWatch.__init__.__kwdefaults__, "space", dials.space)
         yield dials
 
