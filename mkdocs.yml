@@ -1,6 +1,5 @@
-# The manual (`make docs`). Its sources are put together by manual/assemble.py: docs/, and pages made from the code.
-# Kept plain on purpose: nothing but what Zensical, the theme's successor, takes from this very file as well. The theme
-# itself gets corrections until May 2027.
+# The manual (`make docs`). docs/manual/assemble.py collects docs/ and the generated pages in docs_dir.
+# Use only options that Zensical, the theme's successor, also supports. The theme receives fixes until May 2027.
 site_name: kvstore
 site_description: A sharded, strongly consistent, Raft-replicated key-value store
 docs_dir: build/manual
@@ -38,41 +37,39 @@ validation:
   unrecognized_links: warn
   anchors: warn
 nav:
-  - Start:
+  - Guides:
       - index.md
       - installing.md
       - tutorial.md
       - concepts.md
       - faq.md
-      - glossary.md
-      - changes.md
-  - Run:
+      - client.md
       - operations.md
+      - dashboard.md
       - failures.md
       - upgrades.md
       - import-export.md
       - backup.md
       - consistency-check.md
       - recovery.md
-      - placement.md
-      - dashboard.md
-      - metrics.md
   - Reference:
       - configuration.md
       - commands.md
-      - client.md
       - client-reference.md
       - http.md
       - http-reference.md
       - protocol.md
-  - Inside:
+      - metrics.md
+      - benchmarks.md
+      - glossary.md
+      - changes.md
+  - Internals:
       - architecture.md
       - state.md
       - storage.md
+      - placement.md
       - hibernation.md
       - peers.md
       - gossip.md
-      - contributing.md
-  - Proof:
       - testing.md
-      - benchmarks.md
+      - contributing.md

@@ -1,7 +1,8 @@
-"""The manual as a site: docs/ as it is, and pages that are made from the code (`make docs`).
+"""Builds the manual as a site (`make docs`).
 
-assemble puts all sources into one folder, for mkdocs.yml; configuration, commands, http_reference and client_reference
-each make one page. What is made is never checked in, so it can't be out of date.
+Start with `assemble`, which collects the sources for MkDocs. `configuration`, `commands`, `http_reference` and
+`client_reference` each generate one page from the code.
 
-Invariant: nothing of the site is loaded from another host.
+Invariant: generated pages are never committed, so they cannot go out of date.
+Invariant: the site loads nothing from another host.
 """

@@ -1,4 +1,4 @@
-"""`python -m docs.manual`: build the site into site/, strictly: a link to nowhere is an error."""
+"""`python -m docs.manual` builds the site into site/. A broken link fails the build."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from docs.manual.assemble import ROOT, assemble
 
 def main() -> int:
     assemble(ROOT / "build" / "manual")
-    # The theme tells of its successor at each run (see mkdocs.yml); that is no warning of ours.
+    # Silence the notice about MkDocs 2 that the theme prints on every run.
     variables = {**os.environ, "NO_MKDOCS_2_WARNING": "1"}
     command = [sys.executable, "-m", "mkdocs", "build", "--strict", "--quiet", "--clean", "--config-file", "mkdocs.yml"]
     return subprocess.run(command, cwd=ROOT, env=variables, check=False).returncode

@@ -13,18 +13,18 @@ from kvstore.testing import LocalCluster
 
 HEAD = """# Client reference
 
-Made from the signatures and docstrings of `kvstore.client`. Read [the Python client](client.md) first.
+Generated from the signatures and docstrings of `kvstore.client`. Read [the client guide](client.md) first.
 """
 METHODS_OF = ("Client", "SyncClient", "BatchBuilder")
-"""Told first, in this order, and with their methods; the rest by name."""
-_ANNOTATION = re.compile(r"(: |-> )'([^']*)'")  # in quotes, as they were not evaluated; defaults keep theirs
+"""Classes listed first, in this order and with their methods."""
+_ANNOTATION = re.compile(r"(: |-> )'([^']*)'")  # matches quoted annotations, but not quoted defaults
 
 
 def page() -> str:
     parts = [HEAD]
     for name in [*METHODS_OF, *(one for one in client.__all__ if one not in METHODS_OF)]:
         parts += _entry(name, getattr(client, name))
-    parts.append("\n## In tests\n\n`kvstore.testing.LocalCluster`, and as a pytest fixture `kvstore_cluster`.\n")
+    parts.append("\n## In tests\n\nUse `kvstore.testing.LocalCluster` or the `kvstore_cluster` pytest fixture.\n")
     parts += _entry("LocalCluster", LocalCluster, methods=True, level="###")
     return "\n".join(parts)
 
@@ -34,7 +34,7 @@ def _entry(name: str, found: Any, *, methods: bool | None = None, level: str = "
         values = " or ".join(f"`{value!r}`" for value in get_args(found))
         yield f"\n{level} {name}\n\n{values or _text(found)}\n"
         return
-    yield f"\n{level} {name}\n\n```python\n{name}{_signature(found)}\n```\n\n{_of_class(found)}\n"
+    yield f"\n{level} {name}\n\n```python\n{name}{_signature(found)}\n```\n\n{_class_text(found)}\n"
     if not (name in METHODS_OF if methods is None else methods):
         return
     if "__init__" in vars(found):
@@ -48,7 +48,7 @@ def _entry(name: str, found: Any, *, methods: bool | None = None, level: str = "
 
 
 def _signature(found: Any) -> str:
-    """Without `self`, in lines of a readable length."""
+    """Format a signature without `self`, with one parameter per line if it is long."""
     try:
         signature = inspect.signature(found)
     except (TypeError, ValueError):
@@ -57,7 +57,7 @@ def _signature(found: Any) -> str:
     text = _ANNOTATION.sub(r"\1\2", str(signature.replace(parameters=parameters)))
     if len(text) <= 90:
         return text
-    inner, _, answer = text[1:].rpartition(")")
+    inner, _, returns = text[1:].rpartition(")")
     depth, parts, current = 0, [], ""
     for letter in inner:
         depth += (letter in "[({") - (letter in "])}")
@@ -67,11 +67,11 @@ def _signature(found: Any) -> str:
         else:
             current += letter
     parts.append(current.strip())
-    return "(\n" + "".join(f"    {part},\n" for part in parts) + f"){answer}"
+    return "(\n" + "".join(f"    {part},\n" for part in parts) + f"){returns}"
 
 
-def _of_class(found: type[Any]) -> str:
-    """Its own docstring, not that of a library's base; of an error, what its code means to callers."""
+def _class_text(found: type[Any]) -> str:
+    """Return the class's own docstring, never an inherited one. For an error, also describe its code."""
     parts = [_text(found)] if vars(found).get("__doc__") else []
     if issubclass(found, KVError) and found is not KVError:
         info = CODES[found.code]

@@ -1,4 +1,4 @@
-"""The command reference: what `--help` says, of every command."""
+"""The command reference: the `--help` output of every command."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import click
 
 from kvstore.cli.main import kvctl, kvstore
 
-HEAD = "# Command reference\n\nWhat `--help` says, of every command of this version.\n"
+HEAD = "# Command reference\n\nThe `--help` output of every command.\n"
 WIDTH = 100
 
 
@@ -21,7 +21,7 @@ def page() -> str:
 
 
 def commands(group: click.Command, context: click.Context) -> Iterator[tuple[click.Command, click.Context]]:
-    """It and all below it."""
+    """Yield `group` and, recursively, its visible subcommands."""
     yield group, context
     if isinstance(group, click.Group):
         for name in group.list_commands(context):

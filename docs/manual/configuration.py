@@ -1,4 +1,4 @@
-"""The configuration reference: settings of a node, settings of the cluster, bounds and error codes, from the code."""
+"""The configuration reference: node settings, cluster settings, limits and error codes."""
 
 from __future__ import annotations
 
@@ -18,29 +18,28 @@ from kvstore.meta.settings import DEFAULTS, Thresholds
 
 HEAD = """# Configuration reference
 
-Made from the code of this version. A setting of a node comes from its flag, else from its variable, else from the TOML
-file that `--config` or `KVSTORE_CONFIG` names, else it is the default; [operations](operations.md#settings) says more.
-Settings of the cluster are one for all nodes, and change while it runs: `kvctl settings set NAME=VALUE`.
+Generated from the code. For [node settings](operations.md#settings), a flag overrides an environment variable, which
+overrides the TOML file named by `--config` or `KVSTORE_CONFIG`.
 
-## Settings of a node
+## Node settings
 
 """
 
 
 def page() -> str:
-    parts = [HEAD, *map(_setting, SETTINGS), _cluster_settings(), _bounds(), _errors()]
+    parts = [HEAD, *map(_setting, SETTINGS), _cluster_settings(), _limits(), _errors()]
     return "\n".join(parts)
 
 
 def default_of(setting: Setting) -> str:
-    """As people read it."""
+    """Format a setting's default as Markdown."""
     log = {"log-format": LOG_FORMATS[0], "log-level": LOG_LEVELS[1]}
     if setting.name in log:
         return f"`{log[setting.name]}`"
     field = {one.name: one for one in fields(NodeConfig)}[setting.field]
     value = field.default
     if setting.name in ("name", "data"):
-        return "none: it must be given"
+        return "required"
     if isinstance(value, bool):
         return "on" if value else "off"
     if isinstance(value, int):
@@ -53,13 +52,13 @@ def _setting(setting: Setting) -> str:
     flag = f"{setting.flag} {setting.metavar}".strip()
     return (
         f"### {setting.name}\n\n{text}\n\n"
-        f"| flag | variable | in the file | default |\n|---|---|---|---|\n"
+        f"| Flag | Environment variable | TOML key | Default |\n|---|---|---|---|\n"
         f"| `{flag.replace('|', chr(92) + '|')}` | `{setting.variable}` | `{setting.name}` | {default_of(setting)} |\n"
     )
 
 
-def _explained(owner: type) -> dict[str, str]:
-    """The texts below the fields of a class, by field."""
+def _field_docstrings(owner: type) -> dict[str, str]:
+    """Map each field of a class to its docstring."""
     (tree,) = ast.parse(inspect.getsource(owner)).body
     assert isinstance(tree, ast.ClassDef)
     found: dict[str, str] = {}
@@ -71,7 +70,7 @@ def _explained(owner: type) -> dict[str, str]:
 
 
 def _cluster_settings() -> str:
-    texts, schema = _explained(Thresholds), msgspec.json.schema(Thresholds)
+    texts, schema = _field_docstrings(Thresholds), msgspec.json.schema(Thresholds)
     described = schema["$defs"]["Thresholds"]["properties"]
     rows = []
     for name in thresholds.NAMES:
@@ -79,14 +78,15 @@ def _cluster_settings() -> str:
         low, high = row.get("minimum", row.get("exclusiveMinimum", "")), row.get("maximum", "")
         span = f"{low} to {high}" if high != "" else "true, false"
         rows.append(f"| `{name}` | {getattr(DEFAULTS, name)} | {span} | {texts.get(name, '')} |")
-    head = (inspect.getdoc(Thresholds) or "").replace("Settings of the whole cluster. ", "")
-    table = "| name | default | range | |\n|---|---|---|---|\n"
-    factor = "\n`replication_factor/KEYSPACE` is the same for one keyspace.\n"
-    return f"## Settings of the cluster\n\n{head}\n\n{table}" + "\n".join(rows) + f"\n{factor}"
+    head = inspect.getdoc(Thresholds) or ""
+    head += "\n\nChange them at runtime with `kvctl settings set NAME=VALUE`."
+    table = "| Name | Default | Range | Description |\n|---|---|---|---|\n"
+    factor = "\n`replication_factor/KEYSPACE` overrides the replication factor for one keyspace.\n"
+    return f"## Cluster settings\n\n{head}\n\n{table}" + "\n".join(rows) + f"\n{factor}"
 
 
-def _bounds() -> str:
-    """Everything of base/limits.py that has a reason beside it."""
+def _limits() -> str:
+    """Tabulate the numeric constants of base/limits.py that have a trailing comment."""
     rows = []
     for line in inspect.getsource(limits).splitlines():
         name, _, rest = line.partition(" = ")
@@ -94,8 +94,8 @@ def _bounds() -> str:
         if name.isupper() and hash_:
             value = getattr(limits, name)
             rows.append(f"| `{name}` | {value:,} | {reason} |" if isinstance(value, int | float) else "")
-    table = "| name | value | |\n|---|---|---|\n"
-    return "## Bounds\n\nOf the program; not to be set.\n\n" + table + "\n".join(filter(None, rows)) + "\n"
+    table = "| Name | Value | Description |\n|---|---|---|\n"
+    return "## Limits\n\nThese constants are built in.\n\n" + table + "\n".join(filter(None, rows)) + "\n"
 
 
 def _errors() -> str:
@@ -104,5 +104,5 @@ def _errors() -> str:
         f"| {info.meaning} {info.hint} |"
         for code, info in CODES.items()
     ]
-    head = "## Error codes\n\nThe same for all ways to the store. An outcome of *failed* is certain.\n\n"
-    return head + "| code | HTTP | outcome | retry | |\n|---|---|---|---|---|\n" + "\n".join(rows) + "\n"
+    head = "## Error codes\n\nAll APIs share these codes. The outcome *failed* means that nothing was applied.\n\n"
+    return head + "| Code | HTTP | Outcome | Retry | Description |\n|---|---|---|---|---|\n" + "\n".join(rows) + "\n"

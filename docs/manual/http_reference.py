@@ -11,8 +11,8 @@ from kvstore.base.limits import Limits
 Json = dict[str, Any]
 HEAD = """# HTTP reference
 
-Made from the OpenAPI document that each node serves at `/openapi.json`. What is behind the operations (conditions,
-retries, forwarding) is in [the HTTP API](http.md).
+Generated from the OpenAPI document that each node serves at `/openapi.json`. The [HTTP API](http.md) page explains
+conditions, retries and forwarding.
 """
 
 
@@ -51,7 +51,7 @@ def _operation(document: Json, method: str, path: str, operation: Json, shared: 
             yield f"{operation[field]}\n"
     parameters = [_resolve(document, one) for one in [*shared, *operation.get("parameters", [])]]
     if parameters:
-        yield "| parameter | in | type | |\n|---|---|---|---|"
+        yield "| Parameter | In | Type | Description |\n|---|---|---|---|"
         for one in parameters:
             name = f"`{one['name']}`" + (" (required)" if one.get("required") and one["in"] != "path" else "")
             kind = _cell(_kind(document, one.get("schema", {})))
@@ -64,22 +64,22 @@ def _operation(document: Json, method: str, path: str, operation: Json, shared: 
             for media, one in _resolve(document, body)["content"].items()
         )
         yield f"**Body**: {kinds}\n"
-    yield "| answer | | body |\n|---|---|---|"
-    for status, answer in operation["responses"].items():
-        found = _resolve(document, answer)
+    yield "| Status | Description | Body |\n|---|---|---|"
+    for status, response in operation["responses"].items():
+        found = _resolve(document, response)
         bodies = {_kind(document, one.get("schema", {})) for one in found.get("content", {}).values()}
         yield f"| {status} | {_cell(found.get('description', ''))} | {_cell(', '.join(sorted(bodies)))} |"
     yield ""
 
 
 def _kind(document: Json, schema: Json) -> str:
-    """A type in a word or two; schemas with a name link to it."""
+    """Describe a schema's type briefly, linking to named schemas."""
     if "$ref" in schema:
         name = schema["$ref"].rpartition("/")[2]
         return f"[{name}](#{name.lower()})"
-    for joint in ("oneOf", "anyOf"):
-        if joint in schema:
-            return " or ".join(dict.fromkeys(_kind(document, one) for one in schema[joint]))
+    for combinator in ("oneOf", "anyOf"):
+        if combinator in schema:
+            return " or ".join(dict.fromkeys(_kind(document, one) for one in schema[combinator]))
     if "enum" in schema:
         return ", ".join(f"`{value}`" for value in schema["enum"])
     kind = schema.get("type", "any")
@@ -89,7 +89,7 @@ def _kind(document: Json, schema: Json) -> str:
 
 
 def _schemas(document: Json) -> str:
-    parts = ["\n## Documents\n"]
+    parts = ["\n## Schemas\n"]
     for name, schema in document["components"]["schemas"].items():
         parts.append(f"### {name}\n")
         if schema.get("description"):
@@ -98,10 +98,10 @@ def _schemas(document: Json) -> str:
         if not properties:
             parts.append(f"{_kind(document, schema)}\n")
             continue
-        parts.append("| field | type | |\n|---|---|---|")
+        parts.append("| Field | Type | Description |\n|---|---|---|")
         for field, described in properties.items():
-            must = "" if field in schema.get("required", ()) else " (may be missing)"
+            suffix = "" if field in schema.get("required", ()) else " (optional)"
             text = _cell(described.get("description", ""))
-            parts.append(f"| `{field}`{must} | {_cell(_kind(document, described))} | {text} |")
+            parts.append(f"| `{field}`{suffix} | {_cell(_kind(document, described))} | {text} |")
         parts.append("")
     return "\n".join(parts)

@@ -1,6 +1,4 @@
-"""Goal: the manual says what the code is, and builds. Method: the pages that are made from the code are compared with
-it; links and pages are looked up; where mkdocs is installed, the site is built, strictly.
-"""
+"""The generated pages match the code, every page is listed, and the site builds without warnings."""
 
 from __future__ import annotations
 
@@ -15,7 +13,7 @@ import click
 import pytest
 
 from docs.manual import client_reference, commands, configuration, http_reference
-from docs.manual.assemble import MADE, PAPERS, ROOT, assemble, turned
+from docs.manual.assemble import GENERATED, ROOT, TOP_LEVEL, assemble, rewrite_links
 from kvstore import client
 from kvstore.api.rest.openapi import openapi_document
 from kvstore.base.errors import Code
@@ -37,12 +35,12 @@ def test_the_configuration_reference_has_every_setting_with_its_default() -> Non
         section = page.split(f"### {setting.name}\n")[1].split("\n### ")[0]
         assert setting.flag in section
         assert f"`{setting.variable}`" in section
-        told = re.search(r"\[([^\]]+)\]$", setting.help)
-        if told is not None and (found := re.fullmatch(r"[\d]+|[\w.:]+", told[1])) is not None:
-            assert f"`{found[0]}` |" in section, (setting.name, told[1])  # the help's default is the code's
+        stated = re.search(r"\[([^\]]+)\]$", setting.help)
+        if stated is not None and (found := re.fullmatch(r"[\d]+|[\w.:]+", stated[1])) is not None:
+            assert f"`{found[0]}` |" in section, (setting.name, stated[1])  # --help states the real default
     for name in (*NAMES, *(code.name for code in Code)):
         assert f"| `{name}` |" in page, name
-    assert "A node that is down for longer is taken for lost" in page  # the texts below the fields
+    assert re.search(r"^\| `dead_after_seconds` \|[^|]+\|[^|]+\| \w.+ \|$", page, re.MULTILINE), "no description"
     assert "| `KEY_BYTES_MAX` | 480 |" in page
 
 
@@ -52,7 +50,7 @@ def test_the_command_reference_has_every_command() -> None:
     assert {f"kvctl {name}" for name in kvctl.list_commands(click.Context(kvctl))} <= set(found)
 
 
-def test_the_http_reference_has_every_operation_and_links_to_documents_that_are_there() -> None:
+def test_the_http_reference_has_every_operation_and_no_broken_schema_link() -> None:
     page = http_reference.page()
     found = headings(page)
     for path, item in openapi_document(Limits())["paths"].items():
@@ -74,18 +72,20 @@ def test_the_client_reference_has_everything_that_is_exported_and_every_method()
     for method in (name for name in vars(client.Client) if not name.startswith("_")):
         assert f"Client.{method}" in found
         assert f"SyncClient.{method}" in found or method == "open", method
-    assert "gc=False" not in page, "what a library says of its own classes"
+    assert "gc=False" not in page, "a docstring was inherited from msgspec"
     assert "\n## DiskFull\n" in page
     assert "`DISK_FULL`: " in page
     assert "`'linearizable'` or `'stale'`" in page
-    assert "    message: str = ''," in page, "defaults stand in their quotes, annotations do not"
+    assert "    message: str = ''," in page, "defaults are quoted, annotations are not"
     assert "self" not in re.findall(r"\w+", " ".join(re.findall(r"^```python\n(.*?)^```", page, re.M | re.S)))
 
 
-def test_links_are_turned_to_pages_of_the_site() -> None:
-    text = "[a](../README.md#glossary) [b](state.md#bytes) [c](../kvstore/node/node.py) [d](http://x) [e](../README.md#more)"
-    turned_text = turned(text, DOCS)
-    assert turned_text == "[a](glossary.md) [b](state.md#bytes) c [d](http://x) [e](index.md)"
+def test_links_are_rewritten_for_the_site() -> None:
+    text = (
+        "[a](../CHANGELOG.md) [b](state.md#bytes) [c](../kvstore/node/node.py) [d](http://x) [e](../README.md#limits)"
+    )
+    rewritten = rewrite_links(text, DOCS)
+    assert rewritten == "[a](changes.md) [b](state.md#bytes) c [d](http://x) [e](index.md)"
 
 
 def test_every_page_is_in_the_menu_and_every_entry_is_a_page(tmp_path: Path) -> None:
@@ -93,7 +93,12 @@ def test_every_page_is_in_the_menu_and_every_entry_is_a_page(tmp_path: Path) -> 
     assert len(menu) == len(set(menu))
     assemble(tmp_path / "manual")
     assert {page.name for page in (tmp_path / "manual").glob("*.md")} == set(menu)
-    assert set(MADE) | set(PAPERS.values()) <= set(menu)
+    assert set(GENERATED) | set(TOP_LEVEL.values()) <= set(menu)
+
+
+def test_the_readme_lists_every_page() -> None:
+    listed = re.findall(r"\| \[[^\]]+\]\(docs/([\w-]+\.md)\) \|", (ROOT / "README.md").read_text())
+    assert set(listed) == {page.name for page in DOCS.glob("*.md")} - {"index.md"}
 
 
 @pytest.mark.slow

@@ -1,6 +1,4 @@
-"""Goal: what the manual tells people to type, to ask for or to open exists. Method: commands, options, HTTP operations,
-metrics, make targets, files and configurations are taken out of the README and of docs/, and looked up in the code.
-"""
+"""Every command, option, route, metric, make target and file named in the README or docs/ exists."""
 
 from __future__ import annotations
 
@@ -22,11 +20,11 @@ from tests.deploy.test_files import sample_names
 
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
 PROGRAMS: dict[str, click.Group] = {"kvctl": kvctl, "kvstore": kvstore}
-OF_OTHERS = {"--profile", "--path-as-is"}  # docker compose, curl
+THIRD_PARTY_OPTIONS = {"--profile", "--path-as-is"}  # docker compose, curl
 
 
 def spans(page: Path) -> Iterator[str]:
-    """Code in a line, and each line of a block of code."""
+    """Yield each line of a code block and each inline code span."""
     text = page.read_text()
     for block in re.findall(r"^```\w*\n(.*?)^```$", text, re.MULTILINE | re.DOTALL):
         yield from re.sub(r"\\\n\s*", "", block).splitlines()
@@ -35,7 +33,7 @@ def spans(page: Path) -> Iterator[str]:
 
 
 def typed(span: str) -> Iterator[list[str]]:
-    """The words of each of our commands in a span; what stands behind two blanks, or a #, is said about it."""
+    """Yield the words of each kvctl or kvstore command in a span. Text after two spaces or a # is a comment."""
     for part in re.split(r"\s*(?:\||&&|;|\$\(|\)|(?<=\S)\s{2,}| # | > | < )\s*", span.strip()):
         try:
             words = shlex.split(part.removeprefix("$ "))
@@ -52,7 +50,7 @@ def options_of(command: click.Command) -> dict[str, click.Option]:
 
 
 def unknown_in(words: list[str]) -> str:
-    """What of a command there is not; "" = all is there."""
+    """Describe the first unknown subcommand or option, or return "" if there is none."""
     command: click.Command = PROGRAMS[words[0]]
     known, waiting = options_of(command), iter(words[1:])
     for word in waiting:
@@ -80,7 +78,7 @@ def test_commands_and_their_options(page: Path) -> None:
     assert [(words, lacking) for words, lacking in found if lacking] == []
 
 
-def test_the_look_up_finds_what_is_wrong() -> None:
+def test_unknown_commands_and_options_are_detected() -> None:
     assert [unknown_in(words) for words in typed("kvctl get k && kvctl shards cut 2 | kvctl import --fast -")] == [
         "", "command cut of shards", "option --fast of import",
     ]  # fmt: skip
@@ -89,7 +87,7 @@ def test_the_look_up_finds_what_is_wrong() -> None:
 
 
 def every_option() -> set[str]:
-    """Of the two programs, and of those that are run as modules (`python -m jepsen`, pytest in this project)."""
+    """Collect the options of kvctl, kvstore, jepsen, the benchmarks and the test suite."""
     roots = [(root, click.Context(root)) for root in PROGRAMS.values()]
     found = {name for root, context in roots for one, _ in commands(root, context) for name in options_of(one)}
     for folder in ("jepsen", "benchmarks", "tests"):
@@ -99,14 +97,14 @@ def every_option() -> set[str]:
 
 
 def test_options_that_are_named_alone() -> None:
-    known = every_option() | OF_OTHERS
+    known = every_option() | THIRD_PARTY_OPTIONS
     for page in PAGES:
         named = {span.split()[0].partition("=")[0] for span in spans(page) if re.match(r"--[a-z]", span)}
         assert named <= known, page.name
 
 
 def test_http_operations() -> None:
-    """`...` in a path is anything."""
+    """`...` in a path is a wildcard."""
     paths = openapi_document(Limits())["paths"]
     known = [
         (method.upper(), re.sub(r"\\{\w+\\}", "[^/]+", re.escape(path)))
@@ -138,7 +136,7 @@ def test_make_targets() -> None:
 
 
 def test_files() -> None:
-    """Also those that are named without their ending."""
+    """A module may be named without its .py suffix."""
     folders = "raft|kvstore|tests|deploy|docs|jepsen|benchmarks|manual"
     for page in PAGES:
         for name in re.findall(rf"`((?:{folders})/[\w./]+)`", page.read_text()):
@@ -146,7 +144,7 @@ def test_files() -> None:
 
 
 def test_configurations(tmp_path: Path) -> None:
-    """Each is what a node starts with."""
+    """Every TOML sample is a valid node configuration."""
     secret, file = tmp_path / "secret", tmp_path / "node.toml"
     secret.write_text("sixteen bytes and more\n")
     blocks = [found for page in PAGES for found in re.findall(r"^```toml\n(.*?)^```$", page.read_text(), re.M | re.S)]

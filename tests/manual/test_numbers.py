@@ -1,5 +1,6 @@
-"""Goal: the numbers that the README and docs/ tell are those of the code. Method: sentences are written here with the
-constants in them and looked up in the pages; defaults are read out of the table of settings.
+"""The limits and defaults in the manual match the code.
+
+Each figure must appear in a paragraph, list item or table row that names its topic. The wording is otherwise free.
 """
 
 from __future__ import annotations
@@ -20,47 +21,74 @@ from kvstore.cli.settings import SETTINGS
 from kvstore.host.backup import OPEN_MAX
 
 UNITS = {"KiB": KIB, "MiB": MIB, "GiB": GIB}
-SAID = {
-    "README.md": (
-        f"| value | {limits.VALUE_BYTES_MAX // MIB} MiB (`--max-value-bytes`",
-        f"| request | {limits.REQUEST_BYTES_MAX // MIB} MiB |",
-        f"| atomic batch | {limits.BATCH_OPERATIONS_MAX:,} operations",
-        f"| page of a scan | {limits.SCAN_KEYS_MAX:,} keys and {limits.SCAN_BYTES_MAX // MIB} MiB",
-        f"| delete-range | {limits.DELETE_RANGE_KEYS_MAX:,} keys a command",
-        f"| retry of a lost answer | within {limits.SESSION_WINDOW_MS // 60_000} minutes |",
-    ),
-    "CHANGELOG.md": (f"`kvctl backup` takes {RATE_MIB:g} MiB a second unless told otherwise",),
-    "docs/operations.md": (
-        f"`--rate MIB` bounds what it reads a second ({RATE_MIB:g} unless given)",
-        f"Below {100 * limits.DISK_FREE_FRACTION_MIN:g} % (or {limits.DISK_FREE_BYTES_MIN // GIB} GiB) the node",
-    ),
-    "docs/backup.md": (
-        f"at most {RATE_MIB:g} MiB/s (the default)",
-        f"share {BYTES_PER_SECOND_MAX // MIB} MiB/s",
-        f"(`nice` {NICENESS})",
-        f"run again within {'a day' if RESUME_MS_MAX == 86_400_000 else RESUME_MS_MAX}",
-    ),
-    "docs/http.md": (
-        f"`max_staleness_ms` is {STALENESS_MS_DEFAULT:,} unless given",
-        f"{limits.DEADLINE_MS_DEFAULT:,} ms unless `?timeout_ms=` or `Kv-Timeout-Ms` says otherwise "
-        f"(1 to {limits.DEADLINE_MS_MAX:,})",
-        f"(at most {limits.ROUTES_WAIT_MS_MAX:,})",
-        f"| connections | {limits.CONNECTIONS_MAX:,};",
-        f"{'four' if OPEN_MAX == 4 else OPEN_MAX} a node, {BYTES_PER_SECOND_MAX // MIB} MiB/s together",
-    ),
-}
+DURATIONS_MS = {"ms": 1, "s": 1_000, "second": 1_000, "minute": 60_000, "hour": 3_600_000, "day": 86_400_000}
+SCALES = UNITS | DURATIONS_MS
+NUMBER_WORDS = {"one": "1", "two": "2", "three": "3", "four": "4", "five": "5", "ten": "10", "a day": "1 day"}
+QUANTITY = re.compile(rf"(?<![\w.])(\d+(?:,\d{{3}})*(?:\.\d+)?)(?:[ -]?({'|'.join(SCALES)})s?\b)?")
+
+# Page, topic pattern, value. Sizes are in bytes and durations in milliseconds.
+FIGURES = [
+    ("README.md", r"\bkey\b", limits.KEY_BYTES_MAX),
+    ("README.md", "max-value-bytes", limits.VALUE_BYTES_MAX),
+    ("README.md", "request", limits.REQUEST_BYTES_MAX),
+    ("README.md", "batch", limits.BATCH_OPERATIONS_MAX),
+    ("README.md", "scan", limits.SCAN_KEYS_MAX),
+    ("README.md", "scan", limits.SCAN_BYTES_MAX),
+    ("README.md", "delete", limits.DELETE_RANGE_KEYS_MAX),
+    ("README.md", "retry", limits.SESSION_WINDOW_MS),
+    ("CHANGELOG.md", "kvctl backup", RATE_MIB * MIB),
+    ("docs/faq.md", "keys", limits.KEY_BYTES_MAX),
+    ("docs/upgrades.md", "directory.*format", limits.FORMAT_VERSION),
+    ("docs/upgrades.md", "clean stop", limits.FORMAT_VERSION_AT_REST),
+    ("docs/operations.md", "--rate", RATE_MIB * MIB),
+    ("docs/operations.md", "disk.*free", 100 * limits.DISK_FREE_FRACTION_MIN),
+    ("docs/operations.md", "disk.*free", limits.DISK_FREE_BYTES_MIN),
+    ("docs/backup.md", "default|--rate", RATE_MIB * MIB),
+    ("docs/backup.md", "node", BYTES_PER_SECOND_MAX),
+    ("docs/backup.md", "nice", NICENESS),
+    ("docs/backup.md", "resum|again|rerun", RESUME_MS_MAX),
+    ("docs/http.md", "max_staleness_ms", STALENESS_MS_DEFAULT),
+    ("docs/http.md", "timeout_ms", limits.DEADLINE_MS_DEFAULT),
+    ("docs/http.md", "timeout_ms", limits.DEADLINE_MS_MAX),
+    ("docs/http.md", "wait_ms", limits.ROUTES_WAIT_MS_MAX),
+    ("docs/http.md", "connections", limits.CONNECTIONS_MAX),
+    ("docs/http.md", "backup", OPEN_MAX),
+    ("docs/http.md", "backup", BYTES_PER_SECOND_MAX),
+]
 
 
-@pytest.mark.parametrize("page", SAID)
-def test_sentences_with_numbers(page: str) -> None:
-    text = " ".join((ROOT / page).read_text().split())
-    assert [sentence for sentence in SAID[page] if sentence not in text] == []
+def figures_about(topic: str, text: str) -> set[float]:
+    """Return the quantities in the paragraphs, list items and table rows that match `topic`."""
+    blocks = (" ".join(block.split()) for block in re.split(r"\n(?:\s*\n|\||- |\d+\. )", text))
+    relevant = "\n".join(block for block in blocks if re.search(topic, block, re.IGNORECASE))
+    for word, digits in NUMBER_WORDS.items():
+        relevant = re.sub(rf"\b{word}\b", digits, relevant, flags=re.IGNORECASE)
+    return {float(number.replace(",", "")) * SCALES.get(unit, 1) for number, unit in QUANTITY.findall(relevant)}
+
+
+@pytest.mark.parametrize(("page", "topic", "value"), FIGURES)
+def test_documented_figure(page: str, topic: str, value: float) -> None:
+    assert value in figures_about(topic, (ROOT / page).read_text())
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("The limit is\n5,000 ms.", {5_000}),
+        ("Five seconds is the limit.", {5_000}),
+        ("| Limit | 1.5 KiB/s |\n| Other | 7 |", {1_536}),
+        ("- The limit of /v1 is 15 shards.\n- Other: 5", {15}),
+        ("There is a limit.\n\nOther: 5", set()),
+    ],
+)
+def test_figures_are_scaled_and_tied_to_their_topic(text: str, expected: set[float]) -> None:
+    assert figures_about("limit", text) == expected
 
 
 def test_defaults_of_settings() -> None:
-    """Numbers, with or without a unit, in the table of docs/operations.md."""
+    """The settings table in docs/operations.md has every numeric default."""
     page = (ROOT / "docs" / "operations.md").read_text()
     rows = re.findall(r"^\| `--([a-z-]+)[^`]*` \| .* \| ([\d,]+)(?: (\w+))? \|$", page, re.MULTILINE)
-    told = {name: int(number.replace(",", "")) * UNITS.get(unit, 1) for name, number, unit in rows}
+    documented = {name: int(number.replace(",", "")) * UNITS.get(unit, 1) for name, number, unit in rows}
     known = {setting.name: default_of(setting).strip("`") for setting in SETTINGS}
-    assert told == {name: int(value) for name, value in known.items() if value.isdecimal()}
+    assert documented == {name: int(value) for name, value in known.items() if value.isdecimal()}

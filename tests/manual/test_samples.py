@@ -1,6 +1,4 @@
-"""Goal: what the manual tells people to type works. Method: as for the README's tour: the code blocks of the tutorial
-are run in order against a cluster of `kvstore dev`, then those of the other pages, and what is said to be printed is.
-"""
+"""The manual's samples run against a `kvstore dev` cluster and print the documented output."""
 
 from __future__ import annotations
 
@@ -49,7 +47,7 @@ def test_failures_are_as_the_manual_says(tmp_path: Path) -> None:
 
 
 def test_the_sample_of_a_test_passes(tmp_path: Path) -> None:
-    """By a pytest of its own, which finds the plugin where the package is installed."""
+    """Run it in a separate pytest process, which discovers the plugin if the package is installed."""
     (step,) = [step for step in samples("installing.md") if step.language == "python"]
     (tmp_path / "test_sample.py").write_text(step.code)
     command = [sys.executable, "-m", "pytest", "-q", "-o", "asyncio_mode=auto", "-p", "kvstore.pytest_plugin"]
