@@ -1,7 +1,7 @@
-# A node of kvstore, and kvctl. The final stage holds Python, two layers of packages, and nothing that builds.
+# A kvstore node and kvctl. The final stage contains Python and the installed packages, but no build tools.
 #   docker build -t kvstore .
 #   docker run --rm -p 127.0.0.1:7001:7001 kvstore serve --name n1 --listen 0.0.0.0:7001 --advertise localhost:7001 --insecure
-# Another base with Python 3.11 or newer: --build-arg PYTHON_IMAGE=...
+# To use another base image with Python 3.11 or newer: --build-arg PYTHON_IMAGE=...
 ARG PYTHON_IMAGE=python:3.11-slim
 
 # The locked dependencies (make lock). A change to the code does not rebuild this layer.
@@ -11,7 +11,7 @@ RUN python3 -m venv --without-pip /opt/kvstore
 COPY deploy/docker/requirements.lock .
 RUN pip --python /opt/kvstore/bin/python install --no-cache-dir --only-binary :all: -r requirements.lock
 
-# The store itself, beside its dependencies and not among them, so that it becomes a small layer of its own.
+# Install kvstore under a separate prefix, so that it becomes a small layer of its own.
 FROM dependencies AS package
 COPY pyproject.toml README.md LICENSE* ./
 COPY raft raft
@@ -31,7 +31,7 @@ ENV PATH=/opt/kvstore/bin:$PATH \
 USER 10001:10001
 VOLUME /var/lib/kvstore
 EXPOSE 7001/tcp 7001/udp
-# The first one hands leaderships over and answers what is under way; give it 30 s before the kill.
+# On SIGTERM a node transfers its leaderships and finishes requests in flight. Allow 30 s before SIGKILL.
 STOPSIGNAL SIGTERM
 HEALTHCHECK --interval=5s --timeout=4s --start-period=60s --retries=3 CMD ["python3", "-IS", "/opt/kvstore/bin/kvstore-ready"]
 ENTRYPOINT ["/opt/kvstore/bin/kvstore"]

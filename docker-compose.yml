@@ -1,21 +1,21 @@
 # A cluster on one machine, with Prometheus and Grafana. Compose v2, or 1.29.
 #
-#   make secret                              once: deploy/secrets/cluster, which all nodes share (kept out of git)
-#   docker compose up -d                     n1, n2, n3, one in each zone; http://localhost:7001 shows the cluster
-#   docker compose --profile five up -d      n4 and n5 join them: five nodes in three zones
+#   make secret                              once: create the shared secret, deploy/secrets/cluster (ignored by git)
+#   docker compose up -d                     start n1, n2 and n3 in three zones; dashboard at http://localhost:7001
+#   docker compose --profile five up -d      add n4 and n5
 #   docker compose exec n1 kvctl status
-#   docker compose down                      stops it; the data stays. With -v the data goes, too
+#   docker compose down                      stop the cluster; add -v to delete its data
 #
 # Prometheus is at http://localhost:9090, Grafana at http://localhost:3000. All ports are published on 127.0.0.1 only:
-# the store does not ask who its clients are. KVSTORE_PUBLISH=ADDRESS publishes them elsewhere.
+# clients are not authenticated. KVSTORE_PUBLISH=ADDRESS publishes them elsewhere.
 # REST and the client library work from the host through any published port: every node forwards.
 
 x-node: &node
-  image: ${KVSTORE_IMAGE:-kvstore:local}  # which n1 builds for all: built by each, they would race for the name
-  pull_policy: never  # nor is it in any registry, where Compose v2 would look first and complain
-  init: true  # signals reach the node also before it listens to them, and nothing dead is left by health checks
+  image: ${KVSTORE_IMAGE:-kvstore:local}  # only n1 builds it: parallel builds would race for the tag
+  pull_policy: never  # the image is local, and Compose v2 would try to pull it first
+  init: true  # makes signals work before the node installs its handlers, and reaps health check processes
   restart: unless-stopped
-  stop_grace_period: 30s  # leaderships are handed over first; it takes a second
+  stop_grace_period: 30s  # time to transfer leaderships
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
@@ -107,7 +107,7 @@ services:
   grafana:
     image: grafana/grafana:12.0.2
     restart: unless-stopped
-    environment:  # everybody may look, nobody can log in: there is no password to be kept
+    environment:  # anonymous read-only access with login disabled, so there is no password to manage
       GF_AUTH_ANONYMOUS_ENABLED: "true"
       GF_AUTH_ANONYMOUS_ORG_ROLE: Viewer
       GF_AUTH_DISABLE_LOGIN_FORM: "true"
