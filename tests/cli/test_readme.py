@@ -33,7 +33,7 @@ class Step:
 
 
 def tour() -> list[Step]:
-    section = re.search(r"^## Five minutes\n(.*?)^## ", README, re.MULTILINE | re.DOTALL)
+    section = re.search(r"^## Quick tour\n(.*?)^## ", README, re.MULTILINE | re.DOTALL)
     assert section is not None
     return steps_of(section[1])
 
