@@ -18,12 +18,12 @@ from collections.abc import Mapping
 from kvstore.replica.replica import Replica
 from raft import Role
 
-UNDER_WAY_MAX = 64
-UNDER_WAY_TICKS = 10
+IN_FLIGHT_MAX = 64
+IN_FLIGHT_TICKS = 10
 _CAMPAIGNS = (Role.PRE_CANDIDATE, Role.CANDIDATE)
 
 
-class Turns:
+class CampaignLimiter:
     """The campaigns of one node."""
 
     __slots__ = ("_chosen", "_first", "_in_flight", "_replicas", "_rest", "_ticks")
@@ -40,14 +40,14 @@ class Turns:
     @property
     def has_room(self) -> bool:
         self._forget_decided()
-        return len(self._in_flight) + len(self._chosen) < UNDER_WAY_MAX
+        return len(self._in_flight) + len(self._chosen) < IN_FLIGHT_MAX
 
     def tick(self) -> None:
         """Choose, before the replicas tick."""
         self._ticks += 1
         self._forget_decided()
         self._chosen.clear()
-        room = UNDER_WAY_MAX - len(self._in_flight)
+        room = IN_FLIGHT_MAX - len(self._in_flight)
         while (self._first or self._rest) and len(self._chosen) < room:
             line = self._rest if not self._first or (self._rest and len(self._chosen) % 4 == 3) else self._first
             group = next(iter(line))
@@ -73,7 +73,7 @@ class Turns:
             replica = self._replicas.get(group)
             if (
                 replica is None
-                or self._ticks - began >= UNDER_WAY_TICKS
+                or self._ticks - began >= IN_FLIGHT_TICKS
                 or (replica.raw.role not in _CAMPAIGNS and began < self._ticks)
             ):
                 del self._in_flight[group]

@@ -20,7 +20,7 @@ STEP_MS = 10
 CAMPAIGNS_PER_STEP = 16
 FIRST_MS_MIN = 20  # the others may hear of the loss a few ms later, and refuse their votes until then
 FIRST_MS_MAX = 50
-TURN_MS = 40  # an election that has a winner takes a few round trips and a write to the disk
+STAGGER_MS = 40  # an election that has a winner takes a few round trips and a write to the disk
 AGAIN_MS_MIN = 100
 AGAIN_MS_MAX = 300
 AGAIN_MAX = 2  # after that the election timeout decides, as where there is no evidence
@@ -54,7 +54,7 @@ class CampaignScheduler:
         # How long the turn of all that go first takes, when they are many.
         crowd_ms = STEP_MS * len(ranks) / CAMPAIGNS_PER_STEP
         for group, rank in ranks:
-            wait_ms = self._rng.uniform(FIRST_MS_MIN, FIRST_MS_MAX) + rank * (TURN_MS + crowd_ms)
+            wait_ms = self._rng.uniform(FIRST_MS_MIN, FIRST_MS_MAX) + rank * (STAGGER_MS + crowd_ms)
             self._push(now + wait_ms / 1_000, group, Reason.EVIDENCE, 0)
 
     def on_founded(self, groups: list[int], *, now: float) -> None:

@@ -24,13 +24,13 @@ DELAY_SECONDS: Final = 0.25
 class CommitPiggyback:
     """Of all groups of a node."""
 
-    __slots__ = ("_untold",)
+    __slots__ = ("_pending",)
 
     def __init__(self) -> None:
-        self._untold: dict[int, Replica] = {}  # leaders that have committed something since, by group
+        self._pending: dict[int, Replica] = {}  # leaders that have committed something since, by group
 
     def __bool__(self) -> bool:
-        return bool(self._untold)
+        return bool(self._pending)
 
     def on_committed(self, replica: Replica, committed: list[Entry]) -> bool:
         """These are about to be applied. True when the followers are to be told at once."""
@@ -40,16 +40,16 @@ class CommitPiggyback:
         if not _can_wait(replica, committed):
             raw.tell_commit()
             return True
-        self._untold[replica.group] = replica
+        self._pending[replica.group] = replica
         return False
 
-    def tell(self) -> list[Replica]:
+    def broadcast(self) -> list[Replica]:
         """It is time: those that have something to do by that."""
-        told = list(self._untold.values())
-        self._untold.clear()
-        for replica in told:
+        leaders = list(self._pending.values())
+        self._pending.clear()
+        for replica in leaders:
             replica.raw.tell_commit()
-        return told
+        return leaders
 
 
 def _can_wait(replica: Replica, committed: list[Entry]) -> bool:

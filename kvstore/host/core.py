@@ -32,17 +32,18 @@ import msgspec
 from kvstore.base.config import NodeConfig
 from kvstore.base.errors import DamagedRecord
 from kvstore.base.limits import APPLIED_PER_ITERATION_MAX, APPLY_SECONDS_MAX
-from kvstore.host.campaign_limiter import Turns
+from kvstore.host.campaign_limiter import CampaignLimiter
 from kvstore.host.campaign_scheduler import Campaign, Reason
 from kvstore.host.commit_piggyback import CommitPiggyback
 from kvstore.host.hibernation import Hibernation
-from kvstore.host.liveness import Liveness, Sight
+from kvstore.host.liveness import Liveness, PeerEvent
 from kvstore.host.outbox import Outbox, add_to
 from kvstore.host.peer_set import PeerSet
-from kvstore.host.read_index import Reader
+from kvstore.host.read_index import ReadIndexBatcher
 from kvstore.host.read_rounds import ReadRounds, wants_round
 from kvstore.host.rollback import RollbackGuard
 from kvstore.host.shared_rounds import ALL_GROUPS
+from kvstore.replica.apply import Applier
 from kvstore.replica.environment import Environment
 from kvstore.replica.replica import Replica
 from kvstore.replica.requests import Deadlines
@@ -95,22 +96,20 @@ class HostCore:
         self.removed_notices: list[tuple[str, int, int]] = []
         self.strangers: list[tuple[str, GroupMessage]] = []  # for groups without a replica here; bounded
         self.leaders: dict[int, int] = {}  # highest term of a leader that wrote to a replica under installation
-        self.curable: list[Replica] = []  # damaged ones that another replica leads now
+        self.rebuildable: list[Replica] = []  # damaged ones that another replica leads now
         self.frozen: dict[int, Replica] = {}  # by group: to be taken in by their neighbours
         self.removed: dict[int, Replica] = {}  # no members any more, by group: to be destroyed
         config = environment.config
         election_ticks = election_ticks_of(config)
         self.liveness = Liveness(silent_ticks_max=election_ticks)
         self.hibernation = Hibernation(self.replicas, self.liveness, election_ticks=election_ticks)
-        self.turns = Turns(self.replicas)
+        self.campaign_limiter = CampaignLimiter(self.replicas)
         self.rollback = RollbackGuard(environment, self.replicas, self.mark)
-        self.news = CommitPiggyback()
+        self.commit_piggyback = CommitPiggyback()
         self.read_rounds = ReadRounds(self.liveness)
-        self.reader = Reader(self)
-        self.outbox: Outbox = {}  # what no pump is waited for; the driver sends it after each call that may fill it
-        self.take_leader_change = (
-            False  # what is led here, or its descriptor or term, has changed since the driver looked
-        )
+        self.read_index = ReadIndexBatcher(environment, self.replicas, self.read_rounds, self.hibernation, self.mark)
+        self.applier = Applier()
+        self.leadership_changed = False  # the shards led here, or their descriptors or terms; reset by the driver
         self.changed_routes: dict[int, None] = {}  # groups whose route may have changed, for the router's map to take
         self.peer_set = PeerSet(environment.node, linger_ms=2 * removal_linger_ms(config))
 
@@ -128,7 +127,7 @@ class HostCore:
         self.read_rounds.drop(group)
         self.environment.held.pop(group, None)
         self.environment.behind.pop(group, None)
-        self.take_leader_change = True
+        self.leadership_changed = True
         self.changed_routes[group] = None
         self.peer_set.drop(group, self.environment.clock.boot_ms())
         replica = self.replicas.pop(group)
@@ -145,17 +144,18 @@ class HostCore:
         expired = self.deadlines.sweep(now_ms)
         if expired:
             self.environment.metrics.proposals_expired += expired
-            self.environment.slow.on_expired(expired, self.hibernation.awake.values())
+            queues = ((group, replica.proposals) for group, replica in self.hibernation.awake.items())
+            self.environment.slow.on_expired(expired, queues)
         hibernation = self.hibernation
         self._settle_stopped()
         silent = []
-        for node, sight in self.liveness.tick(heard):
+        for node, event in self.liveness.tick(heard):
             self.read_rounds.on_liveness()
-            self._mark_all(hibernation.on_node(node, sight))
-            if sight is Sight.SILENT:
+            self._mark_all(hibernation.on_node(node, event))
+            if event is PeerEvent.SILENT:
                 silent.append(node)
         self._mark_all(hibernation.tick())
-        self.turns.tick()
+        self.campaign_limiter.tick()
         for replica in hibernation.awake.values():
             self._tick_one(replica, now_ms)
         return silent
@@ -164,7 +164,7 @@ class HostCore:
         raw = replica.raw
         waits = raw.campaigns_next and not self._may_campaign(replica)
         try:
-            replica.tick(now_ms, apply_deferred=waits)
+            replica.tick(now_ms, defer_campaign=waits)
         except DamagedRecord as error:
             replica.mark_corrupt(error)
             self.mark(replica)
@@ -179,7 +179,7 @@ class HostCore:
         """Its timer has run out. Without a quorum of nodes to ask, a campaign would be noise."""
         if not self.hibernation.sees_quorum(replica):
             return False
-        return self.turns.may_begin(replica.group, goes_first=self._rank(replica, NO_REPLICA) == 0)
+        return self.campaign_limiter.may_begin(replica.group, goes_first=self._rank(replica, NO_REPLICA) == 0)
 
     def _settle_stopped(self) -> None:
         """Replicas may be stopped by whoever touches them, a read for example."""
@@ -200,7 +200,7 @@ class HostCore:
             self.environment.metrics.raft_messages_received += 1
             replica = self.replicas.get(envelope.group)
             if envelope.group == ALL_GROUPS:
-                self.reader.on_shared(node, message)
+                self.read_index.on_shared(node, message)
             elif replica is None or replica.replica_id < message.to_id:
                 self._on_stranger(node, envelope)
             elif replica.replica_id > message.to_id:
@@ -208,7 +208,7 @@ class HostCore:
             elif replica.failed:
                 # Its own term never changes any more; what an older leader says would not heal it.
                 if replica.corrupt and message.type in LEADER_MESSAGES and message.term >= replica.raw.term:
-                    self.curable.append(replica)
+                    self.rebuildable.append(replica)
             elif replica.installing:
                 if message.type in LEADER_MESSAGES:
                     self.leaders[replica.group] = max(message.term, self.leaders.get(replica.group, 0))
@@ -218,7 +218,7 @@ class HostCore:
             else:
                 replica.node_of.setdefault(message.from_id, node)
                 if message.support and message.type == MessageType.HEARTBEAT:
-                    replica.raw.offer_support(self.reader.shared.support_for(node))
+                    replica.raw.offer_support(self.read_index.shared.support_for(node))
                 self._step(replica, message)
 
     def _on_stranger(self, node: str, envelope: GroupMessage) -> None:
@@ -240,7 +240,7 @@ class HostCore:
             replica.mark_corrupt(error)
             return
         if message.type in READ_MESSAGES and not replica.starting:
-            self.reader.take_now(replica)
+            self.read_index.take_now(replica)
         else:
             self._mark_if_due(replica)
 
@@ -253,19 +253,19 @@ class HostCore:
 
     def peer_up(self, node: str, boot: str) -> list[tuple[int, int]]:
         """A connection is open. (group, rank) of those that have lost their leader: its process is another one now."""
-        sight = self.liveness.on_up(node, boot)
+        event = self.liveness.on_up(node, boot)
         self.read_rounds.on_liveness()
-        orphans = self._orphaned_by(node, self.replicas) if sight is Sight.REPLACED else []
-        self._mark_all(self.hibernation.on_node(node, sight))
+        orphans = self._orphaned_by(node, self.replicas) if event is PeerEvent.REPLACED else []
+        self._mark_all(self.hibernation.on_node(node, event))
         return orphans
 
     def peer_gone(self, node: str) -> list[tuple[int, int]]:
         """Evidence that the process of a node is gone. (group, rank) of those that may hasten an election for it."""
         # It is said again and again; who is led from there and sleeps was woken when it was news.
-        news = self.liveness.on_gone(node)
-        self.reader.shared.on_gone(node)
+        first_report = self.liveness.on_gone(node)
+        self.read_index.shared.on_gone(node)
         self.read_rounds.on_liveness()
-        replicas = self.replicas if news else self.hibernation.awake
+        replicas = self.replicas if first_report else self.hibernation.awake
         orphans = self._orphaned_by(node, replicas)
         for replica, other in self.hibernation.members_on(node, replicas):
             replica.raw.report_unreachable(other)
@@ -302,7 +302,7 @@ class HostCore:
         ]
         return (left.index(own) - replica.group) % len(left) if own in left else len(left)
 
-    def hasten(self, campaign: Campaign) -> bool:
+    def start_campaign(self, campaign: Campaign) -> bool:
         """Campaign because of evidence, or of the beginning of a group; True when it was begun, so that it is worth to
         look again in a while."""
         replica = self.replicas.get(campaign.group)
@@ -316,7 +316,7 @@ class HostCore:
         else:
             campaigns = raw.hasten() or (_awaits_first_leader(replica) and raw.campaign())
         if campaigns:
-            self.turns.on_begun(campaign.group)
+            self.campaign_limiter.on_begun(campaign.group)
         self.mark(replica)
         return campaigns
 
@@ -327,7 +327,7 @@ class HostCore:
 
     # -- output ----------------------------------------------------------------------------------------------------
 
-    def pump(self) -> Effects:
+    def collect(self) -> Effects:
         """Take what every dirty replica has to do."""
         effects = Effects()
         dirty, self.dirty = self.dirty, {}
@@ -375,9 +375,9 @@ class HostCore:
             else:
                 add_to(effects.outbox, replica, message)
 
-    def tell_news(self) -> None:
+    def broadcast_commits(self) -> None:
         """The commit indexes have waited long enough."""
-        for replica in self.news.tell():
+        for replica in self.commit_piggyback.broadcast():
             if self.replicas.get(replica.group) is replica:
                 self.mark(replica)
 
@@ -401,15 +401,15 @@ class HostCore:
         for replica, ready in effects.readys:
             if ready.committed:
                 committed += len(ready.committed)
-                if self.news.on_committed(replica, ready.committed):
+                if self.commit_piggyback.on_committed(replica, ready.committed):
                     self.mark(replica)
             elif not (ready.read_states or ready.role_changed or replica.reads.confirmed):
                 continue  # to have sent and stored things leaves nothing to be done before somebody answers
-            replica.apply(ready)
+            self.applier.apply(replica, ready)
             if replica.has_work:
                 self.mark(replica)
-        for replica in list(self.environment.held.values()):
-            self._go_on(effects, replica)
+        for group in list(self.environment.held):
+            self._resume_apply(effects, group)
         if committed:
             metrics.commits += committed
             metrics.apply_seconds.observe(perf() - began)
@@ -422,15 +422,18 @@ class HostCore:
         """With what there was no time for in the last turns. Who takes all the time of this one comes last in the next;
         to whom it does not come is not touched: there may be a hundred of them."""
         environment = self.environment
-        for group, replica in list(environment.behind.items()):
+        for group in list(environment.behind):
             if not environment.may_apply():
                 break
-            if environment.behind.pop(group, None) is not None:  # one before it may have taken its shard in
-                self._go_on(effects, replica)
+            environment.behind.pop(group, None)
+            self._resume_apply(effects, group)
 
-    def _go_on(self, effects: Effects, replica: Replica) -> None:
+    def _resume_apply(self, effects: Effects, group: int) -> None:
         """With what was committed earlier: a merge's neighbour here may have come far enough in this turn."""
-        replica.apply_committed()
+        replica = self.replicas.get(group)
+        if replica is None:
+            return  # merged into another shard meanwhile
+        self.applier.apply_committed(replica)
         effects.touched.append(replica)
         if replica.has_work:
             self.mark(replica)
@@ -443,12 +446,12 @@ class HostCore:
             return  # so it is nearly always under load
         replica.settled_as = standing
         self.peer_set.settle(replica.group, replica.state, now_ms)
-        self.take_leader_change |= replica.take_leader_change()
+        self.leadership_changed |= replica.take_leader_change()
         if replica.take_route_change():
             self.changed_routes[replica.group] = None
         if replica.removed:
             self.removed[replica.group] = replica
-        if replica.merges.is_frozen:
+        if replica.is_frozen:
             self.frozen[replica.group] = replica
         else:
             self.frozen.pop(replica.group, None)

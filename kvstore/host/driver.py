@@ -20,7 +20,7 @@ from kvstore.base.errors import DamagedRecord, NotLeader, Unavailable
 from kvstore.host.campaign_scheduler import CAMPAIGNS_PER_STEP, STEP_MS, Campaign, CampaignScheduler, Reason
 from kvstore.host.commit_piggyback import DELAY_SECONDS
 from kvstore.host.core import HostCore, Persisted, removal_linger_ms
-from kvstore.host.fail_stop import Whole
+from kvstore.host.fail_stop import FailStopGuard
 from kvstore.host.flush import Flusher
 from kvstore.host.lifecycle import Lifecycle
 from kvstore.host.outbox import Outbox
@@ -53,16 +53,16 @@ class HostDriver:
         self.on_routes_change: Callable[[], None] = lambda: None  # `core.changed_routes` holds something
         self.on_frozen: Callable[[], None] = lambda: None  # in each turn in which `core.frozen` holds something
         self.on_peers_change: Callable[[], None] = lambda: None  # there is a node to be connected with
-        self._haste = CampaignScheduler(environment.rng)
-        self._haste_handle: asyncio.TimerHandle | None = None
-        self._news_handle: asyncio.TimerHandle | None = None  # runs while commit indexes wait to be told
+        self._campaigns = CampaignScheduler(environment.rng)
+        self._campaign_handle: asyncio.TimerHandle | None = None
+        self._commit_handle: asyncio.TimerHandle | None = None  # runs while commit indexes wait to be told
         self._reads_scheduled = False
         self._repeat_handle: asyncio.TimerHandle | None = None  # runs while rounds of reads may have to be repeated
         self._watchers: list[asyncio.Future[None]] = []  # who waits for something that a turn may bring
         self._loop = asyncio.get_running_loop()
-        self._whole = Whole(self._loop, self._on_broken)
-        self.after_iteration = self._whole.after
-        self._pump_scheduled = False
+        self._guard = FailStopGuard(self._loop, self._on_broken)
+        self.after_iteration = self._guard.after
+        self._iteration_scheduled = False
         self._tick_handle: asyncio.TimerHandle | None = None
         self._tick_due = 0.0
         self._repeat_due = 0.0
@@ -101,9 +101,9 @@ class HostDriver:
             async with asyncio.timeout(TRANSFER_SECONDS_MAX):
                 await self.until(lambda: all(map(_is_taken, handed)))
 
-    async def until(self, true: Callable[[], bool]) -> None:
+    async def until(self, condition: Callable[[], bool]) -> None:
         """Wait until it holds, looking after every turn. Raises what `true` raises; Unavailable at the node's stop."""
-        while not true():
+        while not condition():
             if self._closed:
                 raise Unavailable("the node is stopping")
             watcher: asyncio.Future[None] = self._loop.create_future()
@@ -114,7 +114,7 @@ class HostDriver:
         """Do nothing any more, from this moment on (a crash, as far as others can tell)."""
         self._closed = True
         self._wake_watchers()
-        for handle in (self._tick_handle, self._haste_handle, self._news_handle, self._repeat_handle):
+        for handle in (self._tick_handle, self._campaign_handle, self._commit_handle, self._repeat_handle):
             if handle is not None:
                 handle.cancel()
 
@@ -138,9 +138,9 @@ class HostDriver:
     # -- the pump --------------------------------------------------------------------------------------------------
 
     def schedule_iteration(self) -> None:
-        if not self._pump_scheduled and not self._closed:
-            self._pump_scheduled = True
-            self._loop.call_soon(self._pump)
+        if not self._iteration_scheduled and not self._closed:
+            self._iteration_scheduled = True
+            self._loop.call_soon(self._run_iteration)
 
     def mark(self, replica: Replica) -> None:
         """The replica has something to do."""
@@ -154,8 +154,8 @@ class HostDriver:
     def begin_reads(self) -> None:
         """Now."""
         if self.core.read_rounds.due and not self._closed:
-            with self._whole:
-                self._read_on()
+            with self._guard:
+                self._advance_reads()
 
     def begin_reads_soon(self) -> None:
         """When all that this turn brings have come."""
@@ -178,15 +178,15 @@ class HostDriver:
 
         return await answered(ask)
 
-    def _pump(self) -> None:
-        self._pump_scheduled = False
+    def _run_iteration(self) -> None:
+        self._iteration_scheduled = False
         if self._closed:
             return
-        with self._whole:
-            self._turn()
+        with self._guard:
+            self._iterate()
 
-    def _turn(self) -> None:
-        effects = self.core.pump()
+    def _iterate(self) -> None:
+        effects = self.core.collect()
         self._send(effects.outbox)
         if effects.writes:
             persisted = effects.persisted
@@ -195,9 +195,9 @@ class HostDriver:
             assert self._transport is not None
             self._transport.send_removed(node, group, replica_id)
         self.core.apply(effects)
-        if self.core.news and self._news_handle is None:
-            self._news_handle = self._loop.call_later(DELAY_SECONDS, self._tell_news)
-        self._bear()
+        if self.core.commit_piggyback and self._commit_handle is None:
+            self._commit_handle = self._loop.call_later(DELAY_SECONDS, self._broadcast_commits)
+        self._create_children()
         for replica, message in effects.snapshots:
             self.snapshots.send(replica, message)
         self._admit_strangers()
@@ -205,37 +205,37 @@ class HostDriver:
         leaders, self.core.leaders = self.core.leaders, {}
         for group, term in leaders.items():
             self.snapshots.on_leader(group, term)
-        if self.core.take_leader_change:
-            self.core.take_leader_change = False
+        if self.core.leadership_changed:
+            self.core.leadership_changed = False
             self.on_leader_change()
         if self.core.changed_routes:
             self.on_routes_change()
         if self.core.frozen:
             self.on_frozen()
-        if self.core.peer_set.anew:
+        if self.core.peer_set.grew:
             self.on_peers_change()
-        self._read_on()
+        self._advance_reads()
         self._wake_watchers()
 
     def _on_reads(self) -> None:
         self._reads_scheduled = False
         self.begin_reads()
 
-    def _read_on(self) -> None:
+    def _advance_reads(self) -> None:
         """Begin the rounds that are due, and send what waits for no pump."""
         core = self.core
         if core.read_rounds.due:
-            core.reader.begin()
+            core.read_index.begin()
             self._arm_repeat()
-        if core.outbox:
-            outbox, core.outbox = core.outbox, {}
+        if core.read_index.outbox:
+            outbox, core.read_index.outbox = core.read_index.outbox, {}
             self._send(outbox)
         if core.has_work:
             self.schedule_iteration()
 
     def _arm_repeat(self) -> None:
         """One timer at most, or there were twice as many with each turn of a leader that has no majority."""
-        if self._repeat_handle is not None or not self.core.read_rounds.any_under_way:
+        if self._repeat_handle is not None or not self.core.read_rounds.any_in_flight:
             return
         self._repeat_due = self._loop.time() + self.core.read_rounds.answer_time.late_ms / 1_000
         self._repeat_handle = self._loop.call_at(self._repeat_due, self._repeat_reads)
@@ -246,38 +246,39 @@ class HostDriver:
             return
         # A loop that is late itself may find the answers there, unread.
         if self._loop.time() - self._repeat_due < ASK_ALL_MS / 1_000:
-            with self._whole:
-                self.core.reader.repeat()
-                self._read_on()
+            with self._guard:
+                self.core.read_index.repeat()
+                self._advance_reads()
         self._arm_repeat()
 
-    def _tell_news(self) -> None:
-        self._news_handle = None
+    def _broadcast_commits(self) -> None:
+        self._commit_handle = None
         if self._closed:
             return
-        with self._whole:
-            self.core.tell_news()
+        with self._guard:
+            self.core.broadcast_commits()
         self.schedule_iteration()
 
-    def _bear(self) -> None:
+    def _create_children(self) -> None:
         """Make the children of the splits that were applied in this turn."""
-        births, self.environment.births = self.environment.births, []
-        for birth in births:
+        applier = self.core.applier
+        children, applier.pending_children = applier.pending_children, []
+        for pending in children:
             try:
-                child = self.lifecycle.births.bear(birth, self.mark)
+                child = self.lifecycle.split_apply.create_child(pending, self.mark)
             except AssertionError as error:  # it would be so again on the next start: as with a failure to apply
-                logger.exception("group %d: the child of its split can't be made", birth.parent.group)
-                birth.parent.fail(f"split at {birth.index}: {error!r}")
+                logger.exception("group %d: the child of its split can't be made", pending.parent.group)
+                pending.parent.fail(f"split at {pending.index}: {error!r}")
                 continue
             if child is not None and child.raw.role == Role.CANDIDATE:
-                self._haste.on_undecided(Campaign(child.group, Reason.EVIDENCE), now=self._loop.time())
-        if births:
-            self._schedule_haste(0.0)
+                self._campaigns.on_undecided(Campaign(child.group, Reason.EVIDENCE), now=self._loop.time())
+        if children:
+            self._arm_campaign_timer(0.0)
 
     def _on_durable(self, persisted: list[Persisted]) -> None:
         if self._closed:
             return
-        with self._whole:
+        with self._guard:
             self._send(self.core.on_durable(persisted))
         self.schedule_iteration()
 
@@ -295,19 +296,20 @@ class HostDriver:
     def _admit_strangers(self) -> None:
         strangers, self.core.strangers = self.core.strangers, []
         for node, envelope in strangers:
-            self.lifecycle.births.on_stranger(node, envelope)
+            if self.lifecycle.split_apply.on_stranger(node, envelope):
+                self.lifecycle.admit(envelope.group, envelope.message.to_id)
 
     def _destroy_removed(self, now_ms: int) -> None:
         """Not at once, see `removal_linger_ms`; and none under which a snapshot is being written."""
         linger_ms = removal_linger_ms(self.environment.config)
-        over = [
+        expired = [
             replica
             for replica in self.core.removed.values()
             if replica.removed
             and not (replica.is_leader or replica.installing)
             and now_ms - replica.removed_at_ms >= linger_ms
         ]
-        for replica in over:
+        for replica in expired:
             if self.lifecycle.is_needed_by_replay(replica.group):
                 continue
             shard = replica.state.descriptor if replica.state is not None else None
@@ -315,8 +317,8 @@ class HostDriver:
                 self.lifecycle.destroy(replica)
 
     def _rebuild_corrupt(self) -> None:
-        curable, self.core.curable = self.core.curable, []
-        for replica in curable:
+        rebuildable, self.core.rebuildable = self.core.rebuildable, []
+        for replica in rebuildable:
             if self.core.replicas.get(replica.group) is replica:
                 self.lifecycle.rebuild(replica)
 
@@ -333,13 +335,13 @@ class HostDriver:
         self.environment.metrics.loop_stall_seconds.observe(max(0.0, self.environment.clock.perf() - self._tick_due))
         now_ms = self.environment.clock.boot_ms()
         heard = self._transport.heard if self._transport is not None else _nothing_heard
-        with self._whole:
+        with self._guard:
             silent = self.core.tick(now_ms, heard)
             self.flusher.tick(now_ms)
             self._slow_disk.tick(now_ms)
             self._destroy_removed(now_ms)
             if not self.flusher.in_flight:
-                self.lifecycle.births.delete_unwanted()
+                self.lifecycle.split_apply.delete_unwanted()
         for node in silent:
             logger.info("nothing is heard from %s", self._name(node))
         self._schedule_tick()  # counted from now: a late tick is not made up for
@@ -351,10 +353,10 @@ class HostDriver:
         if self._closed:
             return
         core = self.core
-        with self._whole:
+        with self._guard:
             core.on_messages(node, messages)
-            self._read_on()
-        if core.strangers or core.removed_notices or core.curable or core.leaders:
+            self._advance_reads()
+        if core.strangers or core.removed_notices or core.rebuildable or core.leaders:
             self.schedule_iteration()
 
     def on_removed(self, node: str, group: int, replica_id: int) -> None:
@@ -372,52 +374,54 @@ class HostDriver:
 
     def on_peer_up(self, node: str, boot: str, wall_ms: int) -> None:
         logger.info("connected with %s", self._name(node))
-        self.environment.cluster_time.on_told(node, wall_ms)
+        self.environment.cluster_time.on_peer_clock(node, wall_ms)
         if self._closed:
             return
-        with self._whole:
+        with self._guard:
             orphans = self.core.peer_up(node, boot)
             founded = self.core.founded()
-        self._haste.on_founded(founded, now=self._loop.time())
-        self._hasten_later(orphans, node)
+        self._campaigns.on_founded(founded, now=self._loop.time())
+        self._schedule_campaigns(orphans, node)
 
     def on_peer_gone(self, node: str) -> None:
         if self._closed:
             return
-        with self._whole:
+        with self._guard:
             orphans = self.core.peer_gone(node)
-        self._hasten_later(orphans, node)
+        self._schedule_campaigns(orphans, node)
 
-    def _hasten_later(self, orphans: list[tuple[int, int]], node: str) -> None:
+    def _schedule_campaigns(self, orphans: list[tuple[int, int]], node: str) -> None:
         if orphans:
             logger.info("%s, which leads %d groups, is gone", self._name(node), len(orphans))
-            self._haste.on_peer_crash(orphans, now=self._loop.time())
-        self._schedule_haste(0.0)
+            self._campaigns.on_peer_crash(orphans, now=self._loop.time())
+        self._arm_campaign_timer(0.0)
         self.schedule_iteration()
 
-    def _schedule_haste(self, seconds_min: float) -> None:
-        due = self._haste.next_due
-        if self._haste_handle is not None:
-            self._haste_handle.cancel()
-            self._haste_handle = None
+    def _arm_campaign_timer(self, seconds_min: float) -> None:
+        due = self._campaigns.next_due
+        if self._campaign_handle is not None:
+            self._campaign_handle.cancel()
+            self._campaign_handle = None
         if due is not None:
-            self._haste_handle = self._loop.call_at(max(due, self._loop.time() + seconds_min), self._hasten)
+            self._campaign_handle = self._loop.call_at(
+                max(due, self._loop.time() + seconds_min), self._start_due_campaigns
+            )
 
-    def _hasten(self) -> None:
+    def _start_due_campaigns(self) -> None:
         """Begin some of the campaigns that are due."""
         if self._closed:
             return
         now = self._loop.time()
         begun = 0
-        with self._whole:
-            while begun < CAMPAIGNS_PER_STEP and self.core.turns.has_room:
-                campaign = self._haste.pop_due(now)
+        with self._guard:
+            while begun < CAMPAIGNS_PER_STEP and self.core.campaign_limiter.has_room:
+                campaign = self._campaigns.pop_due(now)
                 if campaign is None:
                     break
-                if self.core.hasten(campaign):
+                if self.core.start_campaign(campaign):
                     begun += 1
-                    self._haste.on_undecided(campaign, now=now)
-        self._schedule_haste(STEP_MS / 1_000)
+                    self._campaigns.on_undecided(campaign, now=now)
+        self._arm_campaign_timer(STEP_MS / 1_000)
         self.schedule_iteration()
 
     async def on_snapshot(self, node: str, header: bytes, chunks: AsyncIterator[tuple[int, bytes]]) -> None:

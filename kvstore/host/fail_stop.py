@@ -14,7 +14,7 @@ from collections.abc import Callable
 from types import TracebackType
 
 
-class Whole:
+class FailStopGuard:
     """A context, entered anew for each way in; they do not nest."""
 
     __slots__ = ("_after", "_inside", "_loop", "_on_broken")

@@ -147,7 +147,7 @@ class HostHashes:
         replica, hasher = job.replica, job.hasher
         if not rebuild or hasher is None or not self._is_valid(job):
             return
-        if job.state.descriptor == hasher.descriptor and not replica.merges.holds_requests:
+        if job.state.descriptor == hasher.descriptor and not replica.holds_requests:
             self._environment.metrics.consistency_rebuilds += 1
             replica.stop_for_rebuild(f"its state at index {hasher.index} differs from the majority's")
             self._host.mark(replica)

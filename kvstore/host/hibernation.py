@@ -23,7 +23,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from kvstore.host.liveness import Liveness, Sight
+from kvstore.host.liveness import Liveness, PeerEvent
 from kvstore.replica.replica import Replica
 from raft import NO_REPLICA, Message, Role
 
@@ -63,7 +63,9 @@ class Hibernation:
         self._idle: dict[int, _Idle] = {}  # leaders that are awake, by group
         self._to_wake: dict[int, None] = {}  # groups led here, in the order in which they are to be woken
         self._stopped: dict[int, Replica] = {}  # leaders that were stopped, by group
-        self._lonely: set[int] = set()  # groups found without a quorum of living nodes, since nothing happened to them
+        self._without_quorum: set[int] = (
+            set()
+        )  # groups found without a quorum of living nodes, since nothing happened to them
         self._ticks = 0
         self._sleeps_left = 0  # in this tick
 
@@ -73,12 +75,12 @@ class Hibernation:
         self._idle.pop(group, None)
         self._to_wake.pop(group, None)
         self._stopped.pop(group, None)
-        self._lonely.discard(group)
+        self._without_quorum.discard(group)
 
     def settle(self, replica: Replica) -> bool:
         """Something has happened to a replica: does its time pass? True when it had to be woken, as nobody would."""
         group = replica.group
-        self._lonely.discard(group)
+        self._without_quorum.discard(group)
         if not replica.needs_ticks:
             if replica.failed or replica.installing or self._is_watched(replica):
                 self.awake.pop(group, None)
@@ -92,7 +94,7 @@ class Hibernation:
 
     def is_settled(self, replica: Replica) -> bool:
         """Whether `settle` would find an awake replica where it belongs."""
-        return not replica.raw.asleep and replica.group in self.awake and replica.group not in self._lonely
+        return not replica.raw.asleep and replica.group in self.awake and replica.group not in self._without_quorum
 
     # -- time ------------------------------------------------------------------------------------------------------
 
@@ -140,24 +142,24 @@ class Hibernation:
 
     def sees_quorum(self, replica: Replica) -> bool:
         """Whether enough nodes are alive for the group to elect a leader."""
-        if replica.group in self._lonely:
+        if replica.group in self._without_quorum:
             return False
         if replica.raw.has_quorum_without(self.absent(replica)):
             return True
-        self._lonely.add(replica.group)
+        self._without_quorum.add(replica.group)
         return False
 
     # -- nodes -----------------------------------------------------------------------------------------------------
 
-    def on_node(self, node: str, sight: Sight) -> list[Replica]:
+    def on_node(self, node: str, event: PeerEvent) -> list[Replica]:
         """Something was noticed of a node; the replicas to which that did something."""
-        if sight is Sight.SAME:
+        if event is PeerEvent.SAME:
             return []
-        self._lonely.clear()
+        self._without_quorum.clear()
         touched = []
         for replica, other in self.members_on(node, self._replicas):
             raw = replica.raw
-            if sight is Sight.SILENT:
+            if event is PeerEvent.SILENT:
                 if raw.leader_silent(other) or self.wake_without_quorum(replica):
                     touched.append(replica)
             elif raw.role == Role.LEADER:

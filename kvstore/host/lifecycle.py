@@ -11,23 +11,23 @@ Called by: host_driver, snapshots.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable
 
-from kvstore.base.config import ReadMode
 from kvstore.base.errors import DamagedRecord
-from kvstore.base.limits import COMMIT_LAG_ENTRIES_MAX
 from kvstore.base.shards import ShardDescriptor
-from kvstore.host.core import HostCore, election_ticks_of
+from kvstore.host import ranges
+from kvstore.host.core import HostCore
 from kvstore.host.merge_apply import MergeApply
+from kvstore.host.replica_factory import forget_log, make_lost, make_replica
 from kvstore.host.split_apply import SplitApply
 from kvstore.replica.environment import Environment
 from kvstore.replica.membership import image_conf_state
 from kvstore.replica.replica import Replica
 from kvstore.state.merge import is_over, may_have_absorbed
 from kvstore.state.shard import ShardState
-from kvstore.state.shard_meta import FOUNDING_INDEX, FOUNDING_TERM, decode_meta
+from kvstore.state.shard_meta import FOUNDING_INDEX, FOUNDING_TERM
 from kvstore.storage.protocol import GroupLog, LogWrite, ReplicaIdentity, ShardImage, nobody_waits
-from raft import Config, ConfState, HardState, RawNode, SnapshotMeta
+from raft import ConfState, HardState
 from raft.errors import LogCompacted, LogUnavailable
 
 logger = logging.getLogger(__name__)
@@ -39,9 +39,9 @@ class Lifecycle:
     def __init__(self, core: HostCore, environment: Environment) -> None:
         self.core = core
         self.environment = environment
-        self.births = SplitApply(core, environment, self)
+        self.split_apply = SplitApply(core, environment)
         self.merge_apply = MergeApply(core, environment)
-        environment.hand_over = self.merge_apply.hand_over
+        core.applier.hand_over = self.merge_apply.hand_over
         self._admitting: set[int] = set()
 
     # -- start -----------------------------------------------------------------------------------------------------
@@ -49,15 +49,15 @@ class Lifecycle:
     def load_all(self) -> None:
         """Every replica that the disk knows, in the order of the groups."""
         self.core.rollback.on_start()
-        self.births.look_at(self.environment.log_store.groups().values())
-        over = self.merge_apply.end_cut_off()
+        self.split_apply.on_start(self.environment.log_store.groups().values())
+        merged = self.merge_apply.recover()
         for group, identity in sorted(self.environment.log_store.groups().items()):
-            if group in over:
+            if group in merged:
                 continue
             if identity.tombstone:
                 self.core.tombstones[group] = identity.replica_id
                 self._finish_destruction(group)
-            elif not self._is_unborn(group, identity):
+            elif not self._awaits_replay(group, identity):
                 self.core.add(self._load(group))
         for group in tuple(self.environment.state_store.incomplete()):
             if group not in self.environment.log_store.groups():  # a split's child that was never to be here
@@ -92,18 +92,12 @@ class Lifecycle:
         image = state.image()
         environment.state_store.create_shard(descriptor.id, image, lambda: environment.log_store.submit([write], done))
 
-    def _is_unborn(self, group: int, identity: ReplicaIdentity) -> bool:
+    def _awaits_replay(self, group: int, identity: ReplicaIdentity) -> bool:
         """A child of a split of which nothing was flushed: its parent's replay is to make its state."""
         store = self.environment.state_store
         if not identity.parent or group in store.shards() or group in store.incomplete():
             return False
-        return self.births.load(group, identity)
-
-    def make_lost(self, group: int) -> Replica:
-        """A replica whose log is here, and not the state that it goes on from: it is to be healed by the leader."""
-        log = self.environment.log_store.open_group(group, verify_from=0)
-        self._forget_log(group, log)
-        return self.make(group, log, None)
+        return self.split_apply.load(group, identity)
 
     def _load(self, group: int) -> Replica:
         environment = self.environment
@@ -112,19 +106,19 @@ class Lifecycle:
             logger.warning(
                 "group %d: an installation of a snapshot was cut off; it is to be healed by the leader", group
             )
-            return self.make_lost(group)
+            return make_lost(self.environment, group)
         if image is None and environment.log_store.groups()[group].parent:
             logger.warning("group %d: the state was never flushed, and can't be made anew", group)
-            return self.make_lost(group)
+            return make_lost(self.environment, group)
         if image is None:  # admitted, and no snapshot came yet
             log = environment.log_store.open_group(group, verify_from=0)
-            return self.make(group, log, None)
+            return make_replica(self.environment, group, log, None)
         log = environment.log_store.open_group(group, verify_from=image.applied_index)
         if not _holds(log, image):
             environment.log_store.submit(
                 [LogWrite(group=group, reset=(image.applied_index, image.applied_term))], nobody_waits
             )
-        self.births.recover_commit_index(group, log)
+        self.split_apply.recover_commit_index(group, log)
         log.conf_state = image_conf_state(image)
         if log.identity.damaged_at:
             logger.warning(
@@ -137,48 +131,12 @@ class Lifecycle:
             sessions = environment.state_store.sessions(group)
         except DamagedRecord as error:
             sessions, damage = {}, error
-        replica = self.make(group, log, ShardState.load(group, image, sessions, environment.state_store))
+        replica = make_replica(
+            self.environment, group, log, ShardState.load(group, image, sessions, environment.state_store)
+        )
         if damage is not None:
             replica.mark_corrupt(damage)
         return replica
-
-    def _forget_log(self, group: int, log: GroupLog, done: Callable[[], None] = nobody_waits) -> None:
-        """The data that the log continues from is gone: begin empty, as a replica that lost what it acknowledged. One
-        that never had anything (its first snapshot broke off) has acknowledged nothing; its vote may be needed."""
-        damaged_at = max(log.last_index(), log.identity.damaged_at)
-        damaged = ReplicaIdentity(replica_id=log.identity.replica_id, damaged_at=damaged_at)
-        log.identity = damaged
-        self.environment.log_store.submit([LogWrite(group=group, identity=damaged, reset=(0, 0))], done)
-
-    def make(self, group: int, log: GroupLog, state: ShardState | None, *, newborn: bool = False) -> Replica:
-        """A replica on this log. `newborn`: nothing has run it before, see RawNode."""
-        environment = self.environment
-        config = environment.config
-        raft_config = Config(
-            replica_id=log.identity.replica_id,
-            election_ticks=election_ticks_of(config),
-            heartbeat_ticks=max(1, config.heartbeat_ms // config.tick_ms),
-            tick_ms=config.tick_ms,
-            lease_reads=config.read_mode == ReadMode.LEASE,
-            spare_heartbeats=True,
-            late_commits=True,
-            shared_rounds=True,
-            commit_lag_max=COMMIT_LAG_ENTRIES_MAX,
-        )
-        raw = RawNode(
-            raft_config,
-            log,
-            environment.rng,  # one for all: a generator of its own would be the largest part of a replica
-            applied=0 if state is None else state.applied_index,
-            now_ms=environment.clock.boot_ms(),
-            campaign_barred=log.identity.damaged_at > 0,
-            newborn=newborn,
-        )
-        if state is not None:
-            log.set_snapshot(SnapshotMeta(state.applied_index, state.applied_term, state.conf_state))
-        return Replica(
-            group=group, replica_id=log.identity.replica_id, raw=raw, log=log, state=state, environment=environment
-        )
 
     # -- while running ---------------------------------------------------------------------------------------------
 
@@ -187,7 +145,9 @@ class Lifecycle:
         group, environment = descriptor.id, self.environment
         if group in self._admitting or group in self.core.replicas or group in environment.log_store.groups():
             return False
-        assert not self.overlapping(group, descriptor.start, descriptor.end), "the range of a new keyspace is nobody's"
+        assert not ranges.overlapping(self.core, group, descriptor.start, descriptor.end), (
+            "the range of a new keyspace is nobody's"
+        )
         self._admitting.add(group)  # nobody else may make a replica of the group meanwhile
 
         def written() -> None:
@@ -202,7 +162,7 @@ class Lifecycle:
         """A leader writes to a replica that is to be here: make an empty one, which its snapshot will fill."""
         if group in self._admitting or self.core.tombstones.get(group, 0) >= replica_id:
             return
-        if group in self.births.unborn:
+        if group in self.split_apply.awaiting_replay:
             return  # a log without its state, for which the parent's replay is awaited
         old = self.core.replicas.get(group)
         if old is not None:
@@ -220,7 +180,7 @@ class Lifecycle:
             self._admitting.discard(group)
             if group not in self.core.replicas:
                 log = self.environment.log_store.open_group(group, verify_from=0)
-                self.core.add(self.make(group, log, None))
+                self.core.add(make_replica(self.environment, group, log, None))
                 logger.info("group %d: replica %d is admitted and waits for its snapshot", group, replica_id)
 
         self.environment.log_store.submit([LogWrite(group=group, identity=identity, reset=(0, 0))], durable)
@@ -232,9 +192,9 @@ class Lifecycle:
         if self.core.replicas.get(group) is replica:
             self.core.remove(group)
         log = replica.log
-        self._forget_log(group, log)
+        forget_log(self.environment, group, log)
         log.conf_state = ConfState()
-        fresh = self.make(group, log, None)
+        fresh = make_replica(self.environment, group, log, None)
         fresh.node_of.update(replica.node_of)
         if replica.removed:
             fresh.on_removed()
@@ -263,11 +223,11 @@ class Lifecycle:
         def dropped() -> None:
             self._admitting.discard(group)
             log.conf_state = ConfState()
-            fresh = self.make(group, log, None)
+            fresh = make_replica(self.environment, group, log, None)
             fresh.node_of.update(replica.node_of)
             self.core.add(fresh)
 
-        self._forget_log(group, log, forgotten)
+        forget_log(self.environment, group, log, forgotten)
 
     def is_flushed_first(self, replicas: Iterable[Replica], start: bytes, end: bytes) -> bool:
         """Whether a range that these replicas leave has to wait: so many of its changes are not flushed yet that to
@@ -292,15 +252,15 @@ class Lifecycle:
         self.drop_state(replica)
         identity = ReplicaIdentity(replica_id=replica.replica_id, tombstone=True)
 
-        def buried() -> None:
+        def tombstone_durable() -> None:
             store = self.environment.state_store
             held = bounds or store.incomplete().get(group)  # of an installation that was given up
             if held is not None:
                 store.destroy_shard(group, *held, nobody_waits)
 
-        self.births.on_parent_gone(group)
+        self.split_apply.on_parent_gone(group)
         logger.info("group %d: replica %d leaves this node", group, replica.replica_id)
-        self.environment.log_store.submit([LogWrite(group=group, identity=identity, destroy=True)], buried)
+        self.environment.log_store.submit([LogWrite(group=group, identity=identity, destroy=True)], tombstone_durable)
 
     def drop_state(self, replica: Replica) -> None:
         """It may remember 200,000 answers, and to free them at once would hold the loop up."""
@@ -323,7 +283,9 @@ class Lifecycle:
         """Whether a crash now would need what the disk holds of the group's range to make others anew: its children, or
         what it has taken in, or, if it is a child without flushed state, its parent. They are about to be flushed."""
         return (
-            self.births.is_unflushed(group) or self.births.unflushed_of(group) or self.merge_apply.unflushed_of(group)
+            self.split_apply.is_unflushed(group)
+            or self.split_apply.unflushed_of(group)
+            or self.merge_apply.unflushed_of(group)
         )
 
     def destroy_empty(self, groups: Collection[int]) -> None:
@@ -334,7 +296,7 @@ class Lifecycle:
             if replica is not None and replica.state is None and not replica.installing:
                 self.destroy(replica)
 
-    def over_by(self, newer: ShardDescriptor) -> list[Replica]:
+    def superseded_by(self, newer: ShardDescriptor) -> list[Replica]:
         """What stands here in the place of this shard and is over since, as its epoch shows: left behind by merges that
         the target's replica here does not apply any more, since it gets a snapshot from behind them. Those of which
         children are still to be made here are left out."""
@@ -360,31 +322,8 @@ class Lifecycle:
         return False
 
     def _has_children_to_come(self, group: int) -> bool:
-        unborn = any(identity.parent == group for identity in self.births.unborn.values())
-        return unborn or self.is_needed_by_replay(group)
-
-    def overlapping(self, group: int, start: bytes, end: bytes) -> Sequence[int]:
-        """Other groups whose range here meets [start, end): of a live replica, or of one whose data is being installed
-        or deleted. What the store calls incomplete is not enough: an installation begins a moment before it is that,
-        and ends, with the sessions that are loaded, well behind it."""
-        ranges = list(self.environment.state_store.incomplete().items())
-        for replica in self.core.replicas.values():
-            if replica.state is not None:
-                ranges.append((replica.group, (replica.state.descriptor.start, replica.state.descriptor.end)))
-            elif replica.installing:
-                ranges.append((replica.group, replica.installing))
-        return sorted({other for other, (low, high) in ranges if other != group and low < end and start < high})
-
-    def flushed_overlapping(self, group: int, start: bytes, end: bytes) -> Sequence[int]:
-        """Other groups of which the disk says that they hold a part of [start, end). After a crash their replay begins
-        there, so nothing may be written into the range by anybody else before they are flushed again."""
-        found = []
-        for other, image in self.environment.state_store.shards().items():
-            if other != group:
-                descriptor = decode_meta(image.meta).descriptor
-                if descriptor.start < end and start < descriptor.end:
-                    found.append(other)
-        return found
+        awaiting_replay = any(identity.parent == group for identity in self.split_apply.awaiting_replay.values())
+        return awaiting_replay or self.is_needed_by_replay(group)
 
 
 def _holds(log: GroupLog, image: ShardImage) -> bool:

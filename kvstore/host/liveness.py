@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from enum import Enum
 
 
-class Sight(Enum):
+class PeerEvent(Enum):
     """What has just been noticed of a node."""
 
     SAME = "same"  # a connection was made anew, in time
@@ -47,7 +47,7 @@ class Liveness:
         peer = self._peers.get(node)
         return peer is not None and peer.alive
 
-    def on_up(self, node: str, boot: str) -> Sight:
+    def on_up(self, node: str, boot: str) -> PeerEvent:
         """A connection is open; all that comes over it is of this process."""
         peer = self._peers.setdefault(node, _Peer())
         replaced, was_alive = peer.boot != boot, peer.alive
@@ -56,20 +56,20 @@ class Liveness:
         peer.gone = False
         peer.silent_ticks = 0
         if replaced:
-            return Sight.REPLACED
-        return Sight.SAME if was_alive else Sight.BACK
+            return PeerEvent.REPLACED
+        return PeerEvent.SAME if was_alive else PeerEvent.BACK
 
     def on_gone(self, node: str) -> bool:
         """Evidence. True when that is news."""
         peer = self._peers.setdefault(node, _Peer())
-        news = not peer.gone
+        first_report = not peer.gone
         peer.alive = False
         peer.gone = True
-        return news
+        return first_report
 
-    def tick(self, heard: Callable[[str], int]) -> list[tuple[str, Sight]]:
+    def tick(self, heard: Callable[[str], int]) -> list[tuple[str, PeerEvent]]:
         """`heard`: the transport's count of what came from a node."""
-        noticed: list[tuple[str, Sight]] = []
+        noticed: list[tuple[str, PeerEvent]] = []
         for node, peer in self._peers.items():
             count = heard(node)
             if count != peer.heard:
@@ -77,10 +77,10 @@ class Liveness:
                 peer.silent_ticks = 0
                 if not peer.alive and not peer.gone:
                     peer.alive = True
-                    noticed.append((node, Sight.BACK))
+                    noticed.append((node, PeerEvent.BACK))
             elif peer.alive:
                 peer.silent_ticks += 1
                 if peer.silent_ticks >= self._silent_ticks_max:
                     peer.alive = False
-                    noticed.append((node, Sight.SILENT))
+                    noticed.append((node, PeerEvent.SILENT))
         return noticed

@@ -114,32 +114,32 @@ class MergeApply:
     def on_flushed(self, groups: Sequence[int]) -> None:
         """The whole is on the disk: what is left of these groups is a tombstone."""
         for group in groups:
-            self._bury(group, self._unflushed.pop(group).replica_id)
+            self._write_tombstone(group, self._unflushed.pop(group).replica_id)
 
-    def _bury(self, group: int, replica_id: int) -> None:
+    def _write_tombstone(self, group: int, replica_id: int) -> None:
         self.core.tombstones[group] = replica_id
         identity = ReplicaIdentity(replica_id=replica_id, tombstone=True)
         self.environment.log_store.submit([LogWrite(group=group, identity=identity, destroy=True)], nobody_waits)
 
     # -- start -----------------------------------------------------------------------------------------------------
 
-    def end_cut_off(self) -> set[int]:
+    def recover(self) -> set[int]:
         """At the start, before anything is loaded: the groups that are over, and not to be loaded."""
         identities = self.environment.log_store.groups()
         incomplete = self.environment.state_store.incomplete()
-        over = {
+        merged = {
             group
             for group, identity in identities.items()
             if identity.absorbed_by in incomplete or self._is_flushed(identity, identities)
         }
-        for group in over:
+        for group in merged:
             replica_id = identities[group].replica_id
             if group in self.environment.state_store.shards():
                 self.core.tombstones[group] = replica_id
                 self._leave(group, replica_id, identities[group].absorbed_by)
             else:
-                self._bury(group, replica_id)
-        return over
+                self._write_tombstone(group, replica_id)
+        return merged
 
     def _is_flushed(self, identity: ReplicaIdentity, identities: Mapping[int, ReplicaIdentity]) -> bool:
         """Whether the disk holds what came of it. The target may be over as well since."""

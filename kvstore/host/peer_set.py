@@ -26,7 +26,7 @@ class Described(Protocol):
 class PeerSet:
     def __init__(self, node: str, *, linger_ms: int) -> None:
         """`node`: the id of this one, which is no neighbour of its own."""
-        self.anew = False  # `nodes` has one more since the driver looked
+        self.grew = False  # `nodes` has one more since the driver looked
         self._own = node
         self._linger_ms = linger_ms
         self._seen: dict[int, ShardDescriptor] = {}  # by group
@@ -56,7 +56,7 @@ class PeerSet:
 
     def nodes(self, now_ms: int) -> list[str]:
         """By id."""
-        self.anew = False
+        self.grew = False
         self._former = {node: at for node, at in self._former.items() if now_ms - at < self._linger_ms}
         return sorted({**self._groups, **self._former})
 
@@ -65,7 +65,7 @@ class PeerSet:
             return
         self._groups[node] += 1
         if self._groups[node] == 1 and self._former.pop(node, None) is None:
-            self.anew = True
+            self.grew = True
 
     def _leave(self, descriptor: ShardDescriptor, now_ms: int) -> None:
         for place in descriptor.replicas:

@@ -13,33 +13,41 @@ Called by: host_core; host_driver, which has the timer and sends `outbox`.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Mapping
 
-from kvstore.host.outbox import add_to
-from kvstore.host.read_rounds import wants_round
+from kvstore.host.hibernation import Hibernation
+from kvstore.host.outbox import Outbox, add_to
+from kvstore.host.read_rounds import ReadRounds, wants_round
 from kvstore.host.shared_rounds import Question, SharedRounds
-from kvstore.replica import read_executor as reading
+from kvstore.replica.environment import Environment
 from kvstore.replica.replica import Replica
 from kvstore.transport.protocol import GroupMessage
 from raft import Message, MessageType, ReadState
 
-if TYPE_CHECKING:
-    from kvstore.host.core import HostCore
 
-
-class Reader:
+class ReadIndexBatcher:
     """Synchronous; no I/O."""
 
-    def __init__(self, core: HostCore) -> None:
-        self._core = core
-        self._rounds = core.read_rounds
-        self._clock = core.environment.clock
-        self.shared = SharedRounds(core.environment.rng)
+    def __init__(
+        self,
+        environment: Environment,
+        replicas: Mapping[int, Replica],
+        rounds: ReadRounds,
+        hibernation: Hibernation,
+        mark: Callable[[Replica], None],
+    ) -> None:
+        self.outbox: Outbox = {}  # the driver sends it after every call that may fill it
+        self._replicas = replicas
+        self._hibernation = hibernation
+        self._mark = mark
+        self._rounds = rounds
+        self._clock = environment.clock
+        self.shared = SharedRounds(environment.rng)
 
     def begin(self) -> None:
         """A round for what waits now. Called once for all reads of a turn."""
         now_ms = self._clock.boot_ms()
-        rounds, replicas = self._rounds, self._core.replicas
+        rounds, replicas = self._rounds, self._replicas
         for replica in rounds.take_due():
             if replicas.get(replica.group) is not replica:
                 continue
@@ -77,7 +85,7 @@ class Reader:
     def _on_answer(self, question: Question, epoch: int, now_ms: int) -> None:
         for read, peer in question.parts:
             replica = read.replica
-            if self._core.replicas.get(replica.group) is not replica:
+            if self._replicas.get(replica.group) is not replica:
                 continue
             if not replica.raw.has_support(peer, epoch, term=read.round.term):
                 replica.reads.ask_alone(replica.raw)
@@ -88,26 +96,26 @@ class Reader:
                 state = ReadState(read.round.context, read.index, read.round.term)
                 self._answer(replica, [state], now_ms)
                 if replica.failed or replica.reads.confirmed:
-                    self._core.mark(replica)
+                    self._mark(replica)
 
     def take_now(self, replica: Replica) -> None:
         """Send and answer what needs neither the disk nor other groups, and leave the rest to the pump."""
-        core, raw = self._core, replica.raw
+        raw = replica.raw
         for message in raw.take_messages():
-            add_to(core.outbox, replica, message)
+            add_to(self.outbox, replica, message)
         self._answer(replica, raw.take_read_states(), self._clock.boot_ms())
         if raw.reads_wait:
             self._rounds.want(replica)
-        if replica.failed or raw.has_ready() or not core.hibernation.is_settled(replica):
-            core.mark(replica)
+        if replica.failed or raw.has_ready() or not self._hibernation.is_settled(replica):
+            self._mark(replica)
 
     def _answer(self, replica: Replica, states: list[ReadState], now_ms: int) -> None:
         """These rounds are confirmed; others may begin in their place."""
         if states:
-            reading.take_states(replica, states, now_ms)
-            reading.serve_confirmed(replica)
+            replica.on_read_states(states, now_ms)
+            replica.serve_confirmed()
         if wants_round(replica):
             self._rounds.want(replica)
 
     def _send(self, node: str, message: GroupMessage) -> None:
-        self._core.outbox.setdefault(node, []).append(message)
+        self.outbox.setdefault(node, []).append(message)

@@ -44,7 +44,7 @@ class AnswerTime:
 def wants_round(replica: Replica) -> bool:
     """Whether a round is to begin for the reads that wait there."""
     stands_still = replica.failed or replica.installing or replica.starting
-    return replica.reads.can_begin and not stands_still and not replica.merges.holds_requests
+    return replica.reads.can_begin and not stands_still and not replica.holds_requests
 
 
 class ReadRounds:
@@ -123,5 +123,5 @@ class ReadRounds:
         return overdue
 
     @property
-    def any_under_way(self) -> bool:
+    def any_in_flight(self) -> bool:
         return bool(self._in_flight)

@@ -38,7 +38,7 @@ class SharedRead:
     missing: int  # nodes that have not answered
 
 
-Part = tuple[SharedRead, int]
+PeerRead = tuple[SharedRead, int]
 """With the replica on the node that is asked."""
 
 
@@ -46,7 +46,7 @@ Part = tuple[SharedRead, int]
 class Question:
     number: int
     asked_ms: int
-    parts: list[Part]
+    parts: list[PeerRead]
 
 
 class SharedRounds:
@@ -57,7 +57,7 @@ class SharedRounds:
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
         self._number = rng.getrandbits(48)
-        self._joined: dict[str, list[Part]] = {}  # by node, for the next question
+        self._joined: dict[str, list[PeerRead]] = {}  # by node, for the next question
         self._asked: dict[str, deque[Question]] = {}  # by node; no answer yet
         self._supports: dict[str, Support] = {}  # by node: ours for the leaders there
 

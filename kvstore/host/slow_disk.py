@@ -83,12 +83,12 @@ class SlowDisk:
                 behind.update(_nodes_behind(replica, index))
         handed = False
         for replica in replicas:
-            unwell = [replica.replica_id]
+            excluded = [replica.replica_id]
             for voter in replica.raw.voter_peers:
                 node = replica.node_of.get(voter, "")
                 if node in behind or not core.liveness.is_alive(node):
-                    unwell.append(voter)
-            if replica.raw.has_quorum_without(unwell) and replica.transfer_away(but=unwell):
+                    excluded.append(voter)
+            if replica.raw.has_quorum_without(excluded) and replica.transfer_away(but=excluded):
                 core.mark(replica)
                 handed = True
         return handed

@@ -22,6 +22,7 @@ from typing import Any
 import msgspec
 
 from kvstore.base.errors import DamagedRecord
+from kvstore.host import ranges
 from kvstore.host.core import HostCore
 from kvstore.host.flush import Flusher
 from kvstore.host.lifecycle import Lifecycle
@@ -291,11 +292,11 @@ class Snapshots:
         if replica.state is not None and offer.image.applied_index <= raw.commit:
             self._step(replica, offer.message)  # the core answers with what it has
             raise SnapshotRefused("the snapshot is older than what is committed here")
-        over = self._replaced_by(offer)  # again: the replica may have taken a moment to be admitted
+        superseded = self._replaced_by(offer)  # again: the replica may have taken a moment to be admitted
         # What they held behind the snapshot's end belongs to nobody here until another snapshot comes.
-        held = [one.state.descriptor.end for one in (replica, *over) if one.state is not None]
+        held = [one.state.descriptor.end for one in (replica, *superseded) if one.state is not None]
         clear_to = max([offer.end, *held])
-        if self.lifecycle.is_flushed_first((replica, *over), offer.start, clear_to):
+        if self.lifecycle.is_flushed_first((replica, *superseded), offer.start, clear_to):
             raise SnapshotRefused("what the shard has here has to be flushed first")
         replica.node_of.setdefault(offer.from_id, node)
         replica.end_requests("the replica is being replaced by a snapshot")
@@ -310,10 +311,10 @@ class Snapshots:
             # In the very step in which the marks are durable: a flush that began since has not this replica's
             # index, waits for the log as well, and leaves out the data only of what has been given up by then.
             marked = partial(store.install_begin, offer.header, done, clear_to=clear_to)
-            merge_apply.mark(over, offer.group, index, marked)
+            merge_apply.mark(superseded, offer.group, index, marked)
 
         await self._done(begin)
-        merge_apply.leave(over, offer.group)
+        merge_apply.leave(superseded, offer.group)
         return incoming
 
     def _replaced_by(self, offer: SnapshotOffer) -> list[Replica]:
@@ -321,23 +322,23 @@ class Snapshots:
         shard's here, in memory or on the disk (the leader offers it again): that one has to be split, flushed or
         destroyed first, and what is being deleted, be gone."""
         group, start, end = offer.group, offer.start, offer.end
-        if group in self.lifecycle.births.unborn:
+        if group in self.lifecycle.split_apply.awaiting_replay:
             raise SnapshotRefused("this replica's state is made by its parent's replay, or given up when that can't be")
         meta = decode_meta(offer.image.meta)
         self.lifecycle.destroy_empty([one.shard for one in meta.absorbed])
-        over = self.lifecycle.over_by(meta.descriptor)
-        leaving = [replica.group for replica in over]
-        overlapping = [other for other in self.lifecycle.overlapping(group, start, end) if other not in leaving]
+        superseded = self.lifecycle.superseded_by(meta.descriptor)
+        leaving = [replica.group for replica in superseded]
+        overlapping = [other for other in ranges.overlapping(self.core, group, start, end) if other not in leaving]
         if overlapping:
             raise SnapshotRefused(f"its range overlaps that of local shards {overlapping}")
-        awaited = [one.group for one in over if self.lifecycle.is_awaited(one, (group, *leaving))]
+        awaited = [one.group for one in superseded if self.lifecycle.is_awaited(one, (group, *leaving))]
         if awaited:
             raise SnapshotRefused(f"shards {awaited} have to be taken in here by their left neighbours first")
-        unflushed = [one for one in self.lifecycle.flushed_overlapping(group, start, end) if one not in leaving]
+        unflushed = [one for one in ranges.flushed_overlapping(self.core, group, start, end) if one not in leaving]
         if unflushed or self.lifecycle.is_needed_by_replay(group):
             self.environment.flush_wanted = True
             raise SnapshotRefused("a split or merge that was applied here has to be flushed first")
-        return over
+        return superseded
 
     async def _receiver(self, offer: SnapshotOffer) -> Replica:
         replica = self.core.replicas.get(offer.group)
@@ -360,9 +361,9 @@ class Snapshots:
         assert replica.raw.commit == offer.image.applied_index, (replica.raw.commit, offer.image.applied_index)
         replica.adopt(state)
         replica.log.set_snapshot(offer.message.snapshot)
-        overlapping = self.lifecycle.overlapping(offer.group, offer.start, offer.end)
+        overlapping = ranges.overlapping(self.core, offer.group, offer.start, offer.end)
         assert not overlapping, f"group {offer.group} was installed into the ranges of {list(overlapping)}"
-        self.lifecycle.births.on_installed(offer.group, offer.image.applied_index)
+        self.lifecycle.split_apply.on_installed(offer.group, offer.image.applied_index)
         environment.metrics.snapshots_installed += 1
         logger.info("group %d: snapshot at %d is installed", offer.group, offer.image.applied_index)
         self.schedule_iteration()

@@ -28,20 +28,19 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
+from kvstore.host import ranges
 from kvstore.host.core import LEADER_MESSAGES, HostCore
-from kvstore.replica.environment import Environment, PendingChild
+from kvstore.host.replica_factory import make_lost, make_replica
+from kvstore.replica.environment import Environment
 from kvstore.replica.membership import FOUNDERS_IDS_MAX
 from kvstore.replica.replica import Replica
+from kvstore.replica.splits import PendingChild
 from kvstore.state.shard_meta import CHILD_FIRST_TERM, FOUNDING_INDEX, FOUNDING_TERM
 from kvstore.storage.keys import NODE
 from kvstore.storage.protocol import GroupLog, LogWrite, ReplicaIdentity, nobody_waits
 from kvstore.transport.protocol import GroupMessage
 from raft import HardState
-
-if TYPE_CHECKING:
-    from kvstore.host.lifecycle import Lifecycle
 
 logger = logging.getLogger(__name__)
 
@@ -61,21 +60,24 @@ class _Waiting:
 class SplitApply:
     """The children of this node's shards: born, about to be, and those that cannot be any more."""
 
-    def __init__(self, core: HostCore, environment: Environment, lifecycle: Lifecycle) -> None:
+    def __init__(self, core: HostCore, environment: Environment) -> None:
         self.core = core
         self.environment = environment
-        self.lifecycle = lifecycle
-        self.unborn: dict[int, ReplicaIdentity] = {}  # groups with a log here, whose state the parent's replay makes
-        self._born_at: dict[int, int] = {}  # by parent: index of the last split that was applied here before this start
+        self.awaiting_replay: dict[
+            int, ReplicaIdentity
+        ] = {}  # groups with a log here, whose state the parent's replay makes
+        self._last_split_index: dict[
+            int, int
+        ] = {}  # by parent: index of the last split that was applied here before this start
         self._unwanted: dict[int, tuple[bytes, bytes]] = {}  # ranges of children that are not to be here
         self._waiting: dict[int, _Waiting] = {}  # by group, in the order of their first message
 
     # -- a split was applied ---------------------------------------------------------------------------------------
 
-    def bear(self, birth: PendingChild, on_durable: Callable[[Replica], None]) -> Replica | None:
+    def create_child(self, pending: PendingChild, on_durable: Callable[[Replica], None]) -> Replica | None:
         """Make the child's replica, or delete its range where it has none. `on_durable`: it may speak now."""
         environment = self.environment
-        state, parent = birth.state, birth.parent
+        state, parent = pending.state, pending.parent
         descriptor = state.descriptor
         group = descriptor.id
         old = self.core.replicas.get(group)
@@ -87,17 +89,17 @@ class SplitApply:
         if place is None or tombstone >= place.replica_id or newest > place.replica_id:
             assert old is None or (old.state is None and not old.installing), f"shard {group} is here already"
             logger.info("group %d: no replica of this child is to be here; its range is deleted", group)
-            self.unborn.pop(group, None)
+            self.awaiting_replay.pop(group, None)
             self._unwanted[group] = (descriptor.start, descriptor.end)
             environment.flush_wanted = True
             return None
-        overlapping = self.lifecycle.overlapping(group, descriptor.start, descriptor.end)
+        overlapping = ranges.overlapping(self.core, group, descriptor.start, descriptor.end)
         assert not overlapping, f"child {group} of {parent.group} meets the ranges of {list(overlapping)}"
-        log, write = self._log_of(birth, place.replica_id, known, old)
-        born: list[Replica] = []
+        log, write = self._log_of(pending, place.replica_id, known, old)
+        created: list[Replica] = []
 
         def durable() -> None:
-            (replica,) = born
+            (replica,) = created
             replica.starting = False
             if self.core.replicas.get(group) is replica:
                 on_durable(replica)
@@ -106,8 +108,8 @@ class SplitApply:
             environment.log_store.submit([write], durable)
         log.conf_state = state.conf_state
         newborn = write is not None and old is None
-        replica = self.lifecycle.make(group, log, state, newborn=newborn)
-        born.append(replica)
+        replica = make_replica(self.environment, group, log, state, newborn=newborn)
+        created.append(replica)
         replica.starting = write is not None
         replica.stamps = parent.stamps.fork()
         if old is not None:
@@ -115,7 +117,7 @@ class SplitApply:
             replica.node_of.update(old.node_of)
             self.core.remove(group)
         self.core.add(replica)
-        if newborn and birth.leads:
+        if newborn and pending.leads:
             replica.raw.inherit()
         elif parent.is_leader and replica.raw.term == CHILD_FIRST_TERM:
             # Most likely nobody leads the child yet, so there is nobody whom the higher term would disturb.
@@ -129,39 +131,39 @@ class SplitApply:
         """The ranges of children that are not to be here, once no flushed state holds them: its replay, after a crash,
         must find what was there. (A crash just behind the flush leaves what nobody reads; the next owner clears it.)"""
         for group, (start, end) in tuple(self._unwanted.items()):
-            if self.lifecycle.flushed_overlapping(group, start, end):
+            if ranges.flushed_overlapping(self.core, group, start, end):
                 self.environment.flush_wanted = True
                 continue
             del self._unwanted[group]
-            if not self.lifecycle.overlapping(NODE, start, end):  # else a snapshot has taken the place
+            if not ranges.overlapping(self.core, NODE, start, end):  # else a snapshot has taken the place
                 self.environment.state_store.destroy_shard(group, start, end, nobody_waits)
 
     def _log_of(
-        self, birth: PendingChild, replica_id: int, known: ReplicaIdentity | None, old: Replica | None
+        self, pending: PendingChild, replica_id: int, known: ReplicaIdentity | None, old: Replica | None
     ) -> tuple[GroupLog, LogWrite | None]:
         """The child's log, and what has to be written for it to begin; None: it has begun, before a crash."""
-        group = birth.state.group
+        group = pending.state.group
         store = self.environment.log_store
         log = store.open_group(group, verify_from=FOUNDING_INDEX)
-        if self.unborn.pop(group, None) is not None:
+        if self.awaiting_replay.pop(group, None) is not None:
             assert log.first_index() == FOUNDING_INDEX + 1, (group, log.first_index())
             self.recover_commit_index(group, log)
             return log, None
         assert old is None or (old.state is None and not old.installing), f"shard {group} is here already"
         voted, _ = log.initial_state()
-        if old is None and birth.leads:
+        if old is None and pending.leads:
             assert voted == HardState(), f"child {group} has had a replica here: {voted}"
         if voted.term < CHILD_FIRST_TERM:
             # For itself: nobody else can be elected in the term that is left to the heir, not even by an older program,
             # whose children begin with the term before and campaign for this one.
             voted = HardState(vote=replica_id)
         damaged_at = known.damaged_at if known is not None and not known.tombstone else 0
-        if not birth.leads:
-            damaged_at = damaged_at or self.core.rollback.mark_for_child(birth.parent, birth.state.conf_state)
+        if not pending.leads:
+            damaged_at = damaged_at or self.core.rollback.mark_for_child(pending.parent, pending.state.conf_state)
         return log, LogWrite(
             group=group,
             identity=ReplicaIdentity(
-                replica_id=replica_id, damaged_at=damaged_at, parent=birth.parent.group, born_at=birth.index
+                replica_id=replica_id, damaged_at=damaged_at, parent=pending.parent.group, born_at=pending.index
             ),
             reset=(FOUNDING_INDEX, FOUNDING_TERM),
             hard_state=HardState(term=max(CHILD_FIRST_TERM, voted.term), vote=voted.vote, commit=FOUNDING_INDEX),
@@ -169,7 +171,7 @@ class SplitApply:
 
     # -- a split that is still to come -----------------------------------------------------------------------------
 
-    def on_stranger(self, node: str, envelope: GroupMessage) -> None:
+    def on_stranger(self, node: str, envelope: GroupMessage) -> bool:
         """A message for a replica that is not here. One that a change of the membership added is made by its leader's
         first message, empty, to be filled by a snapshot (not by a request for a vote, which may come from one that does
         not know of its own removal). One of a group's first members may be about to be born here, so its messages are
@@ -178,9 +180,7 @@ class SplitApply:
         has no past that it could contradict: who had one has an identity or a tombstone."""
         group, message = envelope.group, envelope.message
         if message.to_id > FOUNDERS_IDS_MAX:
-            if message.type in LEADER_MESSAGES:
-                self.lifecycle.admit(group, message.to_id)
-            return
+            return message.type in LEADER_MESSAGES
         now = self.environment.clock.boot_ms()
         waiting = self._waiting.get(group)
         if waiting is None:
@@ -190,23 +190,26 @@ class SplitApply:
         if sum(len(entry.data) for entry in message.entries) <= MESSAGE_BYTES_MAX:
             waiting.messages.append((node, envelope))
             del waiting.messages[:-MESSAGES_MAX]
-        if group not in self.unborn and now - waiting.since_ms >= 2 * self.environment.config.election_ms:
+        if group not in self.awaiting_replay and now - waiting.since_ms >= 2 * self.environment.config.election_ms:
             del self._waiting[group]
-            self.lifecycle.admit(group, message.to_id)
+            return True
+        return False
 
     # -- children without a flushed state --------------------------------------------------------------------------
 
-    def look_at(self, identities: Iterable[ReplicaIdentity]) -> None:
+    def on_start(self, identities: Iterable[ReplicaIdentity]) -> None:
         """At the start, before anything is loaded."""
         for identity in identities:
             if identity.parent:
-                self._born_at[identity.parent] = max(identity.born_at, self._born_at.get(identity.parent, 0))
+                self._last_split_index[identity.parent] = max(
+                    identity.born_at, self._last_split_index.get(identity.parent, 0)
+                )
 
     def recover_commit_index(self, group: int, log: GroupLog) -> None:
         """A child's identity proves that its parent's log was committed up to the split: it was written when that had
         been applied. The hard state may say less; with this the parent replays the split at once, and need not hear a
         leader first, who may have nothing for it but a snapshot from behind it."""
-        born_at = self._born_at.get(group, 0)
+        born_at = self._last_split_index.get(group, 0)
         state, _ = log.initial_state()
         if state.commit < born_at <= log.last_index():
             known = HardState(term=state.term, vote=state.vote, commit=born_at)
@@ -222,24 +225,28 @@ class SplitApply:
             return False
         # Now, as all others: a hard state that is damaged makes the directory a lost one, which only a start can cure.
         store.log_store.open_group(group, verify_from=FOUNDING_INDEX)
-        self.unborn[group] = identity
+        self.awaiting_replay[group] = identity
         return True
 
     def on_parent_gone(self, group: int) -> None:
         """The replica of this group is destroyed: nothing here will replay its splits."""
-        self._give_up([child for child, identity in self.unborn.items() if identity.parent == group])
+        self._give_up([child for child, identity in self.awaiting_replay.items() if identity.parent == group])
 
     def on_installed(self, group: int, index: int) -> None:
         """A snapshot at `index` has taken this group past the splits up to there."""
         self._give_up(
-            [child for child, identity in self.unborn.items() if identity.parent == group and identity.born_at <= index]
+            [
+                child
+                for child, identity in self.awaiting_replay.items()
+                if identity.parent == group and identity.born_at <= index
+            ]
         )
 
     def _give_up(self, children: list[int]) -> None:
         for child in children:
-            del self.unborn[child]
+            del self.awaiting_replay[child]
             logger.warning("group %d: the state that its log goes on from is lost; the leader has to heal it", child)
-            self.core.add(self.lifecycle.make_lost(child))
+            self.core.add(make_lost(self.environment, child))
 
     def is_unflushed(self, group: int) -> bool:
         """Whether this is a child that lives here, and has no state on the disk yet. It is about to be flushed."""

@@ -30,7 +30,7 @@ class ClusterTime:
         self._clock = clock
         self._ahead_ms: dict[str, int] = {}  # by node: its wall clock less this machine's CLOCK_BOOTTIME
 
-    def on_told(self, node: str, wall_ms: int) -> None:
+    def on_peer_clock(self, node: str, wall_ms: int) -> None:
         """A node has told its wall clock just now; 0 = it is too old to tell."""
         self._ahead_ms.pop(node, None)
         if wall_ms:

@@ -10,7 +10,6 @@ import random
 from collections import UserDict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 from kvstore import __version__
 from kvstore.base.clock import Clock
@@ -24,11 +23,6 @@ from kvstore.replica.cluster_time import ClusterTime
 from kvstore.replica.long_work import LongWork
 from kvstore.replica.slow_requests import SlowLog
 from kvstore.storage.protocol import LogStore, StateStore
-
-if TYPE_CHECKING:
-    from kvstore.replica.replica import Replica
-    from kvstore.state.command import CommitMerge
-    from kvstore.state.shard import ShardState
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,20 +48,6 @@ class NodeAddresses(UserDict[str, NodeAddress]):
         self.on_change(node)
 
 
-@dataclass(frozen=True, slots=True)
-class PendingChild:
-    """A split that a replica has just applied: the host makes the child in the same turn (births)."""
-
-    parent: Replica
-    state: ShardState  # the child's
-    index: int  # of the split in the parent's log
-    leads: bool  # the split has left the child's first term to the replica on this node
-
-
-def _nobody(_target: Replica, _commit: CommitMerge, _index: int) -> Replica | None:
-    return None
-
-
 def _no_routes(_keyspace: int, _keys: Sequence[bytes]) -> tuple[Route, ...]:
     return ()
 
@@ -89,13 +69,10 @@ class Environment:
     """A node begins with the oldest, and is told; without a placement driver all are taken to be like this one."""
     stopped: list[int] = field(default_factory=list)  # groups whose replica was stopped, for the host to look at
     flush_wanted: bool = False  # somebody waits until what is applied here is on the disk
-    births: list[PendingChild] = field(default_factory=list)  # in the order in which they were applied
-    held: dict[int, Replica] = field(default_factory=dict)  # by group; they wait for another replica here
+    held: dict[int, None] = field(default_factory=dict)  # by group; they wait for another replica here
     apply_left: int = 0  # operations that may still be executed, or keys changed, in this turn
     apply_until: float = 0.0  # by the clock's `perf`; entries behind that wait for the next turn
-    behind: dict[int, Replica] = field(default_factory=dict)  # by group; they go on in the next turn
-    hand_over: Callable[[Replica, CommitMerge, int], Replica | None] = _nobody
-    """(target, its CommitMerge, index of that) -> the source's replica here, which is over then; None: not yet."""
+    behind: dict[int, None] = field(default_factory=dict)  # by group; they go on in the next turn
     find_routes: Callable[[int, Sequence[bytes]], tuple[Route, ...]] = _no_routes
     """(keyspace, user keys) -> routes of the shards that hold them, as far as this node knows; only a hint."""
     long_work: LongWork = field(default_factory=LongWork)

@@ -21,18 +21,18 @@ class LongWork:
     async def next_step(self) -> None:
         """Wait for a round in which nobody else does one."""
         loop = asyncio.get_running_loop()
-        turn = loop.create_future()
-        self._waiting.append(turn)
+        waiter = loop.create_future()
+        self._waiting.append(waiter)
         if not self._runs:
             self._runs = True
             loop.call_soon(self._round)
-        await turn
+        await waiter
 
     def _round(self) -> None:
         while self._waiting:
-            turn = self._waiting.popleft()
-            if not turn.done():  # else who waited has been cancelled
-                turn.set_result(None)
-                turn.get_loop().call_soon(self._round)
+            waiter = self._waiting.popleft()
+            if not waiter.done():  # else who waited has been cancelled
+                waiter.set_result(None)
+                waiter.get_loop().call_soon(self._round)
                 return
         self._runs = False

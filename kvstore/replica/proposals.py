@@ -43,10 +43,10 @@ class ProposedEntry:
     operations: int = 0
 
     @property
-    def reshape(self) -> AdminCommand | None:
+    def admin(self) -> AdminCommand | None:
         """Set when the entry is one."""
         first = self.requests[0]
-        return first.reshape if isinstance(first, AdminRequest) else None
+        return first.admin if isinstance(first, AdminRequest) else None
 
 
 class Proposals:
@@ -86,7 +86,7 @@ class Proposals:
         for entry in self.proposed:
             if entry.index > index:
                 break
-            if entry.reshape is not None:
+            if entry.admin is not None:
                 return True
         return False
 

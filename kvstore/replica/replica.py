@@ -20,28 +20,31 @@ from collections.abc import Callable, Collection, Sequence
 
 from kvstore.base.config import ReadMode
 from kvstore.base.errors import Code, DamagedRecord
-from kvstore.base.limits import DEADLINE_MS_MAX
-from kvstore.base.operations import Delete, DeleteRange, Mutation, ReadOperation, Restore
+from kvstore.base.limits import DEADLINE_MS_MAX, SERVE_SECONDS_MAX
+from kvstore.base.operations import Delete, DeleteRange, Mutation, ReadOperation, Restore, first_key
 from kvstore.base.shards import Route, ShardDescriptor
 from kvstore.base.stream import LINEARIZABLE, Mutate, Read, Refused, Results
 from kvstore.base.versions import Feature
-from kvstore.replica import read_executor as reading
+from kvstore.replica import admin_command
 from kvstore.replica.environment import Environment
 from kvstore.replica.healing import Healing
-from kvstore.replica.membership import changed_descriptor, decode_context, was_removed
-from kvstore.replica.merges import Merges
-from kvstore.replica.proposals import Proposals, ProposedEntry
-from kvstore.replica.read_queue import Reads
-from kvstore.replica.refusals import refuse_as_follower, refuse_here, refuse_route
-from kvstore.replica.requests import ReadRequest, ReplyTo, WriteRequest, refusal
+from kvstore.replica.membership import was_removed
+from kvstore.replica.proposals import Proposals
+from kvstore.replica.read_queue import Reads, Round
+from kvstore.replica.requests import AdminRequest, ReadRequest, ReplyTo, WriteRequest, refusal
 from kvstore.replica.routes import route_of
-from kvstore.replica.splits import Splits
-from kvstore.state.apply import STALE_ROUTE
-from kvstore.state.command import DecodedWrite, FingerprintedWrite, Split, Write, decode_payload
-from kvstore.state.shard import SESSION_EXPIRED, ShardState
+from kvstore.replica.split_hints import SplitHints
+from kvstore.state.command import (
+    AdminCommand,
+    DecodedWrite,
+    FingerprintedWrite,
+    PrepareMerge,
+    Write,
+)
+from kvstore.state.shard import ShardState
 from kvstore.state.stamp import StampClock
 from kvstore.storage.protocol import GroupLog
-from raft import Entry, EntryKind, RaftError, RawNode, Ready, Role, Status, decode_change
+from raft import Entry, RaftError, RawNode, ReadState, Ready, Role, Status
 
 logger = logging.getLogger(__name__)
 
@@ -71,8 +74,8 @@ class Replica:
         self.state = state
         self.environment = environment
         self.proposals = Proposals()
-        self.splits = Splits(self)
-        self.merges = Merges(self)
+        self.splits = SplitHints()
+        self._freezing: AdminRequest | None = None  # a PrepareMerge that is on its way here
         self.reads = Reads(prefix=f"{replica_id}.{environment.boot}.".encode())
         self.healing = Healing(log.identity)
         self.stamps = StampClock(0 if state is None else state.stamp, environment.clock.boot_ms())
@@ -91,11 +94,11 @@ class Replica:
         self._routed: ShardDescriptor | None = None  # as last looked at by `take_route_change`
         self._route_touched = True  # since then
         self.settled_as: tuple[object, ...] = ()  # its standing when the host last looked
-        self._committed: deque[Entry] = deque()  # and not applied: the turn was over, or a merge waits for a neighbour
+        self.committed: deque[Entry] = deque()  # and not applied: the turn was over, or a merge waits for a neighbour
         self._held_at_ms = -1  # since when it does; -1 = it does not
         self._deposed_at_ms = -1  # when leadership was lost with writes proposed; -1 = not, or they are given up
         if state is not None:
-            self._learn_membership()
+            self.learn_membership()
 
     # -- what others ask -------------------------------------------------------------------------------------------
 
@@ -146,7 +149,26 @@ class Replica:
             return False
         if self.raw.has_ready():
             return True
-        return bool(self.proposals.staged) and not self.merges.holds_requests
+        return bool(self.proposals.staged) and not self.holds_requests
+
+    @property
+    def is_frozen(self) -> bool:
+        state = self.state
+        return state is not None and state.merging is not None
+
+    @property
+    def holds_requests(self) -> bool:
+        """Whether nothing is proposed and no read is served now."""
+        if self._freezing is not None and not self.proposals.has(self._freezing):
+            self._freezing = None  # applied or given up; that nobody waits for its answer any more is not enough
+        return self._freezing is not None or self.is_frozen
+
+    @property
+    def is_indivisible(self) -> bool:
+        """Whether all that the shard holds was one key, or one key group, when a cut was last looked for here: it can
+        grow beyond every bound, and people should know."""
+        state = self.state
+        return state is not None and state.descriptor.version == self.splits.indivisible_version
 
     def take_route_change(self) -> bool:
         """Whether the shard, or the leader that this replica knows, may be another one than at the last call."""
@@ -174,6 +196,8 @@ class Replica:
     def status(self) -> Status:
         return self.raw.status()
 
+    # -- routes and redirects ----------------------------------------------------------------------------------------
+
     def route(self) -> Route | None:
         """The shard for a client: range, epoch, and the leader that this replica knows."""
         state = self.state
@@ -181,6 +205,38 @@ class Replica:
             return None
         leader = self.environment.address_of(self.leader_node)
         return route_of(state.descriptor, leader, self.raw.term, self.environment)
+
+    def _refuse_here(self, frame_id: int) -> Refused:
+        """The refusal of a replica that does not lead, with its best hint, or that was stopped."""
+        if self.failed:
+            return refusal(frame_id, Code.UNAVAILABLE, f"this replica was stopped: {self.failed}")
+        route = self.route()
+        return refusal(frame_id, Code.NOT_LEADER, routes=() if route is None else (route,))
+
+    def _refuse_as_follower(self, frame: Mutate | Read, operations: Sequence[Mutation | ReadOperation]) -> Refused:
+        """As `refuse_here`; but who comes with an old epoch would be refused by the leader, too. Still NOT_LEADER: the
+        leader may know the answer to a retry."""
+        refused = self._refuse_here(frame.id)
+        state = self.state
+        if refused.code == Code.NOT_LEADER and state is not None and frame.version < state.descriptor.version:
+            refused.routes = self._routes(state, operations)
+        return refused
+
+    def refuse_route(self, frame_id: int, operations: Sequence[Mutation | ReadOperation]) -> Refused:
+        """The refusal of a frame whose epoch or keys are not this shard's. Definite also for a write that was in the log:
+        this attempt at it has done nothing."""
+        state = self.state
+        if state is None:
+            return refusal(frame_id, Code.STALE_ROUTE)
+        return refusal(frame_id, Code.STALE_ROUTE, stamp=state.stamp, routes=self._routes(state, operations))
+
+    def _routes(self, state: ShardState, operations: Sequence[Mutation | ReadOperation]) -> tuple[Route, ...]:
+        """Of the shards that hold the operations' keys, and of this one."""
+        found = self.environment.find_routes(state.descriptor.keyspace, list(map(first_key, operations)))
+        child = self.splits.child_route(state.descriptor.version, self.environment)
+        routes = [route for route in (child, *found, self.route()) if route is not None]
+        routes.sort(key=lambda route: (route.version, route.term, route.conf))  # a replica that was removed knows less
+        return tuple({route.id: route for route in routes}.values())
 
     # -- requests --------------------------------------------------------------------------------------------------
 
@@ -226,45 +282,38 @@ class Replica:
             return None
         return request
 
-    def add_read(self, frame: Read, operations: list[ReadOperation], reply: ReplyTo) -> ReadRequest | None:
-        """Answer a frame of reads if that is possible at once, queue it for a round, or refuse it."""
-        now_ms = self.environment.clock.boot_ms()
-        request = ReadRequest(
-            frame_id=frame.id,
-            reply=reply,
-            deadline_ms=now_ms + bounded(frame.timeout_ms),
-            version=frame.version,
-            max_staleness_ms=frame.max_staleness_ms,
-            operations=operations,
-            arrived_ms=now_ms,
+    def stage_admin(self, admin: AdminCommand, *, timeout_ms: int, reply: ReplyTo) -> AdminRequest | None:
+        """Queue it, or refuse it definitely at once. `refused`: why the shard, as it is now, would not do it."""
+        if self.failed or not self.is_leader or self.state is None:
+            reply(self._refuse_here(0))
+            return None
+        version = self.environment.cluster_version
+        if isinstance(admin, PrepareMerge) and not version.allows(
+            Feature.MERGE
+        ):  # what follows from one is carried out
+            reply(refusal(0, Code.UNAVAILABLE, version.refusal(Feature.MERGE), definite=True))
+            return None
+        refused = admin_command.check(self.state, admin, freezing=self.holds_requests)
+        if refused is not None:
+            reply(refusal(0, Code(refused.code), refused.message, definite=True))
+            return None
+        deadline_ms = self.deadline(timeout_ms)
+        request = AdminRequest(
+            frame_id=0, reply=reply, deadline_ms=deadline_ms, admin=admin, child_may_inherit=version.at_least("0.2.0")
         )
-        try:
-            if frame.max_staleness_ms == LINEARIZABLE:
-                if self.failed or self.state is None or not self.is_leader:
-                    reply(refuse_as_follower(self, frame, operations))
-                    return None
-                if self.environment.config.read_mode == ReadMode.LEASE:
-                    self.reads.need_timers += 1  # a lease is renewed by the heartbeats of the ticks
-                    if reading.answer_by_lease(self, request):
-                        return None
-            elif reading.answer_stale(self, request):
-                return None
-        except DamagedRecord as error:
-            self.mark_corrupt(error)
-        if self.failed:
-            request.answer(refuse_here(self, frame.id))
+        if not self.proposals.stage(request):
+            reply(refusal(0, Code.OVERLOADED, "too many writes wait for their proposal"))
             return None
-        if not self.reads.add(request):
-            reply(refusal(frame.id, Code.OVERLOADED, "too many reads wait"))
-            return None
+        if isinstance(admin, PrepareMerge):
+            self._freezing = request
         return request
 
     def _check_frame(self, frame: Mutate, operations: Sequence[Mutation]) -> Refused | None:
         state = self.state
         if self.failed or not self.is_leader or state is None:
-            return refuse_as_follower(self, frame, operations)
+            return self._refuse_as_follower(frame, operations)
         if state.check_keys(frame.version, operations) is not None:
-            return refuse_route(self, frame.id, operations)
+            return self.refuse_route(frame.id, operations)
         return None
 
     def _known_answer(self, frame: Mutate, operations: Sequence[Mutation]) -> Results | None:
@@ -293,14 +342,141 @@ class Replica:
     def deadline(self, timeout_ms: int) -> int:
         return self.environment.clock.boot_ms() + bounded(timeout_ms)
 
+    # -- reads -------------------------------------------------------------------------------------------------------
+
+    def add_read(self, frame: Read, operations: list[ReadOperation], reply: ReplyTo) -> ReadRequest | None:
+        """Answer a frame of reads if that is possible at once, queue it for a round, or refuse it."""
+        now_ms = self.environment.clock.boot_ms()
+        request = ReadRequest(
+            frame_id=frame.id,
+            reply=reply,
+            deadline_ms=now_ms + bounded(frame.timeout_ms),
+            version=frame.version,
+            max_staleness_ms=frame.max_staleness_ms,
+            operations=operations,
+            arrived_ms=now_ms,
+        )
+        try:
+            if frame.max_staleness_ms == LINEARIZABLE:
+                if self.failed or self.state is None or not self.is_leader:
+                    reply(self._refuse_as_follower(frame, operations))
+                    return None
+                if self.environment.config.read_mode == ReadMode.LEASE:
+                    self.reads.need_timers += 1  # a lease is renewed by the heartbeats of the ticks
+                    if self._answer_by_lease(request):
+                        return None
+            elif self._answer_stale(request):
+                return None
+        except DamagedRecord as error:
+            self.mark_corrupt(error)
+        if self.failed:
+            request.answer(self._refuse_here(frame.id))
+            return None
+        if not self.reads.add(request):
+            reply(refusal(frame.id, Code.OVERLOADED, "too many reads wait"))
+            return None
+        return request
+
+    def _answer_by_lease(self, request: ReadRequest) -> bool:
+        """Whether the lease covered the reading; if not, the read takes a round like every other."""
+        state, raw, environment = self.state, self.raw, self.environment
+        clock = environment.clock
+        if state is None or state.merging is not None:
+            return False
+        if state.applied_index < raw.commit or not raw.lease_valid(clock.boot_ms()):
+            return False
+        results = state.read(request.version, request.operations)
+        if results is None:
+            return False
+        if not raw.lease_valid(clock.boot_ms()):
+            return False
+        environment.metrics.reads_linearizable += len(results)
+        self.operations_read += len(results)
+        if self.splits.key_sample.is_due(len(results)):
+            self.splits.key_sample.take([request.operations])
+        request.answer(Results(request.frame_id, self.stamp_now(), results))
+        return True
+
+    def _answer_stale(self, request: ReadRequest) -> bool:
+        """Answer from what is applied here if that is fresh enough."""
+        state = self.state
+        fresh_at = self.reads.fresh_at_ms
+        if state is None or self.failed or state.merging is not None or fresh_at < 0:
+            return False
+        age_ms = self.environment.clock.boot_ms() - fresh_at
+        if age_ms > request.max_staleness_ms:
+            return False
+        if self.splits.key_sample.is_due(len(request.operations)):
+            self.splits.key_sample.take([request.operations])
+        self._serve(request, applied=state.applied_index, age_ms=age_ms)
+        return True
+
+    def on_read_states(self, states: Sequence[ReadState], now_ms: int) -> None:
+        """Rounds were confirmed."""
+        for state in states:
+            if not self.healing.on_read_state(state):
+                self.reads.on_read_state(state, now_ms)
+
+    def _note_served(self, round_: Round) -> None:
+        """The reads of a round are about to be answered."""
+        self.environment.slow.on_reads(self.group, round_)
+        if self.splits.key_sample.is_due(round_.operations):
+            self.splits.key_sample.take(request.operations for request in round_.requests)
+
+    def serve_confirmed(self) -> None:
+        """Answer the reads whose index is applied; what takes longer than a short while goes on in the next turn, so that
+        scans of many callers neither hold the loop nor wait for each other: who is answered goes on meanwhile."""
+        state, reads = self.state, self.reads
+        if state is None or state.merging is not None or not reads.may_serve(state.applied_index):
+            return
+        environment = self.environment
+        now_ms = environment.clock.boot_ms()
+        until = environment.clock.perf() + SERVE_SECONDS_MAX
+        while True:
+            round_ = reads.confirmed[0]
+            if not round_.served:
+                self._note_served(round_)
+            request = reads.take_served(now_ms)
+            try:
+                if request.max_staleness_ms == LINEARIZABLE:
+                    self._serve(request)
+                else:
+                    age_ms = max(0, environment.clock.boot_ms() - reads.fresh_at_ms)
+                    self._serve(request, applied=state.applied_index, age_ms=age_ms)
+            except DamagedRecord as error:
+                self.mark_corrupt(error)  # which refuses all others that wait
+                request.answer(self._refuse_here(request.frame_id))
+            if not reads.may_serve(state.applied_index):
+                return
+            if environment.clock.perf() > until:
+                environment.behind[self.group] = None
+                return
+
+    def _serve(self, request: ReadRequest, *, applied: int = 0, age_ms: int = 0) -> None:
+        """Range, epoch and value in one step. Raises DamagedRecord."""
+        state = self.state
+        if request.reply is None:
+            return
+        results = None if state is None else state.read(request.version, request.operations)
+        if results is None:
+            request.answer(self.refuse_route(request.frame_id, request.operations))
+            return
+        metrics = self.environment.metrics
+        self.operations_read += len(request.operations)
+        if request.max_staleness_ms == LINEARIZABLE:
+            metrics.reads_linearizable += len(request.operations)
+        else:
+            metrics.reads_stale += len(request.operations)
+        request.answer(Results(request.frame_id, self.stamp_now(), results, applied, age_ms))
+
     # -- one turn --------------------------------------------------------------------------------------------------
 
-    def tick(self, now_ms: int, *, apply_deferred: bool = False) -> None:
+    def tick(self, now_ms: int, *, defer_campaign: bool = False) -> None:
         """`apply_deferred`: it would campaign now and may not yet. Its Raft clock goes on: as long as that tells of a
         leader that was just heard, or of a promise to it, no other replica gets the vote from here."""
         if self.failed or self.installing or self.starting:
             return
-        self.raw.tick(now_ms, may_campaign=not apply_deferred)
+        self.raw.tick(now_ms, may_campaign=not defer_campaign)
         if 0 <= self._deposed_at_ms < now_ms - self.environment.config.election_ms:
             self._deposed_at_ms = -1
             self.proposals.give_up_sessions()
@@ -316,7 +492,7 @@ class Replica:
         environment = self.environment
         staged = self.proposals.staged
         if staged:
-            held = self.merges.holds_requests
+            held = self.holds_requests
             jumps = self.stamps.jumps
             issued_at = max([request.write.write.issued_at for request in staged])
             wall_ms = environment.cluster_time.for_writes(self._wall_ms(), issued_at)
@@ -334,132 +510,16 @@ class Replica:
                 environment.metrics.entry_commands.observe(commands / entries, entries)
         return self.raw.ready() if self.raw.has_ready() else None
 
-    def apply(self, ready: Ready) -> None:
-        """Execute and answer what a Ready says is committed; a failure stops this replica, not the node."""
-        if ready.role_changed:
-            self._on_role_change()
-        self._committed += ready.committed
-        reading.take_states(self, ready.read_states, self.environment.slow.iteration_ms)
-        self.apply_committed()
-
-    def apply_committed(self) -> None:
-        """As far as it goes: a merge may have to wait for the replica beside this one, and a turn is to be short."""
-        committed, environment, held = self._committed, self.environment, False
-        try:
-            while committed:
-                if not environment.may_apply():
-                    environment.behind[self.group] = self
-                    break
-                if held := not self._apply_entry(committed[0]):
-                    break
-                self.raw.applied_to(committed.popleft().index)
-        except (AssertionError, DamagedRecord) as error:
-            applied = self.state.applied_index if self.state else 0
-            logger.exception("group %d: applying behind index %d failed; the replica is stopped", self.group, applied)
-            if isinstance(error, DamagedRecord):
-                self.mark_corrupt(error)
-            else:
-                self.fail(f"applying behind index {applied}: {error!r}")
-            return
-        self._note_held(held)
-        reading.serve_confirmed(self)
-
-    def _note_held(self, held: bool) -> None:
+    def note_held(self, held: bool) -> None:
         if not held:
             if self._held_at_ms >= 0:
                 self._held_at_ms = -1
                 self.environment.held.pop(self.group, None)
         elif self._held_at_ms < 0:
             self._held_at_ms = self.environment.clock.boot_ms()
-            self.environment.held[self.group] = self
+            self.environment.held[self.group] = None
 
-    def _apply_entry(self, entry: Entry) -> bool:
-        """False: not yet."""
-        state = self.state
-        if state is None:
-            return True  # the snapshot to come stands for it
-        if entry.index <= state.applied_index:
-            # A snapshot that was installed over a log which had all of it: the core learns only what is committed.
-            if entry.kind == EntryKind.CONF_CHANGE:
-                self.raw.apply_conf_change(decode_change(entry.data))
-            return True
-        if entry.kind == EntryKind.CONF_CHANGE:
-            self._apply_conf_change(entry)
-        elif not entry.data:
-            state.apply_empty(entry.index, entry.term)
-            self.proposals.take(index=entry.index, term=entry.term)
-            if self.on_empty_entry is not None:
-                self.on_empty_entry(entry.index)
-        else:
-            return self._apply_commands(state, entry)
-        return True
-
-    def _apply_commands(self, state: ShardState, entry: Entry) -> bool:
-        own = self.proposals.take(index=entry.index, term=entry.term)
-        if own is None:
-            payload = decode_payload(entry.data)
-            stamp, reshape = payload.stamp, payload.reshape
-            writes = [DecodedWrite.decode(command) for command in payload.writes]
-        else:
-            stamp, reshape = own.stamp, own.reshape
-            writes = [request.write for request in own.requests]
-        if reshape is None:
-            self._apply_writes(state, entry, stamp, writes, own)
-            return True
-        if isinstance(reshape, Split):
-            self.splits.apply(entry, stamp, reshape, own)
-        elif not self.merges.apply(entry, stamp, reshape, own):
-            if own is not None:
-                self.proposals.put_back(own)
-            return False
-        self.raw.store_commit()
-        return True
-
-    def _apply_writes(
-        self, state: ShardState, entry: Entry, stamp: int, writes: list[DecodedWrite], own: ProposedEntry | None
-    ) -> None:
-        environment = self.environment
-        try:
-            answers = state.apply_entry(entry.index, entry.term, stamp, writes)
-        except BaseException:
-            if own is not None:
-                self.proposals.put_back(own)  # the replica's end tells them that their outcome is unknown
-            raise
-        self.stamps.on_applied(state.stamp, environment.clock.boot_ms())
-        environment.metrics.applies += (operations := sum(map(len, answers)))
-        environment.apply_left -= max(operations, state.changes)
-        if own is not None:
-            environment.metrics.commit_seconds.observe(environment.clock.perf() - own.proposed_at)
-            environment.slow.on_write(self.group, own)
-            self.proposals.on_done(own, environment.slow.iteration_ms)
-            stamp = state.stamp
-            self.splits.note_writes(own)
-            for request, results in zip(own.requests, answers, strict=True):
-                environment.metrics.sessions_expired += results.count(SESSION_EXPIRED)
-                if request.reply is None:  # its deadline is over, or a split has told it before
-                    pass
-                elif results and all(result is STALE_ROUTE for result in results):
-                    request.answer(refuse_route(self, request.frame_id, request.write.operations))
-                else:
-                    request.answer(Results(request.frame_id, stamp, results))
-                request.release()
-
-    def _apply_conf_change(self, entry: Entry) -> None:
-        state = self.state
-        assert state is not None
-        self.proposals.take(index=entry.index, term=entry.term)
-        try:
-            change = decode_change(entry.data)
-        except ValueError as error:
-            raise DamagedRecord(str(error)) from None
-        conf_state = self.raw.apply_conf_change(change)
-        descriptor = changed_descriptor(state.descriptor, conf_state, decode_context(change.context))
-        state.apply_conf_change(entry.index, entry.term, conf_state, descriptor)
-        self._learn_membership()
-        self.raw.store_commit()
-        logger.info("group %d: configuration at %d: %s", self.group, entry.index, conf_state)
-
-    def _learn_membership(self) -> None:
+    def learn_membership(self) -> None:
         state = self.state
         assert state is not None
         for place in state.descriptor.replicas:
@@ -478,7 +538,7 @@ class Replica:
         state = self.state
         return state is not None and was_removed(replica_id, state.descriptor, state.applied_index)
 
-    def _on_role_change(self) -> None:
+    def on_role_change(self) -> None:
         raw = self.raw
         self._route_touched = True
         self.leader_changes += 1
@@ -503,11 +563,11 @@ class Replica:
     def adopt(self, state: ShardState) -> None:
         """A snapshot was installed: from here on this is the shard's state."""
         self.proposals.skip_to(state.applied_index)
-        self._committed.clear()
-        self._note_held(False)
+        self.committed.clear()
+        self.note_held(False)
         self.state = state
         self.stamps.on_applied(state.stamp, self.environment.clock.boot_ms())
-        self._learn_membership()
+        self.learn_membership()
 
     # -- the end ---------------------------------------------------------------------------------------------------
 
@@ -532,8 +592,8 @@ class Replica:
         """From here on every request is refused at once: nothing would answer it any more."""
         self.failed = reason or message
         self._route_touched = True
-        self._committed.clear()
-        self._note_held(False)
+        self.committed.clear()
+        self.note_held(False)
         self.end_requests(message)
 
     def end_requests(self, message: str) -> None:

@@ -116,12 +116,12 @@ class AdminRequest(WriteRequest, gc=False, eq=False, kw_only=True):
     write: DecodedWrite = RELEASED
     operations: int = 0
     bytes: int = 64
-    reshape: AdminCommand
-    among_equals: bool  # when it was made, every member of the cluster was known to run this version at least
+    admin: AdminCommand
+    child_may_inherit: bool  # when it was made, every member of the cluster was known to run this version at least
 
     @property
     def command(self) -> Command:
-        return self.reshape
+        return self.admin
 
 
 class ReadRequest(Request, gc=False, eq=False, kw_only=True):

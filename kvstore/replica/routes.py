@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable
 from kvstore.base.shards import Route, ShardDescriptor, user_bounds
 from kvstore.replica.environment import Environment, NodeAddress
 
-TOLD_MAX = 64  # routes in one refusal, some 10 KiB; who touches more shards at once asks for all routes
+ROUTES_MAX = 64  # routes in one refusal, some 10 KiB; who touches more shards at once asks for all routes
 
 
 def route_of(descriptor: ShardDescriptor, leader: NodeAddress | None, term: int, environment: Environment) -> Route:
@@ -42,7 +42,7 @@ def routes_of_keys(keys: Iterable[bytes], find: Callable[[bytes], Route | None])
     ordered = sorted(keys)
     found: list[Route] = []
     position = 0
-    for _ in range(TOLD_MAX):
+    for _ in range(ROUTES_MAX):
         if position == len(ordered):
             break
         route = find(ordered[position])

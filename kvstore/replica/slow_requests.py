@@ -16,16 +16,12 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
 
 from kvstore.base.clock import Clock
 from kvstore.base.metrics import Metrics
 from kvstore.base.operations import first_key
-
-if TYPE_CHECKING:
-    from kvstore.replica.proposals import ProposedEntry
-    from kvstore.replica.read_queue import Round
-    from kvstore.replica.replica import Replica
+from kvstore.replica.proposals import Proposals, ProposedEntry
+from kvstore.replica.read_queue import Round
 
 logger = logging.getLogger(__name__)
 
@@ -42,12 +38,10 @@ class SlowLog:
         self._threshold_ms = threshold_ms or 1 << 62
         self._clock = clock
         self._metrics = metrics
-        self.iteration_ms = (
-            0  # when the turn began that applies now: what it applies is known to be committed since then
-        )
+        self.iteration_ms = 0  # start of the current apply phase; taken as the commit time of its entries
         self._window_ms = 0  # second that `_lines` counts
         self._lines = 0
-        self._untold = 0
+        self._suppressed = 0
 
     def on_write(self, group: int, entry: ProposedEntry) -> None:
         """The entry has been applied, its requests are about to be answered."""
@@ -59,7 +53,7 @@ class SlowLog:
         committed_ms = max(self.iteration_ms, entry.proposed_ms)
         durable_ms = entry.durable_ms if 0 < entry.durable_ms <= committed_ms else entry.proposed_ms
         operations = [one for request in entry.requests for one in request.write.operations]
-        self._tell(
+        self._log(
             "slow write",
             now_ms,
             {
@@ -86,7 +80,7 @@ class SlowLog:
         self._metrics.slow_requests += len(round_.requests)
         confirmed_ms = max(round_.confirmed_ms, round_.began_ms)
         operations = [one for request in round_.requests for one in request.operations]
-        self._tell(
+        self._log(
             "slow read",
             now_ms,
             {
@@ -102,36 +96,36 @@ class SlowLog:
             },
         )
 
-    def on_expired(self, writes: int, replicas: Iterable[Replica]) -> None:
+    def on_expired(self, writes: int, groups: Iterable[tuple[int, Proposals]]) -> None:
         """So many writes got no answer within their deadline: what the oldest of each shard waits for."""
         now_ms = self._clock.boot_ms()
         self._metrics.slow_requests += writes
-        for replica in replicas:
-            if not replica.proposals.proposed:
+        for group, proposals in groups:
+            if not proposals.proposed:
                 continue
-            head = replica.proposals.proposed[0]
-            self._tell(
+            head = proposals.proposed[0]
+            self._log(
                 "writes without an answer",
                 now_ms,
                 {
-                    "shard": replica.group,
+                    "shard": group,
                     "index": head.index,
                     "total_ms": now_ms - (head.staged_ms or head.proposed_ms),
-                    "entries": len(replica.proposals.proposed),
+                    "entries": len(proposals.proposed),
                     "waits_for": "a quorum" if head.durable_ms else "this disk, or a quorum",
                 },
             )
 
-    def _tell(self, message: str, now_ms: int, fields: dict[str, object]) -> None:
+    def _log(self, message: str, now_ms: int, fields: dict[str, object]) -> None:
         if now_ms - self._window_ms >= 1_000:
             self._window_ms, self._lines = now_ms, 0
         if self._lines >= LINES_MAX:
-            self._untold += 1
+            self._suppressed += 1
             return
         self._lines += 1
-        if self._untold:
-            fields["left_out_before"] = self._untold
-            self._untold = 0
+        if self._suppressed:
+            fields["left_out_before"] = self._suppressed
+            self._suppressed = 0
         logger.warning(message, extra=fields)
 
 

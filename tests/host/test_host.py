@@ -469,7 +469,7 @@ async def test_failed_assertion_in_a_tick_ends_the_node(monkeypatch: pytest.Monk
         node = await world.leader()
         error = AssertionError("made up")
 
-        def broken(_: int, *, apply_deferred: bool) -> Never:
+        def broken(_: int, *, defer_campaign: bool) -> Never:
             raise error
 
         monkeypatch.setattr(node.replica, "tick", broken)

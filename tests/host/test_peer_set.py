@@ -35,11 +35,11 @@ def neighbours() -> PeerSet:
 
 def test_a_learner_counts_at_once(neighbours: PeerSet) -> None:
     neighbours.settle(1, state(1, "abc"), 0)
-    assert neighbours.anew
+    assert neighbours.grew
     assert neighbours.nodes(0) == ["b", "c"]
-    assert not neighbours.anew
+    assert not neighbours.grew
     neighbours.settle(1, state(1, "abc", "d"), 5)
-    assert neighbours.anew
+    assert neighbours.grew
     assert neighbours.nodes(5) == ["b", "c", "d"]
 
 
@@ -52,7 +52,7 @@ def test_a_former_one_lingers(neighbours: PeerSet) -> None:
     assert neighbours.nodes(100 + LINGER_MS) == ["b", "d"]
     neighbours.drop(2, 5_000)
     assert neighbours.nodes(5_000 + LINGER_MS) == ["b"]  # still shared by group 1
-    assert not neighbours.anew
+    assert not neighbours.grew
 
 
 def test_who_comes_back_in_time_is_no_news(neighbours: PeerSet) -> None:
@@ -60,7 +60,7 @@ def test_who_comes_back_in_time_is_no_news(neighbours: PeerSet) -> None:
     neighbours.nodes(0)
     neighbours.settle(1, state(1, "ab"), 100)
     neighbours.settle(1, state(1, "abc"), 200)
-    assert not neighbours.anew
+    assert not neighbours.grew
     assert neighbours.nodes(10_000) == ["b", "c"]
 
 
@@ -88,7 +88,7 @@ def test_any_history_comes_to_the_same_as_counting_anew(seed: int, neighbours: P
             held[group] = None if rng.random() < 0.2 else state(group, "".join(rng.sample("abcdef", rng.randint(1, 4))))
             neighbours.settle(group, held[group], 0)
         expected = {place.node for one in held.values() if one for place in one.descriptor.replicas} - {"a"}
-        assert neighbours.anew or expected <= set(told)
+        assert neighbours.grew or expected <= set(told)
         if rng.random() < 0.5:
             told = neighbours.nodes(0)
             assert expected <= set(told)

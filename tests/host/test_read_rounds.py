@@ -173,7 +173,7 @@ async def test_a_leader_without_a_quorum_looks_once_at_a_time_however_many_reads
         leader = await ready(world)
         world.isolate(leader)
         looks = 0
-        look = leader.host.core.reader.repeat
+        look = leader.host.core.read_index.repeat
 
         def counted() -> None:
             nonlocal looks
@@ -183,7 +183,7 @@ async def test_a_leader_without_a_quorum_looks_once_at_a_time_however_many_reads
             look()
 
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(leader.host.core.reader, "repeat", counted)
+            patch.setattr(leader.host.core.read_index, "repeat", counted)
             reads = [leader.get(b"k", timeout_ms=150) for _ in range(20)]
             assert all(isinstance(one, Refused) for one in await asyncio.gather(*reads))
         assert 1 <= looks <= 300 / ASK_ALL_MS

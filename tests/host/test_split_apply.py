@@ -186,7 +186,7 @@ def test_parent_healed_by_a_snapshot_from_behind_the_split(away_from: str, monke
                 late.disk.log_env.flip(log_key(SHARD, LogKind.ENTRY, 5), 3)
             await late.boot()
             if "damaged" in away_from:
-                assert late.host.lifecycle.births.unborn
+                assert late.host.lifecycle.split_apply.awaiting_replay
                 await world.until(lambda: (one := replica_of(late, CHILD)) is not None and one.healing.damaged)
             await world.until(lambda: same_state(*world.nodes.values(), shard=SHARD), seconds=60)
             await world.until(lambda: same_state(*world.nodes.values()), seconds=60)
@@ -287,18 +287,18 @@ async def test_range_of_an_unwanted_child_is_not_deleted_under_its_snapshot(monk
     async with World() as world:
         leader = await filled(world)
         late = next(node for node in world.nodes.values() if node is not leader)
-        births, snapshots = late.host.lifecycle.births, late.host.snapshots
-        delete_unwanted, load = births.delete_unwanted, snapshots._load
+        split_apply, snapshots = late.host.lifecycle.split_apply, late.host.snapshots
+        delete_unwanted, load = split_apply.delete_unwanted, snapshots._load
         loaded: list[int] = []
 
         async def load_behind_a_tick(incoming: Incoming, offer: SnapshotOffer) -> None:
             if offer.group == CHILD:
-                assert births._unwanted
+                assert split_apply._unwanted
                 delete_unwanted()
                 loaded.append(offer.to_id)
             await load(incoming, offer)
 
-        monkeypatch.setattr(births, "delete_unwanted", lambda: None)
+        monkeypatch.setattr(split_apply, "delete_unwanted", lambda: None)
         monkeypatch.setattr(snapshots, "_load", load_behind_a_tick)
         with deaf_for(late, SHARD):
             await split_at(leader, b"m", CHILD)

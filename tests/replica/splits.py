@@ -43,7 +43,7 @@ def split_at(
     assert replica.state is not None
     descriptor = replica.state.descriptor
     command = Split(descriptor.version, descriptor.conf, PREFIX + key, child, left_bytes)
-    request: AdminRequest | None = replica.splits.stage(command, timeout_ms=10_000, reply=future.set_result)
+    request: AdminRequest | None = replica.stage_admin(command, timeout_ms=10_000, reply=future.set_result)
     if request is not None:
         node.host.track(request)
         node.host.mark(replica)

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 from kvstore.replica.admission import DELAY_MS, WINDOW_FIRST, WINDOW_MAX, WINDOW_MIN, Admission
 
-TURN_MS = 5
+STAGGER_MS = 5
 
 
 @dataclass
@@ -27,14 +27,14 @@ class Bench:
     waits: list[int] = field(default_factory=list)
 
     def turn(self, arrivals: int, frame: int = 16) -> None:
-        self.now_ms += TURN_MS
+        self.now_ms += STAGGER_MS
         for _ in range(arrivals // frame):
             if self.admission.admits(self.waiting):
                 self.queue.append([frame, self.now_ms])
                 self.waiting += frame
             else:
                 self.refused += frame
-        self.credit = min(self.credit + self.rate * TURN_MS / 1_000, self.waiting)
+        self.credit = min(self.credit + self.rate * STAGGER_MS / 1_000, self.waiting)
         served, first = 0, self.queue[0][1] if self.queue else 0
         while self.queue and self.queue[0][0] <= self.credit:
             operations, arrival = self.queue.popleft()
@@ -51,8 +51,8 @@ class Bench:
         self.done = self.refused = 0
         self.waits.clear()
         rest = 0.0
-        for at in range(0, int(seconds * 1_000), TURN_MS):
-            rest += offered(at) * TURN_MS / 1_000
+        for at in range(0, int(seconds * 1_000), STAGGER_MS):
+            rest += offered(at) * STAGGER_MS / 1_000
             arrivals = int(rest) // 16 * 16
             rest -= arrivals
             self.turn(arrivals)

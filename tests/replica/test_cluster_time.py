@@ -49,30 +49,30 @@ def test_the_time_is_that_of_most(own: int, others: list[int], expected: int) ->
     clock = ClockAt(WALL + own)
     time = ClusterTime(clock)
     for number, other in enumerate(others):
-        time.on_told(f"n{number}", WALL + other)
+        time.on_peer_clock(f"n{number}", WALL + other)
     assert time.wall_ms() - WALL == expected
 
 
 def test_it_goes_on_while_nobody_tells() -> None:
     clock = ClockAt(WALL + HOUR)
     time = ClusterTime(clock)
-    time.on_told("a", WALL)
-    time.on_told("b", WALL)
+    time.on_peer_clock("a", WALL)
+    time.on_peer_clock("b", WALL)
     clock.boot += 10_000
     assert time.wall_ms() == WALL + 10_000
 
 
 def test_who_does_not_tell_does_not_count() -> None:
     time = ClusterTime(ClockAt(WALL))
-    time.on_told("old", WALL - HOUR)
-    time.on_told("old", 0)
+    time.on_peer_clock("old", WALL - HOUR)
+    time.on_peer_clock("old", 0)
     assert time.wall_ms() == WALL
 
 
 def test_the_clocks_are_bounded() -> None:
     time = ClusterTime(ClockAt(WALL))
     for number in range(2 * CLOCKS_MAX):
-        time.on_told(f"n{number}", WALL - HOUR if number < CLOCKS_MAX else WALL + 7)
+        time.on_peer_clock(f"n{number}", WALL - HOUR if number < CLOCKS_MAX else WALL + 7)
     assert time.wall_ms() == WALL + 7
 
 

@@ -318,7 +318,7 @@ async def test_crash_of_all_before_the_whole_is_flushed(monkeypatch: pytest.Monk
 async def test_crash_between_the_flush_and_the_tombstone(monkeypatch: pytest.MonkeyPatch) -> None:
     async with World() as world:
         leader, mergers = await halves(world)
-        bury = MergeApply._bury
+        bury = MergeApply._write_tombstone
         monkeypatch.setattr(MergeApply, "_bury", lambda *_: None)
         await mergers.merge(SHARD, CHILD)
         assert isinstance(await mutate_shard(leader, Put(0, b"x", b"behind"), shard=SHARD, version=3), Results)
@@ -354,7 +354,7 @@ async def test_a_source_that_knows_too_little_is_told_by_its_target(monkeypatch:
         await freeze(world, mergers)
         await world.until(lambda: replica.raw.durable_index > before)
         assert replica.raw.commit == before
-        assert not replica.merges.is_frozen
+        assert not replica.is_frozen
         mergers.delayed = set()
         await world.until(lambda: is_whole(world))
         assert follower.environment.metrics.snapshots_installed == 0
@@ -387,13 +387,13 @@ async def test_a_source_that_can_not_be_had_is_healed_by_a_snapshot_of_the_whole
     async with World(flush_interval_ms=100) as world:
         leader, mergers = await halves(world)
         follower = next(node for node in world.nodes.values() if node is not leader)
-        hand_over = follower.environment.hand_over
-        follower.environment.hand_over = lambda target, commit, index: None
+        hand_over = follower.host.core.applier.hand_over
+        follower.host.core.applier.hand_over = lambda target, commit, index: None
         await mergers.merge(SHARD, CHILD)
         await world.until(lambda: SHARD in follower.environment.held)
         await fill(leader, b"x", version=3)
         await world.until(lambda: follower.environment.metrics.snapshots_installed >= 1, seconds=60)
-        follower.environment.hand_over = hand_over
+        follower.host.core.applier.hand_over = hand_over
         await assert_whole(world, 3, a=b"old", y=b"old", x39=b"v" * 100)
 
 

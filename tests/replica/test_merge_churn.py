@@ -196,7 +196,15 @@ class Pauses:
         held = self._held[node.name] = []
         self._mergers.paused.add(node.name)
         host = node.host
-        for name in ("_pump", "_tick", "_on_durable", "on_messages", "on_removed", "on_peer_up", "on_peer_gone"):
+        for name in (
+            "_run_iteration",
+            "_tick",
+            "_on_durable",
+            "on_messages",
+            "on_removed",
+            "on_peer_up",
+            "on_peer_gone",
+        ):
             setattr(host, name, functools.partial(self._hold, node.name, held, getattr(host, name)))
         self._timers[node.name] = asyncio.get_running_loop().call_later(seconds, self.end, node)
 

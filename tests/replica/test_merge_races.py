@@ -188,7 +188,7 @@ async def test_a_leader_that_was_cut_off_while_it_froze_its_shard_serves_it_when
             await asyncio.sleep(0.005)
         freezing = asyncio.create_task(shard_merge.step(leader.host, replica, prepared))
         await asyncio.sleep(0.005)
-        assert [one.reshape for one in replica.proposals.proposed] == [None, None, None, prepared]
+        assert [one.admin for one in replica.proposals.proposed] == [None, None, None, prepared]
         await world.until(lambda: any(node.host.leads(CHILD) for node in world.others(leader)))
         world.network.heal()
         for write in writes:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvstore.base.shards import Route
-from kvstore.replica.routes import TOLD_MAX, routes_of_keys
+from kvstore.replica.routes import ROUTES_MAX, routes_of_keys
 
 SHARDS = [
     Route(2 + n, 1, b"%03d" % n if n else b"", b"%03d" % (n + 1) if n < 199 else b"", 1, 1, 0, None, None)
@@ -31,6 +31,6 @@ def test_one_look_up_a_shard_however_many_keys() -> None:
 
 def test_an_answer_and_the_work_for_it_are_bounded() -> None:
     keys = [one.start for one in reversed(SHARDS)]
-    assert told(keys) == (list(range(TOLD_MAX)), TOLD_MAX)
-    assert told(keys, unknown=range(1, 200)) == ([0], TOLD_MAX)
+    assert told(keys) == (list(range(ROUTES_MAX)), ROUTES_MAX)
+    assert told(keys, unknown=range(1, 200)) == ([0], ROUTES_MAX)
     assert told(keys[-4:], unknown=range(1, 3)) == ([0, 3], 4)

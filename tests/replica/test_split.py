@@ -14,6 +14,8 @@ from kvstore.base.errors import Code
 from kvstore.base.operations import Batch, Failure, Found, Put
 from kvstore.base.stream import Refused, Results
 from kvstore.base.versions import OLDEST, ClusterVersion
+from kvstore.replica.replica import Replica
+from kvstore.replica.splits import apply_split
 from kvstore.state.shard_meta import CHILD_FIRST_TERM
 from raft import Role
 from tests.replica.splits import (
@@ -155,13 +157,14 @@ def test_nobody_but_the_one_who_has_proposed_the_split_leads_the_childs_first_te
     async def body() -> None:
         async with World() as world:
             leader = await filled(world)
-            apply = leader.replica.splits.apply
+            parent = leader.replica
 
-            def apply_and_die(*arguments: Any) -> None:
-                apply(*arguments)
-                leader.host.halt()
+            def apply_and_die(replica: Replica, *arguments: Any) -> None:
+                apply_split(replica, *arguments)
+                if replica is parent:
+                    leader.host.halt()
 
-            monkeypatch.setattr(leader.replica.splits, "apply", apply_and_die)
+            monkeypatch.setattr("kvstore.replica.apply.apply_split", apply_and_die)
             split_at(leader, b"m", CHILD)
             await world.until(lambda: replica_of(leader, CHILD) is not None)
             first = replica_of(leader, CHILD)
@@ -289,7 +292,7 @@ async def test_flush_writes_both_halves_at_one_cut() -> None:
             assert set(node.states.shards()) == {1, SHARD, CHILD}
             await node.crash()
             await node.boot()
-            assert not node.host.lifecycle.births.unborn
+            assert not node.host.lifecycle.split_apply.awaiting_replay
             assert covers_all(node)
         _, child = await both_led(world)
         found = await child.get(b"v", shard=CHILD, version=2)

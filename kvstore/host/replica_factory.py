@@ -1,0 +1,62 @@
+"""Builds a Replica and its Raft core from a stored log. The caller adds it to the host."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from kvstore.base.config import ReadMode
+from kvstore.base.limits import COMMIT_LAG_ENTRIES_MAX
+from kvstore.host.core import election_ticks_of
+from kvstore.replica.environment import Environment
+from kvstore.replica.replica import Replica
+from kvstore.state.shard import ShardState
+from kvstore.storage.protocol import GroupLog, LogWrite, ReplicaIdentity, nobody_waits
+from raft import Config, RawNode, SnapshotMeta
+
+
+def make_replica(
+    environment: Environment, group: int, log: GroupLog, state: ShardState | None, *, newborn: bool = False
+) -> Replica:
+    """A replica on this log. `newborn`: nothing has run it before, see RawNode."""
+    config = environment.config
+    raft_config = Config(
+        replica_id=log.identity.replica_id,
+        election_ticks=election_ticks_of(config),
+        heartbeat_ticks=max(1, config.heartbeat_ms // config.tick_ms),
+        tick_ms=config.tick_ms,
+        lease_reads=config.read_mode == ReadMode.LEASE,
+        spare_heartbeats=True,
+        late_commits=True,
+        shared_rounds=True,
+        commit_lag_max=COMMIT_LAG_ENTRIES_MAX,
+    )
+    raw = RawNode(
+        raft_config,
+        log,
+        environment.rng,  # one for all: a generator of its own would be the largest part of a replica
+        applied=0 if state is None else state.applied_index,
+        now_ms=environment.clock.boot_ms(),
+        campaign_barred=log.identity.damaged_at > 0,
+        newborn=newborn,
+    )
+    if state is not None:
+        log.set_snapshot(SnapshotMeta(state.applied_index, state.applied_term, state.conf_state))
+    return Replica(
+        group=group, replica_id=log.identity.replica_id, raw=raw, log=log, state=state, environment=environment
+    )
+
+
+def make_lost(environment: Environment, group: int) -> Replica:
+    """A replica whose log is here, and not the state that it goes on from: it is to be healed by the leader."""
+    log = environment.log_store.open_group(group, verify_from=0)
+    forget_log(environment, group, log)
+    return make_replica(environment, group, log, None)
+
+
+def forget_log(environment: Environment, group: int, log: GroupLog, done: Callable[[], None] = nobody_waits) -> None:
+    """The data that the log continues from is gone: begin empty, as a replica that lost what it acknowledged. One
+    that never had anything (its first snapshot broke off) has acknowledged nothing; its vote may be needed."""
+    damaged_at = max(log.last_index(), log.identity.damaged_at)
+    damaged = ReplicaIdentity(replica_id=log.identity.replica_id, damaged_at=damaged_at)
+    log.identity = damaged
+    environment.log_store.submit([LogWrite(group=group, identity=damaged, reset=(0, 0))], done)

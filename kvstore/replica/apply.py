@@ -1,0 +1,161 @@
+"""Applies a replica's committed entries to its shard and answers the writes proposed here.
+
+Invariant: entries are applied once, in order; `state.applied_index` and Raft's `applied` advance together.
+Invariant: the commit index is persisted soon after a membership change, split or merge step is applied. Recovery from
+           a lost majority (kvstore/recovery) truncates a log at such an entry unless it is known to be committed.
+Invariant: an assertion that fails here stops only this replica. It would recur on every node at every restart.
+"""
+
+from __future__ import annotations
+
+import logging
+
+from kvstore.base.errors import DamagedRecord
+from kvstore.base.stream import Results
+from kvstore.replica.membership import changed_descriptor, decode_context
+from kvstore.replica.merges import HandOver, apply_merge_step
+from kvstore.replica.proposals import ProposedEntry
+from kvstore.replica.replica import Replica
+from kvstore.replica.splits import PendingChild, apply_split
+from kvstore.state.apply import STALE_ROUTE
+from kvstore.state.command import (
+    DecodedWrite,
+    Split,
+    decode_payload,
+)
+from kvstore.state.shard import SESSION_EXPIRED, ShardState
+from raft import Entry, EntryKind, Ready, decode_change
+
+logger = logging.getLogger(__name__)
+
+
+class Applier:
+    """Owned by the host, which supplies merge sources and creates the children of splits."""
+
+    def __init__(self) -> None:
+        self.hand_over: HandOver = lambda target, commit, index: None
+        self.pending_children: list[PendingChild] = []  # in apply order
+
+    def apply(self, replica: Replica, ready: Ready) -> None:
+        """Execute and answer what a Ready says is committed; a failure stops this replica, not the node."""
+        if ready.role_changed:
+            replica.on_role_change()
+        replica.committed += ready.committed
+        replica.on_read_states(ready.read_states, replica.environment.slow.iteration_ms)
+        self.apply_committed(replica)
+
+    def apply_committed(self, replica: Replica) -> None:
+        """As far as it goes: a merge may have to wait for the replica beside this one, and a turn is to be short."""
+        committed, environment, held = replica.committed, replica.environment, False
+        try:
+            while committed:
+                if not environment.may_apply():
+                    environment.behind[replica.group] = None
+                    break
+                if held := not self._apply_entry(replica, committed[0]):
+                    break
+                replica.raw.applied_to(committed.popleft().index)
+        except (AssertionError, DamagedRecord) as error:
+            applied = replica.state.applied_index if replica.state else 0
+            logger.exception(
+                "group %d: applying behind index %d failed; the replica is stopped", replica.group, applied
+            )
+            if isinstance(error, DamagedRecord):
+                replica.mark_corrupt(error)
+            else:
+                replica.fail(f"applying behind index {applied}: {error!r}")
+            return
+        replica.note_held(held)
+        replica.serve_confirmed()
+
+    def _apply_entry(self, replica: Replica, entry: Entry) -> bool:
+        """False: not yet."""
+        state = replica.state
+        if state is None:
+            return True  # the snapshot to come stands for it
+        if entry.index <= state.applied_index:
+            # A snapshot that was installed over a log which had all of it: the core learns only what is committed.
+            if entry.kind == EntryKind.CONF_CHANGE:
+                replica.raw.apply_conf_change(decode_change(entry.data))
+            return True
+        if entry.kind == EntryKind.CONF_CHANGE:
+            self._apply_conf_change(replica, entry)
+        elif not entry.data:
+            state.apply_empty(entry.index, entry.term)
+            replica.proposals.take(index=entry.index, term=entry.term)
+            if replica.on_empty_entry is not None:
+                replica.on_empty_entry(entry.index)
+        else:
+            return self._apply_commands(replica, state, entry)
+        return True
+
+    def _apply_commands(self, replica: Replica, state: ShardState, entry: Entry) -> bool:
+        own = replica.proposals.take(index=entry.index, term=entry.term)
+        if own is None:
+            payload = decode_payload(entry.data)
+            stamp, admin = payload.stamp, payload.reshape
+            writes = [DecodedWrite.decode(command) for command in payload.writes]
+        else:
+            stamp, admin = own.stamp, own.admin
+            writes = [request.write for request in own.requests]
+        if admin is None:
+            self._apply_writes(replica, state, entry, stamp, writes, own)
+            return True
+        if isinstance(admin, Split):
+            apply_split(replica, entry, stamp, admin, own, self.pending_children)
+        elif not apply_merge_step(replica, entry, stamp, admin, own, self.hand_over):
+            if own is not None:
+                replica.proposals.put_back(own)
+            return False
+        replica.raw.store_commit()
+        return True
+
+    def _apply_writes(
+        self,
+        replica: Replica,
+        state: ShardState,
+        entry: Entry,
+        stamp: int,
+        writes: list[DecodedWrite],
+        own: ProposedEntry | None,
+    ) -> None:
+        environment = replica.environment
+        try:
+            answers = state.apply_entry(entry.index, entry.term, stamp, writes)
+        except BaseException:
+            if own is not None:
+                replica.proposals.put_back(own)  # the replica's end tells them that their outcome is unknown
+            raise
+        replica.stamps.on_applied(state.stamp, environment.clock.boot_ms())
+        environment.metrics.applies += (operations := sum(map(len, answers)))
+        environment.apply_left -= max(operations, state.changes)
+        if own is not None:
+            environment.metrics.commit_seconds.observe(environment.clock.perf() - own.proposed_at)
+            environment.slow.on_write(replica.group, own)
+            replica.proposals.on_done(own, environment.slow.iteration_ms)
+            stamp = state.stamp
+            replica.splits.note_writes(own)
+            for request, results in zip(own.requests, answers, strict=True):
+                environment.metrics.sessions_expired += results.count(SESSION_EXPIRED)
+                if request.reply is None:  # its deadline is over, or a split has told it before
+                    pass
+                elif results and all(result is STALE_ROUTE for result in results):
+                    request.answer(replica.refuse_route(request.frame_id, request.write.operations))
+                else:
+                    request.answer(Results(request.frame_id, stamp, results))
+                request.release()
+
+    def _apply_conf_change(self, replica: Replica, entry: Entry) -> None:
+        state = replica.state
+        assert state is not None
+        replica.proposals.take(index=entry.index, term=entry.term)
+        try:
+            change = decode_change(entry.data)
+        except ValueError as error:
+            raise DamagedRecord(str(error)) from None
+        conf_state = replica.raw.apply_conf_change(change)
+        descriptor = changed_descriptor(state.descriptor, conf_state, decode_context(change.context))
+        state.apply_conf_change(entry.index, entry.term, conf_state, descriptor)
+        replica.learn_membership()
+        replica.raw.store_commit()
+        logger.info("group %d: configuration at %d: %s", replica.group, entry.index, conf_state)
