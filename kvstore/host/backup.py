@@ -1,13 +1,11 @@
-"""A shard for a backup: everything in a range of it at one applied index, from any replica.
+"""Opens a key range of a shard at one applied index, for a backup. Any replica can serve it.
 
-A read index is asked for first, as for a linearizable read, so that whatever was acknowledged before the request is in
-it; then a flush that reaches that index is waited for, and one LMDB read transaction gives the rest. The loop reads a
-chunk at a time; a follower does this as well as the leader.
+A ReadIndex barrier ensures that the backup includes every write acknowledged before the request. Once a flush reaches
+that index, the data is read chunk by chunk from one LMDB read transaction.
 
-Invariant: the range, the revision and the data are of one flushed image.
-Invariant: at most OPEN_MAX transactions are held open here (LMDB can't use pages again that one may still read), each
-           until its owner closes it, which has to bound its time.
-Called by: the node, for kvstore/api/rest/backup.
+Invariant: range, revision and data come from the same flushed image.
+Invariant: at most OPEN_MAX transactions are open, since each keeps LMDB from reusing pages. The caller must close its
+           backup within a bounded time.
 """
 
 from __future__ import annotations
@@ -37,7 +35,7 @@ class _Opened:
 
 
 class ShardBackup:
-    """One moment of [start, end), full keys, of a shard. Close it."""
+    """A point-in-time view of [start, end), in full keys. Must be closed."""
 
     def __init__(self, owner: ShardBackups, replica: Replica, opened: _Opened) -> None:
         self._owner = owner
@@ -51,7 +49,7 @@ class ShardBackup:
         self.image: ShardImage = opened.reader.header.image
 
     def chunk(self, number: int) -> bytes | None:
-        """See SnapshotReader. Raises SnapshotLost, and DamagedRecord after the replica was stopped for it."""
+        """See SnapshotReader. Raises SnapshotLost, or stops the replica and raises DamagedRecord."""
         try:
             return self._reader.chunk(number)
         except DamagedRecord as error:
@@ -64,17 +62,17 @@ class ShardBackup:
 
 
 class ShardBackups:
-    """Those that are open at one node."""
+    """The open shard backups of one node."""
 
     def __init__(self, host: HostDriver) -> None:
         self._host = host
         self.open_count = 0
 
     async def open(self, shard: int, start: bytes, end: bytes) -> ShardBackup:
-        """Of the user's keys from `start`, which must lie in the shard, to `end` (b"" = all) or the shard's end.
+        """Open the user keys from `start`, which must be in the shard, to `end` (b"" = unbounded) or the shard's end.
         Raises KVError."""
         if self.open_count >= OPEN_MAX:
-            raise Overloaded(f"{OPEN_MAX} backups of shards are under way at this node")
+            raise Overloaded(f"{OPEN_MAX} shard backups are already running on this node")
         self.open_count += 1
         try:
             replica = self._replica(shard)
@@ -89,7 +87,7 @@ class ShardBackups:
         self.open_count -= 1
 
     def stop(self, replica: Replica, error: DamagedRecord) -> None:
-        """With this state nobody should be served any more: let it be made anew from a sound one."""
+        """Stop a corrupt replica so that it is rebuilt from a healthy one."""
         if self._lives(replica):
             replica.mark_corrupt(error)
             self._host.mark(replica)
@@ -97,19 +95,19 @@ class ShardBackups:
     def _replica(self, shard: int) -> Replica:
         replica = self._host.core.replicas.get(shard)
         if replica is None or replica.state is None:
-            raise NotFound(f"no replica of shard {shard} is here")
+            raise NotFound(f"this node has no replica of shard {shard}")
         if replica.state.descriptor.keyspace == SYSTEM_KEYSPACE:
-            raise Forbidden("the system keyspace is the store's own")
+            raise Forbidden("the system keyspace is reserved and cannot be backed up")
         return replica
 
     def _lives(self, replica: Replica) -> bool:
         return self._host.core.replicas.get(replica.group) is replica and not replica.failed
 
     async def _barrier(self, replica: Replica) -> int:
-        """An applied index that is at least what was committed when this was asked for."""
+        """Wait until everything committed before this call is applied, and return the applied index."""
         state = replica.state
         if not self._lives(replica) or state is None:
-            raise Unavailable("the replica is not to be used at the moment")
+            raise Unavailable("the replica is stopped or still catching up")
 
         version = state.descriptor.version
 
@@ -123,13 +121,13 @@ class ShardBackups:
                 operations=(),
             )
             if not replica.reads.add(request):
-                raise Overloaded("too many reads wait")
+                raise Overloaded("too many reads are queued for this shard")
             return request
 
         answer = await self._host.answer_of(replica, stage)
         if isinstance(answer, Refused):
-            if answer.code == Code.NOT_LEADER:  # need not lead, but must know who does
-                raise Unavailable(f"this replica can't tell what is committed: {answer.message}")
+            if answer.code == Code.NOT_LEADER:  # a follower can serve a backup, but needs a known leader
+                raise Unavailable(f"the replica could not get a read index from the leader: {answer.message}")
             raise ERRORS[Code(answer.code)](answer.message, detail=answer.routes)
         assert isinstance(answer, Results)
         return 0 if replica.state is None else replica.state.applied_index
@@ -139,7 +137,7 @@ class ShardBackups:
 
         def reached() -> bool:
             if not self._lives(replica) or replica.installing:
-                raise Unavailable("the replica went away")
+                raise Unavailable("the replica was stopped, removed or replaced during the backup")
             one = self._open_at(replica, barrier, start, end)
             if one is None:
                 self._host.environment.flush_wanted = True
@@ -151,11 +149,11 @@ class ShardBackups:
             async with asyncio.timeout(FLUSH_SECONDS_MAX):
                 await self._host.until(reached)
         except TimeoutError:
-            raise Unavailable(f"no flush within {FLUSH_SECONDS_MAX:g} s: is the disk too slow?") from None
+            raise Unavailable(f"the shard was not flushed within {FLUSH_SECONDS_MAX:g} s; check disk latency") from None
         return opened[0]
 
     def _open_at(self, replica: Replica, barrier: int, start: bytes, end: bytes) -> _Opened | None:
-        """None: not flushed so far yet, or a flush ends just now. Raises StaleRoute."""
+        """Return None if `barrier` is not flushed yet or a flush is just completing. Raises StaleRoute."""
         store = self._host.environment.state_store
         image = store.shards().get(replica.group)
         if image is None or image.applied_index < barrier:
@@ -165,6 +163,6 @@ class ShardBackups:
         low = keyspace_prefix(descriptor.keyspace) + start
         high = keyspace_prefix(descriptor.keyspace) + end if end else keyspace_range(descriptor.keyspace)[1]
         if not descriptor.covers(low) or low >= high:
-            raise StaleRoute("the range is not, or not any more, this shard's")
+            raise StaleRoute("the range does not belong to this shard; it may have been split or merged")
         reader = store.open_snapshot(replica.group, low, min(high, descriptor.end), sessions=False)
         return None if reader is None else _Opened(reader, meta)

@@ -1,14 +1,12 @@
-"""How many campaigns a node has under way, and whose turn it is to begin one.
+"""Limits the number of concurrent election campaigns on a node.
 
-After the start of a cluster, or the loss of a node, thousands of groups want an election. Begun all at once, each would
-take longer than its timer, and they would begin anew, for ever. So only some are under way at a time, and the others
-wait for their turn, however fast or slow this machine and its peers are just then.
+After a cluster start or a node failure, thousands of groups need an election. Started together, the elections would all
+time out and restart forever. Limiting concurrency avoids that at any machine speed.
 
-Invariant: at most UNDER_WAY_MAX campaigns are under way, not counting those that have had UNDER_WAY_TICKS without an
-           outcome: they wait for peers that do not answer, and hold up nobody.
-Invariant: turns are given in the order in which they were asked for, in each of two lines. Of the replicas of a group
-           one goes first; its line moves three times as fast, so that not all of them campaign against each other.
-Called by: host_core. Pure.
+Invariant: at most IN_FLIGHT_MAX campaigns are in flight. One that is undecided after IN_FLIGHT_TICKS stops counting, so
+           unresponsive peers do not block other groups.
+Invariant: campaigns wait in two FIFO queues. Each group has one preferred candidate, whose queue moves three times as
+           fast, so a group's replicas rarely compete.
 """
 
 from __future__ import annotations
@@ -29,13 +27,13 @@ class CampaignLimiter:
     __slots__ = ("_chosen", "_first", "_in_flight", "_replicas", "_rest", "_ticks")
 
     def __init__(self, replicas: Mapping[int, Replica]) -> None:
-        """`replicas`: the host's, by group."""
+        """`replicas` is the host's table, by group."""
         self._replicas = replicas
         self._ticks = 0
         self._in_flight: dict[int, int] = {}  # group -> the tick at which its campaign began
-        self._first: dict[int, None] = {}  # groups whose timer has run out, in turn, and that we should go first in
-        self._rest: dict[int, None] = {}  # the others
-        self._chosen: set[int] = set()  # those of them whose turn has come
+        self._first: dict[int, None] = {}  # timed-out groups in which the local replica is the preferred candidate
+        self._rest: dict[int, None] = {}  # other timed-out groups
+        self._chosen: set[int] = set()  # groups allowed to campaign in this tick
 
     @property
     def has_room(self) -> bool:
@@ -43,7 +41,7 @@ class CampaignLimiter:
         return len(self._in_flight) + len(self._chosen) < IN_FLIGHT_MAX
 
     def tick(self) -> None:
-        """Choose, before the replicas tick."""
+        """Select the groups that may campaign. Call before ticking the replicas."""
         self._ticks += 1
         self._forget_decided()
         self._chosen.clear()
@@ -57,7 +55,7 @@ class CampaignLimiter:
                 self._chosen.add(group)
 
     def may_begin(self, group: int, *, goes_first: bool) -> bool:
-        """Whether a campaign whose time has come may begin in this tick; else it gets its turn later."""
+        """Whether a timed-out group may campaign in this tick. If not, it is queued."""
         if group in self._chosen or (not self._first and not self._rest and self.has_room):
             self._chosen.discard(group)
             self.on_begun(group)

@@ -1,12 +1,11 @@
-"""Campaigns that need not wait for an election timeout: who begins, in which order, and how many at once.
+"""Staggers campaigns that skip the election timeout, after a leader's crash or a group's bootstrap.
 
-The death of a node may leave a thousand groups without a leader, and each of the survivors knows. They take turns: of
-the replicas that are left, each group has another one that goes first, so the leaders spread and the votes do not
-split; the next one goes a little later, if that has come to nothing.
+All survivors notice a crash at about the same time. Each group ranks them differently, which spreads the leaders and
+avoids split votes. The next survivor campaigns a little later if there is still no leader. Times are event loop
+seconds.
 
-Invariant: what is due is begun in the order in which it is due, CAMPAIGNS_PER_STEP at most each STEP_MS: a thousand
-           groups have leaders within a second, and messages and log writes of a step still share their batches.
-Called by: host_driver. Pure; times are the loop's seconds.
+Invariant: campaigns start in due order, at most CAMPAIGNS_PER_STEP every STEP_MS. That starts a thousand within a
+           second while still batching their messages and log writes.
 """
 
 from __future__ import annotations
@@ -18,17 +17,17 @@ from enum import IntEnum
 
 STEP_MS = 10
 CAMPAIGNS_PER_STEP = 16
-FIRST_MS_MIN = 20  # the others may hear of the loss a few ms later, and refuse their votes until then
+FIRST_MS_MIN = 20  # peers may notice the crash a few ms later, and refuse to vote until then
 FIRST_MS_MAX = 50
-STAGGER_MS = 40  # an election that has a winner takes a few round trips and a write to the disk
+STAGGER_MS = 40  # a successful election takes a few round trips and one fsync
 AGAIN_MS_MIN = 100
 AGAIN_MS_MAX = 300
-AGAIN_MAX = 2  # after that the election timeout decides, as where there is no evidence
+AGAIN_MAX = 2  # retries before falling back to the election timeout
 
 
 class Reason(IntEnum):
     EVIDENCE = 0
-    AGAIN = 1  # an attempt had no winner: two that begin at the same moment split the votes
+    AGAIN = 1  # retry after a split vote
     FOUNDED = 2  # a new group has no leader to wait for
 
 
@@ -40,7 +39,7 @@ class Campaign:
 
 
 class CampaignScheduler:
-    """The campaigns that wait for their moment."""
+    """Scheduled campaigns, ordered by due time."""
 
     __slots__ = ("_numbers", "_rng", "_waiting")
 
@@ -50,8 +49,8 @@ class CampaignScheduler:
         self._waiting: list[tuple[float, int, Campaign]] = []  # a heap by (due, number)
 
     def on_peer_crash(self, ranks: list[tuple[int, int]], *, now: float) -> None:
-        """`ranks`: (group, how many of the others go first) of all groups that have lost their leader."""
-        # How long the turn of all that go first takes, when they are many.
+        """`ranks` has (group, number of survivors that campaign earlier) for each group that lost its leader."""
+        # Leave time to start all campaigns of the previous rank.
         crowd_ms = STEP_MS * len(ranks) / CAMPAIGNS_PER_STEP
         for group, rank in ranks:
             wait_ms = self._rng.uniform(FIRST_MS_MIN, FIRST_MS_MAX) + rank * (STAGGER_MS + crowd_ms)
@@ -62,7 +61,7 @@ class CampaignScheduler:
             self._push(now, group, Reason.FOUNDED, 0)
 
     def on_undecided(self, campaign: Campaign, *, now: float) -> None:
-        """It was begun, and is to be looked at again."""
+        """Schedule a retry in case the campaign that just started elects no leader."""
         if campaign.attempt < AGAIN_MAX and campaign.reason != Reason.FOUNDED:
             wait_ms = self._rng.uniform(AGAIN_MS_MIN, AGAIN_MS_MAX)
             self._push(now + wait_ms / 1_000, campaign.group, Reason.AGAIN, campaign.attempt + 1)

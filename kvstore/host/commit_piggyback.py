@@ -1,13 +1,10 @@
-"""Commit indexes that a leader tells its followers some time later, along with the next append or heartbeat.
+"""Defers sending the commit index, so that it can travel with the next append or heartbeat.
 
-To tell it by itself costs a message to each follower, and a turn of its loop for the group, for each entry; under load
-the next append to the same follower is near and tells it as well, and else the next heartbeat. Nobody waits for a
-follower to hear of it: a write is answered by the leader, and who reads from a follower asks the leader for an index
-first, which the core has the commit index go before. Where somebody does wait (a split whose other replicas are to be
-born, a merge, a change of the membership, the first entry of a term) it is told at once.
+A separate message would cost each follower an iteration per entry. Clients do not wait for it: the leader answers
+writes, and sends the commit index ahead of a follower's ReadIndex reply. It is sent immediately for splits, merge
+steps, membership changes and empty entries, which followers must apply promptly.
 
-Invariant: a follower that has the entry is told within DELAY_SECONDS, by an append, a heartbeat or alone.
-Called by: host_core; host_driver, which has the timer. Pure.
+Invariant: a follower that has an entry is sent its commit index within DELAY_SECONDS. The driver owns the timer.
 """
 
 from __future__ import annotations
@@ -18,22 +15,22 @@ from kvstore.replica.replica import Replica
 from raft import Entry, Role
 
 DELAY_SECONDS: Final = 0.25
-"""Heartbeats come each 0.1 s, and two of them are not spared one after the other unless an append came between."""
+"""Heartbeats are due every 0.1 s, and two in a row are skipped only if an append was sent between them."""
 
 
 class CommitPiggyback:
-    """Of all groups of a node."""
+    """The due and in-flight rounds of all groups on a node."""
 
     __slots__ = ("_pending",)
 
     def __init__(self) -> None:
-        self._pending: dict[int, Replica] = {}  # leaders that have committed something since, by group
+        self._pending: dict[int, Replica] = {}  # by group: leaders that committed since the last broadcast
 
     def __bool__(self) -> bool:
         return bool(self._pending)
 
     def on_committed(self, replica: Replica, committed: list[Entry]) -> bool:
-        """These are about to be applied. True when the followers are to be told at once."""
+        """Call before applying the entries. Return True if a broadcast was queued immediately."""
         raw = replica.raw
         if raw.role is not Role.LEADER:
             return False
@@ -44,7 +41,7 @@ class CommitPiggyback:
         return False
 
     def broadcast(self) -> list[Replica]:
-        """It is time: those that have something to do by that."""
+        """Queue all deferred commit indexes, and return the replicas that may now have messages to send."""
         leaders = list(self._pending.values())
         self._pending.clear()
         for replica in leaders:
@@ -53,7 +50,7 @@ class CommitPiggyback:
 
 
 def _can_wait(replica: Replica, committed: list[Entry]) -> bool:
-    """Whether nobody is in a hurry to have these entries applied on the other replicas."""
+    """Whether the entries are all ordinary writes."""
     for entry in committed:
         if entry.kind or not entry.data:
             return False

@@ -1,25 +1,19 @@
-"""All Raft groups of one node, advanced together: who has something to do, and what the node must do for them.
+"""Advances all Raft groups of a node together. The driver performs the resulting I/O.
 
-`pump` asks every dirty replica for its Ready and folds all of them into one `Effects`: one log transaction, one
-message batch for each peer. The driver starts those, then calls `apply`. What must wait for the disk comes back by
-`on_durable`.
+`collect` combines the Readys of all dirty replicas into one `Effects`: one log transaction and one message batch per
+peer. The driver starts those and calls `apply`, then calls `on_durable` when the transaction completes.
 
-    stage / step / tick  ->  dirty  ->  pump  ->  Effects  ->  driver: send, submit to the log thread
-                                        apply  <-  committed entries, read states
-                             dirty  <-  on_durable (acks, the messages that waited for the disk)
+    stage / step / tick  ->  dirty  ->  collect  ->  Effects  ->  driver: send, submit to the log thread
+                                        apply    <-  committed entries, read states
+                             dirty  <-  on_durable (acks, and messages that waited for the disk)
 
-Rounds of reads need no pump: what begins, answers or confirms one is taken from the core at once (reader), and leaves
-by `outbox` at the end of the call.
+ReadIndex messages are handled on arrival, outside this cycle (read_index.py). A tick visits only awake groups and an
+iteration only dirty ones, so an idle group costs only memory.
 
-A tick goes through the groups that are awake (hibernation), and a turn through those that are dirty: what a group costs
-that has nothing to do is its memory.
-
-Invariant: messages in `Persisted.after` leave only after the log transaction that carries their Ready is durable.
-Invariant: the Readys of a replica become durable in the order in which they were taken (the log thread is first-in,
-           first-out, and acks are given in that order).
-Invariant: whatever changes a replica marks it; so after `apply` it is settled who is awake.
-Invariant: campaigns under way are bounded (turns), whether evidence (haste) or a time-out began them.
-Called by: host_driver.
+Invariant: messages in `Persisted.after` are sent only after their Ready's log transaction is durable.
+Invariant: a replica's Readys become durable, and are acknowledged, in the order in which they were taken.
+Invariant: any code that changes a replica marks it dirty, so the set of awake groups is current after `apply`.
+Invariant: the campaign limiter bounds campaigns started by crash detection as well as by timeouts.
 """
 
 from __future__ import annotations
@@ -64,7 +58,7 @@ READ_MESSAGES = (
 
 @dataclass(slots=True)
 class Persisted:
-    """What one replica is told, and may send, once its part of a log transaction is durable."""
+    """The ack to deliver and the messages to send once a replica's log write is durable."""
 
     replica: Replica
     ack: AppendAck
@@ -73,7 +67,7 @@ class Persisted:
 
 @dataclass(slots=True)
 class Effects:
-    """What the node must do now."""
+    """The work that one iteration produces."""
 
     writes: list[LogWrite] = field(default_factory=list)
     persisted: list[Persisted] = field(default_factory=list)
@@ -91,14 +85,14 @@ class HostCore:
         self.environment = environment
         self.replicas: dict[int, Replica] = {}
         self.tombstones: dict[int, int] = {}  # group -> highest replica id that was removed here
-        self.dirty: dict[int, Replica] = {}  # in the order in which they became so
+        self.dirty: dict[int, Replica] = {}  # in the order in which they were marked
         self.deadlines = Deadlines.starting(environment.clock.boot_ms())
         self.removed_notices: list[tuple[str, int, int]] = []
-        self.strangers: list[tuple[str, GroupMessage]] = []  # for groups without a replica here; bounded
-        self.leaders: dict[int, int] = {}  # highest term of a leader that wrote to a replica under installation
-        self.rebuildable: list[Replica] = []  # damaged ones that another replica leads now
-        self.frozen: dict[int, Replica] = {}  # by group: to be taken in by their neighbours
-        self.removed: dict[int, Replica] = {}  # no members any more, by group: to be destroyed
+        self.strangers: list[tuple[str, GroupMessage]] = []  # messages for unknown replicas; bounded
+        self.leaders: dict[int, int] = {}  # by group: highest leader term seen during a snapshot installation
+        self.rebuildable: list[Replica] = []  # corrupt replicas that have heard from a leader
+        self.frozen: dict[int, Replica] = {}  # merge sources, by group
+        self.removed: dict[int, Replica] = {}  # removed members awaiting destruction, by group
         config = environment.config
         election_ticks = election_ticks_of(config)
         self.liveness = Liveness(silent_ticks_max=election_ticks)
@@ -110,7 +104,7 @@ class HostCore:
         self.read_index = ReadIndexBatcher(environment, self.replicas, self.read_rounds, self.hibernation, self.mark)
         self.applier = Applier()
         self.leadership_changed = False  # the shards led here, or their descriptors or terms; reset by the driver
-        self.changed_routes: dict[int, None] = {}  # groups whose route may have changed, for the router's map to take
+        self.changed_routes: dict[int, None] = {}  # groups whose route may have changed; drained by the router
         self.peer_set = PeerSet(environment.node, linger_ms=2 * removal_linger_ms(config))
 
     def add(self, replica: Replica) -> None:
@@ -140,7 +134,7 @@ class HostCore:
     # -- input -----------------------------------------------------------------------------------------------------
 
     def tick(self, now_ms: int, heard: Callable[[str], int]) -> list[str]:
-        """`heard`: what the transport says of a node. Gives the nodes that are silent from now on."""
+        """Tick the awake groups and return the nodes that just became silent. For `heard`, see `Liveness.tick`."""
         expired = self.deadlines.sweep(now_ms)
         if expired:
             self.environment.metrics.proposals_expired += expired
@@ -173,16 +167,16 @@ class HostCore:
         if begins_sleep or raw.has_ready() or replica.reads.waiting or replica.healing.healed:
             self.mark(replica)
         elif raw.asleep and not replica.needs_ticks:
-            self.mark(replica)  # what it had to wait for awake is over
+            self.mark(replica)  # its last timer has ended, so it can leave the awake set
 
     def _may_campaign(self, replica: Replica) -> bool:
-        """Its timer has run out. Without a quorum of nodes to ask, a campaign would be noise."""
+        """Whether a timed-out replica may campaign now. That is pointless without a quorum of live nodes."""
         if not self.hibernation.sees_quorum(replica):
             return False
         return self.campaign_limiter.may_begin(replica.group, goes_first=self._rank(replica, NO_REPLICA) == 0)
 
     def _settle_stopped(self) -> None:
-        """Replicas may be stopped by whoever touches them, a read for example."""
+        """Handle replicas that stopped since the last tick, including outside an iteration, as during a read."""
         stopped, self.environment.stopped = self.environment.stopped, []
         for group in stopped:
             replica = self.replicas.get(group)
@@ -206,14 +200,14 @@ class HostCore:
             elif replica.replica_id > message.to_id:
                 self.removed_notices.append((node, envelope.group, message.to_id))
             elif replica.failed:
-                # Its own term never changes any more; what an older leader says would not heal it.
+                # Its term no longer advances, and a leader of an older term could not rebuild it.
                 if replica.corrupt and message.type in LEADER_MESSAGES and message.term >= replica.raw.term:
                     self.rebuildable.append(replica)
             elif replica.installing:
                 if message.type in LEADER_MESSAGES:
                     self.leaders[replica.group] = max(message.term, self.leaders.get(replica.group, 0))
             elif message.type in VOTE_REQUESTS and replica.knows_removed(message.from_id):
-                # It was away when it was removed, and would stand in the way of whoever is to have its range.
+                # The sender missed its own removal, and would block the next owner of its range on that node.
                 self.removed_notices.append((node, envelope.group, message.from_id))
             else:
                 replica.node_of.setdefault(message.from_id, node)
@@ -222,7 +216,7 @@ class HostCore:
                 self._step(replica, message)
 
     def _on_stranger(self, node: str, envelope: GroupMessage) -> None:
-        """A message for a replica that is not here: a new one to come, or one that was removed."""
+        """Handle a message for a replica that was removed from this node or does not exist yet."""
         if self.tombstones.get(envelope.group, 0) >= envelope.message.to_id:
             self.removed_notices.append((node, envelope.group, envelope.message.to_id))
         elif len(self.strangers) < 1_000:
@@ -245,14 +239,14 @@ class HostCore:
             self._mark_if_due(replica)
 
     def _mark_if_due(self, replica: Replica) -> None:
-        """After what leaves most replicas with nothing to do: under load there are several such messages an entry."""
+        """Mark only if there is work. Under load, most messages and acks leave none."""
         if replica.raw.has_ready() or not self.hibernation.is_settled(replica):
             self.mark(replica)
 
     # -- nodes -----------------------------------------------------------------------------------------------------
 
     def peer_up(self, node: str, boot: str) -> list[tuple[int, int]]:
-        """A connection is open. (group, rank) of those that have lost their leader: its process is another one now."""
+        """Handle a new connection. If the peer restarted, return (group, rank) for each group that it led."""
         event = self.liveness.on_up(node, boot)
         self.read_rounds.on_liveness()
         orphans = self._orphaned_by(node, self.replicas) if event is PeerEvent.REPLACED else []
@@ -260,8 +254,8 @@ class HostCore:
         return orphans
 
     def peer_gone(self, node: str) -> list[tuple[int, int]]:
-        """Evidence that the process of a node is gone. (group, rank) of those that may hasten an election for it."""
-        # It is said again and again; who is led from there and sleeps was woken when it was news.
+        """Handle a detected crash. Return (group, rank) for each group that may campaign early."""
+        # A crash is reported repeatedly. The first report already woke the hibernating followers.
         first_report = self.liveness.on_gone(node)
         self.read_index.shared.on_gone(node)
         self.read_rounds.on_liveness()
@@ -274,7 +268,7 @@ class HostCore:
         return orphans
 
     def founded(self) -> list[int]:
-        """Groups that have just been founded: there is no leader to wait for, and their first voter asks at once."""
+        """Newly bootstrapped groups whose first voter is local. It can campaign without waiting for a timeout."""
         return [
             replica.group
             for replica in self.hibernation.awake.values()
@@ -288,11 +282,11 @@ class HostCore:
                 orphans.append((replica.group, self._rank(replica, other)))
                 self.mark(replica)
             elif not replica.raw.asleep and replica.group not in self.hibernation.awake:
-                self.mark(replica)  # woken for all that: a promise to that leader has to run out first
+                self.mark(replica)  # woken, but cannot campaign until its leader lease promise expires
         return orphans
 
     def _rank(self, replica: Replica, lost_id: int) -> int:
-        """How many of the voters that are left go first, another one in each group."""
+        """How many surviving voters campaign before this one. The order rotates with the group id."""
         conf = replica.raw.conf_state
         own = replica.replica_id
         left = [
@@ -303,8 +297,7 @@ class HostCore:
         return (left.index(own) - replica.group) % len(left) if own in left else len(left)
 
     def start_campaign(self, campaign: Campaign) -> bool:
-        """Campaign because of evidence, or of the beginning of a group; True when it was begun, so that it is worth to
-        look again in a while."""
+        """Start a scheduled campaign if it is still needed. Return whether it started."""
         replica = self.replicas.get(campaign.group)
         if replica is None or replica.failed or replica.installing:
             return False
@@ -322,13 +315,13 @@ class HostCore:
 
     @property
     def has_work(self) -> bool:
-        """Whether another turn has something to do."""
+        """Whether another iteration is needed."""
         return bool(self.dirty or self.environment.behind)
 
     # -- output ----------------------------------------------------------------------------------------------------
 
     def collect(self) -> Effects:
-        """Take what every dirty replica has to do."""
+        """Take the Ready of every dirty replica."""
         effects = Effects()
         dirty, self.dirty = self.dirty, {}
         for replica in dirty.values():
@@ -336,7 +329,7 @@ class HostCore:
                 self._persist_healed(effects, replica)
             try:
                 ready = replica.collect()
-            except DamagedRecord as error:  # of an entry that is to be sent or applied: nothing has left of this Ready
+            except DamagedRecord as error:  # a corrupt log entry; no part of this Ready has been sent
                 replica.mark_corrupt(error)
                 continue
             if ready is not None:
@@ -376,7 +369,7 @@ class HostCore:
                 add_to(effects.outbox, replica, message)
 
     def broadcast_commits(self) -> None:
-        """The commit indexes have waited long enough."""
+        """Send the deferred commit indexes in the next iteration."""
         for replica in self.commit_piggyback.broadcast():
             if self.replicas.get(replica.group) is replica:
                 self.mark(replica)
@@ -388,7 +381,7 @@ class HostCore:
         effects.writes.append(LogWrite(group=replica.group, identity=identity))
 
     def apply(self, effects: Effects) -> None:
-        """Execute what is committed. Called after the effects were started, so that disk and peers work meanwhile."""
+        """Apply committed entries. Call after starting the effects, so that disk and peers work in parallel."""
         metrics = self.environment.metrics
         now_ms = self.environment.clock.boot_ms()
         perf = self.environment.clock.perf
@@ -404,7 +397,7 @@ class HostCore:
                 if self.commit_piggyback.on_committed(replica, ready.committed):
                     self.mark(replica)
             elif not (ready.read_states or ready.role_changed or replica.reads.confirmed):
-                continue  # to have sent and stored things leaves nothing to be done before somebody answers
+                continue  # the Ready had only messages and log writes
             self.applier.apply(replica, ready)
             if replica.has_work:
                 self.mark(replica)
@@ -419,8 +412,8 @@ class HostCore:
             self._settle(replica, now_ms)
 
     def _catch_up(self, effects: Effects) -> None:
-        """With what there was no time for in the last turns. Who takes all the time of this one comes last in the next;
-        to whom it does not come is not touched: there may be a hundred of them."""
+        """Resume groups that ran out of budget, round-robin. There may be hundreds, so those that this iteration cannot
+        reach are not touched."""
         environment = self.environment
         for group in list(environment.behind):
             if not environment.may_apply():
@@ -429,7 +422,7 @@ class HostCore:
             self._resume_apply(effects, group)
 
     def _resume_apply(self, effects: Effects, group: int) -> None:
-        """With what was committed earlier: a merge's neighbour here may have come far enough in this turn."""
+        """Continue applying entries that were committed in an earlier iteration."""
         replica = self.replicas.get(group)
         if replica is None:
             return  # merged into another shard meanwhile
@@ -443,7 +436,7 @@ class HostCore:
             return
         standing = replica.standing
         if standing == replica.settled_as and self.hibernation.is_settled(replica):
-            return  # so it is nearly always under load
+            return  # the common case under load
         replica.settled_as = standing
         self.peer_set.settle(replica.group, replica.state, now_ms)
         self.leadership_changed |= replica.take_leader_change()
@@ -459,7 +452,7 @@ class HostCore:
             self.mark(replica)
 
     def on_durable(self, persisted: list[Persisted]) -> Outbox:
-        """Hand out the acks, and give the messages that waited for them."""
+        """Deliver the acks and return the messages that were waiting for the disk."""
         outbox: Outbox = {}
         now_ms = self.environment.clock.boot_ms()
         for part in persisted:
@@ -480,7 +473,7 @@ class HostCore:
                 self._mark_if_due(replica)
         return outbox
 
-    # -- what there is ---------------------------------------------------------------------------------------------
+    # -- status -----------------------------------------------------------------------------------------------------
 
     def role_counts(self) -> dict[str, float]:
         counts: dict[str, float] = {role.name.lower(): 0 for role in Role}
@@ -492,19 +485,19 @@ class HostCore:
 
 
 def election_ticks_of(config: NodeConfig) -> int:
-    """The smallest election timeout, as the groups count it."""
+    """The minimum election timeout, in ticks."""
     return max(4, config.election_ms // config.tick_ms)
 
 
 def removal_linger_ms(config: NodeConfig) -> int:
-    """How long a removed replica is kept: a member that crashes may wake up without the last commit, in the joint
-    state, and need its vote. By then the members have stored that the new configuration is committed."""
+    """How long a removed replica is kept. Until the members have persisted the new configuration's commit, one of them
+    may restart in the joint configuration and need its vote."""
     return 2 * (config.flush_interval_ms + config.election_ms)
 
 
 def _awaits_first_leader(replica: Replica) -> bool:
-    """The child of a split to which nobody has written yet. Its first term is left to a replica of which the others do
-    not know that it leads: any member that is gone may have been it. They ask, with PreVote, for a later term."""
+    """Whether this is a split child that has not heard from its first leader. Any crashed member may have been that
+    leader, so the child campaigns for a later term, with PreVote."""
     raw = replica.raw
     unled = raw.role == Role.FOLLOWER and raw.leader_id == NO_REPLICA
     return unled and raw.term == CHILD_FIRST_TERM and raw.last_index == FOUNDING_INDEX

@@ -1,12 +1,11 @@
-"""The one loop that drives all replicas of a node: timers, the pump, the disk's answers, the network's messages.
+"""The Ready loop: connects HostCore to timers, the log thread and the peer transport. Read core.py first.
 
-A turn: everything that arrived marks replicas dirty and schedules one pump; the pump sends messages, hands one
-transaction to the log thread, and then applies what is committed while disk and peers work.
+Incoming events mark replicas dirty and schedule an iteration. The iteration sends messages, submits one log
+transaction, and then applies committed entries while disk and peers work.
 
-Invariant: at most one pump is scheduled at a time, and it never runs inside a handler.
-Invariant: two ticks of a replica are never closer than tick_ms, however late the loop runs (a lease promise counts
-           ticks as time that has really passed).
-Called by: kvstore/node/node.py.   Read first: host_core.
+Invariant: at most one iteration is scheduled at a time, and it never runs inside a handler.
+Invariant: ticks are at least tick_ms apart, however late the loop runs. Leader lease promises rely on ticks to measure
+           real time.
 """
 
 from __future__ import annotations
@@ -49,16 +48,16 @@ class HostDriver:
         self.snapshots = Snapshots(self.core, environment, self.lifecycle, self.flusher, self.schedule_iteration)
         self._slow_disk = SlowDisk(self.core, environment)
         self.on_fatal = on_fatal
-        self.on_leader_change: Callable[[], None] = lambda: None  # what is led here has changed
-        self.on_routes_change: Callable[[], None] = lambda: None  # `core.changed_routes` holds something
-        self.on_frozen: Callable[[], None] = lambda: None  # in each turn in which `core.frozen` holds something
-        self.on_peers_change: Callable[[], None] = lambda: None  # there is a node to be connected with
+        self.on_leader_change: Callable[[], None] = lambda: None  # `core.leadership_changed` was set
+        self.on_routes_change: Callable[[], None] = lambda: None  # `core.changed_routes` is not empty
+        self.on_frozen: Callable[[], None] = lambda: None  # in every iteration while `core.frozen` is not empty
+        self.on_peers_change: Callable[[], None] = lambda: None  # the peer set gained a node
         self._campaigns = CampaignScheduler(environment.rng)
         self._campaign_handle: asyncio.TimerHandle | None = None
-        self._commit_handle: asyncio.TimerHandle | None = None  # runs while commit indexes wait to be told
+        self._commit_handle: asyncio.TimerHandle | None = None  # set while commit indexes are deferred
         self._reads_scheduled = False
-        self._repeat_handle: asyncio.TimerHandle | None = None  # runs while rounds of reads may have to be repeated
-        self._watchers: list[asyncio.Future[None]] = []  # who waits for something that a turn may bring
+        self._repeat_handle: asyncio.TimerHandle | None = None  # set while ReadIndex rounds are in flight
+        self._watchers: list[asyncio.Future[None]] = []  # woken after the next iteration
         self._loop = asyncio.get_running_loop()
         self._guard = FailStopGuard(self._loop, self._on_broken)
         self.after_iteration = self._guard.after
@@ -69,14 +68,14 @@ class HostDriver:
         self._closed = False
         self._transport: PeerTransport | None = None
 
-    # -- start and end ---------------------------------------------------------------------------------------------
+    # -- start and stop ---------------------------------------------------------------------------------------------
 
     def attach(self, transport: PeerTransport) -> None:
         self._transport = transport
         self.snapshots.transport = transport
 
     def start(self) -> None:
-        """Load what the disk holds and begin to tick."""
+        """Load the stored replicas and start ticking."""
         self.lifecycle.load_all()
         self._schedule_tick()
         self.schedule_iteration()
@@ -90,19 +89,19 @@ class HostDriver:
         self.schedule_iteration()
 
     async def hand_over(self) -> None:
-        """Before a graceful stop: give every leadership away, and wait until it is taken (bounded)."""
+        """Transfer all leaderships away, and wait up to TRANSFER_SECONDS_MAX for the new leaders."""
         handed: list[Replica] = []
         for replica in list(self.core.replicas.values()):
             if replica.transfer_away():
                 handed.append(replica)
                 self.core.mark(replica)
         self.schedule_iteration()
-        with contextlib.suppress(TimeoutError, Unavailable):  # Unavailable: the node ends already
+        with contextlib.suppress(TimeoutError, Unavailable):  # Unavailable: the node is already stopping
             async with asyncio.timeout(TRANSFER_SECONDS_MAX):
                 await self.until(lambda: all(map(_is_taken, handed)))
 
     async def until(self, condition: Callable[[], bool]) -> None:
-        """Wait until it holds, looking after every turn. Raises what `true` raises; Unavailable at the node's stop."""
+        """Wait for a condition, checked after every iteration. Raises Unavailable if the node stops."""
         while not condition():
             if self._closed:
                 raise Unavailable("the node is stopping")
@@ -111,7 +110,7 @@ class HostDriver:
             await watcher
 
     def halt(self) -> None:
-        """Do nothing any more, from this moment on (a crash, as far as others can tell)."""
+        """Stop all activity immediately. To peers this looks like a crash."""
         self._closed = True
         self._wake_watchers()
         for handle in (self._tick_handle, self._campaign_handle, self._commit_handle, self._repeat_handle):
@@ -119,7 +118,7 @@ class HostDriver:
                 handle.cancel()
 
     async def close(self) -> None:
-        """Stop ticking and pumping. Requests that wait are answered. The stores are closed by who opened them."""
+        """Halt and end all waiting requests. The caller closes the stores."""
         self.halt()
         await self.snapshots.close()
         for replica in self.core.replicas.values():
@@ -135,7 +134,7 @@ class HostDriver:
             if not watcher.done():
                 watcher.set_result(None)
 
-    # -- the pump --------------------------------------------------------------------------------------------------
+    # -- Ready loop -------------------------------------------------------------------------------------------------
 
     def schedule_iteration(self) -> None:
         if not self._iteration_scheduled and not self._closed:
@@ -143,28 +142,28 @@ class HostDriver:
             self._loop.call_soon(self._run_iteration)
 
     def mark(self, replica: Replica) -> None:
-        """The replica has something to do."""
+        """Schedule an iteration that includes this replica."""
         self.core.mark(replica)
         self.schedule_iteration()
 
     def mark_reading(self, replica: Replica) -> None:
-        """Reads wait at the replica: a round begins with `begin_reads`."""
+        """Note that the replica has queued reads. `begin_reads` starts their round."""
         self.core.read_rounds.want(replica)
 
     def begin_reads(self) -> None:
-        """Now."""
+        """Start the due ReadIndex rounds now."""
         if self.core.read_rounds.due and not self._closed:
             with self._guard:
                 self._advance_reads()
 
     def begin_reads_soon(self) -> None:
-        """When all that this turn brings have come."""
+        """Start the due rounds in the next event loop iteration, so that more reads can share them."""
         if not self._reads_scheduled and not self._closed:
             self._reads_scheduled = True
             self._loop.call_soon(self._on_reads)
 
     def track(self, request: Request) -> None:
-        """Bound the request's stay by its deadline."""
+        """Enforce the request's deadline."""
         self.core.deadlines.add(request)
 
     async def answer_of(self, replica: Replica, stage: Callable[[ReplyTo], Request | None]) -> Answer:
@@ -222,7 +221,7 @@ class HostDriver:
         self.begin_reads()
 
     def _advance_reads(self) -> None:
-        """Begin the rounds that are due, and send what waits for no pump."""
+        """Start the due rounds and send the ReadIndex messages."""
         core = self.core
         if core.read_rounds.due:
             core.read_index.begin()
@@ -234,7 +233,7 @@ class HostDriver:
             self.schedule_iteration()
 
     def _arm_repeat(self) -> None:
-        """One timer at most, or there were twice as many with each turn of a leader that has no majority."""
+        """Keep at most one timer. Otherwise timers would multiply on a leader that has lost its quorum."""
         if self._repeat_handle is not None or not self.core.read_rounds.any_in_flight:
             return
         self._repeat_due = self._loop.time() + self.core.read_rounds.answer_time.late_ms / 1_000
@@ -244,7 +243,7 @@ class HostDriver:
         self._repeat_handle = None
         if self._closed:
             return
-        # A loop that is late itself may find the answers there, unread.
+        # If this timer fired late, the replies may have arrived and not been read yet.
         if self._loop.time() - self._repeat_due < ASK_ALL_MS / 1_000:
             with self._guard:
                 self.core.read_index.repeat()
@@ -260,14 +259,14 @@ class HostDriver:
         self.schedule_iteration()
 
     def _create_children(self) -> None:
-        """Make the children of the splits that were applied in this turn."""
+        """Create the child replicas of the splits applied in this iteration."""
         applier = self.core.applier
         children, applier.pending_children = applier.pending_children, []
         for pending in children:
             try:
                 child = self.lifecycle.split_apply.create_child(pending, self.mark)
-            except AssertionError as error:  # it would be so again on the next start: as with a failure to apply
-                logger.exception("group %d: the child of its split can't be made", pending.parent.group)
+            except AssertionError as error:  # would recur at every restart, so stop only the parent
+                logger.exception("group %d: failed to create the child replica of a split", pending.parent.group)
                 pending.parent.fail(f"split at {pending.index}: {error!r}")
                 continue
             if child is not None and child.raw.role == Role.CANDIDATE:
@@ -300,7 +299,7 @@ class HostDriver:
                 self.lifecycle.admit(envelope.group, envelope.message.to_id)
 
     def _destroy_removed(self, now_ms: int) -> None:
-        """Not at once, see `removal_linger_ms`; and none under which a snapshot is being written."""
+        """Destroy removed replicas after `removal_linger_ms`, unless they are still in use."""
         linger_ms = removal_linger_ms(self.environment.config)
         expired = [
             replica
@@ -343,8 +342,8 @@ class HostDriver:
             if not self.flusher.in_flight:
                 self.lifecycle.split_apply.delete_unwanted()
         for node in silent:
-            logger.info("nothing is heard from %s", self._name(node))
-        self._schedule_tick()  # counted from now: a late tick is not made up for
+            logger.info("peer %s has been silent for an election timeout", self._name(node))
+        self._schedule_tick()  # relative to now: missed ticks are skipped
         self.schedule_iteration()
 
     # -- the network (PeerHandler) ---------------------------------------------------------------------------------
@@ -360,15 +359,15 @@ class HostDriver:
             self.schedule_iteration()
 
     def on_removed(self, node: str, group: int, replica_id: int) -> None:
-        """A replica id is no member any more, for good: a peer has buried the one that we wrote to (Raft's own answer,
-        none, is enough for safety), or has applied the removal of ours, which was not listening then."""
+        """Handle a REMOVED notice. Either the local replica missed its own removal, or the peer has destroyed the
+        replica that a message was sent to. Raft's safety does not depend on these notices."""
         replica = self.core.replicas.get(group)
         if self._closed or replica is None or replica.replica_id != replica_id:
-            logger.info("group %d: replica %d is gone from node %s", group, replica_id, node)
+            logger.info("group %d: replica %d was removed from node %s", group, replica_id, node)
             if replica is not None:
                 replica.peers_gone = True
         elif not replica.removed:
-            logger.info("group %d: %s says that replica %d was removed", group, self._name(node), replica_id)
+            logger.info("group %d: %s reports that replica %d was removed", group, self._name(node), replica_id)
             replica.on_removed()
             self.mark(replica)
 
@@ -392,7 +391,7 @@ class HostDriver:
 
     def _schedule_campaigns(self, orphans: list[tuple[int, int]], node: str) -> None:
         if orphans:
-            logger.info("%s, which leads %d groups, is gone", self._name(node), len(orphans))
+            logger.info("peer %s exited or restarted; %d groups need a new leader", self._name(node), len(orphans))
             self._campaigns.on_peer_crash(orphans, now=self._loop.time())
         self._arm_campaign_timer(0.0)
         self.schedule_iteration()
@@ -408,7 +407,7 @@ class HostDriver:
             )
 
     def _start_due_campaigns(self) -> None:
-        """Begin some of the campaigns that are due."""
+        """Start up to CAMPAIGNS_PER_STEP campaigns."""
         if self._closed:
             return
         now = self._loop.time()
@@ -435,8 +434,7 @@ class HostDriver:
         return place.name if place is not None else node
 
     def on_damage(self, error: DamagedRecord) -> None:
-        """Somebody who looked into a shard's data came upon damage: its replica stops, and is made anew once another
-        one leads. Raises the error if it is in nobody's data."""
+        """Stop the replica that owns a corrupt record, so that it is rebuilt. Re-raise if no replica owns it."""
         for replica in self.core.replicas.values():
             state = replica.state
             if state is not None and error.data_key is not None and state.descriptor.covers(error.data_key):
@@ -445,14 +443,14 @@ class HostDriver:
                 return
         raise error
 
-    # -- what there is ---------------------------------------------------------------------------------------------
+    # -- status -----------------------------------------------------------------------------------------------------
 
     def leads(self, group: int) -> bool:
         replica = self.core.replicas.get(group)
         return replica is not None and replica.is_leader
 
     def led(self, group: int) -> Replica:
-        """Its replica, which leads and has a state. Raises NotLeader."""
+        """Return the group's local replica if it leads and has state. Raises NotLeader."""
         replica = self.core.replicas.get(group)
         if replica is None or not replica.is_leader or replica.state is None:
             raise NotLeader(f"this node does not lead shard {group}")
@@ -464,8 +462,8 @@ def _nothing_heard(_node: str) -> int:
 
 
 def _is_taken(handed: Replica) -> bool:
-    """Whether the leadership that was handed over has been taken, or was kept. To have stepped down is not enough: the
-    successor may need the vote of this very replica."""
+    """Whether a leadership transfer has completed or was aborted. Stepping down is not enough, because the successor
+    may still need this replica's vote."""
     if handed.is_leader:
         return not handed.raw.status().transfer_target
     return bool(handed.failed or handed.removed or handed.raw.leader_id)

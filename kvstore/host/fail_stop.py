@@ -1,10 +1,10 @@
-"""Around every way into the core of a host: nothing in it may break off half way, and what it answers leaves behind it.
+"""Stops the node if a call into the host core raises.
 
-What breaks off half way has broken an invariant of all groups: the node ends, at once and told, where an event loop
-would only log the error and go on without its next tick.
+An interrupted call may leave any group inconsistent. The event loop would only log the exception and keep running,
+possibly without scheduling another tick.
 
-Invariant: `after` runs its callback once: when the host is done with what it does now, or soon, if it does nothing now.
-Called by: host_driver. Whoever gathers answers (the client streams) asks for `after`.
+Invariant: `after` runs its callback exactly once: when the current guarded call ends, or soon if there is none. Client
+           streams use it to send the replies of one call as one message.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from types import TracebackType
 
 
 class FailStopGuard:
-    """A context, entered anew for each way in; they do not nest."""
+    """A context manager around each entry point of the host. Not reentrant."""
 
     __slots__ = ("_after", "_inside", "_loop", "_on_broken")
 

@@ -1,18 +1,13 @@
-"""When applied state goes to disk, and when the log behind it may go.
+"""Flushes applied state to disk and compacts the Raft logs.
 
-A flush is a consistent cut: the tables of all shards are frozen in one step, with every changed shard's image at its
-applied index. It is written only once the local log holds all that it contains, which a barrier in the log thread's
-queue tells (applying runs ahead of the local disk).
+A flush is a consistent cut: it freezes the memtables of all shards in one step, together with each changed shard's
+image and client sessions (up to 200,000 results, encoded later on the state thread). Apply can run ahead of the local
+disk, so the flush first waits for a barrier in the log thread's queue.
 
-What a shard remembers of its clients, up to 200,000 answers, is frozen with the rest and encoded by the state's thread
-while it writes.
-
-Invariant: one flush at a time.
-Invariant: both halves of a split are in the same flush, the first one after it; so are a shard that has taken its
-           neighbour in, and the end of that neighbour.
-Invariant: the log is compacted only up to a flushed index, and not past what the receiver of a snapshot needs, unless
-           it has grown longer than the data themselves, and than SNAPSHOT_LOG_KEEP_BYTES.
-Called by: host_driver.
+Invariant: one flush runs at a time.
+Invariant: one flush writes both halves of a split. Likewise, one flush writes a merge target and drops its source.
+Invariant: a log is compacted only up to a flushed index. Entries that a snapshot receiver needs are kept unless the log
+           exceeds both the shard's data size and SNAPSHOT_LOG_KEEP_BYTES.
 """
 
 from __future__ import annotations
@@ -22,13 +17,7 @@ from bisect import bisect_left
 from collections.abc import Mapping
 
 from kvstore.base.errors import DamagedRecord
-from kvstore.base.limits import (
-    LOG_KEEP_BYTES,
-    MEMTABLE_BYTES_MAX,
-    MEMTABLE_COMMANDS_MAX,
-    MIB,
-    SNAPSHOT_LOG_KEEP_BYTES,
-)
+from kvstore.base.limits import LOG_KEEP_BYTES, MEMTABLE_BYTES_MAX, MEMTABLE_COMMANDS_MAX, MIB, SNAPSHOT_LOG_KEEP_BYTES
 from kvstore.host.core import HostCore
 from kvstore.host.merge_apply import MergeApply
 from kvstore.replica.environment import Environment
@@ -44,12 +33,12 @@ FLUSH_BYTES = MEMTABLE_BYTES_MAX // 2
 FLUSH_COMMANDS = MEMTABLE_COMMANDS_MAX // 2
 TRIMMED_LOG_BYTES = MIB  # replaces LOG_KEEP_BYTES when disk space is reclaimed
 PUT_OFF_INTERVALS = 5
-"""By so many flush intervals a flush comes later that will write less for it: changed keys lie anywhere, and each page
-of 4 KiB is written once, however many of them are on it."""
+"""Flush intervals by which a flush may be postponed to reduce write amplification: each 4 KiB page is written once,
+however many of its keys have changed."""
 LOOK_MS = 1_000
 GROWTH_FRACTION = 256
-"""It waits only as long as this part of what there is comes within LOOK_MS. When writes cease, the time to flush is
-now, while nobody needs the machine."""
+"""A flush stays postponed only while the memtables grow by 1/GROWTH_FRACTION per LOOK_MS. When writes stop, the idle
+machine flushes right away."""
 
 
 class Flusher:
@@ -60,19 +49,19 @@ class Flusher:
         self.merge_apply = merge_apply
         self.environment = environment
         self.in_flight = False
-        self.pins: dict[int, list[int]] = {}  # group -> indexes behind which receivers of snapshots need the log
+        self.pins: dict[int, list[int]] = {}  # group -> snapshot indexes after which receivers need the log
         self._next_ms = environment.clock.boot_ms() + environment.config.flush_interval_ms
-        self._look_ms = 0  # when it is looked next at how the tables grow
-        self._looked_at = 0  # changes that they held then
+        self._look_ms = 0  # time of the next growth check
+        self._looked_at = 0  # changes in the memtables at the last check
 
     def tick(self, now_ms: int) -> None:
-        """Flush when the tables are large, or now and then when there is anything."""
+        """Flush on request, when the memtables are large, or when the interval has passed."""
         if self.in_flight:
             return
         environment = self.environment
         if self._is_due(now_ms):
             self._next_ms = now_ms + environment.config.flush_interval_ms
-            environment.flush_wanted = False  # who has to wait all the same will say so again
+            environment.flush_wanted = False  # callers that need a later flush set it again
             self.begin()
 
     def _is_due(self, now_ms: int) -> bool:
@@ -90,12 +79,12 @@ class Flusher:
         if now_ms < self._look_ms:
             return False
         grown, self._looked_at = changes - self._looked_at, changes
-        is_recent = now_ms < self._look_ms + LOOK_MS  # else the last look was before the last flush
+        is_recent = now_ms < self._look_ms + LOOK_MS  # otherwise the last check predates the last flush
         self._look_ms = now_ms + LOOK_MS
         return is_recent and grown < changes // GROWTH_FRACTION
 
     def begin(self) -> bool:
-        """Start a flush of everything that changed; False when there is nothing or one is under way."""
+        """Start a flush. Return False if nothing has changed or a flush is in progress."""
         environment = self.environment
         store = environment.state_store
         changed = [
@@ -120,12 +109,12 @@ class Flusher:
             self._take_findings(states, changes)
             self._on_flushed(changed, changes)
 
-        # The barrier: what was applied was submitted to the log before, so it is durable when this runs.
+        # Barrier: every applied entry was submitted earlier, so it is durable when this callback runs.
         environment.log_store.submit([], lambda: store.write_frozen(changes, written, drop=drop))
         return True
 
     def _take_findings(self, states: Mapping[int, ShardState], changes: Mapping[int, ShardChange]) -> None:
-        """What only the flush has found out: by how much the shards have grown, and damage where they were to."""
+        """Process what the flush discovered: changes in shard sizes, and corrupt records."""
         store = self.environment.state_store
         flushed = store.shards()
         for group, state in states.items():
@@ -148,7 +137,7 @@ class Flusher:
             image = changes[replica.group].image
             known = replica.log.snapshot()
             if known is not None and known.index >= image.applied_index:
-                continue  # a snapshot was installed meanwhile; the store has left this image out
+                continue  # a snapshot was installed meanwhile, so the store skipped this image
             replica.log.set_snapshot(SnapshotMeta(image.applied_index, image.applied_term, image_conf_state(image)))
             compact_to = self._compact_to(replica, image.applied_index)
             if compact_to >= replica.log.first_index() and self._may_begin_behind(replica, compact_to):
@@ -170,8 +159,8 @@ class Flusher:
             self.environment.log_store.submit(writes, lambda: None)
 
     def _compact_to(self, replica: Replica, flushed: int, *, trim: bool = False) -> int:
-        """Keep a tail for followers that are a little behind; beyond it they get a snapshot. What is written while that
-        is sent grows with the data: with a fixed bound, a large shard's would never be new enough."""
+        """The compaction index that leaves a tail for lagging followers. The limit for a pinned log scales with the
+        shard's size: under a fixed one, a large snapshot would always be obsolete on arrival."""
         log, state = replica.log, replica.state
         assert state is not None
         behind = log.bytes_behind(flushed)
@@ -189,18 +178,18 @@ class Flusher:
         return compact_to
 
     def _may_begin_behind(self, replica: Replica, index: int) -> bool:
-        """The log keeps the term of the entry that it begins behind. If that one is damaged, which does no harm to what
-        is flushed, the next flush chooses another."""
+        """Whether the term at `index`, which compaction retains, is readable. A corrupt entry does not affect the
+        flushed state, and the next flush picks another index."""
         try:
             replica.log.term(index)
         except DamagedRecord as error:
             self.environment.metrics.damaged_records += 1
-            logger.warning("group %d: the log is not compacted to %d: %s", replica.group, index, error)
+            logger.warning("group %d: cannot compact the log to index %d: %s", replica.group, index, error)
             return False
         return True
 
     def pin(self, group: int, index: int) -> None:
-        """A snapshot at `index` is under way: its receiver needs what comes behind it, until `unpin`."""
+        """Keep the entries after `index` for a snapshot receiver, until `unpin`."""
         self.pins.setdefault(group, []).append(index)
 
     def unpin(self, group: int, index: int) -> None:

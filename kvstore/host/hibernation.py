@@ -1,21 +1,20 @@
-"""Which groups are awake, when an idle one is put to sleep, and what wakes it: at no cost for those that sleep.
+"""Decides when idle groups hibernate and when they wake. See docs/hibernation.md and raft/hibernation.py.
 
-A leader that had nothing to do for a while asks its members to sleep; the Raft core does the rest (raft/hibernation).
-From then on the replica is in no list that a tick goes through. The nodes are watched in place of the groups: one look
-at each peer a tick (liveness), and one walk over the replicas when something becomes of a node.
+Hibernating replicas are not ticked. The host checks each peer node once per tick (liveness.py), and scans its replicas
+only when a node's status changes:
 
-    a follower's leader   its node is gone or replaced: leader_gone, and a campaign by evidence (host_core)
-                          its node is silent: leader_silent, and a campaign within the election timeout
-    a leader              the nodes that are alive are no quorum: it wakes, and steps down by its own timer
-                          a node with a member comes back: it wakes, and brings that one up to date
-    a stopped replica     on a node that goes on: it calls the members until another one leads, or its leader for a cure
-A member whose node is not alive is not waited for, so that a dead node keeps nobody awake; it was not told to sleep,
-and if it lives all the same (a cut between the two), it campaigns, and its messages wake whoever they reach.
+    follower   leader's node crashed or restarted   campaign early (core.py)
+               leader's node is silent              campaign within an election timeout
+    leader     no quorum of live nodes              wake, and step down by CheckQuorum
+               a member's node returns              wake, and catch that member up
+    stopped    it led, or needs a rebuild           keep waking the other members
 
-Invariant: a replica that is not in `awake` needs no tick: it sleeps, with the node of its leader alive, or leads with a
-           quorum of nodes alive; or it was stopped, or stands still under a snapshot.
-Invariant: what is put to sleep or woken in one tick is bounded.
-Called by: host_core. Pure.
+Members on dead nodes are not asked to hibernate, so they keep no group awake. If such a member is only partitioned, it
+campaigns, and its messages wake every replica that they reach.
+
+Invariant: a replica outside `awake` needs no ticks. It is a hibernating follower with a live leader node, a hibernating
+           leader with a live quorum, stopped, or installing a snapshot.
+Invariant: a tick starts a bounded number of hibernations and queued wake-ups.
 """
 
 from __future__ import annotations
@@ -28,23 +27,23 @@ from kvstore.replica.replica import Replica
 from raft import NO_REPLICA, Message, Role
 
 SLEEP_AFTER_TIMEOUTS = 3
-"""Election timeouts without work. Sleeping and waking cost a round each, as much as three heartbeats."""
+"""Idle election timeouts before hibernation. Hibernating and waking together cost about three heartbeats."""
 CROWD = 100
 SLEEP_IN_CROWD_TICKS = 4
-"""When more than CROWD groups are awake, those without work sleep at once: after a start, or the loss of a node, a
-thousand groups' heartbeats would take a core, and the elections of the others want it."""
+"""Idle ticks before hibernation when more than CROWD groups are awake. After a start or a node failure, the heartbeats
+of a thousand groups would use the CPU that elections need."""
 CHECK_TICKS = 4
-"""A leader is looked at so often: 0.2 s."""
+"""Ticks between idleness checks of a leader: 0.2 s by default."""
 SLEEPS_PER_TICK = 50
 WAKES_PER_TICK = 50
 WAKES_IN_CROWD_PER_TICK = 10
-"""Each costs about 0.1 ms on every node: a burst of a thousand would hold up everybody's requests. In a crowd only as
-many are woken as can go to sleep again meanwhile."""
+"""A wake-up costs about 0.1 ms on every node, so a burst would delay requests. Above CROWD, groups are woken no faster
+than they can hibernate again."""
 
 
 @dataclass(slots=True)
 class _Idle:
-    """A leader as it was seen last; `since`: the tick at which it began to be so."""
+    """A leader's last observed activity counters, and the tick since which they are unchanged."""
 
     seen: tuple[int, int, int]
     since: int
@@ -54,23 +53,21 @@ class Hibernation:
     """The awake and the sleeping groups of one node."""
 
     def __init__(self, replicas: dict[int, Replica], liveness: Liveness, *, election_ticks: int) -> None:
-        """`replicas`: the host's, by group; read only."""
-        self.awake: dict[int, Replica] = {}  # whose time passes; by group
-        self.calls: list[tuple[Replica, Message]] = []  # of stopped replicas, to be sent
+        """`replicas` is the host's table, by group. It is not modified here."""
+        self.awake: dict[int, Replica] = {}  # replicas that are ticked, by group
+        self.calls: list[tuple[Replica, Message]] = []  # unsent wake-up messages of stopped replicas
         self._replicas = replicas
         self._liveness = liveness
         self._election_ticks = election_ticks
         self._idle: dict[int, _Idle] = {}  # leaders that are awake, by group
-        self._to_wake: dict[int, None] = {}  # groups led here, in the order in which they are to be woken
-        self._stopped: dict[int, Replica] = {}  # leaders that were stopped, by group
-        self._without_quorum: set[int] = (
-            set()
-        )  # groups found without a quorum of living nodes, since nothing happened to them
+        self._to_wake: dict[int, None] = {}  # queue of locally led groups to wake
+        self._stopped: dict[int, Replica] = {}  # stopped leaders and corrupt replicas, by group
+        self._without_quorum: set[int] = set()  # cached until the group or a node's status changes
         self._ticks = 0
         self._sleeps_left = 0  # in this tick
 
     def drop(self, group: int) -> None:
-        """The replica leaves the host."""
+        """Forget a replica that was removed from the host."""
         self.awake.pop(group, None)
         self._idle.pop(group, None)
         self._to_wake.pop(group, None)
@@ -78,7 +75,7 @@ class Hibernation:
         self._without_quorum.discard(group)
 
     def settle(self, replica: Replica) -> bool:
-        """Something has happened to a replica: does its time pass? True when it had to be woken, as nobody would."""
+        """Update `awake` after a replica changed. Return True if it was woken for lack of a live leader or quorum."""
         group = replica.group
         self._without_quorum.discard(group)
         if not replica.needs_ticks:
@@ -93,13 +90,13 @@ class Hibernation:
         return False
 
     def is_settled(self, replica: Replica) -> bool:
-        """Whether `settle` would find an awake replica where it belongs."""
+        """Whether the replica is awake and `settle` would change nothing."""
         return not replica.raw.asleep and replica.group in self.awake and replica.group not in self._without_quorum
 
     # -- time ------------------------------------------------------------------------------------------------------
 
     def tick(self) -> list[Replica]:
-        """Before the replicas tick. Those that were woken now."""
+        """Wake queued groups and return their replicas. Call before ticking the replicas."""
         self._ticks += 1
         self._sleeps_left = SLEEPS_PER_TICK
         if self._stopped and self._ticks % self._election_ticks == 0:
@@ -116,7 +113,7 @@ class Hibernation:
         return woken
 
     def consider(self, replica: Replica) -> bool:
-        """Look at an awake leader now and then; True when it has begun to put its group to sleep."""
+        """Check periodically whether a leader is idle. Return True if it started to hibernate its group."""
         group = replica.group
         if (self._ticks + group) % CHECK_TICKS:
             return False
@@ -135,7 +132,7 @@ class Hibernation:
         return True
 
     def absent(self, replica: Replica) -> list[int]:
-        """The other replicas of the group whose nodes are not there. One whose node nobody knows counts as present."""
+        """Ids of the other replicas whose nodes are not alive. A replica on an unknown node counts as present."""
         is_alive = self._liveness.is_alive
         own = replica.replica_id
         return [other for other, node in replica.node_of.items() if other != own and not is_alive(node)]
@@ -152,7 +149,7 @@ class Hibernation:
     # -- nodes -----------------------------------------------------------------------------------------------------
 
     def on_node(self, node: str, event: PeerEvent) -> list[Replica]:
-        """Something was noticed of a node; the replicas to which that did something."""
+        """Handle a change in a node's liveness, and return the affected replicas."""
         if event is PeerEvent.SAME:
             return []
         self._without_quorum.clear()
@@ -166,16 +163,16 @@ class Hibernation:
                 if raw.asleep:
                     self._to_wake[replica.group] = None
                 else:
-                    raw.wake()  # it may be about to sleep, without this member
+                    raw.wake()  # cancel any hibernation round that left this member out
                     if raw.has_ready():
                         touched.append(replica)
             elif raw.leader_id == other and not raw.asleep:
-                raw.wake()  # its silence has woken us, and it sleeps on
+                raw.wake()  # the leader's silence woke this follower, but the leader still hibernates
                 touched.append(replica)
         return touched
 
     def wake_without_quorum(self, replica: Replica) -> bool:
-        """A leader that sleeps does not check its quorum. True when it is woken to do so."""
+        """Wake a hibernating leader without a live quorum, so that CheckQuorum runs. Return whether it was woken."""
         raw = replica.raw
         if not raw.asleep or raw.role != Role.LEADER or raw.has_quorum_without(self.absent(replica)):
             return False
@@ -183,7 +180,7 @@ class Hibernation:
         return True
 
     def members_on(self, node: str, replicas: dict[int, Replica]) -> Iterator[tuple[Replica, int]]:
-        """Replicas here that run, each with the id of one of its group on that node."""
+        """Yield (running local replica, id of its peer on `node`)."""
         for replica in list(replicas.values()):
             if _runs(replica):
                 for other, place in list(replica.node_of.items()):
@@ -197,16 +194,16 @@ class Hibernation:
         return raw.leader_id != NO_REPLICA and self._liveness.is_alive(replica.node_of.get(raw.leader_id, ""))
 
     def _wake_unwatched(self, replica: Replica) -> None:
-        """It fell asleep just when its leader's node, or the quorum, was lost."""
+        """Wake a replica that hibernated just as its leader's node or its quorum was lost."""
         raw = replica.raw
         if raw.role == Role.LEADER or not raw.leader_silent(raw.leader_id):
             raw.wake()
 
-    # -- replicas that were stopped ---------------------------------------------------------------------------------
+    # -- stopped replicas -------------------------------------------------------------------------------------------
 
     def on_stopped(self, replica: Replica) -> None:
-        """Its members may sleep, and its node is alive: nothing else would tell them that nobody leads. One that is to
-        be healed needs a leader that is awake."""
+        """Wake the other members. This node is still alive, so they would not notice a stopped leader, and a corrupt
+        replica needs an awake leader to rebuild it."""
         if replica.raw.role == Role.LEADER or replica.corrupt:
             self._stopped[replica.group] = replica
             self._call_members()

@@ -1,11 +1,10 @@
-"""How replicas come to be on this node, are loaded after a restart, and are destroyed.
+"""Creates, loads, rebuilds and destroys the replicas of a node.
 
-Invariant: a replica's identity is durable before its first message leaves.
-Invariant: a tombstone is durable before any of the replica's data is deleted; its replica id never rises again.
-Invariant: ranges of replicas on a node never overlap, also with ranges that are being installed or deleted.
-Invariant: two environments are never atomic together. Where the flushed state is ahead of the log (a crash between a
-           snapshot's last transaction and the log's reset), the log is reset to the state's position.
-Called by: host_driver, snapshots.
+Invariant: a replica's identity is durable before it sends a message.
+Invariant: a tombstone is durable before the replica's data is deleted, and its replica id is never admitted again.
+Invariant: ranges on a node never overlap, including ranges that are being installed or deleted.
+Invariant: the log and state stores do not commit atomically together. If a crash during a snapshot installation leaves
+           the flushed state ahead of the log, the log is reset to the state's position.
 """
 
 from __future__ import annotations
@@ -47,7 +46,7 @@ class Lifecycle:
     # -- start -----------------------------------------------------------------------------------------------------
 
     def load_all(self) -> None:
-        """Every replica that the disk knows, in the order of the groups."""
+        """Load all stored replicas in group order, and finish interrupted deletions."""
         self.core.rollback.on_start()
         self.split_apply.on_start(self.environment.log_store.groups().values())
         merged = self.merge_apply.recover()
@@ -60,14 +59,14 @@ class Lifecycle:
             elif not self._awaits_replay(group, identity):
                 self.core.add(self._load(group))
         for group in tuple(self.environment.state_store.incomplete()):
-            if group not in self.environment.log_store.groups():  # a split's child that was never to be here
+            if group not in self.environment.log_store.groups():  # a split child with no replica on this node
                 self._finish_destruction(group)
 
     def found(self, descriptor: ShardDescriptor, conf_state: ConfState, *, done: Callable[[], None]) -> None:
-        """Write the first state and log of a founding replica; nothing runs yet. May be done again after a crash.
+        """Write the initial state and log of a bootstrap replica without starting it. Safe to repeat after a crash.
 
-        Every founder writes the same state. So it has no stamp: that of this node's own clock would be another one than
-        the others', and would let the same entry be refused as too old by one replica and be done by another.
+        All founders must write identical state, so the timestamp is 0. With local clock readings, one replica could
+        reject an entry as too old while another applies it.
         """
         environment = self.environment
         place = descriptor.replica_on(environment.node)
@@ -93,7 +92,7 @@ class Lifecycle:
         environment.state_store.create_shard(descriptor.id, image, lambda: environment.log_store.submit([write], done))
 
     def _awaits_replay(self, group: int, identity: ReplicaIdentity) -> bool:
-        """A child of a split of which nothing was flushed: its parent's replay is to make its state."""
+        """Whether this is an unflushed split child whose state the parent's log replay will recreate."""
         store = self.environment.state_store
         if not identity.parent or group in store.shards() or group in store.incomplete():
             return False
@@ -103,14 +102,12 @@ class Lifecycle:
         environment = self.environment
         image = environment.state_store.shards().get(group)
         if group in environment.state_store.incomplete():
-            logger.warning(
-                "group %d: an installation of a snapshot was cut off; it is to be healed by the leader", group
-            )
+            logger.warning("group %d: snapshot installation was interrupted; waiting for a new snapshot", group)
             return make_lost(self.environment, group)
         if image is None and environment.log_store.groups()[group].parent:
-            logger.warning("group %d: the state was never flushed, and can't be made anew", group)
+            logger.warning("group %d: unflushed state cannot be replayed; waiting for a snapshot", group)
             return make_lost(self.environment, group)
-        if image is None:  # admitted, and no snapshot came yet
+        if image is None:  # admitted, but has not received a snapshot
             log = environment.log_store.open_group(group, verify_from=0)
             return make_replica(self.environment, group, log, None)
         log = environment.log_store.open_group(group, verify_from=image.applied_index)
@@ -122,7 +119,7 @@ class Lifecycle:
         log.conf_state = image_conf_state(image)
         if log.identity.damaged_at:
             logger.warning(
-                "group %d: log records behind index %d are lost; no vote from here until the leader has healed it",
+                "group %d: log records after index %d are lost; voting is suspended until the replica catches up",
                 group,
                 log.last_index(),
             )
@@ -141,14 +138,14 @@ class Lifecycle:
     # -- while running ---------------------------------------------------------------------------------------------
 
     def found_late(self, descriptor: ShardDescriptor, conf_state: ConfState, *, done: Callable[[], None]) -> bool:
-        """Found a replica of a new keyspace's first shard, and run it; False: one is here, was here, or comes to be."""
+        """Bootstrap and start a replica of a new keyspace's first shard. Return False if the group is already known."""
         group, environment = descriptor.id, self.environment
         if group in self._admitting or group in self.core.replicas or group in environment.log_store.groups():
             return False
         assert not ranges.overlapping(self.core, group, descriptor.start, descriptor.end), (
-            "the range of a new keyspace is nobody's"
+            "a new keyspace overlaps a local shard"
         )
-        self._admitting.add(group)  # nobody else may make a replica of the group meanwhile
+        self._admitting.add(group)  # excludes concurrent creation of this group's replica
 
         def written() -> None:
             self._admitting.discard(group)
@@ -159,20 +156,20 @@ class Lifecycle:
         return True
 
     def admit(self, group: int, replica_id: int) -> None:
-        """A leader writes to a replica that is to be here: make an empty one, which its snapshot will fill."""
+        """Create an empty replica, which the leader's snapshot will fill."""
         if group in self._admitting or self.core.tombstones.get(group, 0) >= replica_id:
             return
         if group in self.split_apply.awaiting_replay:
-            return  # a log without its state, for which the parent's replay is awaited
+            return  # the parent's replay will recreate its state
         old = self.core.replicas.get(group)
         if old is not None:
             if old.replica_id >= replica_id or old.installing:
-                return  # an installation ends, or is given up; the leader asks again
+                return  # already admitted, or busy with a snapshot; the leader retries
             if self.is_needed_by_replay(group):
                 return
-            self.destroy(old)  # removed while it was not listening, and added again
+            self.destroy(old)  # it missed its removal, and the node has been added again
         if group in self.environment.state_store.incomplete():
-            return  # the old one's data is still being deleted; the leader asks again
+            return  # the old replica's data is still being deleted; the leader retries
         self._admitting.add(group)
         identity = ReplicaIdentity(replica_id=replica_id, damaged_at=self.core.rollback.mark_for_new(ConfState()))
 
@@ -181,12 +178,12 @@ class Lifecycle:
             if group not in self.core.replicas:
                 log = self.environment.log_store.open_group(group, verify_from=0)
                 self.core.add(make_replica(self.environment, group, log, None))
-                logger.info("group %d: replica %d is admitted and waits for its snapshot", group, replica_id)
+                logger.info("group %d: created replica %d; waiting for a snapshot", group, replica_id)
 
         self.environment.log_store.submit([LogWrite(group=group, identity=identity, reset=(0, 0))], durable)
 
     def reload_without_state(self, replica: Replica) -> Replica:
-        """An installation broke off and left no usable state: begin as a replica that is to be healed."""
+        """Replace a replica with an empty one after an aborted snapshot installation."""
         group = replica.group
         replica.end_requests("the replica is being restored from the leader")
         if self.core.replicas.get(group) is replica:
@@ -202,20 +199,20 @@ class Lifecycle:
         return fresh
 
     def rebuild(self, replica: Replica) -> None:
-        """Its disk gave back damage, and another replica leads: drop all that is here and be healed by a snapshot.
+        """Drop a corrupt replica's data, so that the leader sends a snapshot.
 
-        First the log, as lost, then the state: a crash in between leaves a replica that is barred from voting and finds
-        its damage anew. It must never have a log without the state that the log goes on from.
+        The log is dropped before the state, because it must never outlive its base state. A crash in between leaves a
+        replica that cannot vote and detects the corruption again.
         """
         group, log, state = replica.group, replica.log, replica.state
         if state is None or group in self._admitting or self.is_needed_by_replay(group):
             return
         store = self.environment.state_store
         descriptor = state.descriptor
-        self._admitting.add(group)  # nobody else may make a replica of the group meanwhile
+        self._admitting.add(group)  # excludes concurrent creation of this group's replica
         self.core.remove(group)
         self.drop_state(replica)
-        logger.warning("group %d: what is damaged here is dropped; the leader will send a snapshot", group)
+        logger.warning("group %d: dropping the corrupt replica's data; the leader will send a snapshot", group)
 
         def forgotten() -> None:
             store.destroy_shard(group, descriptor.start, descriptor.end, dropped)
@@ -230,8 +227,8 @@ class Lifecycle:
         forget_log(self.environment, group, log, forgotten)
 
     def is_flushed_first(self, replicas: Iterable[Replica], start: bytes, end: bytes) -> bool:
-        """Whether a range that these replicas leave has to wait: so many of its changes are not flushed yet that to
-        forget them would hold the loop up. Not where no flush would take them, nor where there is no room for one."""
+        """Request a flush and return True if discarding the range's unflushed changes would stall the event loop.
+        Return False if no flush would write them or the disk is full."""
         environment = self.environment
         store = environment.state_store
         if environment.disk_full or store.may_forget(start, end):
@@ -242,7 +239,7 @@ class Lifecycle:
         return True
 
     def destroy(self, replica: Replica) -> None:
-        """The replica is no member any more: tombstone first, then the data, in bounded steps."""
+        """Destroy a removed replica: write its tombstone, then delete its data in bounded steps."""
         group = replica.group
         self.core.remove(group)
         self.core.tombstones[group] = replica.replica_id
@@ -254,22 +251,22 @@ class Lifecycle:
 
         def tombstone_durable() -> None:
             store = self.environment.state_store
-            held = bounds or store.incomplete().get(group)  # of an installation that was given up
+            held = bounds or store.incomplete().get(group)  # left by an aborted snapshot installation
             if held is not None:
                 store.destroy_shard(group, *held, nobody_waits)
 
         self.split_apply.on_parent_gone(group)
-        logger.info("group %d: replica %d leaves this node", group, replica.replica_id)
+        logger.info("group %d: destroying local replica %d", group, replica.replica_id)
         self.environment.log_store.submit([LogWrite(group=group, identity=identity, destroy=True)], tombstone_durable)
 
     def drop_state(self, replica: Replica) -> None:
-        """It may remember 200,000 answers, and to free them at once would hold the loop up."""
+        """Free the state incrementally. Freeing up to 200,000 stored results at once would stall the event loop."""
         state, replica.state = replica.state, None
         if state is not None:
             self.environment.state_store.free(state.dismantle())
 
     def _finish_destruction(self, group: int) -> None:
-        """A crash came between the tombstone and the end of the deletes."""
+        """Finish a deletion that a crash interrupted."""
         store = self.environment.state_store
         bounds = store.incomplete().get(group)
         image = store.shards().get(group)
@@ -280,8 +277,8 @@ class Lifecycle:
             store.destroy_shard(group, *bounds, nobody_waits)
 
     def is_needed_by_replay(self, group: int) -> bool:
-        """Whether a crash now would need what the disk holds of the group's range to make others anew: its children, or
-        what it has taken in, or, if it is a child without flushed state, its parent. They are about to be flushed."""
+        """Whether crash recovery still needs the group's stored range to replay an unflushed split or merge, as parent,
+        child or merge target. If so, request a flush."""
         return (
             self.split_apply.is_unflushed(group)
             or self.split_apply.unflushed_of(group)
@@ -289,17 +286,16 @@ class Lifecycle:
         )
 
     def destroy_empty(self, groups: Collection[int]) -> None:
-        """Of shards that are over, as the one that has taken them in says: replicas that have no state (they were being
-        healed) know nothing by which they could be told to be over, and would stay for ever, in the way of others."""
+        """Destroy the empty replicas of shards that a merge target reports as merged. Without a descriptor they could
+        never be recognized as obsolete, and would block other replicas forever."""
         for group in groups:
             replica = self.core.replicas.get(group)
             if replica is not None and replica.state is None and not replica.installing:
                 self.destroy(replica)
 
     def superseded_by(self, newer: ShardDescriptor) -> list[Replica]:
-        """What stands here in the place of this shard and is over since, as its epoch shows: left behind by merges that
-        the target's replica here does not apply any more, since it gets a snapshot from behind them. Those of which
-        children are still to be made here are left out."""
+        """Local replicas that `newer`'s epoch proves merged away. They remain when the target skips the merge by
+        installing a snapshot. Replicas still needed to replay a split or merge are excluded."""
         return [
             replica
             for replica in self.core.replicas.values()
@@ -309,8 +305,7 @@ class Lifecycle:
         ]
 
     def is_awaited(self, source: Replica, leaving: Collection[int]) -> bool:
-        """Whether a replica here, of none of the groups that leave, has the merge that ended this shard still to apply,
-        and needs it for that: the left neighbour, if it does not remember having taken the shard in."""
+        """Whether the local left neighbour, unless it is in `leaving`, still needs this source to apply their merge."""
         assert source.state is not None
         descriptor = source.state.descriptor
         for other in self.core.replicas.values():
@@ -327,7 +322,7 @@ class Lifecycle:
 
 
 def _holds(log: GroupLog, image: ShardImage) -> bool:
-    """Whether the log goes on from the flushed state."""
+    """Whether the log continues from the flushed state."""
     try:
         return log.term(image.applied_index) == image.applied_term
     except (LogCompacted, LogUnavailable):

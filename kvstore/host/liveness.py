@@ -1,12 +1,11 @@
-"""Which other nodes are there: what sleeping groups are watched by, once for each pair of nodes.
+"""Tracks the liveness of peer nodes, which replaces per-group heartbeats during hibernation.
 
-A node is *alive* while something comes from it: the transport's beats, if there is nothing else. It is *silent* when
-nothing came for an election timeout, and *gone* when there is evidence that its process is not there any more.
+A node is *alive* while it sends anything, including transport keepalives. It is *silent* after an election timeout
+without traffic, and *gone* once the transport has detected that its process exited.
 
-Invariant: time is counted in ticks of this node, so that a pause of this very process, in which nothing could be heard,
-           is one tick of silence and not the death of all others.
-Invariant: whoever is not alive becomes so again only by `on_up` or, when it was silent, by being heard.
-Called by: host_core. Pure: what was heard is an argument.
+Invariant: time is counted in local ticks, so a pause of this process counts as one tick and does not make every peer
+           look dead.
+Invariant: a gone node becomes alive only through `on_up`. A silent node also does so by sending traffic.
 """
 
 from __future__ import annotations
@@ -17,11 +16,11 @@ from enum import Enum
 
 
 class PeerEvent(Enum):
-    """What has just been noticed of a node."""
+    """An observation about a peer node."""
 
-    SAME = "same"  # a connection was made anew, in time
-    BACK = "back"  # it was not alive, and is the same process as before
-    REPLACED = "replaced"  # another process than before, or the first one that is seen here
+    SAME = "same"  # reconnected while still alive
+    BACK = "back"  # the same process is alive again
+    REPLACED = "replaced"  # restarted, or seen for the first time
     SILENT = "silent"
 
 
@@ -35,7 +34,7 @@ class _Peer:
 
 
 class Liveness:
-    """All other nodes that were ever connected with this one."""
+    """The status of every peer that has ever connected."""
 
     __slots__ = ("_peers", "_silent_ticks_max")
 
@@ -48,7 +47,7 @@ class Liveness:
         return peer is not None and peer.alive
 
     def on_up(self, node: str, boot: str) -> PeerEvent:
-        """A connection is open; all that comes over it is of this process."""
+        """Record a new connection to the process with this boot id."""
         peer = self._peers.setdefault(node, _Peer())
         replaced, was_alive = peer.boot != boot, peer.alive
         peer.boot = boot
@@ -60,7 +59,7 @@ class Liveness:
         return PeerEvent.SAME if was_alive else PeerEvent.BACK
 
     def on_gone(self, node: str) -> bool:
-        """Evidence. True when that is news."""
+        """Record a detected crash. Return True on the first report."""
         peer = self._peers.setdefault(node, _Peer())
         first_report = not peer.gone
         peer.alive = False
@@ -68,7 +67,7 @@ class Liveness:
         return first_report
 
     def tick(self, heard: Callable[[str], int]) -> list[tuple[str, PeerEvent]]:
-        """`heard`: the transport's count of what came from a node."""
+        """Return status changes. `heard` gives the transport's receive counter for a node."""
         noticed: list[tuple[str, PeerEvent]] = []
         for node, peer in self._peers.items():
             count = heard(node)

@@ -1,27 +1,22 @@
-"""How a shard that a merge has ended leaves this node: the reverse of a birth.
+"""Removes the source replica of a merge from this node, safely across crashes.
 
-The target's replica applies the CommitMerge once the source's replica beside it has applied the PrepareMerge; in that
-step the source is handed over, and is no replica of this node any more. On the disk both still stand as they were.
-Durable before the next flush is a mark in the source's identity: by whom, and at which index of that one's log. The
-flush writes the whole, and drops the source's image and sessions, in one transaction. Then the source's log is given
-up, for a tombstone.
+The target applies CommitMerge once the local source has applied PrepareMerge. That step removes the source from the
+host and marks its stored identity with the target and the entry's index. The next flush writes the merged shard and
+drops the source's image and sessions in one transaction. A tombstone then replaces the source's log.
 
-    crash before the flush   both live again; the target's replay comes to the CommitMerge, and it is done anew
-    crash behind it          the mark, and the target's flushed index, tell at the start that a tombstone is missing
+    crash before the flush   both replicas are loaded, and the target replays CommitMerge
+    crash after the flush    the mark and the target's flushed index show that the tombstone is missing
 
-A target that was too far behind gets a snapshot of the whole instead. Then the source is marked before the installation
-begins, and leaves once that has: from there on the target can't come to the CommitMerge any more. A crash in the middle
-leaves a target that is incomplete, and the mark tells that the source is over. What was cut off the whole since may get
-its snapshot first: as long as the target here has the merge to apply (`Lifecycle.is_awaited`), that is refused.
+A lagging target may receive a snapshot of the merged shard instead. The source is then marked before the installation
+starts and dropped afterwards, when the target can no longer reach CommitMerge. After a crash, the mark and the
+incomplete target show that the source is obsolete. A snapshot of a shard that has since split off the merged one is
+refused while the local target still needs the source (`Lifecycle.is_awaited`).
 
-Invariant: a mark is written only when the merge is known to be committed, so a source that has one is over, whatever
-           became of the target here.
-Invariant: a source is handed over only when its log here is known to be committed up to the PrepareMerge, and that is
-           applied. Its replica holds the entry (placement/execution/shard_merge waits for all of them), so it never has to wait
-           for its own leader, who may be over: the CommitMerge itself tells what is committed there.
-Invariant: whatever would take away the target's flushed state waits until what it has taken in is flushed.
-Invariant: ranges of live replicas never overlap: the source goes in the step in which the target's range grows.
-Called by: merges (through the environment), flush, lifecycle, snapshots.
+Invariant: a source is marked only when the merge is known to be committed, whatever happens to the local target.
+Invariant: a source is handed over only after it has applied PrepareMerge. It needs no leader for that: every replica
+           has the entry (placement/execution/shard_merge), and CommitMerge proves that it is committed.
+Invariant: the target's flushed state is not removed until its merges are flushed.
+Invariant: live ranges never overlap: the source is removed in the same step that extends the target.
 """
 
 from __future__ import annotations
@@ -48,32 +43,33 @@ class Leaving:
 
 
 class MergeApply:
-    """The shards that others have taken in on this node, until the disk says so, too."""
+    """Tracks merge sources until their removal is durable."""
 
     def __init__(self, core: HostCore, environment: Environment) -> None:
         self.core = core
         self.environment = environment
-        self._unflushed: dict[int, Leaving] = {}  # by group: no flush has written yet that it is over
+        self._unflushed: dict[int, Leaving] = {}  # by group: sources whose removal is not flushed yet
 
     def hand_over(self, target: Replica, commit: CommitMerge, index: int) -> Replica | None:
-        """The source's replica, with its state, out of the host; None while it has not come so far."""
+        """Remove the source from the host and return it with its state. Return None if it is not ready."""
         group = commit.source.id
         source = self.core.replicas.get(group)
         if source is None or source.state is None or source.failed or source.installing or source.starting:
             return None
         if source.state.applied_index < commit.index:
-            # Marked only if it can go on: it may have lost that entry, or be held itself, and a turn that brings
-            # nothing would bring on the next one at once.
+            # Mark it only if it can progress. If it lost the entry or waits for another merge, marking would make the
+            # Ready loop spin.
             if source.raw.learn_commit(index=commit.index, term=commit.term) and source.raw.has_ready():
                 self.core.mark(source)
             return None
-        assert source.state.merging is not None, f"shard {group} was thawed, and is to be taken in"
+        assert source.state.merging is not None, f"merge source {group} is not frozen"
         self._take_out(source, target.group, index)
         self._leave(group, source.replica_id, target.group)
         return source
 
     def mark(self, sources: Sequence[Replica], target: int, index: int, done: Done) -> None:
-        """A snapshot of the whole, at this index, is to be installed here, once this is durable. Then they `leave`."""
+        """Mark sources that the target's snapshot at `index` replaces. Start installing in `done`, then call
+        `leave`."""
         for source in sources:
             self._take_out(source, target, index)
             source.end_requests("its shard has been merged into another one")
@@ -81,7 +77,7 @@ class MergeApply:
         self.environment.log_store.submit([], done)
 
     def leave(self, sources: Sequence[Replica], target: int) -> None:
-        """The installation has begun, durably."""
+        """Schedule the sources for removal, once the start of the installation is durable."""
         for source in sources:
             self._leave(source.group, source.replica_id, target)
 
@@ -92,7 +88,7 @@ class MergeApply:
         self.environment.log_store.submit([LogWrite(group=group, identity=identity)], nobody_waits)
         self.core.remove(group)
         self.core.tombstones[group] = source.replica_id
-        logger.info("group %d: taken in by group %d", group, target)
+        logger.info("group %d: merged into group %d", group, target)
 
     def _leave(self, group: int, replica_id: int, target: int) -> None:
         """The next flush drops its image and sessions."""
@@ -100,7 +96,7 @@ class MergeApply:
         self.environment.flush_wanted = True
 
     def unflushed_of(self, group: int) -> bool:
-        """Whether this group has taken in another one here, or that one a third, and no flush has written it yet."""
+        """Whether this group is the target of an unflushed merge. If so, request a flush."""
         found = any(leaving.target == group for leaving in self._unflushed.values())
         self.environment.flush_wanted |= found
         return found
@@ -108,11 +104,11 @@ class MergeApply:
     # -- flush -----------------------------------------------------------------------------------------------------
 
     def to_drop(self) -> Sequence[int]:
-        """Groups whose image and sessions go in the flush that is being made."""
+        """Groups whose image and sessions the next flush deletes."""
         return tuple(self._unflushed)
 
     def on_flushed(self, groups: Sequence[int]) -> None:
-        """The whole is on the disk: what is left of these groups is a tombstone."""
+        """Write tombstones for the sources that a flush has dropped."""
         for group in groups:
             self._write_tombstone(group, self._unflushed.pop(group).replica_id)
 
@@ -124,7 +120,7 @@ class MergeApply:
     # -- start -----------------------------------------------------------------------------------------------------
 
     def recover(self) -> set[int]:
-        """At the start, before anything is loaded: the groups that are over, and not to be loaded."""
+        """Finish interrupted merges at startup. Return the source groups, which must not be loaded."""
         identities = self.environment.log_store.groups()
         incomplete = self.environment.state_store.incomplete()
         merged = {
@@ -142,7 +138,7 @@ class MergeApply:
         return merged
 
     def _is_flushed(self, identity: ReplicaIdentity, identities: Mapping[int, ReplicaIdentity]) -> bool:
-        """Whether the disk holds what came of it. The target may be over as well since."""
+        """Whether this source's merge is flushed. The target may itself have been merged or removed since."""
         if not identity.absorbed_by or identity.tombstone:
             return False
         target = identities[identity.absorbed_by]

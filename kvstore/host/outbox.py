@@ -1,4 +1,4 @@
-"""What a node has to send, by the node that it goes to. Called by: host_core, reader."""
+"""Outgoing Raft messages, batched by destination node."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ Outbox = dict[str, list[GroupMessage]]
 
 
 def add_to(outbox: Outbox, replica: Replica, message: Message) -> None:
-    """Address a message; without a known node it is dropped (Raft repeats it)."""
+    """Queue a message, or drop it if the recipient's node is unknown. Raft retransmits."""
     node = replica.node_of.get(message.to_id)
     if node is None:
         return

@@ -1,11 +1,9 @@
-"""Which nodes this one must be connected with: those that have a replica of a group that has one here.
+"""The nodes that share a group with this one, and therefore need a connection.
 
-So what a node's connections cost depends on what it holds, not on how many nodes there are.
+The number of connections depends on the node's replicas, not on the size of the cluster.
 
-Invariant: `nodes` gives every node of the descriptors of all replicas here, learners included, and those that were
-           among them less than `linger_ms` ago: a replica that was removed has to hear of it, and may be needed by a
-           member that crashed before it wrote the removal down (host_driver).
-Called by: host_core (settle, drop), whoever tells the transport (nodes).
+Invariant: `nodes` includes every node in a local descriptor, learners too, and keeps it for `linger_ms` afterwards. A
+           removed replica must learn of its removal, and its vote may still be needed (`core.removal_linger_ms`).
 """
 
 from __future__ import annotations
@@ -17,7 +15,7 @@ from kvstore.base.shards import ShardDescriptor
 
 
 class Described(Protocol):
-    """What is looked at of a ShardState."""
+    """The part of ShardState that PeerSet reads."""
 
     @property
     def descriptor(self) -> ShardDescriptor: ...
@@ -25,16 +23,16 @@ class Described(Protocol):
 
 class PeerSet:
     def __init__(self, node: str, *, linger_ms: int) -> None:
-        """`node`: the id of this one, which is no neighbour of its own."""
-        self.grew = False  # `nodes` has one more since the driver looked
+        """`node` is the local node's id, which is never in the set."""
+        self.grew = False  # a node was added since the last call of `nodes`
         self._own = node
         self._linger_ms = linger_ms
         self._seen: dict[int, ShardDescriptor] = {}  # by group
-        self._groups: Counter[str] = Counter()  # shared with each node; only those above 0
-        self._former: dict[str, int] = {}  # node -> boot clock at which the last shared group was gone
+        self._groups: Counter[str] = Counter()  # node -> number of shared groups, if positive
+        self._former: dict[str, int] = {}  # node -> when it stopped sharing a group, boot clock
 
     def settle(self, group: int, state: Described | None, now_ms: int) -> None:
-        """Something has happened to the group's replica here."""
+        """Update the set from the group's current descriptor."""
         descriptor = None if state is None else state.descriptor
         before = self._seen.get(group)
         if descriptor is before:
@@ -43,19 +41,19 @@ class PeerSet:
             self.drop(group, now_ms)
             return
         self._seen[group] = descriptor
-        for place in descriptor.replicas:  # added first, so that who stays is never gone
+        for place in descriptor.replicas:  # add first, so that a remaining node's count never reaches 0
             self._add(place.node)
         if before is not None:
             self._leave(before, now_ms)
 
     def drop(self, group: int, now_ms: int) -> None:
-        """There is no replica of it here any more."""
+        """Forget a group that no longer has a local replica."""
         before = self._seen.pop(group, None)
         if before is not None:
             self._leave(before, now_ms)
 
     def nodes(self, now_ms: int) -> list[str]:
-        """By id."""
+        """Return the sorted node ids and reset `grew`."""
         self.grew = False
         self._former = {node: at for node, at in self._former.items() if now_ms - at < self._linger_ms}
         return sorted({**self._groups, **self._former})

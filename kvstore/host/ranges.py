@@ -9,9 +9,8 @@ from kvstore.state.shard_meta import decode_meta
 
 
 def overlapping(core: HostCore, group: int, start: bytes, end: bytes) -> Sequence[int]:
-    """Other groups whose range here meets [start, end): of a live replica, or of one whose data is being installed
-    or deleted. What the store calls incomplete is not enough: an installation begins a moment before it is that,
-    and ends, with the sessions that are loaded, well behind it."""
+    """Other groups with a live, installing or deleting range that overlaps [start, end). The store's incomplete ranges
+    are not enough: an installation starts before it is listed there, and loads sessions afterwards."""
     ranges = list(core.environment.state_store.incomplete().items())
     for replica in core.replicas.values():
         if replica.state is not None:
@@ -22,8 +21,8 @@ def overlapping(core: HostCore, group: int, start: bytes, end: bytes) -> Sequenc
 
 
 def flushed_overlapping(core: HostCore, group: int, start: bytes, end: bytes) -> Sequence[int]:
-    """Other groups of which the disk says that they hold a part of [start, end). After a crash their replay begins
-    there, so nothing may be written into the range by anybody else before they are flushed again."""
+    """Other groups whose flushed range overlaps [start, end). Crash recovery replays from that state, so no other group
+    may write to the range until they are flushed again."""
     found = []
     for other, image in core.environment.state_store.shards().items():
         if other != group:

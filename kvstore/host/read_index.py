@@ -1,14 +1,12 @@
-"""The rounds of reads of all groups of a node: begun, repeated, and answered, without a pump.
+"""Runs the ReadIndex rounds of all groups on a node, without waiting for a Ready loop iteration.
 
-A group that is read for the first time takes a round of its own (read_rounds): heartbeats to its voters, whose answers
-also tell in which epoch their nodes support this one. From then on it shares its rounds with all others
-(shared_rounds), until an epoch ends or a node is silent; then it asks for itself again.
+A group's first read sends heartbeats to its voters (read_rounds.py), whose replies carry their nodes' support epochs.
+Later reads share one probe per node with all other groups (shared_rounds.py). A group falls back to heartbeats when a
+support epoch changes or a node does not reply.
 
-    begin   -> shared question      -> on_shared: has_support    -> answered
-            -> heartbeats           -> take_now: read states     -> answered
-    repeat  -> heartbeats to all voters, for what has had no answer in time
-
-Called by: host_core; host_driver, which has the timer and sends `outbox`.
+    begin   -> shared probe   -> on_shared: has_support   -> reads are served
+            -> heartbeats     -> take_now: read states    -> reads are served
+    repeat  -> heartbeats to all voters, for overdue rounds
 """
 
 from __future__ import annotations
@@ -26,7 +24,7 @@ from raft import Message, MessageType, ReadState
 
 
 class ReadIndexBatcher:
-    """Synchronous; no I/O."""
+    """Synchronous. The driver owns the retry timer and sends `outbox`."""
 
     def __init__(
         self,
@@ -45,7 +43,7 @@ class ReadIndexBatcher:
         self.shared = SharedRounds(environment.rng)
 
     def begin(self) -> None:
-        """A round for what waits now. Called once for all reads of a turn."""
+        """Start a round for every group with waiting reads."""
         now_ms = self._clock.boot_ms()
         rounds, replicas = self._rounds, self._replicas
         for replica in rounds.take_due():
@@ -62,7 +60,7 @@ class ReadIndexBatcher:
             self._send(node, question)
 
     def repeat(self) -> None:
-        """Rounds that have had no answer for too long are put to all voters."""
+        """Resend overdue rounds to all voters."""
         for replica in self._rounds.overdue(self._clock.boot_ms()):
             if replica.failed or replica.installing:
                 continue
@@ -73,7 +71,7 @@ class ReadIndexBatcher:
             self.take_now(replica)
 
     def on_shared(self, node: str, message: Message) -> None:
-        """Another node asks for all groups, or answers."""
+        """Handle a node-wide probe or its reply."""
         if message.type == MessageType.HEARTBEAT:
             self._send(node, self.shared.answer(node, message))
             return
@@ -99,7 +97,7 @@ class ReadIndexBatcher:
                     self._mark(replica)
 
     def take_now(self, replica: Replica) -> None:
-        """Send and answer what needs neither the disk nor other groups, and leave the rest to the pump."""
+        """Process the messages and read states that need no disk write. Mark the replica if other work remains."""
         raw = replica.raw
         for message in raw.take_messages():
             add_to(self.outbox, replica, message)
@@ -110,7 +108,7 @@ class ReadIndexBatcher:
             self._mark(replica)
 
     def _answer(self, replica: Replica, states: list[ReadState], now_ms: int) -> None:
-        """These rounds are confirmed; others may begin in their place."""
+        """Serve confirmed rounds, and request another round if more reads are waiting."""
         if states:
             replica.on_read_states(states, now_ms)
             replica.serve_confirmed()

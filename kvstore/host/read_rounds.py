@@ -1,13 +1,10 @@
-"""Which groups want a round for their reads, and which of their voters are asked.
+"""Tracks which groups need a ReadIndex round, and selects the voters to contact.
 
-A round needs the answers of a quorum, no more. Every further replica that is asked costs its node, and the leader's,
-about as much as all the rest of the round. So only as many are asked as make a quorum, those that have answered
-lately, other ones for other groups; and what has no answer for longer than answers take is put to all of them.
+Each extra voter costs about as much as the rest of the round. So a round goes to a minimal quorum of responsive voters,
+rotated by group, and to all voters only if a reply is late.
 
-Invariant: whom a round is put to is a matter of speed alone. It counts when a quorum has answered, whoever that is.
-Invariant: no round waits longer than ASK_ALL_MS_MAX, and a timer's lateness, for a replica while a quorum of others
-           would answer.
-Called by: host_core; host_driver, which has the timer. Pure.
+Invariant: the selection affects only latency. Any quorum confirms a round.
+Invariant: a round waits at most ASK_ALL_MS_MAX, plus timer delay, before it is sent to all voters.
 """
 
 from __future__ import annotations
@@ -19,14 +16,14 @@ from kvstore.replica.replica import Replica
 from raft import ConfState
 
 ASK_ALL_MS = 5
-"""Several times what a node of the same data centre takes."""
+"""Several round trips within a data centre."""
 ASK_ALL_MS_MAX = 100
-"""Even if all nodes are as slow as that: one that is gone must not cost more."""
+"""Bounds the delay that a dead voter causes, even when all nodes are slow."""
 
 
 class AnswerTime:
-    """How long an answer may take before it is late: the mean, and eight times the mean deviation (TCP takes four,
-    RFC 6298). Where all nodes are busy or far away, to ask more of them sooner would only make more work."""
+    """Estimates when a reply is late: the mean plus eight mean deviations (TCP uses four, RFC 6298). If all nodes are
+    busy or distant, contacting more of them sooner would only add load."""
 
     __slots__ = ("_deviation", "_mean", "late_ms")
 
@@ -42,13 +39,13 @@ class AnswerTime:
 
 
 def wants_round(replica: Replica) -> bool:
-    """Whether a round is to begin for the reads that wait there."""
+    """Whether the replica has waiting reads and may start a round."""
     stands_still = replica.failed or replica.installing or replica.starting
     return replica.reads.can_begin and not stands_still and not replica.holds_requests
 
 
 class ReadRounds:
-    """Of all groups of a node."""
+    """The due and in-flight rounds of all groups on a node."""
 
     __slots__ = ("_asked", "_changes", "_in_flight", "_liveness", "_passed_over", "answer_time", "due")
 
@@ -56,10 +53,10 @@ class ReadRounds:
         self.due: dict[int, Replica] = {}  # by group: reads wait for a round to begin
         self.answer_time = AnswerTime()
         self._liveness = liveness
-        self._in_flight: dict[int, Replica] = {}  # by group: rounds were begun, and may have no answer yet
-        self._passed_over: dict[str, int] = {}  # by node: when it left us without an answer, as a count of such events
-        self._changes = 0  # counts those
-        self._asked: dict[int, tuple[ConfState, int, frozenset[int]]] = {}  # by group, as of (membership, changes)
+        self._in_flight: dict[int, Replica] = {}  # by group: replicas with possibly unanswered rounds
+        self._passed_over: dict[str, int] = {}  # by node: the value of `_changes` when its reply was last overdue
+        self._changes = 0  # counts overdue rounds and liveness changes; invalidates `_asked`
+        self._asked: dict[int, tuple[ConfState, int, frozenset[int]]] = {}  # by group: (conf, `_changes`, voters)
 
     def want(self, replica: Replica) -> None:
         self.due[replica.group] = replica
@@ -74,7 +71,7 @@ class ReadRounds:
         self._asked.pop(group, None)
 
     def whom_to_ask(self, replica: Replica) -> Collection[int]:
-        """Replica ids that are a quorum together with the leader's. A round to them is taken to begin now."""
+        """Return replica ids that form a quorum with the leader, and record the round as in flight."""
         group = replica.group
         self._in_flight[group] = replica
         conf = replica.raw.conf_state
@@ -96,23 +93,23 @@ class ReadRounds:
         return frozenset(peers) - spared
 
     def _cost(self, replica: Replica, peers: list[int], place: int) -> tuple[bool, int, int]:
-        """Lower ones are asked first: who lives, has answered, and is next in turn in this group."""
+        """Sort key, lowest first: live nodes, then responsive ones, then a rotation by group."""
         node = replica.node_of.get(peers[place], "")
         return not self._liveness.is_alive(node), self._passed_over.get(node, 0), (place + replica.group) % len(peers)
 
     def on_liveness(self) -> None:
-        """Another node is there, or is not any more."""
+        """Invalidate the selections after a node's liveness changed."""
         self._changes += 1
 
     def overdue(self, now_ms: int) -> list[Replica]:
-        """Those whose rounds have waited too long: to be put to all voters. Who was asked is asked last from now on."""
+        """Return the replicas with overdue rounds, and give the voters that they contacted the lowest priority."""
         overdue = []
         for group, replica in list(self._in_flight.items()):
             rounds = replica.reads.rounds
             if not rounds:
                 del self._in_flight[group]
             elif now_ms - next(iter(rounds.values())).began_ms >= self.answer_time.late_ms:
-                del self._in_flight[group]  # from here on the heartbeats of the ticks do the same
+                del self._in_flight[group]  # periodic heartbeats handle further retries
                 overdue.append(replica)
         if overdue:
             self._changes += 1

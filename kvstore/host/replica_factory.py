@@ -17,7 +17,7 @@ from raft import Config, RawNode, SnapshotMeta
 def make_replica(
     environment: Environment, group: int, log: GroupLog, state: ShardState | None, *, newborn: bool = False
 ) -> Replica:
-    """A replica on this log. `newborn`: nothing has run it before, see RawNode."""
+    """`newborn` means that this replica has never run before; see RawNode."""
     config = environment.config
     raft_config = Config(
         replica_id=log.identity.replica_id,
@@ -33,7 +33,7 @@ def make_replica(
     raw = RawNode(
         raft_config,
         log,
-        environment.rng,  # one for all: a generator of its own would be the largest part of a replica
+        environment.rng,  # shared: a private generator would be the largest part of a replica
         applied=0 if state is None else state.applied_index,
         now_ms=environment.clock.boot_ms(),
         campaign_barred=log.identity.damaged_at > 0,
@@ -47,15 +47,15 @@ def make_replica(
 
 
 def make_lost(environment: Environment, group: int) -> Replica:
-    """A replica whose log is here, and not the state that it goes on from: it is to be healed by the leader."""
+    """Build an empty replica for a log whose base state is lost. The leader will send a snapshot."""
     log = environment.log_store.open_group(group, verify_from=0)
     forget_log(environment, group, log)
     return make_replica(environment, group, log, None)
 
 
 def forget_log(environment: Environment, group: int, log: GroupLog, done: Callable[[], None] = nobody_waits) -> None:
-    """The data that the log continues from is gone: begin empty, as a replica that lost what it acknowledged. One
-    that never had anything (its first snapshot broke off) has acknowledged nothing; its vote may be needed."""
+    """Empty a log whose base state is lost, and suspend voting. A replica that never had entries (its first snapshot
+    was interrupted) has acknowledged nothing and keeps its vote, which the group may need."""
     damaged_at = max(log.last_index(), log.identity.damaged_at)
     damaged = ReplicaIdentity(replica_id=log.identity.replica_id, damaged_at=damaged_at)
     log.identity = damaged

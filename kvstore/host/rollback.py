@@ -2,12 +2,11 @@
 
 A leader that counts on entries which this node no longer has (`raft.LogLost`) proves that the directory went back in
 time. All groups share the directory, so any of them may have forgotten entries and votes, and groups created since the
-copy are missing altogether. Each replica is marked on disk and recovers as after log corruption (healing.py).
+copy are missing altogether. Each replica is marked on disk and recovers as after log corruption (replica/healing).
 
 Invariant: the marks are durable, in one transaction, before a leader learns of the loss. The leader then discards the
            old acknowledgements, which are the only evidence: a crash before the write would leave none.
 Invariant: suspicion alone never suspends a group of one or two voters: it could not elect a leader to heal it.
-Called by: host_core (on_log_lost), lifecycle and births (marks for new replicas).
 """
 
 from __future__ import annotations

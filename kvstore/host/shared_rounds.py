@@ -1,14 +1,12 @@
-"""Rounds of reads that all groups share: one question to a node and one answer, however many shards are read.
+"""ReadIndex rounds shared by all groups: one probe and one reply per node, however many shards are read.
 
-The question is whether the node still supports this one in the same epoch as when it last said so for the group
-(raft/support). If it does, its replicas are in the terms of the leaders here, and what those had committed when the
-question left is all that was committed when the reads came. If not, or if it is not known yet, the group takes a round
-of its own (read_rounds), whose answers bring the epoch.
+A probe (`Question`) asks for the peer's support epoch (raft/support.py). If that matches the epoch last reported for a
+group, the peer's replica is still in the leader's term, so the reply counts as a heartbeat acknowledgement (Raft
+thesis, section 6.4). Otherwise the group runs its own round (read_rounds.py), which refreshes the epoch.
 
-Invariant: reads share a question only if it leaves after they came, and their read index was taken before it left.
-Invariant: an answer counts for the question whose number it has and for older ones, of this process alone: numbers
-           begin at a random one.
-Called by: host_core. Pure.   Thesis: 6.4.
+Invariant: a read uses only a probe sent after the read arrived and its read index was taken.
+Invariant: a reply confirms the probe with its number and all earlier ones. Numbers start at a random value, so replies
+           to a previous process do not match.
 """
 
 from __future__ import annotations
@@ -25,7 +23,7 @@ from raft import Message, MessageType
 from raft.support import Support
 
 ALL_GROUPS = 0
-"""The group of messages that are about the whole node."""
+"""The group id of node-wide messages."""
 
 
 @dataclass(slots=True)
@@ -39,7 +37,7 @@ class SharedRead:
 
 
 PeerRead = tuple[SharedRead, int]
-"""With the replica on the node that is asked."""
+"""A shared read, and the id of its group's replica on the probed node."""
 
 
 @dataclass(slots=True)
@@ -50,21 +48,21 @@ class Question:
 
 
 class SharedRounds:
-    """Of one node: what it asks others, and what it answers them."""
+    """Sends one node's probes and answers those of its peers."""
 
     __slots__ = ("_asked", "_joined", "_number", "_rng", "_supports")
 
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
         self._number = rng.getrandbits(48)
-        self._joined: dict[str, list[PeerRead]] = {}  # by node, for the next question
-        self._asked: dict[str, deque[Question]] = {}  # by node; no answer yet
-        self._supports: dict[str, Support] = {}  # by node: ours for the leaders there
+        self._joined: dict[str, list[PeerRead]] = {}  # by node: reads for the next probe
+        self._asked: dict[str, deque[Question]] = {}  # by node: unanswered probes
+        self._supports: dict[str, Support] = {}  # by node: local support for that node's leaders
 
-    # -- what we ask
+    # -- outgoing probes --------------------------------------------------------------------------------------------
 
     def join(self, replica: Replica, peers: Collection[int], now_ms: int) -> bool:
-        """All reads that wait at the replica share the next question to these peers' nodes. False: it can't be."""
+        """Attach the replica's waiting reads to the next probes of `peers`. Return False if it needs its own round."""
         index = replica.raw.shared_read_index(peers) if peers else None
         if index is None:
             return False
@@ -74,7 +72,7 @@ class SharedRounds:
         return True
 
     def questions(self, now_ms: int) -> Iterator[tuple[str, GroupMessage]]:
-        """(node, what to send there), for all that have joined."""
+        """Yield (node, probe) for all reads that have joined."""
         if not self._joined:
             return
         joined, self._joined = self._joined, {}
@@ -84,16 +82,16 @@ class SharedRounds:
             yield node, GroupMessage(ALL_GROUPS, Message(MessageType.HEARTBEAT, to_id=0, index=self._number))
 
     def answered(self, node: str, number: int) -> Iterator[Question]:
-        """What the node's answer to this question decides."""
+        """Remove and yield the probes that this reply covers."""
         asked = self._asked.get(node)
         while asked and asked[0].number <= number <= self._number:
             yield asked.popleft()
 
     def on_gone(self, node: str) -> None:
-        """Its process is: it answers nothing more."""
+        """Forget the unanswered probes of a crashed node."""
         self._asked.pop(node, None)
 
-    # -- what we are asked
+    # -- incoming probes --------------------------------------------------------------------------------------------
 
     def support_for(self, node: str) -> Support:
         support = self._supports.get(node)

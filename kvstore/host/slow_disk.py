@@ -1,20 +1,15 @@
-"""A disk that hangs, or is much slower than the others' disks: this node hands its leaderships to nodes that are well.
+"""Transfers leaderships away from a node whose disk is stalled or much slower than its peers' disks.
 
-A leader needs its own disk for nothing that its followers can't do: entries are committed by a majority, which may be
-all the others. But what it applies waits in memory for the disk, and once that is full it refuses writes, for as long
-as it leads. So it goes while all is well.
+Followers can commit without the leader's disk, but the leader's unflushed state then fills its memory until it refuses
+writes. The transfer happens before that point.
 
-Where all disks are slow, nothing would be won: a slow leader is better than none, and than one after the other. So
-leaderships are handed over only where a majority without this node has made durable within a second what this disk
-has not in two. (A write waits for the commit under way and then for its own: twice as long as one commit, at worst.)
+If all disks are slow, transfers only cause churn. So a leadership moves only if a quorum without this node persisted
+within one second what the local disk has not in two. (A write may wait for two commits: the running one and its own.)
 
-Nothing keeps this node from campaigning: its vote for itself has to be durable before it asks for others, so it comes
-too late wherever somebody else can be elected. The placement driver gives it no leaderships until it has been well for
-a while.
+The node may still campaign, but must persist its own vote first, so healthy nodes win. The placement driver gives it no
+leaderships until its disk has recovered.
 
-Only the log is watched. The state's commits take long whenever there is much to write, on all replicas alike; and both
-are on one disk.
-Called by: host_driver.
+Only log writes are timed. State flushes use the same disk, but are slow on every replica under heavy load.
 """
 
 from __future__ import annotations
@@ -28,22 +23,22 @@ from kvstore.replica.replica import Replica
 
 logger = logging.getLogger(__name__)
 
-SLOW_MS = 2_000  # that a write has waited for the log's disk
-LOOK_MS = SLOW_MS // 2  # between two looks; so long the others have to make a write durable
-HAND_OVER_MS = 5_000  # between two attempts to be rid of leaderships: writes wait during one
-WELL_MS = 10_000  # without a slow write, until the disk counts as well again
+SLOW_MS = 2_000  # a log write pending for this long means that the disk is slow
+LOOK_MS = SLOW_MS // 2  # interval between checks, and the time that peers get to persist an entry
+HAND_OVER_MS = 5_000  # interval between transfer attempts, each of which blocks writes
+WELL_MS = 10_000  # time without a slow write after which the disk counts as recovered
 
 
 class SlowDisk:
-    """Looks at the log's disk of one host, and acts."""
+    """Monitors the log write latency of one host."""
 
     def __init__(self, core: HostCore, environment: Environment) -> None:
         self._core = core
         self._environment = environment
         self._look_at_ms = 0
-        self._hand_over_at_ms = 0  # not before
+        self._hand_over_at_ms = 0  # earliest time of the next attempt
         self._well_at_ms = 0
-        # What was led here at the last look, group -> (term, last index). None: the disk kept up then.
+        # Groups led at the last check: group -> (term, last index). None if the disk was keeping up.
         self._led: dict[int, tuple[int, int]] | None = None
 
     def tick(self, now_ms: int) -> None:
@@ -53,17 +48,17 @@ class SlowDisk:
         environment = self._environment
         waits_ms = environment.log_store.wait_seconds * 1_000
         led, self._led = self._led, self._look() if waits_ms > LOOK_MS else None
-        # Seen at two looks, or it may just be this process that has stood still.
+        # Require two consecutive checks, because one could be caused by a pause of this process.
         if led is not None and waits_ms > SLOW_MS:
             self._well_at_ms = now_ms + WELL_MS
             if not environment.disk_slow:
                 environment.disk_slow = True
-                logger.warning("the disk is slow: a write has waited for %.1f s", waits_ms / 1_000)
+                logger.warning("the disk is slow: a log write has been pending for %.1f s", waits_ms / 1_000)
             if now_ms >= self._hand_over_at_ms and self._hand_over(led):
                 self._hand_over_at_ms = now_ms + HAND_OVER_MS
         elif environment.disk_slow and now_ms >= self._well_at_ms:
             environment.disk_slow = False
-            logger.warning("the disk is well again")
+            logger.warning("disk latency is back to normal")
 
     def _look(self) -> dict[int, tuple[int, int]]:
         return {
@@ -73,7 +68,7 @@ class SlowDisk:
         }
 
     def _hand_over(self, led: dict[int, tuple[int, int]]) -> bool:
-        """Whether there was anybody to take something. `led`: as it was LOOK_MS ago."""
+        """Start transfers to healthy peers, and return whether any started. `led` is from the previous check."""
         core = self._core
         replicas = [replica for replica in core.replicas.values() if replica.is_leader]
         behind: set[str] = set()
@@ -95,7 +90,7 @@ class SlowDisk:
 
 
 def _nodes_behind(leader: Replica, index: int) -> Iterator[str]:
-    """Of the voters that have not made durable all up to `index`."""
+    """Nodes of the voters that have not persisted the log up to `index`."""
     progress = leader.raw.status().progress
     for voter in leader.raw.voter_peers:
         if progress[voter].match < index:

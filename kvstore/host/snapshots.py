@@ -1,13 +1,12 @@
-"""Snapshots between nodes: what the leader's replica sends, and how the receiver's one takes it in.
+"""Sends and installs Raft snapshots.
 
-While a snapshot is written under a replica, its Raft core stands still: it takes no message and no tick, so nothing
-that the core believes can change between the check of the offer and the installation.
+During an installation the replica's Raft core receives no messages or ticks, so the checks made on the offer still hold
+when the installation completes.
 
-Invariant: a snapshot is taken only when it is newer than everything committed here, and its range meets no other
-           live replica's, nor one that another snapshot is being installed into.
-Invariant: the state's last transaction comes before the log's reset (a crash between the two is repaired at the start).
-Invariant: all snapshots together hold the loop for one step (a chunk, some clients' answers) a round (`LongWork`).
-Called by: host_driver.
+Invariant: a snapshot is accepted only if it is newer than the local commit index and overlaps no other live or
+           installing replica.
+Invariant: the state's last transaction precedes the log reset. Startup repairs a crash between the two.
+Invariant: all snapshots together process one chunk or session batch per event loop iteration (`LongWork`).
 """
 
 from __future__ import annotations
@@ -39,17 +38,17 @@ from raft import Message, MessageType, ProgressState, SnapshotMeta, StepRefused
 logger = logging.getLogger(__name__)
 
 RESUME_SECONDS = 30.0
-"""How long a half-received snapshot waits for its stream to come back."""
+"""How long a partly received snapshot waits for the sender to reconnect."""
 ADMIT_SECONDS = 5.0
 SESSIONS_PER_STEP = 200
 REFUSED_SECONDS = 0.5
-"""How long a receiver that has refused is left alone: what is in the way takes a while to go."""
+"""Maximum backoff after a refused offer, which gives the receiver time to clear the conflict."""
 FOLLOWS_SECONDS = 1.0
-"""How often it is looked whether a receiver has worked off what was written while its snapshot came."""
+"""Interval between checks of whether a receiver has caught up after its snapshot."""
 
 
 class SnapshotOffer(msgspec.Struct, array_like=True, frozen=True):
-    """What opens a snapshot stream."""
+    """The header of a snapshot stream."""
 
     group: int
     from_id: int
@@ -75,13 +74,13 @@ _decoder = msgspec.msgpack.Decoder(SnapshotOffer)
 
 @dataclass(slots=True)
 class Incoming:
-    """A snapshot that is being written here."""
+    """A snapshot that is being installed."""
 
     header: bytes
     term: int  # of the leader that sends it
     replica: Replica
     next_chunk: int = 0
-    receiving: bool = True  # a stream is feeding it; a second one, come early, would write chunks twice
+    receiving: bool = True  # a stream is attached; a second one would write chunks twice
     give_up: asyncio.TimerHandle | None = field(default=None)
 
 
@@ -104,13 +103,13 @@ class Snapshots:
         self.transport: PeerTransport | None = None
         self.incoming: dict[int, Incoming] = {}
         self._sending: set[tuple[int, int]] = set()
-        self._refused: dict[tuple[int, int], float] = {}  # until when (loop time) it is not offered again
+        self._refused: dict[tuple[int, int], float] = {}  # (group, replica id) -> end of the backoff, in loop time
         self._tasks: set[asyncio.Task[None]] = set()
 
     # -- sending ---------------------------------------------------------------------------------------------------
 
     def send(self, replica: Replica, message: Message) -> None:
-        """Begin to stream the replica's flushed state to the peer that the core wants to have it."""
+        """Start streaming the flushed state to the recipient of a Raft SNAPSHOT message."""
         key = (replica.group, message.to_id)
         node = replica.node_of.get(message.to_id)
         state = replica.state
@@ -118,7 +117,7 @@ class Snapshots:
             return
         loop = asyncio.get_running_loop()
         if self._refused.get(key, 0.0) > loop.time():
-            replica.raw.report_snapshot(message.to_id, False)  # the core asks again with the next heartbeat
+            replica.raw.report_snapshot(message.to_id, False)  # Raft retries at the next heartbeat
             self.core.mark(replica)
             return
         if node is None or state is None or self.transport is None:
@@ -141,8 +140,8 @@ class Snapshots:
         return task
 
     def _open(self, replica: Replica, state: ShardState) -> SnapshotReader | None:
-        """The flushed state, with the range that it had then. One from before a split is not sent: its receiver may
-        have the child already. None: not now."""
+        """Open the flushed state, or return None if it is not ready. State that predates a split is never sent, because
+        the receiver may already have the child."""
         store = self.environment.state_store
         image = store.shards().get(replica.group)
         flushed = None if image is None else decode_meta(image.meta).descriptor
@@ -152,19 +151,19 @@ class Snapshots:
         return store.open_snapshot(replica.group, flushed.start, flushed.end)
 
     async def _bring_up(self, replica: Replica, message: Message, node: str, reader: SnapshotReader) -> None:
-        """The log is kept until the receiver follows: what came while it was filled may take a while to work off."""
+        """Send the snapshot, and pin the log until the receiver has caught up with later entries."""
         index = reader.header.image.applied_index
         self.flusher.pin(replica.group, index)
         try:
             catching_up = await self._stream(replica, message, node, reader)
             while catching_up:
-                await asyncio.sleep(FOLLOWS_SECONDS)  # at first, since it was silent while it was filled
+                await asyncio.sleep(FOLLOWS_SECONDS)  # sleep first: the receiver looks inactive after installing
                 catching_up = self._is_catching_up(replica.group, message.to_id)
         finally:
             self.flusher.unpin(replica.group, index)
 
     def _is_catching_up(self, group: int, receiver: int) -> bool:
-        """With the log of this node's replica, which leads. From the flushed index on it is like any other follower."""
+        """Whether the receiver is actively replicating but has not reached the leader's flushed index."""
         replica = self.core.replicas.get(group)
         peer = None if replica is None else replica.raw.status().progress.get(receiver)
         if replica is None or peer is None or not peer.is_active or peer.state == ProgressState.SNAPSHOT:
@@ -173,7 +172,7 @@ class Snapshots:
         return flushed is not None and peer.match < flushed.index
 
     async def _stream(self, replica: Replica, message: Message, node: str, reader: SnapshotReader) -> bool:
-        """Whether it was installed."""
+        """Return whether the receiver installed the snapshot."""
         header = reader.header
         index = header.image.applied_index
         offer = SnapshotOffer(
@@ -187,30 +186,30 @@ class Snapshots:
         )
 
         async def read_chunk(number: int) -> bytes | None:
-            # On the loop: a chunk takes 1 ms here, and beside a busy loop far longer on a thread that wants the GIL.
+            # Read on the event loop: a chunk takes 1 ms here, but far longer on a thread that competes for the GIL.
             await self.environment.long_work.next_step()
             if replica.log.first_index() > index + 1:
-                raise SnapshotLost("what comes behind it in the log is compacted: it would be of no use")
+                raise SnapshotLost("the log entries that follow the snapshot have been compacted")
             return reader.chunk(number)
 
         installed = False
-        logger.info("group %d: snapshot at %d goes to replica %d", replica.group, index, message.to_id)
+        logger.info("group %d: sending snapshot at index %d to replica %d", replica.group, index, message.to_id)
         try:
             assert self.transport is not None
             await self.transport.send_snapshot(node, _encode(offer), read_chunk)
             installed = True
             self.environment.metrics.snapshots_sent += 1
         except DamagedRecord as error:
-            replica.mark_corrupt(error)  # with this state nobody can be healed: let a sound replica lead
+            replica.mark_corrupt(error)  # let a healthy replica lead and send the snapshot
         except (ConnectionError, TimeoutError, SnapshotRefused, SnapshotLost) as error:
-            if isinstance(error, SnapshotRefused):  # by another shard in its place, maybe, that has to go first
+            if isinstance(error, SnapshotRefused):  # an overlapping replica may have to be removed first
                 pause = REFUSED_SECONDS * self.environment.rng.uniform(0.5, 1.0)
                 self._refused[replica.group, message.to_id] = asyncio.get_running_loop().time() + pause
-            logger.warning("group %d: snapshot for replica %d: %s", replica.group, message.to_id, error)
+            logger.warning("group %d: failed to send snapshot to replica %d: %s", replica.group, message.to_id, error)
         finally:
             self._sending.discard((replica.group, message.to_id))
             reader.close()
-            # Its replica may have been made anew and lead again. Then its core has asked, too, and waits for this one.
+            # The replica may have been rebuilt and re-elected. Its new Raft core then waits for this result.
             asking = self.core.replicas.get(replica.group)
             if asking is not None:
                 asking.raw.report_snapshot(message.to_id, installed)
@@ -221,18 +220,18 @@ class Snapshots:
     # -- receiving -------------------------------------------------------------------------------------------------
 
     def resume_at(self, header: bytes) -> int:
-        """The first chunk that is still wanted of this very snapshot."""
+        """The number of the next chunk needed for this snapshot."""
         return next((one.next_chunk for one in self.incoming.values() if one.header == header), 0)
 
     async def receive(self, node: str, header: bytes, chunks: AsyncIterator[tuple[int, bytes]]) -> None:
-        """Install a snapshot. Raises SnapshotRefused where it can't be; a broken stream may come back."""
+        """Install a snapshot, or resume an interrupted installation. Raises SnapshotRefused."""
         try:
             offer = _decoder.decode(header)
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
             raise SnapshotRefused(f"malformed offer: {error}") from None
         incoming = self.incoming.get(offer.group)
         if incoming is None:
-            incoming = await self._begin(node, header, offer)  # its second await has the group in `incoming`
+            incoming = await self._begin(node, header, offer)  # registers in `incoming` before it writes state
         elif incoming.header != header or incoming.receiving:
             raise SnapshotRefused("a snapshot of this group is being installed")
         else:
@@ -243,7 +242,7 @@ class Snapshots:
         try:
             async for number, data in chunks:
                 if number != incoming.next_chunk:
-                    raise ConnectionError(f"chunk {number} came where {incoming.next_chunk} was due")
+                    raise ConnectionError(f"received snapshot chunk {number}, expected {incoming.next_chunk}")
                 await self.environment.long_work.next_step()
                 await self._done(partial(self._install_chunk, offer, data))
                 incoming.next_chunk += 1
@@ -256,11 +255,11 @@ class Snapshots:
             loop = asyncio.get_running_loop()
             incoming.give_up = loop.call_later(RESUME_SECONDS, self._give_up, incoming, offer.group)
             raise
-        # Not to be broken off any more, should the stream end now: all of it is on the disk.
+        # All data is on disk, so finish even if the stream closes now.
         await asyncio.shield(self._spawn(self._load(incoming, offer)))
 
     async def _load(self, incoming: Incoming, offer: SnapshotOffer) -> None:
-        """Take up what is on the disk, in slices: up to 200,000 answers of clients. Raises SnapshotRefused."""
+        """Load the installed state in steps, since sessions hold up to 200,000 results. Raises SnapshotRefused."""
         group, store = offer.group, self.environment.state_store
         try:
             state = ShardState.load(group, offer.image, {}, store)
@@ -275,7 +274,7 @@ class Snapshots:
             self._give_up(incoming, group)
             raise SnapshotRefused(str(error)) from None
         if self.incoming.get(group) is not incoming or self.core.replicas.get(group) is not incoming.replica:
-            raise SnapshotRefused(f"replica {offer.to_id} of group {group} went meanwhile")
+            raise SnapshotRefused(f"replica {offer.to_id} of group {group} was removed during the installation")
         self._finish(incoming, offer, state)
 
     def _install_chunk(self, offer: SnapshotOffer, data: bytes, done: Callable[[], None]) -> None:
@@ -288,16 +287,16 @@ class Snapshots:
             raise SnapshotRefused("a snapshot of this group is being installed")
         raw = replica.raw
         if offer.term < raw.term:
-            raise SnapshotRefused(f"the snapshot's term {offer.term} is over; this replica is in term {raw.term}")
+            raise SnapshotRefused(f"the snapshot's term {offer.term} is stale; this replica is in term {raw.term}")
         if replica.state is not None and offer.image.applied_index <= raw.commit:
-            self._step(replica, offer.message)  # the core answers with what it has
-            raise SnapshotRefused("the snapshot is older than what is committed here")
-        superseded = self._replaced_by(offer)  # again: the replica may have taken a moment to be admitted
-        # What they held behind the snapshot's end belongs to nobody here until another snapshot comes.
+            self._step(replica, offer.message)  # Raft replies with its current position
+            raise SnapshotRefused("the snapshot is not newer than the receiver's commit index")
+        superseded = self._replaced_by(offer)  # check again after the await
+        # Also clear old data past the snapshot's end, which no local replica will own.
         held = [one.state.descriptor.end for one in (replica, *superseded) if one.state is not None]
         clear_to = max([offer.end, *held])
         if self.lifecycle.is_flushed_first((replica, *superseded), offer.start, clear_to):
-            raise SnapshotRefused("what the shard has here has to be flushed first")
+            raise SnapshotRefused("the receiver must flush the shard's pending changes first")
         replica.node_of.setdefault(offer.from_id, node)
         replica.end_requests("the replica is being replaced by a snapshot")
         replica.installing = (offer.start, clear_to)
@@ -308,8 +307,8 @@ class Snapshots:
         index = offer.image.applied_index
 
         def begin(done: Callable[[], None]) -> None:
-            # In the very step in which the marks are durable: a flush that began since has not this replica's
-            # index, waits for the log as well, and leaves out the data only of what has been given up by then.
+            # Start in the same callback that makes the marks durable. A flush started meanwhile lacks this replica's
+            # index and also waits for the log; it skips only data that has been discarded by then.
             marked = partial(store.install_begin, offer.header, done, clear_to=clear_to)
             merge_apply.mark(superseded, offer.group, index, marked)
 
@@ -318,26 +317,25 @@ class Snapshots:
         return incoming
 
     def _replaced_by(self, offer: SnapshotOffer) -> list[Replica]:
-        """Replicas of shards that are over, and go for this one. Raises SnapshotRefused while the range is another
-        shard's here, in memory or on the disk (the leader offers it again): that one has to be split, flushed or
-        destroyed first, and what is being deleted, be gone."""
+        """Return the merged-away replicas that the snapshot replaces. Raises SnapshotRefused while another shard
+        occupies the range in memory or on disk. The leader retries until that shard is split, flushed or deleted."""
         group, start, end = offer.group, offer.start, offer.end
         if group in self.lifecycle.split_apply.awaiting_replay:
-            raise SnapshotRefused("this replica's state is made by its parent's replay, or given up when that can't be")
+            raise SnapshotRefused("the receiver is waiting for the parent shard to replay its split")
         meta = decode_meta(offer.image.meta)
         self.lifecycle.destroy_empty([one.shard for one in meta.absorbed])
         superseded = self.lifecycle.superseded_by(meta.descriptor)
         leaving = [replica.group for replica in superseded]
         overlapping = [other for other in ranges.overlapping(self.core, group, start, end) if other not in leaving]
         if overlapping:
-            raise SnapshotRefused(f"its range overlaps that of local shards {overlapping}")
+            raise SnapshotRefused(f"the snapshot's range overlaps local shards {overlapping}")
         awaited = [one.group for one in superseded if self.lifecycle.is_awaited(one, (group, *leaving))]
         if awaited:
-            raise SnapshotRefused(f"shards {awaited} have to be taken in here by their left neighbours first")
+            raise SnapshotRefused(f"the receiver must first merge shards {awaited} into their left neighbours")
         unflushed = [one for one in ranges.flushed_overlapping(self.core, group, start, end) if one not in leaving]
         if unflushed or self.lifecycle.is_needed_by_replay(group):
             self.environment.flush_wanted = True
-            raise SnapshotRefused("a split or merge that was applied here has to be flushed first")
+            raise SnapshotRefused("the receiver must flush an applied split or merge first")
         return superseded
 
     async def _receiver(self, offer: SnapshotOffer) -> Replica:
@@ -348,11 +346,11 @@ class Snapshots:
                 await self._done(lambda done: self.environment.log_store.submit([], done))
             replica = self.core.replicas.get(offer.group)
         if replica is None or replica.replica_id != offer.to_id or replica.failed:
-            raise SnapshotRefused(f"replica {offer.to_id} of group {offer.group} is not to be had here")
+            raise SnapshotRefused(f"replica {offer.to_id} of group {offer.group} is unavailable on the receiver")
         return replica
 
     def _finish(self, incoming: Incoming, offer: SnapshotOffer, state: ShardState) -> None:
-        """The data is whole and durable: from here the replica stands at the snapshot's index."""
+        """Resume the replica at the index of the complete, durable snapshot."""
         replica = incoming.replica
         del self.incoming[offer.group]
         environment = self.environment
@@ -365,7 +363,7 @@ class Snapshots:
         assert not overlapping, f"group {offer.group} was installed into the ranges of {list(overlapping)}"
         self.lifecycle.split_apply.on_installed(offer.group, offer.image.applied_index)
         environment.metrics.snapshots_installed += 1
-        logger.info("group %d: snapshot at %d is installed", offer.group, offer.image.applied_index)
+        logger.info("group %d: installed snapshot at index %d", offer.group, offer.image.applied_index)
         self.schedule_iteration()
 
     def _step(self, replica: Replica, message: Message) -> None:
@@ -377,8 +375,8 @@ class Snapshots:
         self.schedule_iteration()
 
     def on_leader(self, group: int, term: int) -> None:
-        """The leader of this term writes to a replica that waits for the rest of a snapshot: if that was another's, its
-        stream does not come back. The new leader can't know what is needed here until this replica answers again."""
+        """Abort an interrupted installation when a newer leader appears. The old stream will not resume, and the new
+        leader cannot send a snapshot until this replica responds again."""
         incoming = self.incoming.get(group)
         if incoming is not None and not incoming.receiving and incoming.term < term:
             if incoming.give_up is not None:
@@ -386,11 +384,11 @@ class Snapshots:
             self._give_up(incoming, group)
 
     def _give_up(self, incoming: Incoming, group: int) -> None:
-        """The stream did not come back, or brought damage: the half-written state is of no use."""
+        """Discard a partial installation whose stream was lost or corrupt."""
         if self.incoming.get(group) is not incoming:
             return
         del self.incoming[group]
-        logger.warning("group %d: the installation of a snapshot was given up", group)
+        logger.warning("group %d: snapshot installation aborted", group)
         self.lifecycle.reload_without_state(incoming.replica)
         self.schedule_iteration()
 
@@ -406,7 +404,7 @@ class Snapshots:
         await future
 
     async def close(self) -> None:
-        """Stop sending; what is half received is found incomplete at the next start."""
+        """Cancel all transfers. The next startup detects partial installations."""
         for incoming in self.incoming.values():
             if incoming.give_up is not None:
                 incoming.give_up.cancel()

@@ -1,26 +1,20 @@
-"""How the child of a split comes to life on this node, and what waits for it until then.
+"""Creates the child replica of a split, safely across crashes, and buffers messages that arrive before it exists.
 
-A split is applied in the middle of a turn; in the same turn, before anything else is looked at, `bear` makes the
-child's replica beside the parent's. Its state is in memory only, until the next flush writes both halves at one cut.
-Durable at once is its identity and the beginning of its log (where it has a log already, nothing is written).
+`create_child` runs in the iteration that applied the split. The child's identity and log are written immediately; its
+state stays in memory until the next flush writes both halves. The action depends on what the node already has:
 
-    no trace of the child       identity, log from FOUNDING_INDEX, first hard state
-    its log, no flushed state   a crash came before the flush: the parent's replay has made the state anew, and the log,
-                                term and vote that are on the disk go on from it
-    an empty replica            its leader was faster than the parent's log: it becomes the child, and keeps what it
-                                has voted
-    a tombstone, or a later     it was removed from here, and perhaps added again: nothing is created, and the range's
-    replica id, or no place     data is deleted, behind the next flush; a later replica gets it by a snapshot
+    nothing                     write the identity, a log starting at FOUNDING_INDEX, and the first hard state
+    a log, no flushed state     the parent is replaying after a crash: keep the stored log, term and vote
+    an empty replica            the child's leader arrived first: replace the replica, but keep its vote
+    a tombstone, a newer        create nothing, and delete the range after the next flush; a later replica
+    replica id, no membership   receives a snapshot
 
-Invariant: a hard state on the disk is never overwritten by one that forgets a term or a vote.
-Invariant: no message of the child leaves before its identity is durable (`Replica.starting`).
-Invariant: a log without flushed state is given up, as damaged, only when nothing here can replay the split any more:
-           the parent's replica is gone, or its state has come by a snapshot from behind the split. As long as it can,
-           the log is kept and says nothing: what it has acknowledged stays true.
-Invariant: whatever would take away the parent's flushed state waits until its children here are flushed. The child's
-           range is a part of that state until then.
-Invariant: ranges of live replicas never overlap; looked at whenever one is born or installed.
-Called by: host_driver, lifecycle, snapshots.
+Invariant: a stored hard state is never overwritten by one that forgets a term or a vote.
+Invariant: the child sends nothing before its identity is durable (`Replica.starting`).
+Invariant: a log without flushed state is discarded only when the split can no longer be replayed, because the parent
+           was destroyed or installed a later snapshot. Until then it is kept idle, so its acknowledgements stay valid.
+Invariant: the parent's flushed state, which includes the children's ranges, is not removed until they are flushed.
+Invariant: live ranges never overlap. This is asserted for every new child and installed snapshot.
 """
 
 from __future__ import annotations
@@ -44,38 +38,34 @@ from raft import HardState
 
 logger = logging.getLogger(__name__)
 
-GROUPS_MAX = 512  # of which messages are kept: a burst of splits on a node that is behind
-MESSAGES_MAX = 8  # of one group: the votes of an election and its repetitions, the newest
+GROUPS_MAX = 512  # groups with buffered messages; covers a burst of splits on a lagging node
+MESSAGES_MAX = 8  # newest messages kept per group; covers an election and its retries
 MESSAGE_BYTES_MAX = 1024  # larger ones are appends with entries, which Raft sends again
 
 
 @dataclass(slots=True)
 class _Waiting:
-    """Messages for a replica that a split is going to make here, perhaps."""
+    """Buffered messages for a replica that a split may soon create."""
 
     since_ms: int
     messages: list[tuple[str, GroupMessage]] = field(default_factory=list)
 
 
 class SplitApply:
-    """The children of this node's shards: born, about to be, and those that cannot be any more."""
+    """Tracks split children on this node until their state is flushed."""
 
     def __init__(self, core: HostCore, environment: Environment) -> None:
         self.core = core
         self.environment = environment
-        self.awaiting_replay: dict[
-            int, ReplicaIdentity
-        ] = {}  # groups with a log here, whose state the parent's replay makes
-        self._last_split_index: dict[
-            int, int
-        ] = {}  # by parent: index of the last split that was applied here before this start
-        self._unwanted: dict[int, tuple[bytes, bytes]] = {}  # ranges of children that are not to be here
+        self.awaiting_replay: dict[int, ReplicaIdentity] = {}  # children with a log, whose state the parent recreates
+        self._last_split_index: dict[int, int] = {}  # by parent: its last split applied before this startup
+        self._unwanted: dict[int, tuple[bytes, bytes]] = {}  # ranges of children without a local replica
         self._waiting: dict[int, _Waiting] = {}  # by group, in the order of their first message
 
     # -- a split was applied ---------------------------------------------------------------------------------------
 
     def create_child(self, pending: PendingChild, on_durable: Callable[[Replica], None]) -> Replica | None:
-        """Make the child's replica, or delete its range where it has none. `on_durable`: it may speak now."""
+        """Create the child replica, or schedule its range for deletion. `on_durable` runs once it may send messages."""
         environment = self.environment
         state, parent = pending.state, pending.parent
         descriptor = state.descriptor
@@ -88,13 +78,13 @@ class SplitApply:
         waiting = self._waiting.pop(group, None)
         if place is None or tombstone >= place.replica_id or newest > place.replica_id:
             assert old is None or (old.state is None and not old.installing), f"shard {group} is here already"
-            logger.info("group %d: no replica of this child is to be here; its range is deleted", group)
+            logger.info("group %d: split child has no replica on this node; deleting its range", group)
             self.awaiting_replay.pop(group, None)
             self._unwanted[group] = (descriptor.start, descriptor.end)
             environment.flush_wanted = True
             return None
         overlapping = ranges.overlapping(self.core, group, descriptor.start, descriptor.end)
-        assert not overlapping, f"child {group} of {parent.group} meets the ranges of {list(overlapping)}"
+        assert not overlapping, f"child {group} of {parent.group} overlaps shards {list(overlapping)}"
         log, write = self._log_of(pending, place.replica_id, known, old)
         created: list[Replica] = []
 
@@ -113,35 +103,35 @@ class SplitApply:
         replica.starting = write is not None
         replica.stamps = parent.stamps.fork()
         if old is not None:
-            old.end_requests("the replica begins anew as the child of a split")
+            old.end_requests("the replica is being reinitialized by a split")
             replica.node_of.update(old.node_of)
             self.core.remove(group)
         self.core.add(replica)
         if newborn and pending.leads:
             replica.raw.inherit()
         elif parent.is_leader and replica.raw.term == CHILD_FIRST_TERM:
-            # Most likely nobody leads the child yet, so there is nobody whom the higher term would disturb.
+            # The child most likely has no leader that a higher term could disrupt.
             replica.raw.campaign_without_prevote()
         for node, envelope in waiting.messages if waiting is not None else ():
             self.core.on_messages(node, [envelope])
-        logger.info("group %d: replica %d is born of group %d", group, place.replica_id, parent.group)
+        logger.info("group %d: created replica %d by splitting group %d", group, place.replica_id, parent.group)
         return replica
 
     def delete_unwanted(self) -> None:
-        """The ranges of children that are not to be here, once no flushed state holds them: its replay, after a crash,
-        must find what was there. (A crash just behind the flush leaves what nobody reads; the next owner clears it.)"""
+        """Delete the ranges of children without a local replica, once no flushed state needs them for replay. A crash
+        right after the flush leaves unreachable data, which the range's next owner clears."""
         for group, (start, end) in tuple(self._unwanted.items()):
             if ranges.flushed_overlapping(self.core, group, start, end):
                 self.environment.flush_wanted = True
                 continue
             del self._unwanted[group]
-            if not ranges.overlapping(self.core, NODE, start, end):  # else a snapshot has taken the place
+            if not ranges.overlapping(self.core, NODE, start, end):  # otherwise a snapshot has claimed the range
                 self.environment.state_store.destroy_shard(group, start, end, nobody_waits)
 
     def _log_of(
         self, pending: PendingChild, replica_id: int, known: ReplicaIdentity | None, old: Replica | None
     ) -> tuple[GroupLog, LogWrite | None]:
-        """The child's log, and what has to be written for it to begin; None: it has begun, before a crash."""
+        """Return the child's log and its initial write, which is None if it was made before a crash."""
         group = pending.state.group
         store = self.environment.log_store
         log = store.open_group(group, verify_from=FOUNDING_INDEX)
@@ -154,8 +144,8 @@ class SplitApply:
         if old is None and pending.leads:
             assert voted == HardState(), f"child {group} has had a replica here: {voted}"
         if voted.term < CHILD_FIRST_TERM:
-            # For itself: nobody else can be elected in the term that is left to the heir, not even by an older program,
-            # whose children begin with the term before and campaign for this one.
+            # Vote for itself, so that no election can succeed in the term reserved for the first leader. Children on
+            # older versions start one term earlier and would campaign for this one.
             voted = HardState(vote=replica_id)
         damaged_at = known.damaged_at if known is not None and not known.tombstone else 0
         if not pending.leads:
@@ -169,15 +159,16 @@ class SplitApply:
             hard_state=HardState(term=max(CHILD_FIRST_TERM, voted.term), vote=voted.vote, commit=FOUNDING_INDEX),
         )
 
-    # -- a split that is still to come -----------------------------------------------------------------------------
+    # -- messages that precede a split ------------------------------------------------------------------------------
 
     def on_stranger(self, node: str, envelope: GroupMessage) -> bool:
-        """A message for a replica that is not here. One that a change of the membership added is made by its leader's
-        first message, empty, to be filled by a snapshot (not by a request for a vote, which may come from one that does
-        not know of its own removal). One of a group's first members may be about to be born here, so its messages are
-        kept. If nothing comes of that for a while it is made empty as well, and becomes the child when the split is
-        applied after all; this by whatever message, since its vote may be the one without which there is no leader. It
-        has no past that it could contradict: who had one has an identity or a tombstone."""
+        """Handle a message for an unknown replica. Return True if the caller should create it empty.
+
+        A replica added by a membership change is created only by a leader's message, since a vote request may come from
+        a removed member. An initial member may be about to be created by a split, so its messages are buffered. After
+        two election timeouts any message creates it, because an election may need its vote. That is safe: a replica
+        that had run here before would have left an identity or a tombstone.
+        """
         group, message = envelope.group, envelope.message
         if message.to_id > FOUNDERS_IDS_MAX:
             return message.type in LEADER_MESSAGES
@@ -198,7 +189,7 @@ class SplitApply:
     # -- children without a flushed state --------------------------------------------------------------------------
 
     def on_start(self, identities: Iterable[ReplicaIdentity]) -> None:
-        """At the start, before anything is loaded."""
+        """Index the stored children by parent. Call before loading any replica."""
         for identity in identities:
             if identity.parent:
                 self._last_split_index[identity.parent] = max(
@@ -206,9 +197,8 @@ class SplitApply:
                 )
 
     def recover_commit_index(self, group: int, log: GroupLog) -> None:
-        """A child's identity proves that its parent's log was committed up to the split: it was written when that had
-        been applied. The hard state may say less; with this the parent replays the split at once, and need not hear a
-        leader first, who may have nothing for it but a snapshot from behind it."""
+        """Raise a parent's stored commit index to its last split, which the child's identity proves committed. The
+        parent can then replay the split without a leader, which might only offer a later snapshot."""
         born_at = self._last_split_index.get(group, 0)
         state, _ = log.initial_state()
         if state.commit < born_at <= log.last_index():
@@ -216,24 +206,24 @@ class SplitApply:
             self.environment.log_store.submit([LogWrite(group=group, hard_state=known)], nobody_waits)
 
     def load(self, group: int, identity: ReplicaIdentity) -> bool:
-        """At the start, of a child whose log is here and whose state was not flushed: True when the parent's replay
-        will make that."""
+        """At startup, register a child that has a log but no flushed state. Return whether its parent will replay
+        it."""
         store = self.environment
         parent = store.log_store.groups().get(identity.parent)
         image = store.state_store.shards().get(identity.parent)
         if parent is None or parent.tombstone or (image is not None and image.applied_index >= identity.born_at):
             return False
-        # Now, as all others: a hard state that is damaged makes the directory a lost one, which only a start can cure.
+        # Verify the log now: a corrupt hard state invalidates the data directory, which only startup can handle.
         store.log_store.open_group(group, verify_from=FOUNDING_INDEX)
         self.awaiting_replay[group] = identity
         return True
 
     def on_parent_gone(self, group: int) -> None:
-        """The replica of this group is destroyed: nothing here will replay its splits."""
+        """Give up on the children that a destroyed parent would have replayed."""
         self._give_up([child for child, identity in self.awaiting_replay.items() if identity.parent == group])
 
     def on_installed(self, group: int, index: int) -> None:
-        """A snapshot at `index` has taken this group past the splits up to there."""
+        """Give up on the children whose splits the parent skipped by installing a snapshot at `index`."""
         self._give_up(
             [
                 child
@@ -245,19 +235,18 @@ class SplitApply:
     def _give_up(self, children: list[int]) -> None:
         for child in children:
             del self.awaiting_replay[child]
-            logger.warning("group %d: the state that its log goes on from is lost; the leader has to heal it", child)
+            logger.warning("group %d: the split that created it cannot be replayed; waiting for a snapshot", child)
             self.core.add(make_lost(self.environment, child))
 
     def is_unflushed(self, group: int) -> bool:
-        """Whether this is a child that lives here, and has no state on the disk yet. It is about to be flushed."""
+        """Whether this group is a live child without flushed state. If so, request a flush."""
         replica = self.core.replicas.get(group)
         found = replica is not None and replica.state is not None and group not in self.environment.state_store.shards()
         self.environment.flush_wanted |= found
         return found
 
     def unflushed_of(self, group: int) -> bool:
-        """Whether children of this group live here of which no state is on the disk yet, since a crash would need the
-        group's flushed state to make them anew. They are about to be flushed."""
+        """Whether this group has live children without flushed state. If so, request a flush."""
         images = self.environment.state_store.shards()
         found = any(
             replica.state is not None and replica.log.identity.parent == group and replica.group not in images

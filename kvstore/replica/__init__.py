@@ -1,14 +1,14 @@
-"""The replicas of a node: many Raft groups, one loop, one log transaction and one message batch a turn.
+"""One Raft group on this node: its Raft core, shard state and waiting requests. kvstore/host drives all groups.
 
-Read in this order: requests, proposals, reads (what waits), replica (one group), host_core (all groups, pure),
-host_driver (the loop), reader (rounds of reads: read_rounds, shared_rounds), commit_news, then lifecycle, births with
-splits, flush, snapshots, healing, membership, slow_disk.
+Read replica.py first. Imports go from a line of this table to earlier lines, and never to kvstore/host:
 
-What must stay true:
-- Nothing awaits inside a state change: a turn is decided in synchronous code, and the driver performs its effects.
-- What an answer promises is durable on a majority: answers are given by applying committed entries, never earlier.
-- Messages that speak of the disk leave only after the disk has spoken (`Ready.after_append`).
-- A flush contains only what the local log holds durably; the log is compacted only up to a flush.
+    requests, admission, proposals, read_queue   requests and the queues in which they wait
+    environment, routes, admin_command, ...      node-wide services and self-contained rules
+    replica                                      accepts requests, serves reads, produces Readys
+    splits, merges, apply                        apply committed entries to a replica
 
-If you change the order of effects in `host_driver._turn`, read raft/__init__.py again, and run the crash test.
+Invariant: state changes are synchronous; nothing awaits in the middle of one.
+Invariant: a write succeeds only when its committed entry is applied, so it is durable on a majority.
+Invariant: no component refers back to its Replica. A removed replica is freed by reference counting, without a garbage
+           collector pause.
 """

@@ -11,14 +11,7 @@ from kvstore.base.operations import Failure
 from kvstore.base.stream import Results
 from kvstore.replica.proposals import ProposedEntry
 from kvstore.replica.requests import refusal
-from kvstore.state.command import (
-    AdminCommand,
-    BarMerge,
-    CommitMerge,
-    PrepareMerge,
-    RollbackMerge,
-    Split,
-)
+from kvstore.state.command import AdminCommand, BarMerge, CommitMerge, PrepareMerge, RollbackMerge, Split
 from kvstore.state.merge import FROZEN, refuses_freeze
 from kvstore.state.shard import ShardState
 from kvstore.state.split import divide
@@ -41,7 +34,7 @@ def check(state: ShardState, command: AdminCommand, *, freezing: bool) -> Failur
 
 
 def answer(own: ProposedEntry | None, stamp: int, outcome: Failure | int) -> None:
-    """Tell who asked here what became of the applied entry."""
+    """Send an applied command's outcome to its caller, if it was proposed here."""
     for request in own.requests if own is not None else ():
         if isinstance(outcome, Failure):
             request.answer(refusal(request.frame_id, Code(outcome.code), outcome.message, definite=True))

@@ -18,11 +18,7 @@ from kvstore.replica.proposals import ProposedEntry
 from kvstore.replica.replica import Replica
 from kvstore.replica.splits import PendingChild, apply_split
 from kvstore.state.apply import STALE_ROUTE
-from kvstore.state.command import (
-    DecodedWrite,
-    Split,
-    decode_payload,
-)
+from kvstore.state.command import DecodedWrite, Split, decode_payload
 from kvstore.state.shard import SESSION_EXPIRED, ShardState
 from raft import Entry, EntryKind, Ready, decode_change
 
@@ -37,7 +33,7 @@ class Applier:
         self.pending_children: list[PendingChild] = []  # in apply order
 
     def apply(self, replica: Replica, ready: Ready) -> None:
-        """Execute and answer what a Ready says is committed; a failure stops this replica, not the node."""
+        """Process a Ready's role change, read states and committed entries."""
         if ready.role_changed:
             replica.on_role_change()
         replica.committed += ready.committed
@@ -45,7 +41,7 @@ class Applier:
         self.apply_committed(replica)
 
     def apply_committed(self, replica: Replica) -> None:
-        """As far as it goes: a merge may have to wait for the replica beside this one, and a turn is to be short."""
+        """Apply entries until the budget runs out or a merge has to wait for its source, then serve reads."""
         committed, environment, held = replica.committed, replica.environment, False
         try:
             while committed:
@@ -57,24 +53,22 @@ class Applier:
                 replica.raw.applied_to(committed.popleft().index)
         except (AssertionError, DamagedRecord) as error:
             applied = replica.state.applied_index if replica.state else 0
-            logger.exception(
-                "group %d: applying behind index %d failed; the replica is stopped", replica.group, applied
-            )
+            logger.exception("group %d: apply failed after index %d; stopping the replica", replica.group, applied)
             if isinstance(error, DamagedRecord):
                 replica.mark_corrupt(error)
             else:
-                replica.fail(f"applying behind index {applied}: {error!r}")
+                replica.fail(f"apply failed after index {applied}: {error!r}")
             return
         replica.note_held(held)
         replica.serve_confirmed()
 
     def _apply_entry(self, replica: Replica, entry: Entry) -> bool:
-        """False: not yet."""
+        """Return False if the entry has to wait for a merge source."""
         state = replica.state
         if state is None:
-            return True  # the snapshot to come stands for it
+            return True  # the pending snapshot covers this entry
         if entry.index <= state.applied_index:
-            # A snapshot that was installed over a log which had all of it: the core learns only what is committed.
+            # A snapshot covers this entry, but Raft kept its matching log and still needs the configuration.
             if entry.kind == EntryKind.CONF_CHANGE:
                 replica.raw.apply_conf_change(decode_change(entry.data))
             return True
@@ -124,7 +118,7 @@ class Applier:
             answers = state.apply_entry(entry.index, entry.term, stamp, writes)
         except BaseException:
             if own is not None:
-                replica.proposals.put_back(own)  # the replica's end tells them that their outcome is unknown
+                replica.proposals.put_back(own)  # stopping the replica then reports an unknown outcome
             raise
         replica.stamps.on_applied(state.stamp, environment.clock.boot_ms())
         environment.metrics.applies += (operations := sum(map(len, answers)))
@@ -137,7 +131,7 @@ class Applier:
             replica.splits.note_writes(own)
             for request, results in zip(own.requests, answers, strict=True):
                 environment.metrics.sessions_expired += results.count(SESSION_EXPIRED)
-                if request.reply is None:  # its deadline is over, or a split has told it before
+                if request.reply is None:  # expired, or already refused by a split
                     pass
                 elif results and all(result is STALE_ROUTE for result in results):
                     request.answer(replica.refuse_route(request.frame_id, request.write.operations))
@@ -158,4 +152,4 @@ class Applier:
         state.apply_conf_change(entry.index, entry.term, conf_state, descriptor)
         replica.learn_membership()
         replica.raw.store_commit()
-        logger.info("group %d: configuration at %d: %s", replica.group, entry.index, conf_state)
+        logger.info("group %d: configuration changed at index %d: %s", replica.group, entry.index, conf_state)

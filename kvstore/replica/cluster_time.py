@@ -1,17 +1,15 @@
-"""What time it is by most of the nodes, for who has nothing else to go by.
+"""The median of the nodes' wall clocks.
 
-A replica that leads right after its start knows no stamp of which it could tell when it was made, and would take its
-wall clock as it is (state/stamp.py). If that one is an hour fast, every answer that is kept for retries is over in that
-moment, and what is sent again is done again. So it asks all clocks: each node tells its own when it connects, and
-CLOCK_BOOTTIME says how long ago that was.
+A replica that leads right after a restart has no recent entry timestamp to bound its clock (state/stamp.py). A clock
+that is an hour fast would expire all results kept for retries, and retried writes would be applied twice. So each node
+sends its wall clock when it connects, and the receiver extrapolates it with CLOCK_BOOTTIME.
 
-The majority's time also lets a write survive a change of leader. A retry must keep its `issued_at`, and a leader
-refuses one that is ahead of its own stamp. So nodes give clients no time ahead of the majority's (`for_clients`), and
-a leader whose clock is slow advances as far as the majority's when a write needs it (`for_writes`).
+The median also lets a write survive a leader change. A retry must keep its `issued_at`, and a leader refuses one that
+is ahead of its own timestamp. So nodes never give clients a time ahead of the median (`for_clients`), and a leader with
+a slow clock advances up to the median when a write needs it (`for_writes`).
 
-Invariant: while more than half of the clocks that were heard are right, the time is that of a right one.
-           Of two that differ it is the slower one: late stamps make clients ask again, early ones make answers end.
-Called by: host_driver (on_told), replica, router. Pure but for the clock.
+Invariant: the result is correct while more than half of the known clocks are. A tie picks the slower clock, which only
+           causes retries; the faster one could expire stored results.
 """
 
 from __future__ import annotations
@@ -28,15 +26,15 @@ CLOCKS_MAX = 64
 class ClusterTime:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._ahead_ms: dict[str, int] = {}  # by node: its wall clock less this machine's CLOCK_BOOTTIME
+        self._ahead_ms: dict[str, int] = {}  # by node: its wall clock minus the local CLOCK_BOOTTIME
 
     def on_peer_clock(self, node: str, wall_ms: int) -> None:
-        """A node has told its wall clock just now; 0 = it is too old to tell."""
+        """Record the wall clock that a peer just sent; 0 if its version does not send one."""
         self._ahead_ms.pop(node, None)
         if wall_ms:
             self._ahead_ms[node] = wall_ms - self._clock.boot_ms()
         while len(self._ahead_ms) > CLOCKS_MAX:
-            del self._ahead_ms[next(iter(self._ahead_ms))]  # who was silent longest
+            del self._ahead_ms[next(iter(self._ahead_ms))]  # the oldest report
 
     def wall_ms(self) -> int:
         boot_ms = self._clock.boot_ms()

@@ -1,7 +1,6 @@
-"""What a replica sees of its node: clocks, stores, limits, names of nodes, and whether the node takes writes.
+"""The node-wide services that replicas share: clocks, stores, configuration, addresses and the apply budget.
 
-Invariant: nothing here is a way to reach another replica; replicas meet only through messages. But for one: the shard
-           that a merge has ended is handed over to the replica beside it that takes it in.
+Invariant: the environment holds no replicas. A replica asks for the host's attention by recording its group id.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ class NodeAddress:
 
 
 class NodeAddresses(UserDict[str, NodeAddress]):
-    """By node id; only a hint. Whoever shows names hears of each change."""
+    """Last known addresses by node id. Every change calls `on_change`."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -64,17 +63,17 @@ class Environment:
     state_store: StateStore
     addresses: NodeAddresses = field(default_factory=NodeAddresses)
     disk_full: bool = False
-    disk_slow: bool = False  # or was a moment ago, see slow_disk
+    disk_slow: bool = False  # now or recently; see host/slow_disk
     cluster_version: ClusterVersion = field(default_factory=lambda: ClusterVersion(__version__))
-    """A node begins with the oldest, and is told; without a placement driver all are taken to be like this one."""
-    stopped: list[int] = field(default_factory=list)  # groups whose replica was stopped, for the host to look at
-    flush_wanted: bool = False  # somebody waits until what is applied here is on the disk
-    held: dict[int, None] = field(default_factory=dict)  # by group; they wait for another replica here
-    apply_left: int = 0  # operations that may still be executed, or keys changed, in this turn
-    apply_until: float = 0.0  # by the clock's `perf`; entries behind that wait for the next turn
-    behind: dict[int, None] = field(default_factory=dict)  # by group; they go on in the next turn
+    """A real node starts at the oldest version until the placement driver reports one. The default is this version."""
+    stopped: list[int] = field(default_factory=list)  # groups whose replica has stopped; drained by the host
+    flush_wanted: bool = False  # flush at the next tick, because something is waiting for it
+    held: dict[int, None] = field(default_factory=dict)  # groups whose CommitMerge waits for the local source
+    apply_left: int = 0  # operations or changed keys left in this iteration's budget
+    apply_until: float = 0.0  # end of this iteration's time budget, by `clock.perf`
+    behind: dict[int, None] = field(default_factory=dict)  # groups that ran out of budget, in resume order
     find_routes: Callable[[int, Sequence[bytes]], tuple[Route, ...]] = _no_routes
-    """(keyspace, user keys) -> routes of the shards that hold them, as far as this node knows; only a hint."""
+    """(keyspace, user keys) -> the last known routes of the shards that hold them."""
     long_work: LongWork = field(default_factory=LongWork)
     slow: SlowLog = field(init=False)
     cluster_time: ClusterTime = field(init=False)
@@ -84,7 +83,7 @@ class Environment:
         self.cluster_time = ClusterTime(self.clock)
 
     def may_apply(self) -> bool:
-        """Whether this turn has time for another entry."""
+        """Whether this iteration's budget allows another entry."""
         return self.apply_left > 0 and self.clock.perf() <= self.apply_until
 
     def refuses_writes(self, *, only_deletes: bool) -> Code | None:

@@ -1,11 +1,10 @@
-"""How a replica that lost log records becomes a voter again.
+"""Restores the vote of a replica that lost log records.
 
-It may have acknowledged what it lost. If it voted at once, an acknowledged write could be lost with it (amnesia), so
-the core is barred from voting and campaigning until this replica holds again all that was committed when it asked.
+The replica may have acknowledged the lost entries, so its vote could elect a leader that lacks a committed write. It
+neither votes nor campaigns until it has caught up.
 
-Invariant: the bar is lifted only once a read index that the leader confirmed *after* this start is durable and
-           applied here, in the term in which it was asked; the leader forgot the old acknowledgements before that.
-Called by: replica, rollback.
+Invariant: voting resumes only when a read index requested after the loss is durable and applied here, within the term
+           of the request. By then the leader has discarded the old acknowledgements.
 """
 
 from __future__ import annotations
@@ -22,26 +21,26 @@ RETRY_TICKS = 10
 
 
 class Healing:
-    """The state of one replica's healing; does nothing for a sound one."""
+    """Recovery progress of one replica. Does nothing for a healthy one."""
 
     __slots__ = ("_asked_term", "_attempt", "_target", "_ticks", "damaged", "healed")
 
     def __init__(self, identity: ReplicaIdentity) -> None:
         self.damaged = identity.damaged_at > 0
-        self.healed = False  # set once; the host then persists a sound identity
+        self.healed = False  # the host resets it when it clears the mark on disk
         self._attempt = 0
         self._asked_term = 0
         self._target = 0
         self._ticks = 0
 
     def start(self, raw: RawNode) -> None:
-        """Begin to heal a replica that was barred while running, once that is on disk."""
+        """Start recovery of a running replica, once its voting suspension is durable."""
         raw.report_loss()
         self.damaged = True
         self._asked_term = self._target = self._ticks = 0
 
     def tick(self, raw: RawNode) -> None:
-        """Ask for a read index now and then, and lift the bar once it is reached."""
+        """Request a read index periodically, and resume voting once it is reached."""
         if not self.damaged:
             return
         if (
@@ -66,7 +65,7 @@ class Healing:
                 self._asked_term = 0
 
     def on_read_state(self, state: ReadState) -> bool:
-        """True when the answer was for the healing."""
+        """Return True if the read state belongs to recovery rather than to a client's read."""
         if not state.context.startswith(_CONTEXT):
             return False
         current = state.context == _CONTEXT + self._attempt.to_bytes(8, "big")

@@ -1,11 +1,9 @@
-"""A few of the keys that a shard was lately asked for: by them it is cut when it has become too busy.
+"""A sample of a shard's recently accessed keys, used to split a busy shard by load.
 
-One operation in so many is taken. How many that is follows the shard's load (`set_pace`), so that the sample is of
-about the last half minute, and costs next to nothing, however busy the shard is.
+The sampling rate follows the load (`set_pace`), so the sample covers about half a minute at a constant cost.
 
-Invariant: an operation is as likely to be taken among many as alone.
-Invariant: at most KEYS are kept, and none of a shard that is at rest.
-Called by: splits, reading (is_due, take); placement/reports (set_pace); placement/execution/shard_split (keys).
+Invariant: an operation's chance of being sampled does not depend on the size of its batch.
+Invariant: at most KEYS keys are kept, and none for an idle shard.
 """
 
 from __future__ import annotations
@@ -23,23 +21,23 @@ _NEVER = 1 << 62
 
 
 class KeySample:
-    """Of one replica. It begins empty whenever this one becomes the leader."""
+    """One replica's sample. It starts empty when the replica becomes leader."""
 
     __slots__ = ("_keys", "_left", "_phase", "_step")
 
     def __init__(self) -> None:
         self._keys: deque[bytes] = deque(maxlen=KEYS)
-        self._left = _NEVER  # operations that pass before the next one is taken
-        self._step = 0  # one in so many is taken
+        self._left = _NEVER  # operations to skip before the next sample
+        self._step = 0  # mean distance between samples
         self._phase = 0.0
 
     @property
     def keys(self) -> list[bytes]:
-        """The user's, oldest first."""
+        """User keys, oldest first."""
         return list(self._keys)
 
     def set_pace(self, operations_a_second: int) -> None:
-        """How busy the shard is now."""
+        """Adapt the sampling rate to the current load."""
         if operations_a_second < KEYS_A_SECOND:
             self._keys.clear()
             self._left = _NEVER
@@ -48,17 +46,16 @@ class KeySample:
         self._left = min(self._left, self._step)
 
     def is_due(self, count: int) -> bool:
-        """So many operations are carried out, as an entry or in a round of reads; if one of them is to be taken, `take`
-        is called with them."""
+        """Count executed operations. If this returns True, pass them to `take`."""
         self._left -= count
         return self._left < 0
 
     def take(self, frames: Iterable[Sequence[Mutation | ReadOperation]]) -> None:
-        """Those just counted, frame by frame; what was answered meanwhile may be missing."""
+        """Sample the operations just counted. Those of frames that were already answered may be missing."""
         operations = list(chain.from_iterable(frames))
         while self._left < 0:
             if -self._left <= len(operations):
                 self._keys.append(first_key(operations[self._left]))
-            # The gaps vary around the step: requests that come in a rhythm would otherwise be met at the same beat.
+            # Vary the gaps, or a periodic workload would always be sampled at the same position.
             self._phase = (self._phase + GOLDEN) % 1.0
             self._left += 1 + round(2 * (self._step - 1) * self._phase)

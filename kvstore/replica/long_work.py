@@ -1,8 +1,6 @@
-"""Work that is too long for one turn: it is done in steps, and everybody else has a turn between them.
+"""Paces long jobs, such as snapshots and split point searches, so that requests run between their steps.
 
-Invariant: all of a node's does one step a round of the loop together, however many there are: the steps of dozens of
-           snapshots, or of the shards that are looked through for a place to cut them, would add up.
-Called by: snapshots, shard_split.
+Invariant: all jobs on a node together run one step per event loop iteration, however many jobs there are.
 """
 
 from __future__ import annotations
@@ -12,14 +10,14 @@ from collections import deque
 
 
 class LongWork:
-    """All of one node. Who waits first goes first."""
+    """A first-in, first-out queue of jobs; one per node."""
 
     def __init__(self) -> None:
         self._waiting: deque[asyncio.Future[None]] = deque()
-        self._runs = False  # a round is to come in which somebody may go on
+        self._runs = False  # `_round` is scheduled
 
     async def next_step(self) -> None:
-        """Wait for a round in which nobody else does one."""
+        """Wait until the caller may run one step."""
         loop = asyncio.get_running_loop()
         waiter = loop.create_future()
         self._waiting.append(waiter)
@@ -31,7 +29,7 @@ class LongWork:
     def _round(self) -> None:
         while self._waiting:
             waiter = self._waiting.popleft()
-            if not waiter.done():  # else who waited has been cancelled
+            if not waiter.done():  # skip cancelled waiters
                 waiter.set_result(None)
                 waiter.get_loop().call_soon(self._round)
                 return

@@ -1,11 +1,11 @@
-"""How a configuration change turns into a new shard descriptor, the same on every replica.
+"""Derives the shard descriptor from a configuration change, identically on every replica.
 
-The entry carries, in its context, on which node each new replica lives; roles follow from the Raft conf state.
+The entry's context names the node of each new replica. Roles come from the Raft ConfState.
 
-Invariant: the descriptor's replicas are exactly the members of the conf state, and `conf` rises by one a change.
-Invariant: a replica id is one of the founders', or FOUNDERS_IDS_MAX plus the log index of the change that adds it: an
-           index is used once, so ids are unique in their group, rise, and are never given again. From an id alone
-           follows whether a membership without it is one of before its time or of after its removal.
+Invariant: the descriptor lists exactly the ConfState's members, and each change increments `conf`.
+Invariant: an added replica's id is FOUNDERS_IDS_MAX plus the index of the entry that adds it; initial replicas have
+           smaller ids. Ids therefore increase and are never reused, and an id alone shows whether a configuration
+           without it predates its addition or follows its removal.
 """
 
 from __future__ import annotations
@@ -27,15 +27,15 @@ def id_of_addition(index: int) -> int:
 
 
 def was_removed(replica_id: int, descriptor: ShardDescriptor, applied_index: int) -> bool:
-    """Whether this replica is no member any more. One that is being added gets a snapshot of before its addition, in
-    which it is no member yet; taken for removed, it would be buried and could never rise again."""
+    """Whether the replica has been removed. A new replica may receive a snapshot that predates its addition; mistaking
+    that for a removal would tombstone its id permanently."""
     if any(place.replica_id == replica_id for place in descriptor.replicas):
         return False
     return replica_id <= FOUNDERS_IDS_MAX or applied_index >= replica_id - FOUNDERS_IDS_MAX
 
 
 class ConfContext(msgspec.Struct, array_like=True, frozen=True):
-    """The driver's part of a configuration change: the nodes of the replicas that it adds."""
+    """The context of a configuration change: the nodes of the replicas that it adds."""
 
     nodes: tuple[tuple[int, str], ...] = ()  # (replica id, node id)
 
@@ -75,6 +75,6 @@ def changed_descriptor(descriptor: ShardDescriptor, conf_state: ConfState, conte
 
 
 def image_conf_state(image: ShardImage) -> ConfState:
-    """The conf state of a flushed image, as the core wants it."""
+    """The Raft ConfState of a flushed image."""
     voters, learners, voters_outgoing, learners_next, auto_leave = image.conf_state
     return ConfState(voters, learners, voters_outgoing, learners_next, auto_leave)

@@ -1,12 +1,11 @@
-"""The merges of one replica: it is frozen and waits for its neighbour, or takes its neighbour in.
+"""Applies merge steps to the source or target replica. Read kvstore/state/merge first.
 
-Requests that come while the shard freezes, or is frozen, wait: writes stay staged, reads begin no round. When the shard
-is taken in they are refused with the route of the whole, when it thaws they go on; their deadlines hold all the while.
+While the source is freezing or frozen, writes stay staged and reads start no round; deadlines still apply. A commit
+refuses these requests with the merged shard's route. A rollback lets them continue.
 
-Invariant: nothing but a RollbackMerge is proposed by a leader that is frozen, or has proposed to freeze.
-Invariant: what a frozen shard's log holds behind its PrepareMerge is not carried out, so when the shard has been taken
-           in, every write that waits for an entry there is refused, and definitely so.
-Called by: replica; the host hands the neighbour over (absorptions).   Read first: kvstore/state/merge.
+Invariant: a leader that is frozen, or has proposed to freeze, proposes nothing but RollbackMerge.
+Invariant: writes that follow PrepareMerge in a frozen shard's log are not executed, so after the merge all pending
+           writes can be refused definitely.
 """
 
 from __future__ import annotations
@@ -19,12 +18,7 @@ from kvstore.base.operations import Failure
 from kvstore.replica import admin_command
 from kvstore.replica.proposals import ProposedEntry
 from kvstore.replica.replica import Replica
-from kvstore.state.command import (
-    BarMerge,
-    CommitMerge,
-    PrepareMerge,
-    RollbackMerge,
-)
+from kvstore.state.command import BarMerge, CommitMerge, PrepareMerge, RollbackMerge
 from kvstore.state.merge import MOVED
 from raft import Entry
 
@@ -38,7 +32,7 @@ HandOver = Callable[[Replica, CommitMerge, int], Replica | None]
 def apply_merge_step(
     replica: Replica, entry: Entry, stamp: int, step: MergeStep, own: ProposedEntry | None, hand_over: HandOver
 ) -> bool:
-    """False: the neighbour that is to be taken in has not come so far here; nothing was applied."""
+    """Return False, with nothing applied, if the local source replica is not ready yet."""
     state = replica.state
     assert state is not None
     index, term = entry.index, entry.term
@@ -61,13 +55,13 @@ def apply_merge_step(
                 _retire_source(source, replica)
     replica.stamps.on_applied(state.stamp, replica.environment.clock.boot_ms())
     result = "refused" if outcome is not None else "done"
-    logger.info("group %d: %s at %d is %s", replica.group, type(step).__name__, index, result)
+    logger.info("group %d: %s at index %d: %s", replica.group, type(step).__name__, index, result)
     admin_command.answer(own, state.stamp, index if outcome is None else outcome)
     return True
 
 
 def _retire_source(replica: Replica, target: Replica) -> None:
-    """This replica is over, and has been taken out of the host. Whoever waits here is to ask the target."""
+    """Redirect the requests of a merged source, which the host has already removed, to the target."""
     replica.state = None
     route = target.route()
     routes = () if route is None else (route,)

@@ -1,16 +1,13 @@
-"""Writes of one shard between their arrival and their applied entry.
+"""Tracks a shard's writes from their arrival until their entry is applied.
 
-Staged writes of a turn of the loop become one entry (or a few, cut at ENTRY_BYTES_MAX and ENTRY_OPERATIONS_MAX). The
-leader keeps what it decoded until the entry is applied, so that nothing is decoded twice.
+The writes staged in one iteration become one entry, or several if they exceed ENTRY_BYTES_MAX or ENTRY_OPERATIONS_MAX.
+The leader keeps the decoded operations, so it need not decode the entry again.
 
-Invariant: `proposed` is ordered by index, then by term, and an element leaves it only when an entry is applied at its
-           index, or one of a later term anywhere, when a snapshot has passed it, or when the replica ends. One index
-           may be there for several terms: a leader that was deposed, lost the end of its log and leads again uses
-           indexes a second time, and until then nobody knows which one it will be (the old one may yet win from another
-           log).
-Invariant: a write is refused definitely only if it was never proposed, if another term's entry took its index, or if an
-           entry of a later term was applied before it: terms never fall along a log, and each log that can still win
-           has what was applied, so behind that nothing of an earlier term will ever be committed.
+Invariant: `proposed` is sorted by (index, term). A proposal leaves it only when its index or any entry of a later term
+           is applied, a snapshot covers it, or the replica stops. An index may occur with several terms: a re-elected
+           leader reuses truncated indexes, and the old entry may still commit from another replica's log.
+Invariant: a write is refused definitely only if it was never proposed, another term's entry took its index, or an entry
+           of a later term was applied first. Terms never decrease along a log, so it can then never commit.
 """
 
 from __future__ import annotations
@@ -39,12 +36,12 @@ class ProposedEntry:
     proposed_at: float  # for the commit latency
     staged_ms: int = 0  # when the first of its frames arrived, boot clock; 0 = not known
     proposed_ms: int = 0  # boot clock
-    durable_ms: int = 0  # when it was on the disk here; 0 = not yet
+    durable_ms: int = 0  # when it became durable locally; 0 = not yet
     operations: int = 0
 
     @property
     def admin(self) -> AdminCommand | None:
-        """Set when the entry is one."""
+        """The entry's admin command, if it has one."""
         first = self.requests[0]
         return first.admin if isinstance(first, AdminRequest) else None
 
@@ -60,11 +57,11 @@ class Proposals:
         self.staged: list[WriteRequest] = []
         self.staged_bytes = 0
         self.proposed: deque[ProposedEntry] = deque()
-        self._term = 0  # of the entry that was applied last: nothing in `proposed` is of an earlier one
-        self.shed = 0  # commands refused because too much was proposed, ever; for a metric
+        self._term = 0  # of the last applied entry; `proposed` holds no earlier term
+        self.shed = 0  # total operations refused by the limit on uncommitted entries
 
     def stage(self, request: WriteRequest) -> bool:
-        """Queue for the next entry; False when too much is waiting."""
+        """Queue a request for the next entry. Return False if the queue is full."""
         if self.staged_bytes + request.bytes > STAGED_BYTES_MAX:
             return False
         self.staged.append(request)
@@ -73,16 +70,16 @@ class Proposals:
         return True
 
     def has(self, request: WriteRequest) -> bool:
-        """Whether it waits to be proposed, or for its entry to be applied."""
+        """Whether the request is staged, or proposed but not yet applied."""
         return request in self.staged or any(request in entry.requests for entry in self.proposed)
 
     def waiting(self) -> list[WriteRequest]:
-        """Writes that have no answer, the oldest first."""
+        """Unanswered writes, oldest first."""
         requests = [request for entry in self.proposed for request in entry.requests]
         return [one for one in requests + self.staged if one.reply is not None and not isinstance(one, AdminRequest)]
 
     def has_admin_command_until(self, index: int) -> bool:
-        """Whether one of the proposed entries up to this index is a reshape."""
+        """Whether any proposed entry up to `index` holds an admin command."""
         for entry in self.proposed:
             if entry.index > index:
                 break
@@ -93,8 +90,8 @@ class Proposals:
     def propose(
         self, raw: RawNode, *, stamp: int, now: float, now_ms: int = 0, only_admin_commands: bool = False
     ) -> int:
-        """Put everything staged into entries; how many entries it took. Refuses what the core does not take.
-        `only_admin_commands`: writes stay where they are."""
+        """Propose the staged requests and return the number of entries. Requests that Raft drops are refused. With
+        `only_admin_commands`, writes stay staged."""
         staged = self._take_staged()
         if only_admin_commands:
             for request in staged:
@@ -109,7 +106,7 @@ class Proposals:
             term, first_index = raw.propose_many(payloads)
         except UncommittedLimit:
             self.shed += sum([len(request.write.operations) for request in staged])
-            _refuse(staged, Code.OVERLOADED, "too much is proposed and not committed yet")
+            _refuse(staged, Code.OVERLOADED, "too many writes to this shard are waiting to be committed")
             return 0
         except ProposalDropped as error:
             _refuse(staged, Code.NOT_LEADER, str(error))
@@ -130,7 +127,7 @@ class Proposals:
         return len(groups)
 
     def on_durable(self, index: int, now_ms: int) -> None:
-        """Everything up to there is on the disk here."""
+        """Record when the entries up to `index` became durable locally."""
         for entry in reversed(self.proposed):
             if entry.durable_ms:
                 break
@@ -138,7 +135,7 @@ class Proposals:
                 entry.durable_ms = now_ms
 
     def take(self, *, index: int, term: int) -> ProposedEntry | None:
-        """The own proposal that this applied entry is, if it is one. Refuses those that it proves lost."""
+        """Remove and return the local proposal for an applied entry, if any. Refuse proposals that it supersedes."""
         if term > self._term:
             self._term = term
             self._refuse_before(term)
@@ -153,7 +150,7 @@ class Proposals:
         return own
 
     def _refuse_before(self, term: int) -> None:
-        """What was proposed in an earlier term, at whatever index."""
+        """Refuse all proposals of earlier terms."""
         entries, self.proposed = self.proposed, deque()
         for entry in entries:
             if entry.term >= term:
@@ -163,7 +160,7 @@ class Proposals:
                 _refuse(entry.requests, Code.NOT_LEADER, LOST)
 
     def skip_to(self, index: int) -> None:
-        """A snapshot stands for the entries up to index: what became of proposals there is not known here."""
+        """A snapshot replaced the entries up to `index`, so the outcome of those proposals is unknown."""
         while self.proposed and self.proposed[0].index <= index:
             for request in self._pop().requests:
                 request.expire()
@@ -174,17 +171,17 @@ class Proposals:
         return entry
 
     def on_done(self, entry: ProposedEntry, now_ms: int) -> None:
-        """It has been applied."""
+        """Report an applied entry to admission control."""
         waited_ms = now_ms - (entry.staged_ms or entry.proposed_ms)
         self.admission.on_done(entry.operations, waited_ms=waited_ms, now_ms=now_ms)
 
     def put_back(self, entry: ProposedEntry) -> None:
-        """The one taken last has not been applied."""
+        """Undo the last `take`, because the entry was not applied."""
         self.operations += entry.operations
         self.proposed.appendleft(entry)
 
     def refuse_staged(self, code: Code, message: str) -> None:
-        """A replica that does not lead proposes nothing; what only waits is refused definitely."""
+        """Definitely refuse the requests that have not been proposed."""
         _refuse(self._take_staged(), code, message)
 
     def _take_staged(self) -> list[WriteRequest]:
@@ -193,30 +190,30 @@ class Proposals:
         return staged
 
     def give_up_sessions(self) -> None:
-        """The leadership has been lost for long: what is in a session can be asked again elsewhere, and is done once
-        whatever became of it. The others wait for the applied entry: for them only that tells."""
+        """Time out writes that have a session, so that clients retry them at the new leader, which deduplicates them.
+        Writes without a session cannot be retried safely and keep waiting for their entry."""
         for entry in self.proposed:
             for request in entry.requests:
                 if request.write.write.session:
                     request.expire()
 
     def refuse_all(self, code: Code, message: str, routes: tuple[Route, ...]) -> None:
-        """Nothing of what waits here, proposed or not, will ever be carried out."""
+        """Definitely refuse every request. The caller guarantees that no proposed one will be executed."""
         proposed: list[WriteRequest] = []
         while self.proposed:
             proposed += self._pop().requests
         _refuse(proposed + self._take_staged(), code, message, routes)
 
     def abandon(self) -> None:
-        """The replica ends here. Staged writes have no effect; of the proposed ones nobody here will ever know."""
-        self.refuse_staged(Code.UNAVAILABLE, "the replica is going away")
+        """Refuse staged writes and report an unknown outcome for proposed ones."""
+        self.refuse_staged(Code.UNAVAILABLE, "the replica is stopping")
         while self.proposed:
             for request in self._pop().requests:
                 request.expire()
 
 
 def _cut(requests: list[WriteRequest]) -> list[list[WriteRequest]]:
-    """In order, in groups of about ENTRY_BYTES_MAX, and of ENTRY_OPERATIONS_MAX; a reshape is alone in its one."""
+    """Batch requests in order within the entry size limits. An admin command gets an entry of its own."""
     groups: list[list[WriteRequest]] = []
     room = operations = 0
     for request in requests:

@@ -1,14 +1,13 @@
-"""Reads of one shard: batched ReadIndex rounds, the leader lease, and bounded stale reads.
+"""Queues one shard's reads and batches them into ReadIndex rounds.
 
-A round confirms, for all reads that waited when it began, an index that they must see; it costs one heartbeat to each
-peer however many they are. At most two rounds are under way; what arrives meanwhile shares the next one.
+One round confirms a read index for all reads that were waiting when it began. At most ROUNDS_MAX rounds are in flight;
+later reads share the next one.
 
 Invariant: a linearizable read joins only a round that begins after the read arrived (Raft thesis, section 6.4).
-Invariant: a context is never used twice; an answer counts only in the term in which it was asked.
-Invariant: in lease mode the lease is checked *after* the value was read: a pause between the two would make it stale.
-Invariant: `operations` counts those of all requests that are held here, in whatever round. Where nothing is held it is
-           0: no round would begin that could lower it, and every read would be refused for ever.
-Invariant: `fresh_at_ms` is when the newest confirmed round began: the state applied here is at least that new.
+Invariant: a context is never reused, and a reply counts only in the term of its request.
+Invariant: `operations` counts exactly the queued operations. If it leaked, admission control could refuse all reads
+           forever, because no round would lower it.
+Invariant: `fresh_at_ms` is the start of the newest served round. The applied state is at least that recent.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ from kvstore.replica.requests import ReadRequest, refusal
 from raft import ProposalDropped, RawNode, ReadState, Role
 
 ROUNDS_MAX = 2
-ROUND_RETRY_MS = 500  # a round that was lost on the way is begun anew, with a new context
+ROUND_RETRY_MS = 500  # an unanswered round is then retried with a new context
 
 
 @dataclass(slots=True)
@@ -33,10 +32,10 @@ class Round:
     term: int
     began_ms: int
     requests: list[ReadRequest]
-    since_ms: int = 0  # when the first of them arrived, boot clock; 0 = not known
-    operations: int = 0  # of the requests, those too that were answered meanwhile: their time was over
-    served: int = 0  # requests that were taken to be answered
-    shared: bool = False  # with other groups, and with nobody asked for this one alone (shared_rounds)
+    since_ms: int = 0  # arrival of the first request, boot clock; 0 = unknown
+    operations: int = 0  # includes those of requests that have since expired
+    served: int = 0  # requests already returned by `take_served`
+    shared: bool = False  # relies only on a node-wide probe (host/shared_rounds)
     index: int = 0  # 0 until confirmed
     confirmed_ms: int = 0
 
@@ -58,12 +57,12 @@ class Reads:
     )
 
     def __init__(self, *, prefix: bytes) -> None:
-        """`prefix` tells this start of this replica from every other one that asks the same leader."""
+        """`prefix` makes contexts unique across replicas and restarts."""
         self._prefix = prefix
         self._counter = 0
         self.admission = Admission()
         self.operations = self._waiting_operations = 0
-        self.need_timers = 0  # counts what a sleeping group would not do for reads: one that needs it is not idle
+        self.need_timers = 0  # counts reads and rounds that need ticks; an increase postpones hibernation
         self.waiting: list[ReadRequest] = []
         self.rounds: dict[bytes, Round] = {}
         self.confirmed: deque[Round] = deque()  # waiting for their index to be applied
@@ -71,11 +70,11 @@ class Reads:
 
     @property
     def can_begin(self) -> bool:
-        """Whether a round would begin for what waits."""
+        """Whether reads are waiting and another round is allowed."""
         return bool(self.waiting) and len(self.rounds) < ROUNDS_MAX
 
     def add(self, request: ReadRequest) -> bool:
-        """False when too many wait."""
+        """Queue a read. Return False if the queue is full."""
         if len(self.waiting) >= PENDING_READS_MAX:
             return False
         self.waiting.append(request)
@@ -84,7 +83,7 @@ class Reads:
         return True
 
     def begin_round(self, raw: RawNode, now_ms: int) -> None:
-        """Ask for a read index for everything that waits."""
+        """Request a read index for all waiting reads."""
         if not self.can_begin:
             return
         self.need_timers += 1
@@ -97,7 +96,7 @@ class Reads:
         self._begin(context, raw.term, now_ms)
 
     def begin_shared_round(self, term: int, now_ms: int) -> Round:
-        """For everything that waits; the caller asks, and brings the read state."""
+        """Move all waiting reads into a round that the caller confirms through `on_read_state`."""
         assert self.can_begin
         round_ = self._begin(self._new_context(), term, now_ms)
         round_.shared = True
@@ -115,9 +114,9 @@ class Reads:
         return round_
 
     def ask_alone(self, raw: RawNode) -> None:
-        """Shared rounds may not be answered: ask for this group's reads alone as well. The first answer counts."""
+        """Back up shared rounds with this group's own ReadIndex request. The first confirmation wins."""
         if raw.role != Role.LEADER:
-            return  # `retry_lost` asks whoever leads now
+            return  # `retry_lost` retries with the new leader
         for round_ in self.rounds.values():
             if round_.shared:
                 round_.shared = False
@@ -135,11 +134,11 @@ class Reads:
         self.confirmed.append(round_)
 
     def may_serve(self, applied: int) -> bool:
-        """Whether there is something to be answered from the state applied now."""
+        """Whether a confirmed read can be served at this applied index."""
         return bool(self.confirmed) and self.confirmed[0].index <= applied
 
     def take_served(self, now_ms: int = 0) -> ReadRequest:
-        """The next of it."""
+        """Return the next read to serve. Requires `may_serve`."""
         round_ = self.confirmed[0]
         if not round_.served:
             self.fresh_at_ms = max(self.fresh_at_ms, round_.began_ms)
@@ -153,14 +152,14 @@ class Reads:
         return request
 
     def retry_lost(self, raw: RawNode, now_ms: int) -> None:
-        """Begin anew what got no answer in time, or was asked in a term that is over."""
-        for context, round_ in reversed(list(self.rounds.items())):  # so that the oldest come to stand first
+        """Requeue the reads of rounds that timed out or belong to an earlier term."""
+        for context, round_ in reversed(list(self.rounds.items())):  # leaves the oldest reads at the front
             if round_.term != raw.term or now_ms - round_.began_ms > ROUND_RETRY_MS:
                 del self.rounds[context]
                 self._wait_again(round_)
 
     def _wait_again(self, round_: Round) -> None:
-        """For the next round, but those whose time was over meanwhile: they leave here, and so does their count."""
+        """Requeue a round's reads. Expired ones are dropped and no longer counted."""
         requests = [request for request in round_.requests if request.reply is not None]
         operations = sum([len(request.operations) for request in requests])
         self.operations -= round_.operations - operations
@@ -168,7 +167,7 @@ class Reads:
         self.waiting = requests + self.waiting
 
     def refuse_all(self, code: Code, message: str, routes: tuple[Route, ...] = ()) -> None:
-        """Everything that waits, confirmed or not: reads are always refused definitely."""
+        """Refuse all queued reads, confirmed or not. Refusing a read is always definite."""
         requests, self.waiting = self.waiting, []
         for round_ in (*self.rounds.values(), *self.confirmed):
             requests += round_.requests

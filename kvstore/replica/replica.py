@@ -1,15 +1,12 @@
-"""One replica: a Raft core, the shard's state, and the requests that wait for them. Synchronous, no I/O of its own.
+"""One replica: a Raft core, the shard's state, and the requests waiting for them. Everything is synchronous.
 
-A turn has two halves, so that the disk and the peers work while the loop applies: `collect` takes the core's Ready
-(messages and log writes leave at once), `apply` executes what is committed and answers.
+The router queues requests with `stage_write` and `add_read`. In each iteration the host calls `collect`, starts the
+Ready's log writes and messages, and then applies its committed entries (apply.py) while disk and peers work.
 
-Invariant: entries are applied in order, each once; `state.applied_index` and the core's `applied` move together.
-Invariant: range and epoch are checked when a write is staged, when it is applied, and for a read in the same
-           synchronous step that reads the value.
-Invariant: a change of the shard (members, split, merge) that is applied is soon stored as committed: a log that goes on
-           without its majority (kvstore/recovery) is cut at one of which nobody may have known that.
-Invariant: a failed assertion while applying would fail on every replica at every restart: it stops this replica only.
-Called by: host_core.   Read next: proposals, reads, kvstore/state.
+Invariant: range and shard epoch are checked when a write is staged and again when it is applied. A read checks them in
+           the same synchronous step that reads the value.
+Invariant: the leader lease is checked after the value is read, because the process may pause in between.
+Invariant: a shard frozen for a merge serves no reads: the target may already be accepting writes to its keys.
 """
 
 from __future__ import annotations
@@ -34,13 +31,7 @@ from kvstore.replica.read_queue import Reads, Round
 from kvstore.replica.requests import AdminRequest, ReadRequest, ReplyTo, WriteRequest, refusal
 from kvstore.replica.routes import route_of
 from kvstore.replica.split_hints import SplitHints
-from kvstore.state.command import (
-    AdminCommand,
-    DecodedWrite,
-    FingerprintedWrite,
-    PrepareMerge,
-    Write,
-)
+from kvstore.state.command import AdminCommand, DecodedWrite, FingerprintedWrite, PrepareMerge, Write
 from kvstore.state.shard import ShardState
 from kvstore.state.stamp import StampClock
 from kvstore.storage.protocol import GroupLog
@@ -49,9 +40,8 @@ from raft import Entry, RaftError, RawNode, ReadState, Ready, Role, Status
 logger = logging.getLogger(__name__)
 
 HELD_TIMEOUTS_MAX = 10
-"""Election timeouts that a merge waits for the neighbour's replica beside this one. That one holds all that it needs
-(placement/execution/shard_merge) and needs a turn or two, unless its disk is damaged; then a snapshot of the whole is the
-cure."""
+"""Election timeouts for which a CommitMerge waits for the local source replica. The source already has the entries it
+needs (placement/execution/shard_merge), so a long wait means corruption, and the target is rebuilt from a snapshot."""
 
 
 class Replica:
@@ -75,41 +65,41 @@ class Replica:
         self.environment = environment
         self.proposals = Proposals()
         self.splits = SplitHints()
-        self._freezing: AdminRequest | None = None  # a PrepareMerge that is on its way here
+        self._freezing: AdminRequest | None = None  # a staged or proposed PrepareMerge
         self.reads = Reads(prefix=f"{replica_id}.{environment.boot}.".encode())
         self.healing = Healing(log.identity)
         self.stamps = StampClock(0 if state is None else state.stamp, environment.clock.boot_ms())
-        self.node_of: dict[int, str] = {}  # replica id -> node id, from the descriptor and from who wrote to us
-        self.failed = ""  # why the replica was stopped; "" = it runs
-        self.corrupt = False  # stopped because its disk gave back damage: to be rebuilt once another one leads
-        self.removed = False  # no longer a member: to be destroyed, see host_driver
+        self.node_of: dict[int, str] = {}  # replica id -> node id, from the descriptor and from message senders
+        self.failed = ""  # why the replica stopped; "" while it runs
+        self.corrupt = False  # stopped with bad data; rebuilt once another replica leads
+        self.removed = False  # no longer a member; the host will destroy it
         self.removed_at_ms = 0  # boot clock
-        self.peers_gone = False  # a node has said that it had a replica of this group, and destroyed it
-        self.installing: tuple[bytes, bytes] | None = None  # range of a snapshot that comes in: Raft stands still
-        self.starting = False  # a split's child whose identity is not durable yet: it listens, and says nothing
+        self.peers_gone = False  # a peer reported that it destroyed its replica of this group
+        self.installing: tuple[bytes, bytes] | None = None  # range of an incoming snapshot; Raft is paused meanwhile
+        self.starting = False  # a split child whose identity is not durable yet: it receives but does not send
         self.on_empty_entry: Callable[[int], None] | None = None  # called with its index, before the next is applied
         self.leader_changes = 0
-        self.operations_read = 0  # here, ever: what placement takes the shard's load from
-        self._led: tuple[int, ShardDescriptor] | None = None  # as last looked at by `take_leader_change`
-        self._routed: ShardDescriptor | None = None  # as last looked at by `take_route_change`
-        self._route_touched = True  # since then
-        self.settled_as: tuple[object, ...] = ()  # its standing when the host last looked
-        self.committed: deque[Entry] = deque()  # and not applied: the turn was over, or a merge waits for a neighbour
-        self._held_at_ms = -1  # since when it does; -1 = it does not
-        self._deposed_at_ms = -1  # when leadership was lost with writes proposed; -1 = not, or they are given up
+        self.operations_read = 0  # running total, from which placement derives the read load
+        self._led: tuple[int, ShardDescriptor] | None = None  # at the last `take_leader_change`
+        self._routed: ShardDescriptor | None = None  # at the last `take_route_change`
+        self._route_touched = True  # the role changed or the replica stopped since that call
+        self.settled_as: tuple[object, ...] = ()  # `standing` when the host last settled this replica
+        self.committed: deque[Entry] = deque()  # not applied yet: out of budget, or waiting for a merge source
+        self._held_at_ms = -1  # start of the wait for a merge source; -1 = not waiting
+        self._deposed_at_ms = -1  # when leadership was lost with proposals pending; -1 = none, or already handled
         if state is not None:
             self.learn_membership()
 
-    # -- what others ask -------------------------------------------------------------------------------------------
+    # -- status -----------------------------------------------------------------------------------------------------
 
     @property
     def is_leader(self) -> bool:
-        """A replica that was stopped leads nobody, whatever its core, which stands still, believed last."""
+        """False for a stopped replica, whatever role its Raft core last had."""
         return self.raw.role == Role.LEADER and not self.failed
 
     @property
     def leads(self) -> ShardDescriptor | None:
-        """The shard, if it is led from here and everything of earlier terms is applied: what others may rely on."""
+        """The descriptor, if this replica leads and has applied all earlier terms, so that it is authoritative."""
         state = self.state
         if state is None or not self.is_leader or state.applied_term != self.raw.term:
             return None
@@ -117,13 +107,13 @@ class Replica:
 
     @property
     def standing(self) -> tuple[object, ...]:
-        """All that the host looks at when it settles an awake replica (`HostCore._settle`)."""
+        """The inputs of `HostCore._settle`, which skips an awake replica while they are unchanged."""
         state = self.state
         shard = (None, 0, None) if state is None else (state.descriptor, state.applied_term, state.merging)
         return (self.raw.standing, shard, self.failed, self.removed, self.installing, self._route_touched)
 
     def take_leader_change(self) -> bool:
-        """Whether that, or its term, is another one than at the last call."""
+        """Whether `leads` or its term has changed since the last call."""
         descriptor, led = self.leads, self._led
         if descriptor is None:
             self._led = None
@@ -136,7 +126,7 @@ class Replica:
 
     @property
     def needs_ticks(self) -> bool:
-        """Whether its time passes. If not, the host leaves it alone until something happens to it."""
+        """Whether any timer is running. If not, the host stops ticking this replica."""
         if self.failed or self.installing:
             return False
         waits = self.reads.rounds or self.reads.waiting or self.healing.damaged or self._deposed_at_ms >= 0
@@ -144,7 +134,7 @@ class Replica:
 
     @property
     def has_work(self) -> bool:
-        """Whether another turn has something to do for it at once."""
+        """Whether the replica needs another iteration right away."""
         if self.failed:
             return False
         if self.raw.has_ready():
@@ -158,20 +148,20 @@ class Replica:
 
     @property
     def holds_requests(self) -> bool:
-        """Whether nothing is proposed and no read is served now."""
+        """Whether a merge currently blocks writes and reads."""
         if self._freezing is not None and not self.proposals.has(self._freezing):
-            self._freezing = None  # applied or given up; that nobody waits for its answer any more is not enough
+            self._freezing = None  # applied or dropped; an expired request may still be applied
         return self._freezing is not None or self.is_frozen
 
     @property
     def is_indivisible(self) -> bool:
-        """Whether all that the shard holds was one key, or one key group, when a cut was last looked for here: it can
-        grow beyond every bound, and people should know."""
+        """Whether the last split point search found only one key or key group. Such a shard can grow without bound, so
+        it is reported to operators."""
         state = self.state
         return state is not None and state.descriptor.version == self.splits.indivisible_version
 
     def take_route_change(self) -> bool:
-        """Whether the shard, or the leader that this replica knows, may be another one than at the last call."""
+        """Whether the descriptor or the known leader may have changed since the last call."""
         descriptor = self.state.descriptor if self.state is not None else None
         if descriptor is self._routed and not self._route_touched:
             return False
@@ -186,7 +176,7 @@ class Replica:
 
     @property
     def role_name(self) -> str:
-        """failed, learner, or the Raft role: for people and metrics."""
+        """The role shown in status output and metrics: failed, learner, or the Raft role."""
         if self.failed:
             return "failed"
         if self.replica_id in self.raw.conf_state.learners:
@@ -199,7 +189,7 @@ class Replica:
     # -- routes and redirects ----------------------------------------------------------------------------------------
 
     def route(self) -> Route | None:
-        """The shard for a client: range, epoch, and the leader that this replica knows."""
+        """The shard's range, epoch and known leader, for clients."""
         state = self.state
         if state is None:
             return None
@@ -207,15 +197,15 @@ class Replica:
         return route_of(state.descriptor, leader, self.raw.term, self.environment)
 
     def _refuse_here(self, frame_id: int) -> Refused:
-        """The refusal of a replica that does not lead, with its best hint, or that was stopped."""
+        """UNAVAILABLE if this replica has stopped, otherwise NOT_LEADER with the known leader."""
         if self.failed:
             return refusal(frame_id, Code.UNAVAILABLE, f"this replica was stopped: {self.failed}")
         route = self.route()
         return refusal(frame_id, Code.NOT_LEADER, routes=() if route is None else (route,))
 
     def _refuse_as_follower(self, frame: Mutate | Read, operations: Sequence[Mutation | ReadOperation]) -> Refused:
-        """As `refuse_here`; but who comes with an old epoch would be refused by the leader, too. Still NOT_LEADER: the
-        leader may know the answer to a retry."""
+        """Like `_refuse_here`, with current routes added if the frame's shard epoch is stale. The code stays
+        NOT_LEADER, because the leader may have the stored result of a retry."""
         refused = self._refuse_here(frame.id)
         state = self.state
         if refused.code == Code.NOT_LEADER and state is not None and frame.version < state.descriptor.version:
@@ -223,22 +213,22 @@ class Replica:
         return refused
 
     def refuse_route(self, frame_id: int, operations: Sequence[Mutation | ReadOperation]) -> Refused:
-        """The refusal of a frame whose epoch or keys are not this shard's. Definite also for a write that was in the log:
-        this attempt at it has done nothing."""
+        """Refuse a frame whose epoch or keys do not match the shard. This is definite even for a write in the log,
+        because this attempt had no effect."""
         state = self.state
         if state is None:
             return refusal(frame_id, Code.STALE_ROUTE)
         return refusal(frame_id, Code.STALE_ROUTE, stamp=state.stamp, routes=self._routes(state, operations))
 
     def _routes(self, state: ShardState, operations: Sequence[Mutation | ReadOperation]) -> tuple[Route, ...]:
-        """Of the shards that hold the operations' keys, and of this one."""
+        """Routes of this shard and of those that now hold the keys, so that a stale route costs only one refusal."""
         found = self.environment.find_routes(state.descriptor.keyspace, list(map(first_key, operations)))
         child = self.splits.child_route(state.descriptor.version, self.environment)
         routes = [route for route in (child, *found, self.route()) if route is not None]
-        routes.sort(key=lambda route: (route.version, route.term, route.conf))  # a replica that was removed knows less
+        routes.sort(key=lambda route: (route.version, route.term, route.conf))  # the newest route of a shard wins
         return tuple({route.id: route for route in routes}.values())
 
-    # -- requests --------------------------------------------------------------------------------------------------
+    # -- writes and admin commands ----------------------------------------------------------------------------------
 
     def stage_write(self, frame: Mutate, operations: list[Mutation], reply: ReplyTo) -> WriteRequest | None:
         """Check and queue a frame of mutations, or refuse it definitely at once."""
@@ -278,19 +268,17 @@ class Replica:
         )
         if not self.proposals.stage(request):
             self.environment.metrics.proposals_dropped += len(operations)
-            reply(refusal(frame.id, Code.OVERLOADED, "too many writes wait for their proposal"))
+            reply(refusal(frame.id, Code.OVERLOADED, "too many writes are queued for this shard"))
             return None
         return request
 
     def stage_admin(self, admin: AdminCommand, *, timeout_ms: int, reply: ReplyTo) -> AdminRequest | None:
-        """Queue it, or refuse it definitely at once. `refused`: why the shard, as it is now, would not do it."""
+        """Queue a split or merge step, or refuse it definitely."""
         if self.failed or not self.is_leader or self.state is None:
             reply(self._refuse_here(0))
             return None
         version = self.environment.cluster_version
-        if isinstance(admin, PrepareMerge) and not version.allows(
-            Feature.MERGE
-        ):  # what follows from one is carried out
+        if isinstance(admin, PrepareMerge) and not version.allows(Feature.MERGE):  # later merge steps are not gated
             reply(refusal(0, Code.UNAVAILABLE, version.refusal(Feature.MERGE), definite=True))
             return None
         refused = admin_command.check(self.state, admin, freezing=self.holds_requests)
@@ -302,7 +290,7 @@ class Replica:
             frame_id=0, reply=reply, deadline_ms=deadline_ms, admin=admin, child_may_inherit=version.at_least("0.2.0")
         )
         if not self.proposals.stage(request):
-            reply(refusal(0, Code.OVERLOADED, "too many writes wait for their proposal"))
+            reply(refusal(0, Code.OVERLOADED, "too many writes are queued for this shard"))
             return None
         if isinstance(admin, PrepareMerge):
             self._freezing = request
@@ -317,8 +305,8 @@ class Replica:
         return None
 
     def _known_answer(self, frame: Mutate, operations: Sequence[Mutation]) -> Results | None:
-        """For a frame that can't be staged here: a batch that was done before its keys came to lie in two shards would
-        be refused by both of them."""
+        """The stored results of a retry that cannot be staged. Without this, both halves of a split would refuse a
+        batch that was applied before the split and now spans them."""
         state = self.state
         if (
             not frame.session
@@ -331,11 +319,11 @@ class Replica:
         return None if known is None else Results(frame.id, state.stamp, known)
 
     def stamp_now(self) -> int:
-        """The stamp that an entry proposed now would get; what a client counts `issued_at` from."""
+        """The timestamp that an entry proposed now would get. Clients derive `issued_at` from it."""
         return self.stamps.peek(self._wall_ms(), self.environment.clock.boot_ms())
 
     def _wall_ms(self) -> int:
-        """Where nothing else bounds the next stamp, not this node's clock alone: it may be an hour off."""
+        """Use the cluster's median clock until a recent timestamp bounds the error of the local one."""
         environment = self.environment
         return environment.clock.wall_ms() if self.stamps.is_bounded else environment.cluster_time.wall_ms()
 
@@ -345,7 +333,7 @@ class Replica:
     # -- reads -------------------------------------------------------------------------------------------------------
 
     def add_read(self, frame: Read, operations: list[ReadOperation], reply: ReplyTo) -> ReadRequest | None:
-        """Answer a frame of reads if that is possible at once, queue it for a round, or refuse it."""
+        """Answer a frame of reads immediately if possible. Otherwise queue it for a round, or refuse it."""
         now_ms = self.environment.clock.boot_ms()
         request = ReadRequest(
             frame_id=frame.id,
@@ -362,7 +350,7 @@ class Replica:
                     reply(self._refuse_as_follower(frame, operations))
                     return None
                 if self.environment.config.read_mode == ReadMode.LEASE:
-                    self.reads.need_timers += 1  # a lease is renewed by the heartbeats of the ticks
+                    self.reads.need_timers += 1  # periodic heartbeats renew the leader lease
                     if self._answer_by_lease(request):
                         return None
             elif self._answer_stale(request):
@@ -373,12 +361,12 @@ class Replica:
             request.answer(self._refuse_here(frame.id))
             return None
         if not self.reads.add(request):
-            reply(refusal(frame.id, Code.OVERLOADED, "too many reads wait"))
+            reply(refusal(frame.id, Code.OVERLOADED, "too many reads are queued for this shard"))
             return None
         return request
 
     def _answer_by_lease(self, request: ReadRequest) -> bool:
-        """Whether the lease covered the reading; if not, the read takes a round like every other."""
+        """Answer under the leader lease. Return False if the read needs a ReadIndex round instead."""
         state, raw, environment = self.state, self.raw, self.environment
         clock = environment.clock
         if state is None or state.merging is not None:
@@ -398,7 +386,7 @@ class Replica:
         return True
 
     def _answer_stale(self, request: ReadRequest) -> bool:
-        """Answer from what is applied here if that is fresh enough."""
+        """Answer from local state. Return False if that may be staler than the request allows."""
         state = self.state
         fresh_at = self.reads.fresh_at_ms
         if state is None or self.failed or state.merging is not None or fresh_at < 0:
@@ -412,20 +400,20 @@ class Replica:
         return True
 
     def on_read_states(self, states: Sequence[ReadState], now_ms: int) -> None:
-        """Rounds were confirmed."""
+        """Record confirmed ReadIndex rounds."""
         for state in states:
             if not self.healing.on_read_state(state):
                 self.reads.on_read_state(state, now_ms)
 
     def _note_served(self, round_: Round) -> None:
-        """The reads of a round are about to be answered."""
+        """Feed the slow log and the key sample before a round's reads are answered."""
         self.environment.slow.on_reads(self.group, round_)
         if self.splits.key_sample.is_due(round_.operations):
             self.splits.key_sample.take(request.operations for request in round_.requests)
 
     def serve_confirmed(self) -> None:
-        """Answer the reads whose index is applied; what takes longer than a short while goes on in the next turn, so that
-        scans of many callers neither hold the loop nor wait for each other: who is answered goes on meanwhile."""
+        """Answer reads whose index is applied. After SERVE_SECONDS_MAX the rest wait for the next iteration, so that
+        many scans neither block the event loop nor delay the replies that are ready."""
         state, reads = self.state, self.reads
         if state is None or state.merging is not None or not reads.may_serve(state.applied_index):
             return
@@ -444,7 +432,7 @@ class Replica:
                     age_ms = max(0, environment.clock.boot_ms() - reads.fresh_at_ms)
                     self._serve(request, applied=state.applied_index, age_ms=age_ms)
             except DamagedRecord as error:
-                self.mark_corrupt(error)  # which refuses all others that wait
+                self.mark_corrupt(error)  # also refuses all other waiting requests
                 request.answer(self._refuse_here(request.frame_id))
             if not reads.may_serve(state.applied_index):
                 return
@@ -453,7 +441,7 @@ class Replica:
                 return
 
     def _serve(self, request: ReadRequest, *, applied: int = 0, age_ms: int = 0) -> None:
-        """Range, epoch and value in one step. Raises DamagedRecord."""
+        """Check range and shard epoch, and read, in one synchronous step. Raises DamagedRecord."""
         state = self.state
         if request.reply is None:
             return
@@ -469,11 +457,11 @@ class Replica:
             metrics.reads_stale += len(request.operations)
         request.answer(Results(request.frame_id, self.stamp_now(), results, applied, age_ms))
 
-    # -- one turn --------------------------------------------------------------------------------------------------
+    # -- Ready loop -------------------------------------------------------------------------------------------------
 
     def tick(self, now_ms: int, *, defer_campaign: bool = False) -> None:
-        """`apply_deferred`: it would campaign now and may not yet. Its Raft clock goes on: as long as that tells of a
-        leader that was just heard, or of a promise to it, no other replica gets the vote from here."""
+        """Advance timers. With `defer_campaign` the Raft clock still advances: otherwise the old leader would keep
+        counting as recently heard, and this replica would refuse to vote for others."""
         if self.failed or self.installing or self.starting:
             return
         self.raw.tick(now_ms, may_campaign=not defer_campaign)
@@ -483,7 +471,7 @@ class Replica:
         self.reads.retry_lost(self.raw, now_ms)
         self.healing.tick(self.raw)
         if 0 <= self._held_at_ms < now_ms - HELD_TIMEOUTS_MAX * self.environment.config.election_ms:
-            self.mark_corrupt(DamagedRecord("the shard that this one is to take in can't be had here"))
+            self.mark_corrupt(DamagedRecord("the local replica of the merge source is unavailable"))
 
     def collect(self) -> Ready | None:
         """Propose what is staged, and take the core's Ready."""
@@ -528,13 +516,13 @@ class Replica:
             self.on_removed()
 
     def on_removed(self) -> None:
-        """It is no member any more, and never will be again: the host destroys it after a while."""
+        """Record this replica's permanent removal. The host destroys it after a grace period."""
         if not self.removed:
             self.removed = True
             self.removed_at_ms = self.environment.clock.boot_ms()
 
     def knows_removed(self, replica_id: int) -> bool:
-        """Whether a replica of this group was removed, as far as was applied here."""
+        """Whether the applied configuration shows that `replica_id` was removed."""
         state = self.state
         return state is not None and was_removed(replica_id, state.descriptor, state.applied_index)
 
@@ -555,13 +543,13 @@ class Replica:
         if raw.role == Role.LEADER:
             self._deposed_at_ms = -1
         else:
-            self.proposals.refuse_staged(Code.NOT_LEADER, "the leadership has moved")
+            self.proposals.refuse_staged(Code.NOT_LEADER, "the leader has changed")
             if self.proposals.proposed and self._deposed_at_ms < 0:
                 self._deposed_at_ms = self.environment.clock.boot_ms()
         self.reads.retry_lost(raw, self.environment.clock.boot_ms())
 
     def adopt(self, state: ShardState) -> None:
-        """A snapshot was installed: from here on this is the shard's state."""
+        """Switch to the state of an installed snapshot."""
         self.proposals.skip_to(state.applied_index)
         self.committed.clear()
         self.note_held(False)
@@ -569,18 +557,18 @@ class Replica:
         self.stamps.on_applied(state.stamp, self.environment.clock.boot_ms())
         self.learn_membership()
 
-    # -- the end ---------------------------------------------------------------------------------------------------
+    # -- stopping ---------------------------------------------------------------------------------------------------
 
     def fail(self, reason: str) -> None:
-        """Stop this replica; the node and its other shards go on."""
+        """Stop this replica. The node and its other replicas keep running."""
         logger.error("group %d: the replica is stopped: %s", self.group, reason)
         self.environment.stopped.append(self.group)
         self.stop(f"this replica was stopped: {reason}", reason=reason)
 
     def mark_corrupt(self, error: DamagedRecord) -> None:
-        """The disk gave back something else than was written: stop, until another replica leads and heals this one."""
+        """Stop because stored data failed a check. The replica is rebuilt once another one leads."""
         self.environment.metrics.damaged_records += 1
-        self.stop_for_rebuild(f"damage on the disk: {error}")
+        self.stop_for_rebuild(f"damaged data on disk: {error}")
 
     def stop_for_rebuild(self, reason: str) -> None:
         """Stop serving. The host drops the data only after it has heard from another leader."""
@@ -589,7 +577,7 @@ class Replica:
         self.corrupt = True
 
     def stop(self, message: str, *, reason: str = "") -> None:
-        """From here on every request is refused at once: nothing would answer it any more."""
+        """End all waiting requests and refuse new ones."""
         self.failed = reason or message
         self._route_touched = True
         self.committed.clear()
@@ -597,13 +585,13 @@ class Replica:
         self.end_requests(message)
 
     def end_requests(self, message: str) -> None:
-        """Nothing that waits here will be answered by applying any more."""
+        """End all waiting requests, because this replica will not apply their entries."""
         self.proposals.abandon()
         self.reads.refuse_all(Code.UNAVAILABLE, message)
 
     def transfer_away(self, *, but: Collection[int] = ()) -> int:
-        """Hand the leadership to the voter that is furthest, to none of `but`; its replica id, 0 when there is none to
-        take it."""
+        """Transfer leadership to the most up-to-date active voter not in `but`. Return its id, or 0 if there is
+        none."""
         if not self.is_leader:
             return 0
         able = {*self.raw.conf_state.voters} - {self.replica_id, *but}
@@ -623,5 +611,5 @@ class Replica:
 
 
 def bounded(timeout_ms: int) -> int:
-    """What a request may ask for."""
+    """Clamp a request's timeout to the allowed range."""
     return max(1, min(timeout_ms, DEADLINE_MS_MAX))

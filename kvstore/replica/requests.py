@@ -1,8 +1,8 @@
-"""A request on its way through a replica, and the wheel of deadlines that bounds its stay.
+"""Requests waiting at a replica, and the timing wheel that enforces their deadlines.
 
-Invariant: every request is answered exactly once: by its result, by a refusal, or by its deadline.
-Invariant: a write that was proposed and whose fate is not known is answered TIMEOUT with `definite` false, never
-           with a definite refusal: only an applied entry decides, its own or one that proves it lost (proposals).
+Invariant: every request is answered exactly once: with its result, with a refusal, or at its deadline.
+Invariant: a proposed write with an unknown outcome gets TIMEOUT with `definite` false. Only an applied entry can decide
+           the outcome (proposals.py).
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from kvstore.base.stream import Refused, Results
 from kvstore.state.command import AdminCommand, Command, DecodedWrite, Write
 
 EXPIRED_PER_SWEEP = 2_000
-"""Requests without an answer; to tell each of them takes some microseconds."""
+"""Bounds the duration of a sweep: expiring a request takes a few microseconds."""
 
 Answer = Results | Refused
 ReplyTo = Callable[[Answer], None]
 
 
 async def answered(ask: Callable[[ReplyTo], None]) -> Answer:
-    """Ask, and wait for the answer. Who is cancelled meanwhile leaves the request to its end."""
+    """Await the reply to a callback-style request. Cancelling the caller does not cancel the request."""
     future: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
 
     def reply(answer: Answer) -> None:
@@ -48,7 +48,7 @@ def refusal(
     routes: tuple[Route, ...] = (),
     retry_after_ms: int | None = None,
 ) -> Refused:
-    """A refusal of a whole frame, with the table's defaults."""
+    """Refuse a whole frame, with defaults from CODES."""
     info = CODES[code]
     return Refused(
         id=frame_id,
@@ -62,8 +62,8 @@ def refusal(
 
 
 class Request(msgspec.Struct, gc=False, eq=False, kw_only=True):
-    """What writes and reads share: whom to answer, and until when. The wheel of deadlines holds thousands of them for
-    seconds after their answer, which is why the garbage collector does not look at them."""
+    """A reply callback and a deadline. Hidden from the garbage collector, because the timing wheel keeps thousands of
+    answered requests for seconds."""
 
     frame_id: int
     reply: ReplyTo | None  # None once answered
@@ -71,35 +71,35 @@ class Request(msgspec.Struct, gc=False, eq=False, kw_only=True):
     arrived_ms: int = 0  # boot clock; 0 = not known
 
     def answer(self, answer: Answer) -> None:
-        """Answer unless that has been done (a deadline may have come first)."""
+        """Reply, unless the request was already answered or has expired."""
         reply = self.reply
         if reply is not None:
             self.reply = None
             reply(answer)
 
     def expire(self) -> None:
-        self.answer(refusal(self.frame_id, Code.UNAVAILABLE, "no answer within the deadline; nothing was changed"))
+        self.answer(refusal(self.frame_id, Code.UNAVAILABLE, "the deadline expired; nothing was changed"))
 
 
 RELEASED = DecodedWrite(Write(version=0, session=b"", low=0, issued_at=0, operations=msgspec.Raw(b"\x90")), [])
-"""Stands for what is not needed any more."""
+"""Placeholder for a write whose operations have been freed."""
 
 
 class WriteRequest(Request, gc=False, eq=False, kw_only=True):
     """A frame of mutations."""
 
     write: DecodedWrite
-    operations: int  # how many it has
+    operations: int  # count
     bytes: int
-    proposed: bool = False  # it is in an entry
+    proposed: bool = False  # appended to the leader's log
 
     @property
     def command(self) -> Command:
-        """What goes into the entry."""
+        """The command to encode in the log entry."""
         return self.write.write
 
     def release(self) -> None:
-        """Let go of the operations: they are not needed any more."""
+        """Free the operations without waiting for the timing wheel to drop the request."""
         self.write = RELEASED
 
     def expire(self) -> None:
@@ -110,14 +110,13 @@ class WriteRequest(Request, gc=False, eq=False, kw_only=True):
 
 
 class AdminRequest(WriteRequest, gc=False, eq=False, kw_only=True):
-    """A wish to change the shard itself. Answered with one number (a split's child, else the entry's index), or
-    refused."""
+    """A split or merge step. Its result is the child's shard id for a split, and otherwise the entry's index."""
 
     write: DecodedWrite = RELEASED
     operations: int = 0
     bytes: int = 64
     admin: AdminCommand
-    child_may_inherit: bool  # when it was made, every member of the cluster was known to run this version at least
+    child_may_inherit: bool  # when staged, all members supported leading a split child without an election
 
     @property
     def command(self) -> Command:
@@ -138,7 +137,7 @@ class ReadRequest(Request, gc=False, eq=False, kw_only=True):
 
 @dataclass(slots=True)
 class Deadlines:
-    """A wheel of slots: adding costs one append, and a tick looks only at the slots that are over."""
+    """A timing wheel: adding is one append, and a sweep visits only elapsed slots."""
 
     slot_ms: int
     slots: dict[int, list[Request]]
@@ -157,10 +156,10 @@ class Deadlines:
             waiting.append(request)
 
     def sweep(self, now_ms: int) -> int:
-        """Expire what is over, late by at most one slot and one tick; how many writes were told an unknown outcome.
-        When thousands are over at once (nobody answered for a while), the rest has its turn at the next sweeps."""
+        """Expire overdue requests and return the number of writes with an unknown outcome. Expiry is at most one slot
+        and one tick late, except that requests beyond EXPIRED_PER_SWEEP wait for later sweeps."""
         current = now_ms // self.slot_ms
-        if current - self.next_slot > 4 * len(self.slots) + 64:  # a long pause: visit what there is, not every slot
+        if current - self.next_slot > 4 * len(self.slots) + 64:  # after a long pause, skip the empty slots
             over = sorted(slot for slot in self.slots if slot <= current)
         else:
             over = [slot for slot in range(self.next_slot, current + 1) if slot in self.slots]

@@ -1,7 +1,6 @@
-"""Routes as a client needs them: of a shard, from its descriptor and the leader that a replica knows; of some keys.
+"""Builds the routes that are sent to clients.
 
-Invariant: a route without a leader names no term: it hides nothing that others know of one.
-Called by: replica, refusals, splits, router.
+Invariant: a route without a leader has term 0, so it never overrides a route that names one.
 """
 
 from __future__ import annotations
@@ -12,11 +11,11 @@ from collections.abc import Callable, Iterable
 from kvstore.base.shards import Route, ShardDescriptor, user_bounds
 from kvstore.replica.environment import Environment, NodeAddress
 
-ROUTES_MAX = 64  # routes in one refusal, some 10 KiB; who touches more shards at once asks for all routes
+ROUTES_MAX = 64  # per refusal, about 10 KiB; a client that needs more fetches all routes
 
 
 def route_of(descriptor: ShardDescriptor, leader: NodeAddress | None, term: int, environment: Environment) -> Route:
-    """`term`: of the replica that knows the leader."""
+    """`term` is the term in which `leader` is known to lead."""
     start, end = user_bounds(descriptor)
     places = tuple(
         (place.name, place.address, int(replica.role))
@@ -38,7 +37,7 @@ def route_of(descriptor: ShardDescriptor, leader: NodeAddress | None, term: int,
 
 
 def routes_of_keys(keys: Iterable[bytes], find: Callable[[bytes], Route | None]) -> tuple[Route, ...]:
-    """Of the shards that hold the user's keys, in their order, as far as `find` knows them; with TOLD_MAX look-ups."""
+    """Known routes for the user keys, in key order, using at most ROUTES_MAX lookups."""
     ordered = sorted(keys)
     found: list[Route] = []
     position = 0

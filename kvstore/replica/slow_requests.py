@@ -1,15 +1,13 @@
-"""Requests that took long, told in the log with what they waited for.
+"""Logs slow requests with the time spent in each phase, in milliseconds on the boot clock.
 
-    write   arrival -- queue --> proposed -- fsync --> on this disk -- consensus --> committed -- apply --> answered
-    read    arrival -- queue --> round began -- consensus --> index confirmed -- apply --> index applied, answered
+    write   arrival -- queue --> proposed -- fsync --> durable here -- consensus --> committed -- apply --> answered
+    read    arrival -- queue --> round began -- consensus --> index confirmed -- apply --> answered
 
-The parts add up to the whole. Disk and peers work at the same time: where a quorum had the entry before this disk did,
-the disk was not what was waited for, and all of that time is consensus.
+The phases add up to the total. The local fsync overlaps replication: if the entry commits first, that whole interval
+counts as consensus.
 
-Invariant: what is not slow costs a subtraction an entry, or a round of reads, and one clock reading for each batch that
-           became durable; nothing is measured per operation. So the times are those of the oldest frame of its entry.
-Invariant: at most LINES_MAX lines a second; how many were left out is told by the next one.
-Times are milliseconds on the boot clock.   Called by: replica, host_core.
+Invariant: timing is per entry or read round, never per operation, so the figures describe the oldest frame.
+Invariant: at most LINES_MAX lines are logged per second. The next line reports how many were suppressed.
 """
 
 from __future__ import annotations
@@ -26,7 +24,7 @@ from kvstore.replica.read_queue import Round
 logger = logging.getLogger(__name__)
 
 LINES_MAX = 10
-"""A second. A disk that hangs makes every request slow, and a log on the same disk would add to it."""
+"""Per second. A stalled disk makes every request slow, and logging to that disk would add to the load."""
 KEY_CHARACTERS_MAX = 80
 
 
@@ -34,17 +32,17 @@ class SlowLog:
     """One for each node."""
 
     def __init__(self, threshold_ms: int, clock: Clock, metrics: Metrics) -> None:
-        """`threshold_ms`: 0 = nothing is slow."""
+        """A `threshold_ms` of 0 disables the slow read and slow write lines."""
         self._threshold_ms = threshold_ms or 1 << 62
         self._clock = clock
         self._metrics = metrics
         self.iteration_ms = 0  # start of the current apply phase; taken as the commit time of its entries
-        self._window_ms = 0  # second that `_lines` counts
+        self._window_ms = 0  # start of the second that `_lines` covers
         self._lines = 0
         self._suppressed = 0
 
     def on_write(self, group: int, entry: ProposedEntry) -> None:
-        """The entry has been applied, its requests are about to be answered."""
+        """Call after applying the entry and before answering its requests."""
         now_ms = self._clock.boot_ms()
         began_ms = entry.staged_ms or entry.proposed_ms
         if now_ms - began_ms < self._threshold_ms:
@@ -72,7 +70,7 @@ class SlowLog:
         )
 
     def on_reads(self, group: int, round_: Round) -> None:
-        """The round's index is applied, its requests are about to be answered."""
+        """Call when the round's index is applied, before answering its requests."""
         now_ms = self._clock.boot_ms()
         began_ms = round_.since_ms or round_.began_ms
         if now_ms - began_ms < self._threshold_ms or not round_.requests:
@@ -97,7 +95,7 @@ class SlowLog:
         )
 
     def on_expired(self, writes: int, groups: Iterable[tuple[int, Proposals]]) -> None:
-        """So many writes got no answer within their deadline: what the oldest of each shard waits for."""
+        """Count expired writes, and log what each shard's oldest proposal is waiting for."""
         now_ms = self._clock.boot_ms()
         self._metrics.slow_requests += writes
         for group, proposals in groups:

@@ -18,11 +18,11 @@ class SplitHints:
         self._leads_child = False
 
     def note_search(self, version: int, *, found: bool) -> None:
-        """A cut in the middle was looked for, in this epoch."""
+        """Record the result of a split point search at this shard version."""
         self.indivisible_version = 0 if found else version
 
     def note_writes(self, entry: ProposedEntry) -> None:
-        """They are applied."""
+        """Sample the keys of an applied entry."""
         if self.key_sample.is_due(entry.operations):
             self.key_sample.take(request.write.operations for request in entry.requests)
 

@@ -1,13 +1,11 @@
-"""The splits of one replica: what tells where to cut, wishes on their way into the log, what is applied, the last heir.
+"""Applies a split to the parent replica. The host then creates the child replica (host/split_apply).
 
-The child needs no election. Its first term belongs to the replica beside the one that has proposed the split, if that
-one leads the parent when it applies it.
+The child needs no election: the node that proposed the split leads the child's first term, provided that it still leads
+the parent in the same term when it applies the split.
 
-Invariant: of a child's replicas one at most begins as its leader, and once. An entry has one term, which has one leader
-           in the parent's group; that leader knows its own proposals by what is in its memory, and applies each once. A
-           restart forgets them, so what was said as a leader before it is never contradicted.
-Invariant: no replica of such a child campaigns for its first term: all begin with that one, if they run this version.
-Called by: replica; the host makes the children (births).
+Invariant: at most one child replica starts as leader, and only once. The entry's term has one leader, which recognizes
+           its proposal only from memory, so a replay after a restart never claims the term again.
+Invariant: no child replica campaigns for the first term, because all of them start in it (since version 0.2.0).
 """
 
 from __future__ import annotations
@@ -21,9 +19,7 @@ from kvstore.replica import admin_command
 from kvstore.replica.proposals import ProposedEntry
 from kvstore.replica.replica import Replica
 from kvstore.replica.requests import AdminRequest
-from kvstore.state.command import (
-    Split,
-)
+from kvstore.state.command import Split
 from kvstore.state.shard import ShardState
 from raft import Entry
 
@@ -32,18 +28,18 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class PendingChild:
-    """A split that a replica has just applied: the host makes the child in the same turn (births)."""
+    """An applied split whose child replica the host creates in the same iteration (host/split_apply)."""
 
     parent: Replica
     state: ShardState  # the child's
     index: int  # of the split in the parent's log
-    leads: bool  # the split has left the child's first term to the replica on this node
+    leads: bool  # the local replica leads the child's first term without an election
 
 
 def apply_split(
     replica: Replica, entry: Entry, stamp: int, split: Split, own: ProposedEntry | None, children: list[PendingChild]
 ) -> None:
-    """The host makes the child in this very turn (`Environment.births`)."""
+    """Apply the split and, if it succeeds, append the new shard to `children`."""
     state, environment = replica.state, replica.environment
     assert state is not None
     outcome = state.apply_split(entry.index, entry.term, stamp, split)
@@ -61,7 +57,7 @@ def apply_split(
 
 
 def _inherits(replica: Replica, entry: Entry, own: ProposedEntry, child: ShardDescriptor) -> bool:
-    """Whether the child is led from here, from its first moment on."""
+    """Whether the local child replica starts as leader."""
     place = child.replica_on(replica.environment.node)
     child_may_inherit = all(isinstance(request, AdminRequest) and request.child_may_inherit for request in own.requests)
     is_voter = place is not None and place.role == ReplicaRole.VOTER
@@ -69,9 +65,8 @@ def _inherits(replica: Replica, entry: Entry, own: ProposedEntry, child: ShardDe
 
 
 def _refuse_overtaken(replica: Replica, state: ShardState) -> None:
-    """Writes behind the split, or on their way there, were made for the epoch before it: they will do nothing, and
-    their callers need not wait for the disk to hear where to go. As many as this turn has time for; and none of
-    which a part was done before, by an earlier attempt, and will be answered."""
+    """Redirect writes queued after the split without waiting for their commit: their stale epoch makes them no-ops.
+    Stop when the apply budget runs out, and skip retries that have stored results."""
     for request in replica.proposals.waiting():
         if not replica.environment.may_apply():
             break

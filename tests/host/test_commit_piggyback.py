@@ -78,7 +78,7 @@ async def test_what_somebody_waits_for_is_told_at_once() -> None:
         assert news.on_committed(replica, [write, Entry(term=1, index=2, kind=EntryKind.CONF_CHANGE, data=b"x")])
         (follower, _) = world.others(leader)
         assert not news.on_committed(follower.replica, [Entry(term=1, index=2)])  # it has nobody to tell
-        assert news.tell() == [replica]
+        assert news.broadcast() == [replica]
         assert not news
-        assert not news.tell()
+        assert not news.broadcast()
     assert replica.group == SHARD

@@ -445,7 +445,7 @@ async def test_failed_assertion_while_applying_stops_only_that_replica(monkeypat
         def broken(*_: Any) -> Never:
             raise AssertionError("made up")
 
-        monkeypatch.setattr(leader.replica, "_apply_writes", broken)
+        monkeypatch.setattr(leader.host.core.applier, "_apply_writes", broken)
         answer = refused(await leader.put(b"k", b"v"))
         assert (answer.code, answer.definite) == (Code.TIMEOUT, False)
         assert "made up" in leader.replica.failed

@@ -15,7 +15,7 @@ import pytest
 
 from kvstore.base.errors import DamagedRecord
 from kvstore.base.stream import Results
-from kvstore.host import flush, lifecycle
+from kvstore.host import flush, replica_factory
 from kvstore.placement.execution.replica_change import ReplicaChange
 from kvstore.storage.state.snapshot_reader import LmdbSnapshot
 from raft import Config
@@ -60,7 +60,7 @@ async def test_the_replica_of_a_large_shard_catches_up_under_steady_writes(monke
     never longer than the data, and short again afterwards."""
     monkeypatch.setattr(flush, "LOG_KEEP_BYTES", 20_000)
     monkeypatch.setattr(flush, "SNAPSHOT_LOG_KEEP_BYTES", 100_000)
-    monkeypatch.setattr(lifecycle, "Config", partial(Config, append_bytes_max=10_000, inflight_bytes_max=20_000))
+    monkeypatch.setattr(replica_factory, "Config", partial(Config, append_bytes_max=10_000, inflight_bytes_max=20_000))
     async with World(spare=1, flush_interval_ms=100) as world:
         leader, newcomer = await world.leader(), world.nodes["d"]
         for number in range(20):

@@ -319,14 +319,14 @@ async def test_crash_between_the_flush_and_the_tombstone(monkeypatch: pytest.Mon
     async with World() as world:
         leader, mergers = await halves(world)
         bury = MergeApply._write_tombstone
-        monkeypatch.setattr(MergeApply, "_bury", lambda *_: None)
+        monkeypatch.setattr(MergeApply, "_write_tombstone", lambda *_: None)
         await mergers.merge(SHARD, CHILD)
         assert isinstance(await mutate_shard(leader, Put(0, b"x", b"behind"), shard=SHARD, version=3), Results)
         await world.until(lambda: all(CHILD not in node.states.shards() for node in world.nodes.values()))
         await world.until(lambda: not any(node.host.flusher.in_flight for node in world.nodes.values()))
         for node in world.nodes.values():
             await mergers.crash(node)
-        monkeypatch.setattr(MergeApply, "_bury", bury)
+        monkeypatch.setattr(MergeApply, "_write_tombstone", bury)
         for node in world.nodes.values():
             assert not node.log.groups()[CHILD].tombstone
             await node.boot()
