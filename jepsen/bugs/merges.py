@@ -79,7 +79,7 @@ BUGS = (
             Edit("kvstore.state.shard:ShardState.apply_entry", "if self.merging is not None:", "if False:"),
             Edit(
                 "kvstore.replica.replica:Replica.collect",
-                "held = self.merges.holds_requests",
+                "held = self.holds_requests",
                 "held = False",
             ),
         ),

@@ -44,7 +44,7 @@ BUGS = (
                 "kvstore.replica.replica:Replica.add_read",
                 "if self.failed or self.state is None or not self.is_leader:",
                 "if self.state is not None and not self.failed and not self.is_leader:\n"
-                "                reading._serve(self, request)\n"
+                "                self._serve(request)\n"
                 "                return None\n"
                 "            if self.failed or self.state is None:",
             ),
@@ -104,10 +104,10 @@ BUGS = (
         seen="Redlock (Kleppmann 2016)",
         patches=(
             Edit(
-                "kvstore.replica.read_executor:answer_by_lease",
+                "kvstore.replica.replica:Replica._answer_by_lease",
                 "clock = environment.clock",
                 "real = environment.clock\n"
-                "    ahead = replica.__dict__.setdefault('wall_ahead_ms', real.wall_ms() - real.boot_ms())\n"
+                "    ahead = self.__dict__.setdefault('wall_ahead_ms', real.wall_ms() - real.boot_ms())\n"
                 "    clock = __import__('types').SimpleNamespace(boot_ms=lambda: real.wall_ms() - ahead)",
             ),
         ),

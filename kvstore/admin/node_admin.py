@@ -231,7 +231,7 @@ class NodeAdmin:
             "approximate_bytes": replica.state.data_bytes,
             "large_group": _group_json(self.placement.large_groups.find(replica)),
             "taken_in_by": merging.target if (merging := replica.state.merging) is not None else None,
-            "indivisible": replica.splits.is_indivisible,  # no cut was found: one key, or one key group
+            "indivisible": replica.is_indivisible,  # no cut was found: one key, or one key group
             "reads_per_second": reads,
             "writes_per_second": writes,
             "log_bytes": replica.log.bytes_behind(replica.raw.last_index),

@@ -1,12 +1,11 @@
-"""The one loop that drives all replicas of a node: timers, the pump, the disk's answers, the network's messages.
+"""The Ready loop: connects HostCore to timers, the log thread and the peer transport. Read core.py first.
 
-A turn: everything that arrived marks replicas dirty and schedules one pump; the pump sends messages, hands one
-transaction to the log thread, and then applies what is committed while disk and peers work.
+Incoming events mark replicas dirty and schedule an iteration. The iteration sends messages, submits one log
+transaction, and then applies committed entries while disk and peers work.
 
-Invariant: at most one pump is scheduled at a time, and it never runs inside a handler.
-Invariant: two ticks of a replica are never closer than tick_ms, however late the loop runs (a lease promise counts
-           ticks as time that has really passed).
-Called by: kvstore/node/node.py.   Read first: host_core.
+Invariant: at most one iteration is scheduled at a time, and it never runs inside a handler.
+Invariant: ticks are at least tick_ms apart, however late the loop runs. Leader lease promises rely on ticks to measure
+           real time.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from kvstore.base.errors import DamagedRecord, NotLeader, Unavailable
 from kvstore.host.campaign_scheduler import CAMPAIGNS_PER_STEP, STEP_MS, Campaign, CampaignScheduler, Reason
 from kvstore.host.commit_piggyback import DELAY_SECONDS
 from kvstore.host.core import HostCore, Persisted, removal_linger_ms
-from kvstore.host.fail_stop import Whole
+from kvstore.host.fail_stop import FailStopGuard
 from kvstore.host.flush import Flusher
 from kvstore.host.lifecycle import Lifecycle
 from kvstore.host.outbox import Outbox
@@ -49,34 +48,34 @@ class HostDriver:
         self.snapshots = Snapshots(self.core, environment, self.lifecycle, self.flusher, self.schedule_iteration)
         self._slow_disk = SlowDisk(self.core, environment)
         self.on_fatal = on_fatal
-        self.on_leader_change: Callable[[], None] = lambda: None  # what is led here has changed
-        self.on_routes_change: Callable[[], None] = lambda: None  # `core.changed_routes` holds something
-        self.on_frozen: Callable[[], None] = lambda: None  # in each turn in which `core.frozen` holds something
-        self.on_peers_change: Callable[[], None] = lambda: None  # there is a node to be connected with
-        self._haste = CampaignScheduler(environment.rng)
-        self._haste_handle: asyncio.TimerHandle | None = None
-        self._news_handle: asyncio.TimerHandle | None = None  # runs while commit indexes wait to be told
+        self.on_leader_change: Callable[[], None] = lambda: None  # `core.leadership_changed` was set
+        self.on_routes_change: Callable[[], None] = lambda: None  # `core.changed_routes` is not empty
+        self.on_frozen: Callable[[], None] = lambda: None  # in every iteration while `core.frozen` is not empty
+        self.on_peers_change: Callable[[], None] = lambda: None  # the peer set gained a node
+        self._campaigns = CampaignScheduler(environment.rng)
+        self._campaign_handle: asyncio.TimerHandle | None = None
+        self._commit_handle: asyncio.TimerHandle | None = None  # set while commit indexes are deferred
         self._reads_scheduled = False
-        self._repeat_handle: asyncio.TimerHandle | None = None  # runs while rounds of reads may have to be repeated
-        self._watchers: list[asyncio.Future[None]] = []  # who waits for something that a turn may bring
+        self._repeat_handle: asyncio.TimerHandle | None = None  # set while ReadIndex rounds are in flight
+        self._watchers: list[asyncio.Future[None]] = []  # woken after the next iteration
         self._loop = asyncio.get_running_loop()
-        self._whole = Whole(self._loop, self._on_broken)
-        self.after_iteration = self._whole.after
-        self._pump_scheduled = False
+        self._guard = FailStopGuard(self._loop, self._on_broken)
+        self.after_iteration = self._guard.after
+        self._iteration_scheduled = False
         self._tick_handle: asyncio.TimerHandle | None = None
         self._tick_due = 0.0
         self._repeat_due = 0.0
         self._closed = False
         self._transport: PeerTransport | None = None
 
-    # -- start and end ---------------------------------------------------------------------------------------------
+    # -- start and stop ---------------------------------------------------------------------------------------------
 
     def attach(self, transport: PeerTransport) -> None:
         self._transport = transport
         self.snapshots.transport = transport
 
     def start(self) -> None:
-        """Load what the disk holds and begin to tick."""
+        """Load the stored replicas and start ticking."""
         self.lifecycle.load_all()
         self._schedule_tick()
         self.schedule_iteration()
@@ -90,20 +89,20 @@ class HostDriver:
         self.schedule_iteration()
 
     async def hand_over(self) -> None:
-        """Before a graceful stop: give every leadership away, and wait until it is taken (bounded)."""
+        """Transfer all leaderships away, and wait up to TRANSFER_SECONDS_MAX for the new leaders."""
         handed: list[Replica] = []
         for replica in list(self.core.replicas.values()):
             if replica.transfer_away():
                 handed.append(replica)
                 self.core.mark(replica)
         self.schedule_iteration()
-        with contextlib.suppress(TimeoutError, Unavailable):  # Unavailable: the node ends already
+        with contextlib.suppress(TimeoutError, Unavailable):  # Unavailable: the node is already stopping
             async with asyncio.timeout(TRANSFER_SECONDS_MAX):
                 await self.until(lambda: all(map(_is_taken, handed)))
 
-    async def until(self, true: Callable[[], bool]) -> None:
-        """Wait until it holds, looking after every turn. Raises what `true` raises; Unavailable at the node's stop."""
-        while not true():
+    async def until(self, condition: Callable[[], bool]) -> None:
+        """Wait for a condition, checked after every iteration. Raises Unavailable if the node stops."""
+        while not condition():
             if self._closed:
                 raise Unavailable("the node is stopping")
             watcher: asyncio.Future[None] = self._loop.create_future()
@@ -111,15 +110,15 @@ class HostDriver:
             await watcher
 
     def halt(self) -> None:
-        """Do nothing any more, from this moment on (a crash, as far as others can tell)."""
+        """Stop all activity immediately. To peers this looks like a crash."""
         self._closed = True
         self._wake_watchers()
-        for handle in (self._tick_handle, self._haste_handle, self._news_handle, self._repeat_handle):
+        for handle in (self._tick_handle, self._campaign_handle, self._commit_handle, self._repeat_handle):
             if handle is not None:
                 handle.cancel()
 
     async def close(self) -> None:
-        """Stop ticking and pumping. Requests that wait are answered. The stores are closed by who opened them."""
+        """Halt and end all waiting requests. The caller closes the stores."""
         self.halt()
         await self.snapshots.close()
         for replica in self.core.replicas.values():
@@ -135,36 +134,36 @@ class HostDriver:
             if not watcher.done():
                 watcher.set_result(None)
 
-    # -- the pump --------------------------------------------------------------------------------------------------
+    # -- Ready loop -------------------------------------------------------------------------------------------------
 
     def schedule_iteration(self) -> None:
-        if not self._pump_scheduled and not self._closed:
-            self._pump_scheduled = True
-            self._loop.call_soon(self._pump)
+        if not self._iteration_scheduled and not self._closed:
+            self._iteration_scheduled = True
+            self._loop.call_soon(self._run_iteration)
 
     def mark(self, replica: Replica) -> None:
-        """The replica has something to do."""
+        """Schedule an iteration that includes this replica."""
         self.core.mark(replica)
         self.schedule_iteration()
 
     def mark_reading(self, replica: Replica) -> None:
-        """Reads wait at the replica: a round begins with `begin_reads`."""
+        """Note that the replica has queued reads. `begin_reads` starts their round."""
         self.core.read_rounds.want(replica)
 
     def begin_reads(self) -> None:
-        """Now."""
+        """Start the due ReadIndex rounds now."""
         if self.core.read_rounds.due and not self._closed:
-            with self._whole:
-                self._read_on()
+            with self._guard:
+                self._advance_reads()
 
     def begin_reads_soon(self) -> None:
-        """When all that this turn brings have come."""
+        """Start the due rounds in the next event loop iteration, so that more reads can share them."""
         if not self._reads_scheduled and not self._closed:
             self._reads_scheduled = True
             self._loop.call_soon(self._on_reads)
 
     def track(self, request: Request) -> None:
-        """Bound the request's stay by its deadline."""
+        """Enforce the request's deadline."""
         self.core.deadlines.add(request)
 
     async def answer_of(self, replica: Replica, stage: Callable[[ReplyTo], Request | None]) -> Answer:
@@ -178,15 +177,15 @@ class HostDriver:
 
         return await answered(ask)
 
-    def _pump(self) -> None:
-        self._pump_scheduled = False
+    def _run_iteration(self) -> None:
+        self._iteration_scheduled = False
         if self._closed:
             return
-        with self._whole:
-            self._turn()
+        with self._guard:
+            self._iterate()
 
-    def _turn(self) -> None:
-        effects = self.core.pump()
+    def _iterate(self) -> None:
+        effects = self.core.collect()
         self._send(effects.outbox)
         if effects.writes:
             persisted = effects.persisted
@@ -195,9 +194,9 @@ class HostDriver:
             assert self._transport is not None
             self._transport.send_removed(node, group, replica_id)
         self.core.apply(effects)
-        if self.core.news and self._news_handle is None:
-            self._news_handle = self._loop.call_later(DELAY_SECONDS, self._tell_news)
-        self._bear()
+        if self.core.commit_piggyback and self._commit_handle is None:
+            self._commit_handle = self._loop.call_later(DELAY_SECONDS, self._broadcast_commits)
+        self._create_children()
         for replica, message in effects.snapshots:
             self.snapshots.send(replica, message)
         self._admit_strangers()
@@ -205,37 +204,37 @@ class HostDriver:
         leaders, self.core.leaders = self.core.leaders, {}
         for group, term in leaders.items():
             self.snapshots.on_leader(group, term)
-        if self.core.take_leader_change:
-            self.core.take_leader_change = False
+        if self.core.leadership_changed:
+            self.core.leadership_changed = False
             self.on_leader_change()
         if self.core.changed_routes:
             self.on_routes_change()
         if self.core.frozen:
             self.on_frozen()
-        if self.core.peer_set.anew:
+        if self.core.peer_set.grew:
             self.on_peers_change()
-        self._read_on()
+        self._advance_reads()
         self._wake_watchers()
 
     def _on_reads(self) -> None:
         self._reads_scheduled = False
         self.begin_reads()
 
-    def _read_on(self) -> None:
-        """Begin the rounds that are due, and send what waits for no pump."""
+    def _advance_reads(self) -> None:
+        """Start the due rounds and send the ReadIndex messages."""
         core = self.core
         if core.read_rounds.due:
-            core.reader.begin()
+            core.read_index.begin()
             self._arm_repeat()
-        if core.outbox:
-            outbox, core.outbox = core.outbox, {}
+        if core.read_index.outbox:
+            outbox, core.read_index.outbox = core.read_index.outbox, {}
             self._send(outbox)
         if core.has_work:
             self.schedule_iteration()
 
     def _arm_repeat(self) -> None:
-        """One timer at most, or there were twice as many with each turn of a leader that has no majority."""
-        if self._repeat_handle is not None or not self.core.read_rounds.any_under_way:
+        """Keep at most one timer. Otherwise timers would multiply on a leader that has lost its quorum."""
+        if self._repeat_handle is not None or not self.core.read_rounds.any_in_flight:
             return
         self._repeat_due = self._loop.time() + self.core.read_rounds.answer_time.late_ms / 1_000
         self._repeat_handle = self._loop.call_at(self._repeat_due, self._repeat_reads)
@@ -244,40 +243,41 @@ class HostDriver:
         self._repeat_handle = None
         if self._closed:
             return
-        # A loop that is late itself may find the answers there, unread.
+        # If this timer fired late, the replies may have arrived and not been read yet.
         if self._loop.time() - self._repeat_due < ASK_ALL_MS / 1_000:
-            with self._whole:
-                self.core.reader.repeat()
-                self._read_on()
+            with self._guard:
+                self.core.read_index.repeat()
+                self._advance_reads()
         self._arm_repeat()
 
-    def _tell_news(self) -> None:
-        self._news_handle = None
+    def _broadcast_commits(self) -> None:
+        self._commit_handle = None
         if self._closed:
             return
-        with self._whole:
-            self.core.tell_news()
+        with self._guard:
+            self.core.broadcast_commits()
         self.schedule_iteration()
 
-    def _bear(self) -> None:
-        """Make the children of the splits that were applied in this turn."""
-        births, self.environment.births = self.environment.births, []
-        for birth in births:
+    def _create_children(self) -> None:
+        """Create the child replicas of the splits applied in this iteration."""
+        applier = self.core.applier
+        children, applier.pending_children = applier.pending_children, []
+        for pending in children:
             try:
-                child = self.lifecycle.births.bear(birth, self.mark)
-            except AssertionError as error:  # it would be so again on the next start: as with a failure to apply
-                logger.exception("group %d: the child of its split can't be made", birth.parent.group)
-                birth.parent.fail(f"split at {birth.index}: {error!r}")
+                child = self.lifecycle.split_apply.create_child(pending, self.mark)
+            except AssertionError as error:  # would recur at every restart, so stop only the parent
+                logger.exception("group %d: failed to create the child replica of a split", pending.parent.group)
+                pending.parent.fail(f"split at {pending.index}: {error!r}")
                 continue
             if child is not None and child.raw.role == Role.CANDIDATE:
-                self._haste.on_undecided(Campaign(child.group, Reason.EVIDENCE), now=self._loop.time())
-        if births:
-            self._schedule_haste(0.0)
+                self._campaigns.on_undecided(Campaign(child.group, Reason.EVIDENCE), now=self._loop.time())
+        if children:
+            self._arm_campaign_timer(0.0)
 
     def _on_durable(self, persisted: list[Persisted]) -> None:
         if self._closed:
             return
-        with self._whole:
+        with self._guard:
             self._send(self.core.on_durable(persisted))
         self.schedule_iteration()
 
@@ -295,19 +295,20 @@ class HostDriver:
     def _admit_strangers(self) -> None:
         strangers, self.core.strangers = self.core.strangers, []
         for node, envelope in strangers:
-            self.lifecycle.births.on_stranger(node, envelope)
+            if self.lifecycle.split_apply.on_stranger(node, envelope):
+                self.lifecycle.admit(envelope.group, envelope.message.to_id)
 
     def _destroy_removed(self, now_ms: int) -> None:
-        """Not at once, see `removal_linger_ms`; and none under which a snapshot is being written."""
+        """Destroy removed replicas after `removal_linger_ms`, unless they are still in use."""
         linger_ms = removal_linger_ms(self.environment.config)
-        over = [
+        expired = [
             replica
             for replica in self.core.removed.values()
             if replica.removed
             and not (replica.is_leader or replica.installing)
             and now_ms - replica.removed_at_ms >= linger_ms
         ]
-        for replica in over:
+        for replica in expired:
             if self.lifecycle.is_needed_by_replay(replica.group):
                 continue
             shard = replica.state.descriptor if replica.state is not None else None
@@ -315,8 +316,8 @@ class HostDriver:
                 self.lifecycle.destroy(replica)
 
     def _rebuild_corrupt(self) -> None:
-        curable, self.core.curable = self.core.curable, []
-        for replica in curable:
+        rebuildable, self.core.rebuildable = self.core.rebuildable, []
+        for replica in rebuildable:
             if self.core.replicas.get(replica.group) is replica:
                 self.lifecycle.rebuild(replica)
 
@@ -333,16 +334,16 @@ class HostDriver:
         self.environment.metrics.loop_stall_seconds.observe(max(0.0, self.environment.clock.perf() - self._tick_due))
         now_ms = self.environment.clock.boot_ms()
         heard = self._transport.heard if self._transport is not None else _nothing_heard
-        with self._whole:
+        with self._guard:
             silent = self.core.tick(now_ms, heard)
             self.flusher.tick(now_ms)
             self._slow_disk.tick(now_ms)
             self._destroy_removed(now_ms)
             if not self.flusher.in_flight:
-                self.lifecycle.births.delete_unwanted()
+                self.lifecycle.split_apply.delete_unwanted()
         for node in silent:
-            logger.info("nothing is heard from %s", self._name(node))
-        self._schedule_tick()  # counted from now: a late tick is not made up for
+            logger.info("peer %s has been silent for an election timeout", self._name(node))
+        self._schedule_tick()  # relative to now: missed ticks are skipped
         self.schedule_iteration()
 
     # -- the network (PeerHandler) ---------------------------------------------------------------------------------
@@ -351,73 +352,75 @@ class HostDriver:
         if self._closed:
             return
         core = self.core
-        with self._whole:
+        with self._guard:
             core.on_messages(node, messages)
-            self._read_on()
-        if core.strangers or core.removed_notices or core.curable or core.leaders:
+            self._advance_reads()
+        if core.strangers or core.removed_notices or core.rebuildable or core.leaders:
             self.schedule_iteration()
 
     def on_removed(self, node: str, group: int, replica_id: int) -> None:
-        """A replica id is no member any more, for good: a peer has buried the one that we wrote to (Raft's own answer,
-        none, is enough for safety), or has applied the removal of ours, which was not listening then."""
+        """Handle a REMOVED notice. Either the local replica missed its own removal, or the peer has destroyed the
+        replica that a message was sent to. Raft's safety does not depend on these notices."""
         replica = self.core.replicas.get(group)
         if self._closed or replica is None or replica.replica_id != replica_id:
-            logger.info("group %d: replica %d is gone from node %s", group, replica_id, node)
+            logger.info("group %d: replica %d was removed from node %s", group, replica_id, node)
             if replica is not None:
                 replica.peers_gone = True
         elif not replica.removed:
-            logger.info("group %d: %s says that replica %d was removed", group, self._name(node), replica_id)
+            logger.info("group %d: %s reports that replica %d was removed", group, self._name(node), replica_id)
             replica.on_removed()
             self.mark(replica)
 
     def on_peer_up(self, node: str, boot: str, wall_ms: int) -> None:
         logger.info("connected with %s", self._name(node))
-        self.environment.cluster_time.on_told(node, wall_ms)
+        self.environment.cluster_time.on_peer_clock(node, wall_ms)
         if self._closed:
             return
-        with self._whole:
+        with self._guard:
             orphans = self.core.peer_up(node, boot)
             founded = self.core.founded()
-        self._haste.on_founded(founded, now=self._loop.time())
-        self._hasten_later(orphans, node)
+        self._campaigns.on_founded(founded, now=self._loop.time())
+        self._schedule_campaigns(orphans, node)
 
     def on_peer_gone(self, node: str) -> None:
         if self._closed:
             return
-        with self._whole:
+        with self._guard:
             orphans = self.core.peer_gone(node)
-        self._hasten_later(orphans, node)
+        self._schedule_campaigns(orphans, node)
 
-    def _hasten_later(self, orphans: list[tuple[int, int]], node: str) -> None:
+    def _schedule_campaigns(self, orphans: list[tuple[int, int]], node: str) -> None:
         if orphans:
-            logger.info("%s, which leads %d groups, is gone", self._name(node), len(orphans))
-            self._haste.on_peer_crash(orphans, now=self._loop.time())
-        self._schedule_haste(0.0)
+            logger.info("peer %s exited or restarted; %d groups need a new leader", self._name(node), len(orphans))
+            self._campaigns.on_peer_crash(orphans, now=self._loop.time())
+        self._arm_campaign_timer(0.0)
         self.schedule_iteration()
 
-    def _schedule_haste(self, seconds_min: float) -> None:
-        due = self._haste.next_due
-        if self._haste_handle is not None:
-            self._haste_handle.cancel()
-            self._haste_handle = None
+    def _arm_campaign_timer(self, seconds_min: float) -> None:
+        due = self._campaigns.next_due
+        if self._campaign_handle is not None:
+            self._campaign_handle.cancel()
+            self._campaign_handle = None
         if due is not None:
-            self._haste_handle = self._loop.call_at(max(due, self._loop.time() + seconds_min), self._hasten)
+            self._campaign_handle = self._loop.call_at(
+                max(due, self._loop.time() + seconds_min), self._start_due_campaigns
+            )
 
-    def _hasten(self) -> None:
-        """Begin some of the campaigns that are due."""
+    def _start_due_campaigns(self) -> None:
+        """Start up to CAMPAIGNS_PER_STEP campaigns."""
         if self._closed:
             return
         now = self._loop.time()
         begun = 0
-        with self._whole:
-            while begun < CAMPAIGNS_PER_STEP and self.core.turns.has_room:
-                campaign = self._haste.pop_due(now)
+        with self._guard:
+            while begun < CAMPAIGNS_PER_STEP and self.core.campaign_limiter.has_room:
+                campaign = self._campaigns.pop_due(now)
                 if campaign is None:
                     break
-                if self.core.hasten(campaign):
+                if self.core.start_campaign(campaign):
                     begun += 1
-                    self._haste.on_undecided(campaign, now=now)
-        self._schedule_haste(STEP_MS / 1_000)
+                    self._campaigns.on_undecided(campaign, now=now)
+        self._arm_campaign_timer(STEP_MS / 1_000)
         self.schedule_iteration()
 
     async def on_snapshot(self, node: str, header: bytes, chunks: AsyncIterator[tuple[int, bytes]]) -> None:
@@ -431,8 +434,7 @@ class HostDriver:
         return place.name if place is not None else node
 
     def on_damage(self, error: DamagedRecord) -> None:
-        """Somebody who looked into a shard's data came upon damage: its replica stops, and is made anew once another
-        one leads. Raises the error if it is in nobody's data."""
+        """Stop the replica that owns a corrupt record, so that it is rebuilt. Re-raise if no replica owns it."""
         for replica in self.core.replicas.values():
             state = replica.state
             if state is not None and error.data_key is not None and state.descriptor.covers(error.data_key):
@@ -441,14 +443,14 @@ class HostDriver:
                 return
         raise error
 
-    # -- what there is ---------------------------------------------------------------------------------------------
+    # -- status -----------------------------------------------------------------------------------------------------
 
     def leads(self, group: int) -> bool:
         replica = self.core.replicas.get(group)
         return replica is not None and replica.is_leader
 
     def led(self, group: int) -> Replica:
-        """Its replica, which leads and has a state. Raises NotLeader."""
+        """Return the group's local replica if it leads and has state. Raises NotLeader."""
         replica = self.core.replicas.get(group)
         if replica is None or not replica.is_leader or replica.state is None:
             raise NotLeader(f"this node does not lead shard {group}")
@@ -460,8 +462,8 @@ def _nothing_heard(_node: str) -> int:
 
 
 def _is_taken(handed: Replica) -> bool:
-    """Whether the leadership that was handed over has been taken, or was kept. To have stepped down is not enough: the
-    successor may need the vote of this very replica."""
+    """Whether a leadership transfer has completed or was aborted. Stepping down is not enough, because the successor
+    may still need this replica's vote."""
     if handed.is_leader:
         return not handed.raw.status().transfer_target
     return bool(handed.failed or handed.removed or handed.raw.leader_id)

@@ -1,45 +1,51 @@
-"""The rounds of reads of all groups of a node: begun, repeated, and answered, without a pump.
+"""Runs the ReadIndex rounds of all groups on a node, without waiting for a Ready loop iteration.
 
-A group that is read for the first time takes a round of its own (read_rounds): heartbeats to its voters, whose answers
-also tell in which epoch their nodes support this one. From then on it shares its rounds with all others
-(shared_rounds), until an epoch ends or a node is silent; then it asks for itself again.
+A group's first read sends heartbeats to its voters (read_rounds.py), whose replies carry their nodes' support epochs.
+Later reads share one probe per node with all other groups (shared_rounds.py). A group falls back to heartbeats when a
+support epoch changes or a node does not reply.
 
-    begin   -> shared question      -> on_shared: has_support    -> answered
-            -> heartbeats           -> take_now: read states     -> answered
-    repeat  -> heartbeats to all voters, for what has had no answer in time
-
-Called by: host_core; host_driver, which has the timer and sends `outbox`.
+    begin   -> shared probe   -> on_shared: has_support   -> reads are served
+            -> heartbeats     -> take_now: read states    -> reads are served
+    repeat  -> heartbeats to all voters, for overdue rounds
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Mapping
 
-from kvstore.host.outbox import add_to
-from kvstore.host.read_rounds import wants_round
+from kvstore.host.hibernation import Hibernation
+from kvstore.host.outbox import Outbox, add_to
+from kvstore.host.read_rounds import ReadRounds, wants_round
 from kvstore.host.shared_rounds import Question, SharedRounds
-from kvstore.replica import read_executor as reading
+from kvstore.replica.environment import Environment
 from kvstore.replica.replica import Replica
 from kvstore.transport.protocol import GroupMessage
 from raft import Message, MessageType, ReadState
 
-if TYPE_CHECKING:
-    from kvstore.host.core import HostCore
 
+class ReadIndexBatcher:
+    """Synchronous. The driver owns the retry timer and sends `outbox`."""
 
-class Reader:
-    """Synchronous; no I/O."""
-
-    def __init__(self, core: HostCore) -> None:
-        self._core = core
-        self._rounds = core.read_rounds
-        self._clock = core.environment.clock
-        self.shared = SharedRounds(core.environment.rng)
+    def __init__(
+        self,
+        environment: Environment,
+        replicas: Mapping[int, Replica],
+        rounds: ReadRounds,
+        hibernation: Hibernation,
+        mark: Callable[[Replica], None],
+    ) -> None:
+        self.outbox: Outbox = {}  # the driver sends it after every call that may fill it
+        self._replicas = replicas
+        self._hibernation = hibernation
+        self._mark = mark
+        self._rounds = rounds
+        self._clock = environment.clock
+        self.shared = SharedRounds(environment.rng)
 
     def begin(self) -> None:
-        """A round for what waits now. Called once for all reads of a turn."""
+        """Start a round for every group with waiting reads."""
         now_ms = self._clock.boot_ms()
-        rounds, replicas = self._rounds, self._core.replicas
+        rounds, replicas = self._rounds, self._replicas
         for replica in rounds.take_due():
             if replicas.get(replica.group) is not replica:
                 continue
@@ -54,7 +60,7 @@ class Reader:
             self._send(node, question)
 
     def repeat(self) -> None:
-        """Rounds that have had no answer for too long are put to all voters."""
+        """Resend overdue rounds to all voters."""
         for replica in self._rounds.overdue(self._clock.boot_ms()):
             if replica.failed or replica.installing:
                 continue
@@ -65,7 +71,7 @@ class Reader:
             self.take_now(replica)
 
     def on_shared(self, node: str, message: Message) -> None:
-        """Another node asks for all groups, or answers."""
+        """Handle a node-wide probe or its reply."""
         if message.type == MessageType.HEARTBEAT:
             self._send(node, self.shared.answer(node, message))
             return
@@ -77,7 +83,7 @@ class Reader:
     def _on_answer(self, question: Question, epoch: int, now_ms: int) -> None:
         for read, peer in question.parts:
             replica = read.replica
-            if self._core.replicas.get(replica.group) is not replica:
+            if self._replicas.get(replica.group) is not replica:
                 continue
             if not replica.raw.has_support(peer, epoch, term=read.round.term):
                 replica.reads.ask_alone(replica.raw)
@@ -88,26 +94,26 @@ class Reader:
                 state = ReadState(read.round.context, read.index, read.round.term)
                 self._answer(replica, [state], now_ms)
                 if replica.failed or replica.reads.confirmed:
-                    self._core.mark(replica)
+                    self._mark(replica)
 
     def take_now(self, replica: Replica) -> None:
-        """Send and answer what needs neither the disk nor other groups, and leave the rest to the pump."""
-        core, raw = self._core, replica.raw
+        """Process the messages and read states that need no disk write. Mark the replica if other work remains."""
+        raw = replica.raw
         for message in raw.take_messages():
-            add_to(core.outbox, replica, message)
+            add_to(self.outbox, replica, message)
         self._answer(replica, raw.take_read_states(), self._clock.boot_ms())
         if raw.reads_wait:
             self._rounds.want(replica)
-        if replica.failed or raw.has_ready() or not core.hibernation.is_settled(replica):
-            core.mark(replica)
+        if replica.failed or raw.has_ready() or not self._hibernation.is_settled(replica):
+            self._mark(replica)
 
     def _answer(self, replica: Replica, states: list[ReadState], now_ms: int) -> None:
-        """These rounds are confirmed; others may begin in their place."""
+        """Serve confirmed rounds, and request another round if more reads are waiting."""
         if states:
-            reading.take_states(replica, states, now_ms)
-            reading.serve_confirmed(replica)
+            replica.on_read_states(states, now_ms)
+            replica.serve_confirmed()
         if wants_round(replica):
             self._rounds.want(replica)
 
     def _send(self, node: str, message: GroupMessage) -> None:
-        self._core.outbox.setdefault(node, []).append(message)
+        self.outbox.setdefault(node, []).append(message)

@@ -1,15 +1,12 @@
-"""One replica: a Raft core, the shard's state, and the requests that wait for them. Synchronous, no I/O of its own.
+"""One replica: a Raft core, the shard's state, and the requests waiting for them. Everything is synchronous.
 
-A turn has two halves, so that the disk and the peers work while the loop applies: `collect` takes the core's Ready
-(messages and log writes leave at once), `apply` executes what is committed and answers.
+The router queues requests with `stage_write` and `add_read`. In each iteration the host calls `collect`, starts the
+Ready's log writes and messages, and then applies its committed entries (apply.py) while disk and peers work.
 
-Invariant: entries are applied in order, each once; `state.applied_index` and the core's `applied` move together.
-Invariant: range and epoch are checked when a write is staged, when it is applied, and for a read in the same
-           synchronous step that reads the value.
-Invariant: a change of the shard (members, split, merge) that is applied is soon stored as committed: a log that goes on
-           without its majority (kvstore/recovery) is cut at one of which nobody may have known that.
-Invariant: a failed assertion while applying would fail on every replica at every restart: it stops this replica only.
-Called by: host_core.   Read next: proposals, reads, kvstore/state.
+Invariant: range and shard epoch are checked when a write is staged and again when it is applied. A read checks them in
+           the same synchronous step that reads the value.
+Invariant: the leader lease is checked after the value is read, because the process may pause in between.
+Invariant: a shard frozen for a merge serves no reads: the target may already be accepting writes to its keys.
 """
 
 from __future__ import annotations
@@ -20,35 +17,31 @@ from collections.abc import Callable, Collection, Sequence
 
 from kvstore.base.config import ReadMode
 from kvstore.base.errors import Code, DamagedRecord
-from kvstore.base.limits import DEADLINE_MS_MAX
-from kvstore.base.operations import Delete, DeleteRange, Mutation, ReadOperation, Restore
+from kvstore.base.limits import DEADLINE_MS_MAX, SERVE_SECONDS_MAX
+from kvstore.base.operations import Delete, DeleteRange, Mutation, ReadOperation, Restore, first_key
 from kvstore.base.shards import Route, ShardDescriptor
 from kvstore.base.stream import LINEARIZABLE, Mutate, Read, Refused, Results
 from kvstore.base.versions import Feature
-from kvstore.replica import read_executor as reading
+from kvstore.replica import admin_command
 from kvstore.replica.environment import Environment
 from kvstore.replica.healing import Healing
-from kvstore.replica.membership import changed_descriptor, decode_context, was_removed
-from kvstore.replica.merges import Merges
-from kvstore.replica.proposals import Proposals, ProposedEntry
-from kvstore.replica.read_queue import Reads
-from kvstore.replica.refusals import refuse_as_follower, refuse_here, refuse_route
-from kvstore.replica.requests import ReadRequest, ReplyTo, WriteRequest, refusal
+from kvstore.replica.membership import was_removed
+from kvstore.replica.proposals import Proposals
+from kvstore.replica.read_queue import Reads, Round
+from kvstore.replica.requests import AdminRequest, ReadRequest, ReplyTo, WriteRequest, refusal
 from kvstore.replica.routes import route_of
-from kvstore.replica.splits import Splits
-from kvstore.state.apply import STALE_ROUTE
-from kvstore.state.command import DecodedWrite, FingerprintedWrite, Split, Write, decode_payload
-from kvstore.state.shard import SESSION_EXPIRED, ShardState
+from kvstore.replica.split_hints import SplitHints
+from kvstore.state.command import AdminCommand, DecodedWrite, FingerprintedWrite, PrepareMerge, Write
+from kvstore.state.shard import ShardState
 from kvstore.state.stamp import StampClock
 from kvstore.storage.protocol import GroupLog
-from raft import Entry, EntryKind, RaftError, RawNode, Ready, Role, Status, decode_change
+from raft import Entry, RaftError, RawNode, ReadState, Ready, Role, Status
 
 logger = logging.getLogger(__name__)
 
 HELD_TIMEOUTS_MAX = 10
-"""Election timeouts that a merge waits for the neighbour's replica beside this one. That one holds all that it needs
-(placement/execution/shard_merge) and needs a turn or two, unless its disk is damaged; then a snapshot of the whole is the
-cure."""
+"""Election timeouts for which a CommitMerge waits for the local source replica. The source already has the entries it
+needs (placement/execution/shard_merge), so a long wait means corruption, and the target is rebuilt from a snapshot."""
 
 
 class Replica:
@@ -71,42 +64,42 @@ class Replica:
         self.state = state
         self.environment = environment
         self.proposals = Proposals()
-        self.splits = Splits(self)
-        self.merges = Merges(self)
+        self.splits = SplitHints()
+        self._freezing: AdminRequest | None = None  # a staged or proposed PrepareMerge
         self.reads = Reads(prefix=f"{replica_id}.{environment.boot}.".encode())
         self.healing = Healing(log.identity)
         self.stamps = StampClock(0 if state is None else state.stamp, environment.clock.boot_ms())
-        self.node_of: dict[int, str] = {}  # replica id -> node id, from the descriptor and from who wrote to us
-        self.failed = ""  # why the replica was stopped; "" = it runs
-        self.corrupt = False  # stopped because its disk gave back damage: to be rebuilt once another one leads
-        self.removed = False  # no longer a member: to be destroyed, see host_driver
+        self.node_of: dict[int, str] = {}  # replica id -> node id, from the descriptor and from message senders
+        self.failed = ""  # why the replica stopped; "" while it runs
+        self.corrupt = False  # stopped with bad data; rebuilt once another replica leads
+        self.removed = False  # no longer a member; the host will destroy it
         self.removed_at_ms = 0  # boot clock
-        self.peers_gone = False  # a node has said that it had a replica of this group, and destroyed it
-        self.installing: tuple[bytes, bytes] | None = None  # range of a snapshot that comes in: Raft stands still
-        self.starting = False  # a split's child whose identity is not durable yet: it listens, and says nothing
+        self.peers_gone = False  # a peer reported that it destroyed its replica of this group
+        self.installing: tuple[bytes, bytes] | None = None  # range of an incoming snapshot; Raft is paused meanwhile
+        self.starting = False  # a split child whose identity is not durable yet: it receives but does not send
         self.on_empty_entry: Callable[[int], None] | None = None  # called with its index, before the next is applied
         self.leader_changes = 0
-        self.operations_read = 0  # here, ever: what placement takes the shard's load from
-        self._led: tuple[int, ShardDescriptor] | None = None  # as last looked at by `take_leader_change`
-        self._routed: ShardDescriptor | None = None  # as last looked at by `take_route_change`
-        self._route_touched = True  # since then
-        self.settled_as: tuple[object, ...] = ()  # its standing when the host last looked
-        self._committed: deque[Entry] = deque()  # and not applied: the turn was over, or a merge waits for a neighbour
-        self._held_at_ms = -1  # since when it does; -1 = it does not
-        self._deposed_at_ms = -1  # when leadership was lost with writes proposed; -1 = not, or they are given up
+        self.operations_read = 0  # running total, from which placement derives the read load
+        self._led: tuple[int, ShardDescriptor] | None = None  # at the last `take_leader_change`
+        self._routed: ShardDescriptor | None = None  # at the last `take_route_change`
+        self._route_touched = True  # the role changed or the replica stopped since that call
+        self.settled_as: tuple[object, ...] = ()  # `standing` when the host last settled this replica
+        self.committed: deque[Entry] = deque()  # not applied yet: out of budget, or waiting for a merge source
+        self._held_at_ms = -1  # start of the wait for a merge source; -1 = not waiting
+        self._deposed_at_ms = -1  # when leadership was lost with proposals pending; -1 = none, or already handled
         if state is not None:
-            self._learn_membership()
+            self.learn_membership()
 
-    # -- what others ask -------------------------------------------------------------------------------------------
+    # -- status -----------------------------------------------------------------------------------------------------
 
     @property
     def is_leader(self) -> bool:
-        """A replica that was stopped leads nobody, whatever its core, which stands still, believed last."""
+        """False for a stopped replica, whatever role its Raft core last had."""
         return self.raw.role == Role.LEADER and not self.failed
 
     @property
     def leads(self) -> ShardDescriptor | None:
-        """The shard, if it is led from here and everything of earlier terms is applied: what others may rely on."""
+        """The descriptor, if this replica leads and has applied all earlier terms, so that it is authoritative."""
         state = self.state
         if state is None or not self.is_leader or state.applied_term != self.raw.term:
             return None
@@ -114,13 +107,13 @@ class Replica:
 
     @property
     def standing(self) -> tuple[object, ...]:
-        """All that the host looks at when it settles an awake replica (`HostCore._settle`)."""
+        """The inputs of `HostCore._settle`, which skips an awake replica while they are unchanged."""
         state = self.state
         shard = (None, 0, None) if state is None else (state.descriptor, state.applied_term, state.merging)
         return (self.raw.standing, shard, self.failed, self.removed, self.installing, self._route_touched)
 
     def take_leader_change(self) -> bool:
-        """Whether that, or its term, is another one than at the last call."""
+        """Whether `leads` or its term has changed since the last call."""
         descriptor, led = self.leads, self._led
         if descriptor is None:
             self._led = None
@@ -133,7 +126,7 @@ class Replica:
 
     @property
     def needs_ticks(self) -> bool:
-        """Whether its time passes. If not, the host leaves it alone until something happens to it."""
+        """Whether any timer is running. If not, the host stops ticking this replica."""
         if self.failed or self.installing:
             return False
         waits = self.reads.rounds or self.reads.waiting or self.healing.damaged or self._deposed_at_ms >= 0
@@ -141,15 +134,34 @@ class Replica:
 
     @property
     def has_work(self) -> bool:
-        """Whether another turn has something to do for it at once."""
+        """Whether the replica needs another iteration right away."""
         if self.failed:
             return False
         if self.raw.has_ready():
             return True
-        return bool(self.proposals.staged) and not self.merges.holds_requests
+        return bool(self.proposals.staged) and not self.holds_requests
+
+    @property
+    def is_frozen(self) -> bool:
+        state = self.state
+        return state is not None and state.merging is not None
+
+    @property
+    def holds_requests(self) -> bool:
+        """Whether a merge currently blocks writes and reads."""
+        if self._freezing is not None and not self.proposals.has(self._freezing):
+            self._freezing = None  # applied or dropped; an expired request may still be applied
+        return self._freezing is not None or self.is_frozen
+
+    @property
+    def is_indivisible(self) -> bool:
+        """Whether the last split point search found only one key or key group. Such a shard can grow without bound, so
+        it is reported to operators."""
+        state = self.state
+        return state is not None and state.descriptor.version == self.splits.indivisible_version
 
     def take_route_change(self) -> bool:
-        """Whether the shard, or the leader that this replica knows, may be another one than at the last call."""
+        """Whether the descriptor or the known leader may have changed since the last call."""
         descriptor = self.state.descriptor if self.state is not None else None
         if descriptor is self._routed and not self._route_touched:
             return False
@@ -164,7 +176,7 @@ class Replica:
 
     @property
     def role_name(self) -> str:
-        """failed, learner, or the Raft role: for people and metrics."""
+        """The role shown in status output and metrics: failed, learner, or the Raft role."""
         if self.failed:
             return "failed"
         if self.replica_id in self.raw.conf_state.learners:
@@ -174,15 +186,49 @@ class Replica:
     def status(self) -> Status:
         return self.raw.status()
 
+    # -- routes and redirects ----------------------------------------------------------------------------------------
+
     def route(self) -> Route | None:
-        """The shard for a client: range, epoch, and the leader that this replica knows."""
+        """The shard's range, epoch and known leader, for clients."""
         state = self.state
         if state is None:
             return None
         leader = self.environment.address_of(self.leader_node)
         return route_of(state.descriptor, leader, self.raw.term, self.environment)
 
-    # -- requests --------------------------------------------------------------------------------------------------
+    def _refuse_here(self, frame_id: int) -> Refused:
+        """UNAVAILABLE if this replica has stopped, otherwise NOT_LEADER with the known leader."""
+        if self.failed:
+            return refusal(frame_id, Code.UNAVAILABLE, f"this replica was stopped: {self.failed}")
+        route = self.route()
+        return refusal(frame_id, Code.NOT_LEADER, routes=() if route is None else (route,))
+
+    def _refuse_as_follower(self, frame: Mutate | Read, operations: Sequence[Mutation | ReadOperation]) -> Refused:
+        """Like `_refuse_here`, with current routes added if the frame's shard epoch is stale. The code stays
+        NOT_LEADER, because the leader may have the stored result of a retry."""
+        refused = self._refuse_here(frame.id)
+        state = self.state
+        if refused.code == Code.NOT_LEADER and state is not None and frame.version < state.descriptor.version:
+            refused.routes = self._routes(state, operations)
+        return refused
+
+    def refuse_route(self, frame_id: int, operations: Sequence[Mutation | ReadOperation]) -> Refused:
+        """Refuse a frame whose epoch or keys do not match the shard. This is definite even for a write in the log,
+        because this attempt had no effect."""
+        state = self.state
+        if state is None:
+            return refusal(frame_id, Code.STALE_ROUTE)
+        return refusal(frame_id, Code.STALE_ROUTE, stamp=state.stamp, routes=self._routes(state, operations))
+
+    def _routes(self, state: ShardState, operations: Sequence[Mutation | ReadOperation]) -> tuple[Route, ...]:
+        """Routes of this shard and of those that now hold the keys, so that a stale route costs only one refusal."""
+        found = self.environment.find_routes(state.descriptor.keyspace, list(map(first_key, operations)))
+        child = self.splits.child_route(state.descriptor.version, self.environment)
+        routes = [route for route in (child, *found, self.route()) if route is not None]
+        routes.sort(key=lambda route: (route.version, route.term, route.conf))  # the newest route of a shard wins
+        return tuple({route.id: route for route in routes}.values())
+
+    # -- writes and admin commands ----------------------------------------------------------------------------------
 
     def stage_write(self, frame: Mutate, operations: list[Mutation], reply: ReplyTo) -> WriteRequest | None:
         """Check and queue a frame of mutations, or refuse it definitely at once."""
@@ -222,12 +268,72 @@ class Replica:
         )
         if not self.proposals.stage(request):
             self.environment.metrics.proposals_dropped += len(operations)
-            reply(refusal(frame.id, Code.OVERLOADED, "too many writes wait for their proposal"))
+            reply(refusal(frame.id, Code.OVERLOADED, "too many writes are queued for this shard"))
             return None
         return request
 
+    def stage_admin(self, admin: AdminCommand, *, timeout_ms: int, reply: ReplyTo) -> AdminRequest | None:
+        """Queue a split or merge step, or refuse it definitely."""
+        if self.failed or not self.is_leader or self.state is None:
+            reply(self._refuse_here(0))
+            return None
+        version = self.environment.cluster_version
+        if isinstance(admin, PrepareMerge) and not version.allows(Feature.MERGE):  # later merge steps are not gated
+            reply(refusal(0, Code.UNAVAILABLE, version.refusal(Feature.MERGE), definite=True))
+            return None
+        refused = admin_command.check(self.state, admin, freezing=self.holds_requests)
+        if refused is not None:
+            reply(refusal(0, Code(refused.code), refused.message, definite=True))
+            return None
+        deadline_ms = self.deadline(timeout_ms)
+        request = AdminRequest(
+            frame_id=0, reply=reply, deadline_ms=deadline_ms, admin=admin, child_may_inherit=version.at_least("0.2.0")
+        )
+        if not self.proposals.stage(request):
+            reply(refusal(0, Code.OVERLOADED, "too many writes are queued for this shard"))
+            return None
+        if isinstance(admin, PrepareMerge):
+            self._freezing = request
+        return request
+
+    def _check_frame(self, frame: Mutate, operations: Sequence[Mutation]) -> Refused | None:
+        state = self.state
+        if self.failed or not self.is_leader or state is None:
+            return self._refuse_as_follower(frame, operations)
+        if state.check_keys(frame.version, operations) is not None:
+            return self.refuse_route(frame.id, operations)
+        return None
+
+    def _known_answer(self, frame: Mutate, operations: Sequence[Mutation]) -> Results | None:
+        """The stored results of a retry that cannot be staged. Without this, both halves of a split would refuse a
+        batch that was applied before the split and now spans them."""
+        state = self.state
+        if (
+            not frame.session
+            or state is None
+            or not self.is_leader
+            or state.is_reused(frame.session, frame.fingerprint)
+        ):
+            return None
+        known = state.known_answers(frame.session, [operation.seq for operation in operations])
+        return None if known is None else Results(frame.id, state.stamp, known)
+
+    def stamp_now(self) -> int:
+        """The timestamp that an entry proposed now would get. Clients derive `issued_at` from it."""
+        return self.stamps.peek(self._wall_ms(), self.environment.clock.boot_ms())
+
+    def _wall_ms(self) -> int:
+        """Use the cluster's median clock until a recent timestamp bounds the error of the local one."""
+        environment = self.environment
+        return environment.clock.wall_ms() if self.stamps.is_bounded else environment.cluster_time.wall_ms()
+
+    def deadline(self, timeout_ms: int) -> int:
+        return self.environment.clock.boot_ms() + bounded(timeout_ms)
+
+    # -- reads -------------------------------------------------------------------------------------------------------
+
     def add_read(self, frame: Read, operations: list[ReadOperation], reply: ReplyTo) -> ReadRequest | None:
-        """Answer a frame of reads if that is possible at once, queue it for a round, or refuse it."""
+        """Answer a frame of reads immediately if possible. Otherwise queue it for a round, or refuse it."""
         now_ms = self.environment.clock.boot_ms()
         request = ReadRequest(
             frame_id=frame.id,
@@ -241,73 +347,131 @@ class Replica:
         try:
             if frame.max_staleness_ms == LINEARIZABLE:
                 if self.failed or self.state is None or not self.is_leader:
-                    reply(refuse_as_follower(self, frame, operations))
+                    reply(self._refuse_as_follower(frame, operations))
                     return None
                 if self.environment.config.read_mode == ReadMode.LEASE:
-                    self.reads.need_timers += 1  # a lease is renewed by the heartbeats of the ticks
-                    if reading.answer_by_lease(self, request):
+                    self.reads.need_timers += 1  # periodic heartbeats renew the leader lease
+                    if self._answer_by_lease(request):
                         return None
-            elif reading.answer_stale(self, request):
+            elif self._answer_stale(request):
                 return None
         except DamagedRecord as error:
             self.mark_corrupt(error)
         if self.failed:
-            request.answer(refuse_here(self, frame.id))
+            request.answer(self._refuse_here(frame.id))
             return None
         if not self.reads.add(request):
-            reply(refusal(frame.id, Code.OVERLOADED, "too many reads wait"))
+            reply(refusal(frame.id, Code.OVERLOADED, "too many reads are queued for this shard"))
             return None
         return request
 
-    def _check_frame(self, frame: Mutate, operations: Sequence[Mutation]) -> Refused | None:
+    def _answer_by_lease(self, request: ReadRequest) -> bool:
+        """Answer under the leader lease. Return False if the read needs a ReadIndex round instead."""
+        state, raw, environment = self.state, self.raw, self.environment
+        clock = environment.clock
+        if state is None or state.merging is not None:
+            return False
+        if state.applied_index < raw.commit or not raw.lease_valid(clock.boot_ms()):
+            return False
+        results = state.read(request.version, request.operations)
+        if results is None:
+            return False
+        if not raw.lease_valid(clock.boot_ms()):
+            return False
+        environment.metrics.reads_linearizable += len(results)
+        self.operations_read += len(results)
+        if self.splits.key_sample.is_due(len(results)):
+            self.splits.key_sample.take([request.operations])
+        request.answer(Results(request.frame_id, self.stamp_now(), results))
+        return True
+
+    def _answer_stale(self, request: ReadRequest) -> bool:
+        """Answer from local state. Return False if that may be staler than the request allows."""
         state = self.state
-        if self.failed or not self.is_leader or state is None:
-            return refuse_as_follower(self, frame, operations)
-        if state.check_keys(frame.version, operations) is not None:
-            return refuse_route(self, frame.id, operations)
-        return None
+        fresh_at = self.reads.fresh_at_ms
+        if state is None or self.failed or state.merging is not None or fresh_at < 0:
+            return False
+        age_ms = self.environment.clock.boot_ms() - fresh_at
+        if age_ms > request.max_staleness_ms:
+            return False
+        if self.splits.key_sample.is_due(len(request.operations)):
+            self.splits.key_sample.take([request.operations])
+        self._serve(request, applied=state.applied_index, age_ms=age_ms)
+        return True
 
-    def _known_answer(self, frame: Mutate, operations: Sequence[Mutation]) -> Results | None:
-        """For a frame that can't be staged here: a batch that was done before its keys came to lie in two shards would
-        be refused by both of them."""
-        state = self.state
-        if (
-            not frame.session
-            or state is None
-            or not self.is_leader
-            or state.is_reused(frame.session, frame.fingerprint)
-        ):
-            return None
-        known = state.known_answers(frame.session, [operation.seq for operation in operations])
-        return None if known is None else Results(frame.id, state.stamp, known)
+    def on_read_states(self, states: Sequence[ReadState], now_ms: int) -> None:
+        """Record confirmed ReadIndex rounds."""
+        for state in states:
+            if not self.healing.on_read_state(state):
+                self.reads.on_read_state(state, now_ms)
 
-    def stamp_now(self) -> int:
-        """The stamp that an entry proposed now would get; what a client counts `issued_at` from."""
-        return self.stamps.peek(self._wall_ms(), self.environment.clock.boot_ms())
+    def _note_served(self, round_: Round) -> None:
+        """Feed the slow log and the key sample before a round's reads are answered."""
+        self.environment.slow.on_reads(self.group, round_)
+        if self.splits.key_sample.is_due(round_.operations):
+            self.splits.key_sample.take(request.operations for request in round_.requests)
 
-    def _wall_ms(self) -> int:
-        """Where nothing else bounds the next stamp, not this node's clock alone: it may be an hour off."""
+    def serve_confirmed(self) -> None:
+        """Answer reads whose index is applied. After SERVE_SECONDS_MAX the rest wait for the next iteration, so that
+        many scans neither block the event loop nor delay the replies that are ready."""
+        state, reads = self.state, self.reads
+        if state is None or state.merging is not None or not reads.may_serve(state.applied_index):
+            return
         environment = self.environment
-        return environment.clock.wall_ms() if self.stamps.is_bounded else environment.cluster_time.wall_ms()
+        now_ms = environment.clock.boot_ms()
+        until = environment.clock.perf() + SERVE_SECONDS_MAX
+        while True:
+            round_ = reads.confirmed[0]
+            if not round_.served:
+                self._note_served(round_)
+            request = reads.take_served(now_ms)
+            try:
+                if request.max_staleness_ms == LINEARIZABLE:
+                    self._serve(request)
+                else:
+                    age_ms = max(0, environment.clock.boot_ms() - reads.fresh_at_ms)
+                    self._serve(request, applied=state.applied_index, age_ms=age_ms)
+            except DamagedRecord as error:
+                self.mark_corrupt(error)  # also refuses all other waiting requests
+                request.answer(self._refuse_here(request.frame_id))
+            if not reads.may_serve(state.applied_index):
+                return
+            if environment.clock.perf() > until:
+                environment.behind[self.group] = None
+                return
 
-    def deadline(self, timeout_ms: int) -> int:
-        return self.environment.clock.boot_ms() + bounded(timeout_ms)
+    def _serve(self, request: ReadRequest, *, applied: int = 0, age_ms: int = 0) -> None:
+        """Check range and shard epoch, and read, in one synchronous step. Raises DamagedRecord."""
+        state = self.state
+        if request.reply is None:
+            return
+        results = None if state is None else state.read(request.version, request.operations)
+        if results is None:
+            request.answer(self.refuse_route(request.frame_id, request.operations))
+            return
+        metrics = self.environment.metrics
+        self.operations_read += len(request.operations)
+        if request.max_staleness_ms == LINEARIZABLE:
+            metrics.reads_linearizable += len(request.operations)
+        else:
+            metrics.reads_stale += len(request.operations)
+        request.answer(Results(request.frame_id, self.stamp_now(), results, applied, age_ms))
 
-    # -- one turn --------------------------------------------------------------------------------------------------
+    # -- Ready loop -------------------------------------------------------------------------------------------------
 
-    def tick(self, now_ms: int, *, apply_deferred: bool = False) -> None:
-        """`apply_deferred`: it would campaign now and may not yet. Its Raft clock goes on: as long as that tells of a
-        leader that was just heard, or of a promise to it, no other replica gets the vote from here."""
+    def tick(self, now_ms: int, *, defer_campaign: bool = False) -> None:
+        """Advance timers. With `defer_campaign` the Raft clock still advances: otherwise the old leader would keep
+        counting as recently heard, and this replica would refuse to vote for others."""
         if self.failed or self.installing or self.starting:
             return
-        self.raw.tick(now_ms, may_campaign=not apply_deferred)
+        self.raw.tick(now_ms, may_campaign=not defer_campaign)
         if 0 <= self._deposed_at_ms < now_ms - self.environment.config.election_ms:
             self._deposed_at_ms = -1
             self.proposals.give_up_sessions()
         self.reads.retry_lost(self.raw, now_ms)
         self.healing.tick(self.raw)
         if 0 <= self._held_at_ms < now_ms - HELD_TIMEOUTS_MAX * self.environment.config.election_ms:
-            self.mark_corrupt(DamagedRecord("the shard that this one is to take in can't be had here"))
+            self.mark_corrupt(DamagedRecord("the local replica of the merge source is unavailable"))
 
     def collect(self) -> Ready | None:
         """Propose what is staged, and take the core's Ready."""
@@ -316,7 +480,7 @@ class Replica:
         environment = self.environment
         staged = self.proposals.staged
         if staged:
-            held = self.merges.holds_requests
+            held = self.holds_requests
             jumps = self.stamps.jumps
             issued_at = max([request.write.write.issued_at for request in staged])
             wall_ms = environment.cluster_time.for_writes(self._wall_ms(), issued_at)
@@ -334,132 +498,16 @@ class Replica:
                 environment.metrics.entry_commands.observe(commands / entries, entries)
         return self.raw.ready() if self.raw.has_ready() else None
 
-    def apply(self, ready: Ready) -> None:
-        """Execute and answer what a Ready says is committed; a failure stops this replica, not the node."""
-        if ready.role_changed:
-            self._on_role_change()
-        self._committed += ready.committed
-        reading.take_states(self, ready.read_states, self.environment.slow.iteration_ms)
-        self.apply_committed()
-
-    def apply_committed(self) -> None:
-        """As far as it goes: a merge may have to wait for the replica beside this one, and a turn is to be short."""
-        committed, environment, held = self._committed, self.environment, False
-        try:
-            while committed:
-                if not environment.may_apply():
-                    environment.behind[self.group] = self
-                    break
-                if held := not self._apply_entry(committed[0]):
-                    break
-                self.raw.applied_to(committed.popleft().index)
-        except (AssertionError, DamagedRecord) as error:
-            applied = self.state.applied_index if self.state else 0
-            logger.exception("group %d: applying behind index %d failed; the replica is stopped", self.group, applied)
-            if isinstance(error, DamagedRecord):
-                self.mark_corrupt(error)
-            else:
-                self.fail(f"applying behind index {applied}: {error!r}")
-            return
-        self._note_held(held)
-        reading.serve_confirmed(self)
-
-    def _note_held(self, held: bool) -> None:
+    def note_held(self, held: bool) -> None:
         if not held:
             if self._held_at_ms >= 0:
                 self._held_at_ms = -1
                 self.environment.held.pop(self.group, None)
         elif self._held_at_ms < 0:
             self._held_at_ms = self.environment.clock.boot_ms()
-            self.environment.held[self.group] = self
+            self.environment.held[self.group] = None
 
-    def _apply_entry(self, entry: Entry) -> bool:
-        """False: not yet."""
-        state = self.state
-        if state is None:
-            return True  # the snapshot to come stands for it
-        if entry.index <= state.applied_index:
-            # A snapshot that was installed over a log which had all of it: the core learns only what is committed.
-            if entry.kind == EntryKind.CONF_CHANGE:
-                self.raw.apply_conf_change(decode_change(entry.data))
-            return True
-        if entry.kind == EntryKind.CONF_CHANGE:
-            self._apply_conf_change(entry)
-        elif not entry.data:
-            state.apply_empty(entry.index, entry.term)
-            self.proposals.take(index=entry.index, term=entry.term)
-            if self.on_empty_entry is not None:
-                self.on_empty_entry(entry.index)
-        else:
-            return self._apply_commands(state, entry)
-        return True
-
-    def _apply_commands(self, state: ShardState, entry: Entry) -> bool:
-        own = self.proposals.take(index=entry.index, term=entry.term)
-        if own is None:
-            payload = decode_payload(entry.data)
-            stamp, reshape = payload.stamp, payload.reshape
-            writes = [DecodedWrite.decode(command) for command in payload.writes]
-        else:
-            stamp, reshape = own.stamp, own.reshape
-            writes = [request.write for request in own.requests]
-        if reshape is None:
-            self._apply_writes(state, entry, stamp, writes, own)
-            return True
-        if isinstance(reshape, Split):
-            self.splits.apply(entry, stamp, reshape, own)
-        elif not self.merges.apply(entry, stamp, reshape, own):
-            if own is not None:
-                self.proposals.put_back(own)
-            return False
-        self.raw.store_commit()
-        return True
-
-    def _apply_writes(
-        self, state: ShardState, entry: Entry, stamp: int, writes: list[DecodedWrite], own: ProposedEntry | None
-    ) -> None:
-        environment = self.environment
-        try:
-            answers = state.apply_entry(entry.index, entry.term, stamp, writes)
-        except BaseException:
-            if own is not None:
-                self.proposals.put_back(own)  # the replica's end tells them that their outcome is unknown
-            raise
-        self.stamps.on_applied(state.stamp, environment.clock.boot_ms())
-        environment.metrics.applies += (operations := sum(map(len, answers)))
-        environment.apply_left -= max(operations, state.changes)
-        if own is not None:
-            environment.metrics.commit_seconds.observe(environment.clock.perf() - own.proposed_at)
-            environment.slow.on_write(self.group, own)
-            self.proposals.on_done(own, environment.slow.iteration_ms)
-            stamp = state.stamp
-            self.splits.note_writes(own)
-            for request, results in zip(own.requests, answers, strict=True):
-                environment.metrics.sessions_expired += results.count(SESSION_EXPIRED)
-                if request.reply is None:  # its deadline is over, or a split has told it before
-                    pass
-                elif results and all(result is STALE_ROUTE for result in results):
-                    request.answer(refuse_route(self, request.frame_id, request.write.operations))
-                else:
-                    request.answer(Results(request.frame_id, stamp, results))
-                request.release()
-
-    def _apply_conf_change(self, entry: Entry) -> None:
-        state = self.state
-        assert state is not None
-        self.proposals.take(index=entry.index, term=entry.term)
-        try:
-            change = decode_change(entry.data)
-        except ValueError as error:
-            raise DamagedRecord(str(error)) from None
-        conf_state = self.raw.apply_conf_change(change)
-        descriptor = changed_descriptor(state.descriptor, conf_state, decode_context(change.context))
-        state.apply_conf_change(entry.index, entry.term, conf_state, descriptor)
-        self._learn_membership()
-        self.raw.store_commit()
-        logger.info("group %d: configuration at %d: %s", self.group, entry.index, conf_state)
-
-    def _learn_membership(self) -> None:
+    def learn_membership(self) -> None:
         state = self.state
         assert state is not None
         for place in state.descriptor.replicas:
@@ -468,17 +516,17 @@ class Replica:
             self.on_removed()
 
     def on_removed(self) -> None:
-        """It is no member any more, and never will be again: the host destroys it after a while."""
+        """Record this replica's permanent removal. The host destroys it after a grace period."""
         if not self.removed:
             self.removed = True
             self.removed_at_ms = self.environment.clock.boot_ms()
 
     def knows_removed(self, replica_id: int) -> bool:
-        """Whether a replica of this group was removed, as far as was applied here."""
+        """Whether the applied configuration shows that `replica_id` was removed."""
         state = self.state
         return state is not None and was_removed(replica_id, state.descriptor, state.applied_index)
 
-    def _on_role_change(self) -> None:
+    def on_role_change(self) -> None:
         raw = self.raw
         self._route_touched = True
         self.leader_changes += 1
@@ -495,32 +543,32 @@ class Replica:
         if raw.role == Role.LEADER:
             self._deposed_at_ms = -1
         else:
-            self.proposals.refuse_staged(Code.NOT_LEADER, "the leadership has moved")
+            self.proposals.refuse_staged(Code.NOT_LEADER, "the leader has changed")
             if self.proposals.proposed and self._deposed_at_ms < 0:
                 self._deposed_at_ms = self.environment.clock.boot_ms()
         self.reads.retry_lost(raw, self.environment.clock.boot_ms())
 
     def adopt(self, state: ShardState) -> None:
-        """A snapshot was installed: from here on this is the shard's state."""
+        """Switch to the state of an installed snapshot."""
         self.proposals.skip_to(state.applied_index)
-        self._committed.clear()
-        self._note_held(False)
+        self.committed.clear()
+        self.note_held(False)
         self.state = state
         self.stamps.on_applied(state.stamp, self.environment.clock.boot_ms())
-        self._learn_membership()
+        self.learn_membership()
 
-    # -- the end ---------------------------------------------------------------------------------------------------
+    # -- stopping ---------------------------------------------------------------------------------------------------
 
     def fail(self, reason: str) -> None:
-        """Stop this replica; the node and its other shards go on."""
+        """Stop this replica. The node and its other replicas keep running."""
         logger.error("group %d: the replica is stopped: %s", self.group, reason)
         self.environment.stopped.append(self.group)
         self.stop(f"this replica was stopped: {reason}", reason=reason)
 
     def mark_corrupt(self, error: DamagedRecord) -> None:
-        """The disk gave back something else than was written: stop, until another replica leads and heals this one."""
+        """Stop because stored data failed a check. The replica is rebuilt once another one leads."""
         self.environment.metrics.damaged_records += 1
-        self.stop_for_rebuild(f"damage on the disk: {error}")
+        self.stop_for_rebuild(f"damaged data on disk: {error}")
 
     def stop_for_rebuild(self, reason: str) -> None:
         """Stop serving. The host drops the data only after it has heard from another leader."""
@@ -529,21 +577,21 @@ class Replica:
         self.corrupt = True
 
     def stop(self, message: str, *, reason: str = "") -> None:
-        """From here on every request is refused at once: nothing would answer it any more."""
+        """End all waiting requests and refuse new ones."""
         self.failed = reason or message
         self._route_touched = True
-        self._committed.clear()
-        self._note_held(False)
+        self.committed.clear()
+        self.note_held(False)
         self.end_requests(message)
 
     def end_requests(self, message: str) -> None:
-        """Nothing that waits here will be answered by applying any more."""
+        """End all waiting requests, because this replica will not apply their entries."""
         self.proposals.abandon()
         self.reads.refuse_all(Code.UNAVAILABLE, message)
 
     def transfer_away(self, *, but: Collection[int] = ()) -> int:
-        """Hand the leadership to the voter that is furthest, to none of `but`; its replica id, 0 when there is none to
-        take it."""
+        """Transfer leadership to the most up-to-date active voter not in `but`. Return its id, or 0 if there is
+        none."""
         if not self.is_leader:
             return 0
         able = {*self.raw.conf_state.voters} - {self.replica_id, *but}
@@ -563,5 +611,5 @@ class Replica:
 
 
 def bounded(timeout_ms: int) -> int:
-    """What a request may ask for."""
+    """Clamp a request's timeout to the allowed range."""
     return max(1, min(timeout_ms, DEADLINE_MS_MAX))

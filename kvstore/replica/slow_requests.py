@@ -1,36 +1,30 @@
-"""Requests that took long, told in the log with what they waited for.
+"""Logs slow requests with the time spent in each phase, in milliseconds on the boot clock.
 
-    write   arrival -- queue --> proposed -- fsync --> on this disk -- consensus --> committed -- apply --> answered
-    read    arrival -- queue --> round began -- consensus --> index confirmed -- apply --> index applied, answered
+    write   arrival -- queue --> proposed -- fsync --> durable here -- consensus --> committed -- apply --> answered
+    read    arrival -- queue --> round began -- consensus --> index confirmed -- apply --> answered
 
-The parts add up to the whole. Disk and peers work at the same time: where a quorum had the entry before this disk did,
-the disk was not what was waited for, and all of that time is consensus.
+The phases add up to the total. The local fsync overlaps replication: if the entry commits first, that whole interval
+counts as consensus.
 
-Invariant: what is not slow costs a subtraction an entry, or a round of reads, and one clock reading for each batch that
-           became durable; nothing is measured per operation. So the times are those of the oldest frame of its entry.
-Invariant: at most LINES_MAX lines a second; how many were left out is told by the next one.
-Times are milliseconds on the boot clock.   Called by: replica, host_core.
+Invariant: timing is per entry or read round, never per operation, so the figures describe the oldest frame.
+Invariant: at most LINES_MAX lines are logged per second. The next line reports how many were suppressed.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
 
 from kvstore.base.clock import Clock
 from kvstore.base.metrics import Metrics
 from kvstore.base.operations import first_key
-
-if TYPE_CHECKING:
-    from kvstore.replica.proposals import ProposedEntry
-    from kvstore.replica.read_queue import Round
-    from kvstore.replica.replica import Replica
+from kvstore.replica.proposals import Proposals, ProposedEntry
+from kvstore.replica.read_queue import Round
 
 logger = logging.getLogger(__name__)
 
 LINES_MAX = 10
-"""A second. A disk that hangs makes every request slow, and a log on the same disk would add to it."""
+"""Per second. A stalled disk makes every request slow, and logging to that disk would add to the load."""
 KEY_CHARACTERS_MAX = 80
 
 
@@ -38,19 +32,17 @@ class SlowLog:
     """One for each node."""
 
     def __init__(self, threshold_ms: int, clock: Clock, metrics: Metrics) -> None:
-        """`threshold_ms`: 0 = nothing is slow."""
+        """A `threshold_ms` of 0 disables the slow read and slow write lines."""
         self._threshold_ms = threshold_ms or 1 << 62
         self._clock = clock
         self._metrics = metrics
-        self.iteration_ms = (
-            0  # when the turn began that applies now: what it applies is known to be committed since then
-        )
-        self._window_ms = 0  # second that `_lines` counts
+        self.iteration_ms = 0  # start of the current apply phase; taken as the commit time of its entries
+        self._window_ms = 0  # start of the second that `_lines` covers
         self._lines = 0
-        self._untold = 0
+        self._suppressed = 0
 
     def on_write(self, group: int, entry: ProposedEntry) -> None:
-        """The entry has been applied, its requests are about to be answered."""
+        """Call after applying the entry and before answering its requests."""
         now_ms = self._clock.boot_ms()
         began_ms = entry.staged_ms or entry.proposed_ms
         if now_ms - began_ms < self._threshold_ms:
@@ -59,7 +51,7 @@ class SlowLog:
         committed_ms = max(self.iteration_ms, entry.proposed_ms)
         durable_ms = entry.durable_ms if 0 < entry.durable_ms <= committed_ms else entry.proposed_ms
         operations = [one for request in entry.requests for one in request.write.operations]
-        self._tell(
+        self._log(
             "slow write",
             now_ms,
             {
@@ -78,7 +70,7 @@ class SlowLog:
         )
 
     def on_reads(self, group: int, round_: Round) -> None:
-        """The round's index is applied, its requests are about to be answered."""
+        """Call when the round's index is applied, before answering its requests."""
         now_ms = self._clock.boot_ms()
         began_ms = round_.since_ms or round_.began_ms
         if now_ms - began_ms < self._threshold_ms or not round_.requests:
@@ -86,7 +78,7 @@ class SlowLog:
         self._metrics.slow_requests += len(round_.requests)
         confirmed_ms = max(round_.confirmed_ms, round_.began_ms)
         operations = [one for request in round_.requests for one in request.operations]
-        self._tell(
+        self._log(
             "slow read",
             now_ms,
             {
@@ -102,36 +94,36 @@ class SlowLog:
             },
         )
 
-    def on_expired(self, writes: int, replicas: Iterable[Replica]) -> None:
-        """So many writes got no answer within their deadline: what the oldest of each shard waits for."""
+    def on_expired(self, writes: int, groups: Iterable[tuple[int, Proposals]]) -> None:
+        """Count expired writes, and log what each shard's oldest proposal is waiting for."""
         now_ms = self._clock.boot_ms()
         self._metrics.slow_requests += writes
-        for replica in replicas:
-            if not replica.proposals.proposed:
+        for group, proposals in groups:
+            if not proposals.proposed:
                 continue
-            head = replica.proposals.proposed[0]
-            self._tell(
+            head = proposals.proposed[0]
+            self._log(
                 "writes without an answer",
                 now_ms,
                 {
-                    "shard": replica.group,
+                    "shard": group,
                     "index": head.index,
                     "total_ms": now_ms - (head.staged_ms or head.proposed_ms),
-                    "entries": len(replica.proposals.proposed),
+                    "entries": len(proposals.proposed),
                     "waits_for": "a quorum" if head.durable_ms else "this disk, or a quorum",
                 },
             )
 
-    def _tell(self, message: str, now_ms: int, fields: dict[str, object]) -> None:
+    def _log(self, message: str, now_ms: int, fields: dict[str, object]) -> None:
         if now_ms - self._window_ms >= 1_000:
             self._window_ms, self._lines = now_ms, 0
         if self._lines >= LINES_MAX:
-            self._untold += 1
+            self._suppressed += 1
             return
         self._lines += 1
-        if self._untold:
-            fields["left_out_before"] = self._untold
-            self._untold = 0
+        if self._suppressed:
+            fields["left_out_before"] = self._suppressed
+            self._suppressed = 0
         logger.warning(message, extra=fields)
 
 

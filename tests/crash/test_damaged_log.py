@@ -43,7 +43,7 @@ async def _healed(cluster: ProcessCluster, name: str) -> None:
 
 
 def _tells_of_loss(cluster: ProcessCluster, name: str, since: int) -> list[str]:
-    return [line for line in cluster[name].output(since) if "log records behind index" in line]
+    return [line for line in cluster[name].output(since) if "log records after index" in line]
 
 
 async def _damaged(cluster: ProcessCluster, victim: str) -> dict[bytes, bytes]:

@@ -50,4 +50,4 @@ async def test_power_cut_loses_nothing_that_was_acknowledged(tmp_path: Path, who
             await load.check()
             assert load.told.counters
             for name in on_disk:
-                assert not [line for line in cluster[name].output() if "log records behind" in line]
+                assert not [line for line in cluster[name].output() if "log records after" in line]

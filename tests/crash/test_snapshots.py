@@ -171,7 +171,7 @@ async def test_receiver_killed_in_the_middle_is_healed_after_its_start(
         gate.open.set()
         with caplog.at_level(logging.WARNING):
             node = await cluster.start(behind)
-        assert any("was cut off" in record.getMessage() for record in caplog.records)
+        assert any("installation was interrupted" in record.getMessage() for record in caplog.records)
         assert node.host.core.replicas[2].raw.barred
         await _caught_up(cluster, behind)
         assert node.metrics.snapshots_installed == 1

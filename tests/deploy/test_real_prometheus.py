@@ -24,6 +24,8 @@ import pytest_asyncio
 import kvstore.node
 from kvstore.base.clock import SystemClock
 from kvstore.base.errors import KVError
+from kvstore.base.operations import Found
+from kvstore.base.shards import keyspace_prefix
 from kvstore.client import Client
 from kvstore.placement import large_groups
 from kvstore.storage.disk_watch import DiskWatch
@@ -44,7 +46,7 @@ module_fixture = pytest_asyncio.fixture(scope="module", loop_scope="module")
 
 def quick(rules: str) -> str:
     rules = re.sub(r"for: \w+", "for: 1s", rules).replace("> 1000\n", "> 100\n")
-    return re.sub(r"\[\d+m\]", f"[{WINDOW}]", rules)
+    return re.sub(r"\[\d+[mh]\]", f"[{WINDOW}]", rules)
 
 
 class Dials:
@@ -249,11 +251,11 @@ async def test_a_replica_does_not_apply(cluster: LocalCluster, prometheus: Prome
     name = next(one for one in cluster.nodes if one != leader)
     host = cluster.nodes[name].host
     replica = host.core.replicas[2]
-    with expect("KvstoreApplyLag"):
-        replica.apply_committed = lambda: None  # type: ignore[method-assign]
+    apply = host.core.applier.apply_committed
+    with pytest.MonkeyPatch.context() as patch, expect("KvstoreApplyLag"):
+        patch.setattr(host.core.applier, "apply_committed", lambda one: None if one is replica else apply(one))
         await prometheus.wait_firing("KvstoreApplyLag", name, seconds=60)
-    del replica.apply_committed
-    replica.apply_committed()
+    apply(replica)
     host.mark(replica)
     await prometheus.wait_quiet("KvstoreApplyLag")
 
@@ -284,6 +286,27 @@ async def test_a_replica_is_stopped(cluster: LocalCluster, prometheus: Prometheu
     await cluster.stop("n3")
     await cluster.start("n3")
     await prometheus.wait_quiet("KvstoreReplicaStopped", "KvstoreNodeNotScraped", "KvstoreNodeDown")
+
+
+async def test_replicas_differ(cluster: LocalCluster, prometheus: Prometheus) -> None:
+    """With three different states nothing is rebuilt. Once two agree, the third is."""
+    key = keyspace_prefix(1) + b"differs"
+    stores = {name: node.host.environment.state_store for name, node in cluster.nodes.items()}
+    with expect("KvstoreReplicasInconsistent", "KvstoreReplicaRebuilt"):
+        for name in ("n2", "n3"):
+            stores[name].put(key, Found(name.encode(), 1, 1, 1))
+        await cluster.nodes["n1"].admin.consistency.check(2)
+        await prometheus.wait_firing("KvstoreReplicasInconsistent")
+        stores["n2"].delete(key)
+        await cluster.nodes["n1"].admin.consistency.check(2)
+        await prometheus.wait_firing("KvstoreReplicaRebuilt", "n3")
+
+    async def repaired() -> bool:
+        with contextlib.suppress(KVError):
+            await cluster.nodes["n1"].admin.consistency.check(2)
+        return not any(node.admin.status()["inconsistent_shards"] for node in cluster.nodes.values())
+
+    await cluster.until(repaired)
 
 
 async def test_nodes_are_killed(cluster: LocalCluster, prometheus: Prometheus) -> None:

@@ -445,7 +445,7 @@ async def test_failed_assertion_while_applying_stops_only_that_replica(monkeypat
         def broken(*_: Any) -> Never:
             raise AssertionError("made up")
 
-        monkeypatch.setattr(leader.replica, "_apply_writes", broken)
+        monkeypatch.setattr(leader.host.core.applier, "_apply_writes", broken)
         answer = refused(await leader.put(b"k", b"v"))
         assert (answer.code, answer.definite) == (Code.TIMEOUT, False)
         assert "made up" in leader.replica.failed
@@ -469,7 +469,7 @@ async def test_failed_assertion_in_a_tick_ends_the_node(monkeypatch: pytest.Monk
         node = await world.leader()
         error = AssertionError("made up")
 
-        def broken(_: int, *, apply_deferred: bool) -> Never:
+        def broken(_: int, *, defer_campaign: bool) -> Never:
             raise error
 
         monkeypatch.setattr(node.replica, "tick", broken)

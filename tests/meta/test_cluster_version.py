@@ -123,7 +123,7 @@ async def test_what_not_every_member_understands_is_refused_where_it_would_be_st
         def prepared() -> asyncio.Future[Any]:
             answer: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
             merge = PrepareMerge(1, 1, 9, b"", 1, 1)
-            leader.replica.merges.stage(merge, timeout_ms=1_000, reply=answer.set_result)
+            leader.replica.stage_admin(merge, timeout_ms=1_000, reply=answer.set_result)
             return answer
 
         for answer, feature in ((await leader.mutate(restore), Feature.RESTORE), (await prepared(), Feature.MERGE)):

@@ -90,7 +90,7 @@ class ShardCheck:
 
     def _may_propose(self) -> bool:
         replica = self._replica
-        return replica.is_leader and replica.state is self._state and not replica.merges.holds_requests
+        return replica.is_leader and replica.state is self._state and not replica.holds_requests
 
     def _nodes(self) -> list[str]:
         return [member.node for member in self._descriptor.replicas if member.node not in self._errors]

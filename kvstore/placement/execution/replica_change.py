@@ -123,7 +123,7 @@ class ReplicaChange:
 
         def settled() -> bool:
             replica = self._leader()
-            if replica.merges.holds_requests:
+            if replica.holds_requests:
                 raise Conflict(f"shard {self._group} is being taken in by its left neighbour")
             return replica.leads is not None and not replica.raw.conf_state.voters_outgoing
 

@@ -140,7 +140,7 @@ class ShardMerge:
 async def step(host: HostDriver, replica: Replica, command: MergeStep) -> None:
     """Have it applied here. Raises KVError: definite when it is refused, Timeout when nobody knows."""
     answer = await host.answer_of(
-        replica, lambda reply: replica.merges.stage(command, timeout_ms=STEP_TIMEOUT_MS, reply=reply)
+        replica, lambda reply: replica.stage_admin(command, timeout_ms=STEP_TIMEOUT_MS, reply=reply)
     )
     if isinstance(answer, Results):
         return

@@ -85,7 +85,7 @@ class ShardSplit:
     async def _command(self, split: Split) -> None:
         replica = self._leader()
         answer = await self._host.answer_of(
-            replica, lambda reply: replica.splits.stage(split, timeout_ms=SPLIT_TIMEOUT_MS, reply=reply)
+            replica, lambda reply: replica.stage_admin(split, timeout_ms=SPLIT_TIMEOUT_MS, reply=reply)
         )
         if isinstance(answer, Results):
             return
