@@ -60,7 +60,7 @@ class MemberSeen(msgspec.Struct, frozen=True):
 
 _STATES = {
     "alive": (Level.GOOD, "is alive again"),
-    "suspect": (Level.WARNING, "is suspected: it does not answer probes"),
+    "suspect": (Level.WARNING, "is suspect: it does not answer probes"),
     "dead": (Level.BAD, "is dead"),
     "left": (Level.INFO, "has left"),
 }
@@ -102,7 +102,7 @@ class EventLog:
             if old is None and seen.state in ("alive", "suspect"):
                 self._tell(Kind.MEMBER, Level.GOOD, f"{seen.name} has joined", node=seen.name)
             elif old is not None and old.boots != seen.boots and seen.state == "alive":
-                self._tell(Kind.MEMBER, Level.INFO, f"{seen.name} was started again", node=seen.name)
+                self._tell(Kind.MEMBER, Level.INFO, f"{seen.name} restarted", node=seen.name)
             elif old is not None and old.state != seen.state:
                 level, what = _STATES[seen.state]
                 self._tell(Kind.MEMBER, level, f"{seen.name} {what}", node=seen.name)
@@ -132,7 +132,7 @@ class EventLog:
             del self._routes[shard]
             self._leaders.pop(shard, None)
         what = f"shard {absorbed[0]}" if len(absorbed) == 1 else f"{len(absorbed)} shards"
-        text = f"shard {route.id} has taken in {what}"
+        text = f"shard {route.id} absorbed {what} in a merge"
         self._tell(Kind.MERGE, Level.INFO, text, node=route.leader or "", shards=[route.id, *absorbed])
 
     def _look_at_leaders(self, changed: Sequence[Route]) -> None:
@@ -150,10 +150,10 @@ class EventLog:
                 won.setdefault((route.leader, last), []).append(route.id)
         for last, shards in lost.items():
             has = "has" if len(shards) == 1 else "have"
-            text = f"{_shards_text(shards)} {has} no leader; the last one was {last}"
+            text = f"{_shards_text(shards)} {has} no leader; the previous leader was {last}"
             self._tell(Kind.LEADERLESS, Level.BAD, text, node=last, shards=shards)
         for (leader, last), shards in won.items():
-            after = f" after {last}" if leader != last else " again"
+            after = f", replacing {last}" if leader != last else " again"
             text = f"{leader} leads {_shards_text(shards)}{after}"
             self._tell(Kind.LEADER, Level.INFO, text, node=leader, shards=shards)
 
@@ -173,9 +173,9 @@ class EventLog:
             if gained and lost:
                 what += f"a replica moved from {', '.join(lost)} to {', '.join(gained)}"
             elif gained:
-                what += f"a replica came to {', '.join(gained)}"
+                what += f"a replica was added on {', '.join(gained)}"
             else:
-                what += f"a replica left {', '.join(lost)}"
+                what += f"a replica was removed from {', '.join(lost)}"
             self._tell(Kind.REPLICAS, Level.INFO, what, node=(gained or lost)[0], shards=shards)
 
     def _tell(self, kind: Kind, level: Level, text: str, *, node: str, shards: Sequence[int] = ()) -> None:

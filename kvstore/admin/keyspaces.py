@@ -108,12 +108,10 @@ class KeyspaceAdmin:
             try:
                 await self.all()
             except KVError as error:
-                logger.debug("keyspaces: %s", error.message)
+                logger.debug("cannot list keyspaces: %s", error.message)
         number = self._keyspaces.numbers().get(name)
         if number is None and not self._keyspaces.certain:
-            raise Unavailable(
-                f"this node does not know all keyspaces yet, and none is named {name!r} of those it knows"
-            )
+            raise Unavailable(f"cannot resolve keyspace {name!r}: this node does not know all keyspaces yet; try again")
         if number is None:
             raise NotFound(f"there is no keyspace {name!r}")
         return number
@@ -143,15 +141,15 @@ class KeyspaceAdmin:
         created = known is None and name != DEFAULT_KEYSPACE_NAME
         if created:
             if len(records) >= KEYSPACES_MAX:
-                raise Invalid(f"there are {KEYSPACES_MAX} keyspaces already")
+                raise Invalid(f"the limit of {KEYSPACES_MAX} keyspaces has been reached")
             version = self._host.environment.cluster_version
             if not version.allows(Feature.KEYSPACES):
                 raise Unavailable(version.refusal(Feature.KEYSPACES))
             known = await self._write(state, name, factor)
         (row,) = [row for row in (await self._list_here())["keyspaces"] if row["name"] == name]
         if factor not in (None, row["replication_factor"]):
-            text = f"kvctl settings set {FACTOR_PREFIX}{name}={factor} changes that"
-            raise Conflict(f"keyspace {name} has a replication factor of {row['replication_factor']}; {text}")
+            text = f"to change it, run kvctl settings set {FACTOR_PREFIX}{name}={factor}"
+            raise Conflict(f"keyspace {name} already has a replication factor of {row['replication_factor']}; {text}")
         if known is not None:
             await self._see_founded(known)
             await self._tell_name(known)
@@ -161,7 +159,7 @@ class KeyspaceAdmin:
     async def _write(self, state: ShardState, name: str, factor: int | None) -> KeyspaceRecord:
         placement_service = self._placement_service()
         if not placement_service.driver.ready:
-            raise Unavailable("the placement driver has just begun and hears the nodes first; try again")
+            raise Unavailable("the placement driver has just started and is waiting for node reports; try again")
         wanted = placement_service.desired().thresholds.replication_factor if factor is None else factor
         number, next_number = take_next_number(state)
         shard, next_shard = take_next(state)
@@ -175,7 +173,7 @@ class KeyspaceAdmin:
             setting = f"{FACTOR_PREFIX}{number}"
             writes.append(Cas(0, setting_key(setting), encode_setting(checked_setting(setting, factor)), 0))
         await self._node.write_meta(Batch(0, writes))
-        logger.info("keyspace %s is number %d, and begins with shard %d", name, number, shard)
+        logger.info("created keyspace %s (number %d) with shard %d", name, number, shard)
         return record
 
     async def _see_founded(self, record: KeyspaceRecord) -> None:
@@ -185,8 +183,8 @@ class KeyspaceAdmin:
             return
         done = await self.found(record)
         if done <= len(record.founders) // 2:
-            text = "its first shard begins as soon as more of the nodes that are to hold it are up"
-            raise Unavailable(f"keyspace {record.name} is there, and {text}")
+            text = "it is unavailable until a majority of its first shard's nodes is up"
+            raise Unavailable(f"keyspace {record.name} was created, but {text}")
 
     async def found(self, record: KeyspaceRecord) -> int:
         """Tell all founders, the first one last, which then campaigns; how many have their replica."""
@@ -205,7 +203,7 @@ class KeyspaceAdmin:
                 return False
             await self._peers.admin(place.address, "found_shard", arguments, seconds=FOUND_SECONDS_MAX)
         except KVError as error:
-            logger.info("keyspace %s: %s: %s", record.name, node[:8], error.message)
+            logger.info("keyspace %s: cannot bootstrap the replica on %s: %s", record.name, node[:8], error.message)
             return False
         return True
 
@@ -231,7 +229,7 @@ class KeyspaceAdmin:
         try:
             known = msgspec.msgpack.decode(bytes.fromhex(record), type=KeyspaceRecord)
         except (ValueError, msgspec.MsgspecError) as error:
-            raise Invalid(f"a malformed record of a keyspace: {error}") from None
+            raise Invalid(f"malformed keyspace record: {error}") from None
         self._keyspaces.learn({known.name: known.number})
         await self._founding.found(known)
         self._founding.campaign(known)

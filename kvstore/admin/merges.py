@@ -93,7 +93,7 @@ class MergeAdmin:
 
     async def _merge_here(self, *, shard: int, version: int, target: int, target_version: int) -> dict[str, Any]:
         if shard in self._freezing:
-            raise Conflict(f"shard {shard} is being merged already")
+            raise Conflict(f"shard {shard} is already being merged")
         state = self._node.led(shard).state
         if state is not None and state.merging is not None and state.merging.target == target:
             return await self._end_of(self._start(shard), shard, target)
@@ -114,9 +114,9 @@ class MergeAdmin:
     async def _end_of(self, task: asyncio.Task[bool | None], shard: int, target: int) -> dict[str, Any]:
         taken_in = await asyncio.shield(task)
         if taken_in is None:
-            raise Unavailable(f"the leadership of shard {shard} has moved; its merge goes on there")
+            raise Unavailable(f"the leader of shard {shard} changed; the new leader will continue the merge")
         if not taken_in:
-            raise Conflict(f"shard {target} could not take shard {shard} in; both go on as before, try again")
+            raise Conflict(f"the merge of shard {shard} into shard {target} was rolled back; try again")
         return {"shard": target, "absorbed": shard}
 
     def _look(self) -> None:
@@ -137,7 +137,7 @@ class MergeAdmin:
         try:
             return await self._merge_of(shard).finish()
         except (NotLeader, Unavailable) as error:
-            logger.info("group %d: its merge is left to the next leader: %s", shard, error)
+            logger.info("group %d: leaving the merge to the next leader: %s", shard, error)
             return None
 
     def _merge_of(self, shard: int) -> ShardMerge:
@@ -149,12 +149,12 @@ class MergeAdmin:
         replica = self._node.led(shard)
         descriptor, state = replica.leads, replica.state
         if descriptor is None or state is None:  # its log may hold a split or a merge that is not applied yet
-            raise NotLeader(f"the leadership of shard {shard} has just begun here")
+            raise NotLeader(f"the leader of shard {shard} was just elected and is still applying its log")
         remembered = state.session_count + state.answer_count
         if remembered > REMEMBERED_MAX:
             raise Conflict(
-                f"shard {shard} remembers {remembered:,} clients and answers to them, too many for a merge: "
-                f"at most {REMEMBERED_MAX:,}; try again when they are forgotten, in ten minutes at the latest"
+                f"shard {shard} holds {remembered:,} client sessions and stored results, too many for a merge "
+                f"(limit {REMEMBERED_MAX:,}); try again when they expire, within 10 minutes"
             )
         return descriptor
 
@@ -168,7 +168,7 @@ class MergeAdmin:
         start = merging.target_start[KEYSPACE_PREFIX_BYTES:]
         routes = self._host.environment.find_routes(source.keyspace, [start])
         if not routes:
-            raise Unavailable(f"nobody is known to hold the start of shard {merging.target}")
+            raise Unavailable(f"no known shard contains the start key of shard {merging.target}")
         arguments = {
             "shard": routes[0].id,
             "merging": _encode(merging).hex(),
@@ -201,7 +201,9 @@ class MergeAdmin:
 def _check(left: ShardDescriptor, right: ShardDescriptor, *, version: int, target_version: int) -> None:
     """Raises Conflict, Invalid."""
     if (left.version, right.version) != (target_version, version):
-        raise Conflict(f"shard {left.id} or {right.id} has changed since this was decided; look, and ask again")
+        raise Conflict(
+            f"shard {left.id} or {right.id} has changed since the merge was requested; list the shards and try again"
+        )
     if left.keyspace != right.keyspace or left.end != right.start:
         raise Invalid(f"shard {right.id} is not the right neighbour of shard {left.id}")
     if nodes_of(left) != nodes_of(right):

@@ -57,5 +57,5 @@ async def write(router: ShardRouter, replica: Replica, operation: Mutation) -> R
     if isinstance(result, Failure):
         raise Unavailable(result.message)
     if isinstance(result, Mismatch):
-        raise Unavailable("the member's record changed at the same time; try again")
+        raise Unavailable("a cluster record was modified concurrently; try again")
     return result

@@ -246,13 +246,13 @@ class NodeAdmin:
     async def ready(self) -> dict[str, Any]:
         """A linearizable read through every shard's leader, as far as this node knows them."""
         if self._environment.disk_full:
-            raise Unavailable("the disk is nearly full: this node takes no writes")
+            raise Unavailable("the disk is nearly full: this node rejects writes")
         routes = self._router.routes()[2]
         if not routes:
             raise Unavailable("this node does not know any shard yet")
         for route in routes:
             if route.leader is None:
-                raise Unavailable(f"shard {route.id} has no leader that this node knows")
+                raise Unavailable(f"shard {route.id} has no leader known to this node")
         await self._router.query("default", [ops.Get(0, routes[0].start or b"\0")], timeout_ms=READY_TIMEOUT_MS)
         return {"ready": True, "shards": len(routes)}
 
@@ -318,7 +318,7 @@ class NodeAdmin:
             last = f"shard {shard} is the last of its keyspace"
             if absorb is not None:  # which it may have taken in already, as whoever asks will hear soon
                 raise Conflict(f"shard {absorb} is not the right neighbour of shard {shard}: {last}")
-            raise Invalid(f"{last}: there is nothing behind it to take in")
+            raise Invalid(f"{last}: it has no right neighbour to merge")
         if source is None:
             raise Unavailable(f"the right neighbour of shard {shard} is not known yet")
         if absorb is not None and source.id != absorb:
@@ -385,10 +385,10 @@ class NodeAdmin:
         except TypeError as error:
             raise Invalid(f"wrong arguments for {operation}: {error}") from None
         except TimeoutError:
-            raise Timeout(f"{operation} was not done in time; it may still be") from None
+            raise Timeout(f"{operation} timed out; it may still complete") from None
         except DamagedRecord as error:
             self._host.on_damage(error)
-            raise Unavailable("what it needs is damaged here; another node has it") from None
+            raise Unavailable("this node's copy of the required data is corrupt; try another node") from None
 
     def _leader_of(self, shard: int) -> str | None:
         """HOST:PORT of another node that leads the shard, as the replica here knows or gossip tells; where nobody does,
@@ -411,19 +411,19 @@ class NodeAdmin:
         if node_id in records.removed:
             raise self._refused_join(
                 f"{node_id} at {address}",
-                f"node {name} ({node_id[:8]}) was removed from the cluster for good: start it with an empty --data "
-                "directory to join as a new node",
+                f"node {name} ({node_id[:8]}) was removed from the cluster permanently: start it with an empty "
+                "--data directory to join as a new node",
             )
         known = records.named(name)
         if known is not None and known.record.node != node_id:
             if not self.placement.may_give_up(known.record.node):
                 raise self._refused_join(
                     f"{node_id} at {address}",
-                    f"the name {name} belongs to another node, at {known.record.address}; choose another --name, or "
-                    f"`kvctl node remove {name}` if that one is gone for good, as it will count by itself once it has "
+                    f"the name {name} belongs to another node, at {known.record.address}; choose another --name "
+                    f"or, if that node is permanently gone, run `kvctl node remove {name}` or wait until it has "
                     "been down for --dead-after",
                 )
-            logger.warning("node %s takes the name %s over from %s, which is lost", node_id, name, known.record.node)
+            logger.warning("node %s takes over the name %s from lost node %s", node_id, name, known.record.node)
             await self._remove_node_here(name=name, node_id=known.record.node)
             known = None
         told = known.record.version if known is not None else ""  # by its reports; see meta/cluster_version
@@ -478,7 +478,7 @@ class NodeAdmin:
                     raise NotFound(f"there is no member {name}")
                 return {"removed": name, "node_id": gone[-1]}
             if len(records.members) == 1:
-                raise Invalid("the last member can't be removed")
+                raise Invalid("the last member cannot be removed")
             node = known.record.node
             if self._gossip.alive(node):
                 self.placement.check_removal(known.record, records.removed)
@@ -509,7 +509,7 @@ class NodeAdmin:
         progress = replica.raw.status().progress.get(place.replica_id)
         if progress is None or not progress.is_active:
             # It would be waited for, while the shard takes no writes, for as long as an election takes.
-            raise Unavailable(f"{node} has not answered the leader of shard {shard} lately; is it up?")
+            raise Unavailable(f"{node} has not answered the leader of shard {shard} recently; check that it is up")
         try:
             replica.raw.transfer_leader(place.replica_id)
         except RaftError as error:
@@ -523,7 +523,7 @@ class NodeAdmin:
         async with asyncio.timeout(META_TIMEOUT_MS / 1_000):
             await self._host.until(decided)
         if replica.raw.leader_id != target:
-            raise Unavailable(f"{node} did not take the leadership; is it up and not far behind?")
+            raise Unavailable(f"{node} did not become the leader; check that it is up and not far behind")
         return {"shard": shard, "leader": node}
 
     def led(self, shard: int) -> Replica:

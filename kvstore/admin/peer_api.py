@@ -77,14 +77,14 @@ class PeerClient:
         try:
             return msgspec.convert(answer, FoundingState)
         except msgspec.ValidationError as error:
-            raise Unavailable(f"{address} answers strangely: {error}") from None
+            raise Unavailable(f"malformed reply from {address}: {error}") from None
 
     async def join(self, address: str, *, name: str, node_id: str, own_address: str, labels: Mapping[str, str]) -> str:
         body = {"name": name, "node_id": node_id, "address": own_address, "labels": dict(labels)}
         answer = await self.admin(address, "admit", body, seconds=JOIN_SECONDS)
         cluster = answer.get("cluster")
         if not isinstance(cluster, str) or not cluster:
-            raise Unavailable(f"{address} does not name its cluster")
+            raise Unavailable(f"the reply from {address} has no cluster id")
         return cluster
 
     async def admin(
@@ -100,10 +100,10 @@ class PeerClient:
         try:
             return msgspec.msgpack.decode(base64.b64decode(str(answer.get("records"))), type=Records)
         except (ValueError, msgspec.DecodeError) as error:
-            raise Unavailable(f"{address} answers strangely: {error}") from None
+            raise Unavailable(f"malformed reply from {address}: {error}") from None
 
     async def _request(self, address: str, method: str, path: str, body: bytes, *, seconds: float) -> dict[str, Any]:
-        assert seconds > 0, "aiohttp would take it for no limit"
+        assert seconds > 0, "aiohttp treats 0 as no timeout"
         headers = {"Accept": "application/json", "Content-Type": "application/json"}
         if self._secrets:
             headers[AUTH_HEADER] = sign(self._secrets[0], stamp_ms=self._clock.wall_ms(), path=path, body=body)
@@ -115,7 +115,7 @@ class PeerClient:
         if status >= 400:
             raise _error_of(answer)
         if not isinstance(answer, dict):
-            raise Unavailable(f"{address} answers strangely")
+            raise Unavailable(f"malformed reply from {address}")
         return answer
 
     async def send(
@@ -123,7 +123,7 @@ class PeerClient:
     ) -> tuple[int, bytes]:
         """(status, body). Raises TimeoutError, OSError, aiohttp.ClientError."""
         if self._closed:
-            raise ConnectionError("this node stops")  # a session that is made now would never be closed
+            raise ConnectionError("this node is shutting down")  # a session that is made now would never be closed
         if self._session is None:
             # Steps of placement hold a connection for as long as a snapshot takes: aiohttp's limit of 100 would let all
             # other questions wait behind them. How many there are, those who ask have bounds for.
@@ -147,7 +147,7 @@ class PeerClient:
 def _error_of(answer: Any) -> KVError:
     """The error that a problem document tells."""
     if not isinstance(answer, dict):
-        return Unavailable("an error without a problem document")
+        return Unavailable("the peer returned an error without a problem document")
     message = str(answer.get("detail") or answer.get("title") or "")
     try:
         return ERRORS[Code[str(answer.get("code"))]](message)

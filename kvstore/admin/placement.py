@@ -135,7 +135,9 @@ class PlacementAdmin:
                 return answer | {"begun": operator > 0}
             operator = answer["operator"]
             if loop.time() > until:
-                raise Unavailable(f"operator {operator} still moves shard {arguments['shard']}: see kvctl operators")
+                raise Unavailable(
+                    f"operator {operator} is still moving shard {arguments['shard']}: see kvctl operators"
+                )
             await asyncio.sleep(self._host.environment.rng.uniform(0.1, 0.3))
 
     async def drain(self, name: str) -> dict[str, Any]:
@@ -211,7 +213,7 @@ class PlacementAdmin:
         draining = set(self.placement_service.desired().draining.values())
         staying = [one.record.node for one in self._node.led_records().members if one.record.node not in draining]
         if staying == [node]:
-            raise Invalid(f"{name} is the last node that is not drained")
+            raise Invalid(f"cannot drain {name}: it is the last node that is not being drained")
         await self._node.write_meta(Put(0, draining_key(name), node.encode()))
         return {"draining": name}
 
@@ -234,8 +236,8 @@ class PlacementAdmin:
         shard = relies_on(driver.view, member.node, removed)
         if shard is not None:
             raise Invalid(
-                f"shard {shard.id} would lose its majority with {member.name}, for good; "
-                f"drain it first: kvctl node drain {member.name} --wait"
+                f"shard {shard.id} would lose its majority permanently if {member.name} were removed; drain it "
+                f"first: kvctl node drain {member.name} --wait"
             )
 
     def _is_cut_off(self, node: str) -> bool:

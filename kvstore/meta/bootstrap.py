@@ -118,8 +118,8 @@ class Founding:
                     await asyncio.sleep(PAUSE_SECONDS)
         except TimeoutError:
             raise StartRefused(
-                f"no cluster within {config.start_timeout_ms // 1_000} s ({missing}); "
-                "check that the other nodes run and the addresses are right, then start again"
+                f"could not form or join a cluster within {config.start_timeout_ms // 1_000} s ({missing}); check "
+                "that the other nodes are running and the addresses are correct, then restart this node"
             ) from None
 
     def _founded(self, founders: Founders, cluster: str, version: str) -> NodeIdentity:
@@ -138,7 +138,7 @@ class Founding:
             if isinstance(answer, FoundingState):
                 if answer.name != name:
                     raise StartRefused(
-                        f"at {others[name]} answers {answer.name!r}, not {name!r}: check --initial-cluster"
+                        f"the node at {others[name]} is named {answer.name!r}, not {name!r}: check --initial-cluster"
                     )
                 heard[name] = answer
             elif isinstance(answer, KVError):

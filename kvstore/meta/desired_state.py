@@ -47,7 +47,7 @@ def check_name(name: str) -> None:
     """Raises Invalid for a setting that does not exist."""
     keyspace = name.removeprefix(FACTOR_PREFIX)
     if keyspace == name and name not in NAMES:
-        raise Invalid(f"there is no setting {name!r}; there are {', '.join(NAMES)}, {FACTOR_PREFIX}KEYSPACE")
+        raise Invalid(f"there is no setting {name!r}; valid settings: {', '.join(NAMES)}, {FACTOR_PREFIX}KEYSPACE")
     if keyspace != name and not (keyspace.isascii() and keyspace.isdigit() and len(keyspace) < 10):
         raise Invalid(f"there is no keyspace {keyspace!r}")
 

@@ -86,7 +86,7 @@ def choose_founders(view: View, count: int) -> list[str]:
     are in service, `count` at most. Raises Unavailable."""
     able = [node for node in view.serving() if not (node.disk_full or node.silent)]
     if not able:
-        raise Unavailable("no node is in service that has room for a keyspace")
+        raise Unavailable("no node in service has room for a new keyspace")
     shares = view.shares()
     chosen: list[str] = []
 
@@ -110,7 +110,7 @@ class LateFounding:
         """Until its replica is here and durable, unless there is one already, or was one. Raises Invalid."""
         descriptor, host = record.descriptor(), self._host
         if descriptor.replica_on(host.environment.node) is None:
-            raise Invalid("this node is none of the keyspace's founders")
+            raise Invalid("this node is not one of the keyspace's founders")
         written: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
         def done() -> None:

@@ -77,9 +77,9 @@ def changed(thresholds: Thresholds, changes: dict[str, Any]) -> Thresholds:
     """With the changes. Raises Invalid."""
     unknown = sorted(set(changes) - set(NAMES))
     if unknown:
-        raise Invalid(f"there is no setting {unknown[0]!r}; there are {', '.join(NAMES)}")
+        raise Invalid(f"there is no setting {unknown[0]!r}; valid settings: {', '.join(NAMES)}")
     whole = {name: int(value) for name, value in changes.items() if type(value) is float and value.is_integer()}
     try:  # 3.0 is an integer in JSON
         return msgspec.convert(msgspec.structs.asdict(thresholds) | changes | whole, Thresholds)
     except msgspec.ValidationError as error:
-        raise Invalid(f"a setting is not possible: {error}") from None
+        raise Invalid(f"invalid setting value: {error}") from None

@@ -86,7 +86,7 @@ class Coordinator:
             except DamagedRecord as error:
                 self._host.on_damage(error)
             except KVError as error:
-                logger.debug("coordination: %s", error)
+                logger.debug("coordinator round failed: %s", error)
             await asyncio.sleep(ROUND_SECONDS * self._environment.rng.uniform(0.8, 1.2))
 
     # -- who is there ----------------------------------------------------------------------------------------------
@@ -148,8 +148,10 @@ class Coordinator:
         """Raises StartRefused where this program is older than what the cluster may do by now."""
         version = self._environment.cluster_version
         if version.is_beyond:
-            text = f"every member of this cluster runs version {version.text} or later, and this program {__version__}"
-            raise StartRefused(f"{text}: there is no way back, install {version.text}")
+            text = (
+                f"every member of this cluster runs version {version.text} or later, but this is version {__version__}"
+            )
+            raise StartRefused(f"{text}: downgrades are not supported, install {version.text}")
 
     def _tell_removals(self) -> None:
         """Gossip must not go on looking for nodes that were removed; one that still runs will ask (`_announce`)."""

@@ -49,8 +49,8 @@ FOUND_SECONDS = 2.0  # between two times that the founders of a keyspace are tol
 TURN_SECONDS = 0.05  # how soon it goes on when a step is seen to be done
 DECIDING_MAX = 0.25  # of the loop's time: with thousands of shards the schedulers take tens of milliseconds each time
 
-JUST_BEGUN = "the placement driver has just begun and hears the nodes first; try again"
-UNKNOWN = "it has no leader, and has had none since the placement driver began: too few of its nodes are up"
+JUST_BEGUN = "the placement driver has just started and is waiting for node reports; try again"
+UNKNOWN = "it has had no leader since the placement driver started: too few of its nodes are up"
 
 Down = Callable[[str], float | None]
 
@@ -187,7 +187,7 @@ class PlacementDriver:
                 self._on_over(other.id, descriptor.id)
 
     def _on_over(self, shard: int, target: int) -> None:
-        logger.info("shard %d: taken in by shard %d", shard, target)
+        logger.info("shard %d: merged into shard %d", shard, target)
         self.controller.on_over(shard, target)
         self.view.drop_shard(shard)
         self._ranks.pop(shard, None)
@@ -275,7 +275,7 @@ class PlacementDriver:
         try:
             await self._actions.found(record)
         except KVError as error:
-            logger.info("keyspace %s: %s", record.name, error.message)
+            logger.info("cannot bootstrap keyspace %s: %s", record.name, error.message)
         finally:
             del self._founding[record.shard]
 
@@ -288,7 +288,7 @@ class PlacementDriver:
             try:
                 await self._actions.remember(writes)
             except KVError as error:
-                logger.debug("history: %s", error.message)  # and again, with what is new then
+                logger.debug("cannot save the operator history: %s", error.message)  # and again, with what is new then
             else:
                 self._history.confirmed(states)
 
@@ -374,7 +374,7 @@ class PlacementDriver:
         step, shard = operator.step, self.view.shards[operator.plan.shard]
         assert step is not None
         if operator.is_overtaken(shard):  # the board sees that in its next turn; with the new `conf` it might be done
-            raise Conflict("the replicas are others than those that this was decided about")
+            raise Conflict("the replicas have changed since this operator was planned")
         actions = self._actions
         if step.kind == StepKind.ADD_LEARNER:
             return await actions.add_learner(shard.id, step.node, shard.conf)
@@ -411,7 +411,7 @@ class PlacementDriver:
         group = set(shards) or {shard.id for shard in view.shards.values() if shard.keyspace == keyspace}
         group.discard(META_SHARD)
         if len(view.scattering) >= SCATTERS_MAX and tuple(sorted(group)) not in view.scattering:
-            raise Overloaded(f"{SCATTERS_MAX} groups of shards are being scattered already")
+            raise Overloaded(f"{SCATTERS_MAX} sets of shards are already being scattered; try again later")
         view.scatter(tuple(sorted(group)))
         self._decide_at = 0.0  # the answer tells what has begun
         self._turn()
@@ -462,7 +462,7 @@ class PlacementDriver:
         """Whether it has ended, and done what it was begun for. Raises Unavailable where it has not."""
         ended = next((one for one in self.controller.ended if one.id == operator), None)
         if ended is not None and ended.state != State.DONE:
-            raise Unavailable(f"operator {operator} has not done it: {ended.error}")
+            raise Unavailable(f"operator {operator} did not complete: {ended.error}")
         return ended is not None
 
     def _running_at(self, shard: int, does_it: Callable[[Plan], bool]) -> int:
@@ -471,7 +471,7 @@ class PlacementDriver:
         if running is None:
             return 0
         if not does_it(running.plan):
-            raise Unavailable(f"operator {running.id} ({running.plan.kind}) is at shard {shard}; try again")
+            raise Unavailable(f"operator {running.id} ({running.plan.kind}) is running on shard {shard}; try again")
         return running.id
 
     def may_give_up(self, node: str) -> bool:

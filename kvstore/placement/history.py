@@ -36,7 +36,7 @@ PREFIX = b"operators/"
 PREFIX_END = b"operators0"
 
 ABANDONED = "abandoned"
-ABANDONED_WHY = "its driver ended, or lost its office, before it told of an end; what is left to do is decided anew"
+ABANDONED_WHY = "its placement driver stopped or lost leadership before recording a result; remaining work is replanned"
 
 
 class _Record(msgspec.Struct, array_like=True, frozen=True):

@@ -82,7 +82,7 @@ def unpack_node(text: Any) -> NodeReport:
     try:
         return _decode_node(base64.b64decode(str(text), validate=True))
     except (ValueError, msgspec.MsgspecError) as error:
-        raise Invalid(f"a malformed report: {error}") from None
+        raise Invalid(f"malformed report: {error}") from None
 
 
 def unpack_shard(text: Any) -> ShardReport:
@@ -90,7 +90,7 @@ def unpack_shard(text: Any) -> ShardReport:
     try:
         return _decode_shard(base64.b64decode(str(text), validate=True))
     except (ValueError, msgspec.MsgspecError) as error:
-        raise Invalid(f"a malformed report: {error}") from None
+        raise Invalid(f"malformed report: {error}") from None
 
 
 def look_at(replica: Replica, *, reads: int = 0, writes: int = 0) -> ShardReport | None:

@@ -166,7 +166,7 @@ class PlacementService:
         try:
             await self._actions.remember(writes)
         except KVError as error:
-            logger.debug("versions: %s", error.message)  # the next round looks again
+            logger.debug("cannot record member versions: %s", error.message)  # the next round looks again
         else:
             self.wake()
 
@@ -214,11 +214,11 @@ class PlacementService:
                 await self._tell(replace(report, orphans=self._left_behind.look(now), version=__version__))
                 heard_at = now
             except KVError as error:
-                logger.debug("report: %s", error.message)
+                logger.debug("cannot send the node report: %s", error.message)
                 self._reporter.forget()
                 if now - heard_at >= UNHEARD_SECONDS:
                     heard_at = now
-                    logger.warning("no placement driver has heard of this node for a while: %s", error.message)
+                    logger.warning("this node's reports are not reaching the placement driver: %s", error.message)
             await asyncio.sleep(PAUSE_SECONDS)
 
     async def _tell(self, report: NodeReport) -> None:

@@ -38,12 +38,14 @@ async def carry_out(node: StoppedNode, plan: Plan) -> list[ShardPlan]:
     """The shards of which something was changed here. Raises NotUsable: nothing was changed unless a disk failed."""
     identity = node.identity
     if identity.node not in plan.nodes:
-        raise NotUsable(f"the plan does not know the node of {node.path}")
+        raise NotUsable(f"the node in {node.path} is not part of the plan")
     if identity.cluster not in (plan.cluster, plan.new_cluster):
-        raise NotUsable(f"{node.path} is of cluster {identity.cluster}, the plan of {plan.cluster}")
+        raise NotUsable(
+            f"{node.path} belongs to cluster {identity.cluster}, but the plan is for cluster {plan.cluster}"
+        )
     begun = identity.cluster == plan.new_cluster
     if begun and identity.boots != identity.recovered:
-        raise NotUsable(f"{node.path}: the node has run since this plan was carried out here; survey all nodes again")
+        raise NotUsable(f"{node.path}: the node has run since this plan was applied; survey all nodes again")
     found = {replica.group: replica for replica in survey(node).replicas}
     own = [shard for shard in plan.shards if identity.node in shard.fates]
     for shard in own:
@@ -73,10 +75,10 @@ def _check(node: StoppedNode, shard: ShardPlan, replica: ReplicaSurvey | None, *
     if fate is not Fate.KEEP:
         return
     if replica is None or not replica.usable or replica.replica_id != shard.keeper_id:
-        raise NotUsable(f"{node.path}: shard {shard.group} is not there as the plan has it; survey the node again")
+        raise NotUsable(f"{node.path}: shard {shard.group} does not match the plan; survey the node again")
     if not begun and (replica.last_index, replica.last_term) != (shard.last_index, shard.last_term):
         raise NotUsable(
-            f"{node.path}: shard {shard.group} has changed since the survey: did the node run? Survey it again"
+            f"{node.path}: shard {shard.group} has changed since the survey; keep the node stopped and survey it again"
         )
 
 

@@ -70,7 +70,7 @@ def make_plan(surveys: Sequence[NodeSurvey], *, new_cluster: str) -> Plan:
     clusters = {one.cluster for one in surveys}
     nodes = {one.node: one.name for one in surveys}
     if len(clusters) != 1 or len(nodes) != len(surveys):
-        raise NoPlan(["the surveys are of different clusters, or of one node twice"])
+        raise NoPlan(["the surveys come from different clusters, or include one node twice"])
     groups = sorted({replica.group for one in surveys for replica in one.replicas})
     reasons: list[str] = []
     shards = []
@@ -120,8 +120,9 @@ def _plan_shard(group: int, surveys: Sequence[NodeSurvey], reasons: list[str]) -
 
 def _unflushed(replica: ReplicaSurvey, name: str) -> str:
     return (
-        f"shard {replica.group} on {name}: a change of the shard at {replica.reshaped_at} is committed and not "
-        "flushed: start the node once, alone if need be, stop it after 10 seconds, and survey it again"
+        f"shard {replica.group} on {name}: a membership change, split or merge at index {replica.reshaped_at} is "
+        "committed but not flushed: start the node once, alone if necessary, stop it after 10 seconds, and "
+        "survey it again"
     )
 
 
@@ -161,7 +162,9 @@ def _uncovered(plan: Plan, surveys: Sequence[NodeSurvey]) -> list[str]:
         try:
             missing = gaps(keyspace_range(keyspace), parts)
         except Overlap as error:
-            reasons.append(f"a survivor's copy is of before a split or a merge that others know of: {error}")
+            reasons.append(
+                f"a surviving replica predates a split or a merge that other survivors have applied: {error}"
+            )
             continue
         reasons += [f"no survivor has the keys from {low!r} to {high!r}" for low, high in missing]
     return reasons

@@ -95,7 +95,7 @@ async def stopped_node(path: Path) -> AsyncIterator[StoppedNode]:
     from kvstore.storage.state.store import LmdbStateStore
 
     if not (path / "FORMAT").exists():
-        raise NotUsable(f"{path} is no data directory of a node")
+        raise NotUsable(f"{path} is not a kvstore data directory")
     loop = asyncio.get_running_loop()
     failed: asyncio.Future[BaseException] = loop.create_future()
 
@@ -115,7 +115,7 @@ async def stopped_node(path: Path) -> AsyncIterator[StoppedNode]:
         except (StartRefused, DirectoryLost) as error:
             raise NotUsable(str(error)) from None
         if identity is None or not identity.cluster:
-            raise NotUsable(f"{path} belongs to a node that never was in a cluster")
+            raise NotUsable(f"{path} belongs to a node that never joined a cluster")
         yield StoppedNode(path, identity, log, state, failed)
 
 
@@ -149,19 +149,19 @@ def _records(node: StoppedNode) -> tuple[dict[str, int], int]:
         meta = ShardState.load(META_SHARD, image, {}, node.state)
         return numbers_of(read_keyspaces(meta)), max(take_next(meta)[0], take_next_number(meta)[0])
     except DamagedRecord as error:
-        raise NotUsable(f"{node.path}: the cluster's records are damaged: {error}") from None
+        raise NotUsable(f"{node.path}: the cluster's records are corrupt: {error}") from None
 
 
 def _survey_replica(node: StoppedNode, group: int, replica_id: int) -> ReplicaSurvey:
     unusable = partial(ReplicaSurvey, group=group, replica_id=replica_id, usable=False)
     if group in node.state.incomplete():
-        return unusable(why="a snapshot that was being installed is not whole")
+        return unusable(why="a snapshot installation was interrupted")
     image = node.state.shards().get(group)
     if image is None:
         if node.log.groups()[group].parent:
             raise NotUsable(
-                f"{node.path}: shard {group} has been split off and was not flushed yet: start the node once, alone if "
-                "need be, stop it after 10 seconds, and look again"
+                f"{node.path}: shard {group} was created by a split and was not flushed yet: start the node once, "
+                "alone if necessary, stop it after 10 seconds, and survey it again"
             )
         return unusable(why="it has no data yet")
     try:

@@ -59,7 +59,7 @@ class OperatorController:
         view.begin(plan)
         nodes = frozenset(view.shards[plan.shard].nodes)
         operator = Operator(self._next_id, plan, view.now, nodes=nodes, step_began=view.now)
-        operator.history.append((view.now, f"begun: {plan.reason}"))
+        operator.history.append((view.now, f"started: {plan.reason}"))
         self._next_id += 1
         self.running[operator.id] = operator
         self.on_change(operator)
@@ -87,7 +87,7 @@ class OperatorController:
         operator = next((one for one in self.running.values() if one.plan.shard == shard), None)
         if operator is not None:
             wanted = operator.step is not None and operator.step.kind == StepKind.MERGE
-            why = "" if wanted else f"the shard was taken in by shard {target}"
+            why = "" if wanted else f"the shard was merged into shard {target}"
             self._end(operator, State.DONE if wanted else State.CANCELLED, why)
         self._failures.pop(shard, None)
 
@@ -113,19 +113,19 @@ class OperatorController:
         step, shard = operator.step, operator.plan.shard
         assert step is not None
         if step.kind in NEEDS_TARGET and not self.view.in_service(step.node):
-            return f"{self.view.name(step.node)} is not in service any more"
+            return f"{self.view.name(step.node)} is no longer in service"
         if costs_quorum(self.view, self.view.shards[shard], step):
-            return "with the nodes that are down now it would cost the quorum"
+            return "the shard would lose its quorum, because other replicas are now down"
         if operator.is_overtaken(self.view.shards[shard]):
-            return "the replicas are others than those that this was decided about"
+            return "the replicas have changed since this operator was planned"
         if step.kind in GIVES_VOTE and self.view.silent_seconds(shard, step.node) > UNANSWERED_SECONDS_MAX:
             self.view.avoid(shard, step.node)
             return f"{self.view.name(step.node)} does not answer the shard's leader"
         if self.view.now - operator.step_began > STEP_SECONDS_MAX[step.kind]:
             if step.kind in GIVES_VOTE:
                 self.view.avoid(shard, step.node)
-            last = f"; last: {operator.error}" if operator.error else ""
-            return f"{step.kind} was not done within {STEP_SECONDS_MAX[step.kind]:.0f} s{last}"
+            last = f"; last error: {operator.error}" if operator.error else ""
+            return f"{step.kind} timed out after {STEP_SECONDS_MAX[step.kind]:.0f} s{last}"
         return None
 
     def _end(self, operator: Operator, state: State, error: str) -> None:

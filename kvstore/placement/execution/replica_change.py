@@ -60,7 +60,7 @@ class ReplicaChange:
             place = self._descriptor_place(node)
             gone = self._descriptor_place(other) if other is not None else None
             if place is None:
-                raise NotFound(f"shard {self._group} has no learner there")
+                raise NotFound(f"shard {self._group} has no learner on that node")
             if gone is not None and gone.replica_id == self._leader().replica_id:
                 self._hand_over()
             changes = []
@@ -77,7 +77,7 @@ class ReplicaChange:
         async with self._bounded():
             place = self._descriptor_place(node)
             if place is None:
-                raise NotFound(f"shard {self._group} has no replica there")
+                raise NotFound(f"shard {self._group} has no replica on that node")
             if place.replica_id == self._leader().replica_id:
                 self._hand_over()
             await self._change(ConfChangeSingle(ConfChangeKind.REMOVE, place.replica_id))
@@ -86,7 +86,7 @@ class ReplicaChange:
         replica = self._leader()
         replica.transfer_away()
         self._host.mark(replica)
-        raise NotLeader("the replica to be removed leads; it hands the leadership over first: try again")
+        raise NotLeader("the replica to be removed is the leader and is transferring leadership; try again")
 
     async def _add_learner(self, node: str) -> int:
         replica = await self._settled()
@@ -109,10 +109,10 @@ class ReplicaChange:
         try:
             _term, index = replica.raw.propose_conf_change(change)
         except RaftError as error:
-            raise Unavailable(f"shard {self._group} takes no change now: {error}") from None
+            raise Unavailable(f"shard {self._group} cannot accept a membership change now: {error}") from None
         self._host.mark(replica)
         told = ", ".join(f"{one.kind.name} replica {one.replica_id}" for one in changes)
-        logger.info("group %d: %s proposed at %d", self._group, told, index)
+        logger.info("group %d: %s proposed at index %d", self._group, told, index)
         await self._host.until(lambda: self._leader().raw.applied >= index)
         await self._settled()
         return index
@@ -124,7 +124,7 @@ class ReplicaChange:
         def settled() -> bool:
             replica = self._leader()
             if replica.merges.holds_requests:
-                raise Conflict(f"shard {self._group} is being taken in by its left neighbour")
+                raise Conflict(f"shard {self._group} is being merged into its left neighbour")
             return replica.leads is not None and not replica.raw.conf_state.voters_outgoing
 
         await self._host.until(settled)
@@ -135,7 +135,7 @@ class ReplicaChange:
         replica = self._leader()
         progress = replica.raw.status().progress.get(replica_id)
         if progress is None:
-            raise Conflict(f"the new replica of shard {self._group} was taken away while it caught up")
+            raise Conflict(f"the new replica of shard {self._group} was removed while catching up")
         # The joint change needs a majority of the new voters, too: with one that is gone it might never end.
         answers = progress.is_active and self._host.core.liveness.is_alive(replica.node_of.get(replica_id, ""))
         return answers and progress.match + CATCH_UP_ENTRIES >= replica.raw.commit and progress.match > 0
@@ -150,7 +150,7 @@ class ReplicaChange:
         state = self._leader().state
         assert state is not None
         if self._conf is not None and state.descriptor.conf != self._conf:
-            raise Conflict(f"the replicas of shard {self._group} have changed since this was decided")
+            raise Conflict(f"the replicas of shard {self._group} have changed since this change was planned")
         return state.descriptor
 
     def _bounded(self) -> asyncio.Timeout:

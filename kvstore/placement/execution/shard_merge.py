@@ -65,7 +65,7 @@ class ShardMerge:
         """Raises KVError when the source goes on as before, Timeout when that is not known."""
         lagging = self._lagging(self._leader().raw.commit - LAG_ENTRIES_MAX, alive=True)
         if lagging:
-            raise Unavailable(f"shard {self._shard} is not merged while its replica on {lagging} is down or far behind")
+            raise Unavailable(f"cannot merge shard {self._shard} while its replica on {lagging} is down or far behind")
         await step(self._host, self._leader(), prepare)
 
     async def finish(self) -> bool:
@@ -85,7 +85,7 @@ class ShardMerge:
         except (KVError, TimeoutError) as error:
             if self._is_taken_in(source):
                 return True  # the answer was lost, or another leader of the source was faster
-            logger.warning("group %d: the merge is called off: %s", self._shard, error or "a replica is too far behind")
+            logger.warning("group %d: rolling back the merge: %s", self._shard, error or "a replica is too far behind")
         else:
             return True
         try:
@@ -111,7 +111,7 @@ class ShardMerge:
                 state = self._leader().state
                 if state is not None and state.merging is None:
                     return False
-                logger.warning("group %d: it can't be thawed yet: %s", self._shard, error)
+                logger.warning("group %d: cannot roll back the merge yet: %s", self._shard, error)
                 await asyncio.sleep(RETRY_SECONDS * self._jitter())
             else:
                 return False
@@ -162,15 +162,15 @@ async def bar(host: HostDriver, replica: Replica, merging: Merging, source: Shar
             raise
     state = replica.state
     if state is None or not replica.is_leader:
-        raise NotLeader(f"shard {replica.group} is led elsewhere")
+        raise NotLeader(f"this node no longer leads shard {replica.group}")
     descriptor = state.descriptor
     if not descriptor.covers(merging.target_start):
-        raise Unavailable(f"shard {replica.group} does not hold the target's start any more")
+        raise Unavailable(f"shard {replica.group} no longer contains the merge target's start key")
     taken_in = has_absorbed(state.absorbed, source.id, merging)
     if taken_in is None:
-        raise Unavailable(f"shard {replica.group} does not know any more whether it has taken shard {source.id} in")
+        raise Unavailable(f"shard {replica.group} no longer records whether it absorbed shard {source.id}")
     if taken_in:
         return True
-    assert not descriptor.covers(source.start), "it holds the source's range, and has not taken it in"
+    assert not descriptor.covers(source.start), "the shard covers the source's range without having absorbed it"
     assert not is_target or (descriptor.version, descriptor.conf) != (merging.target_version, merging.target_conf)
     return False

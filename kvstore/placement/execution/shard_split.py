@@ -52,7 +52,7 @@ class ShardSplit:
         asked for last."""
         descriptor = self._descriptor()
         if descriptor.keyspace == SYSTEM_KEYSPACE:
-            raise Invalid("the shard of the cluster's own records is not split")
+            raise Invalid("the meta shard, which holds the cluster records, cannot be split")
         if by_load:
             key = find_balance(self._leader().splits.key_sample.keys, descriptor)
         if key is not None and keyspace_prefix(descriptor.keyspace) + key == descriptor.end:
@@ -92,7 +92,9 @@ class ShardSplit:
         if not answer.definite:
             raise Timeout(answer.message)
         if answer.code == Code.STALE_ROUTE:
-            raise Conflict(f"shard {self._shard} has changed since the split was decided; look, and ask again")
+            raise Conflict(
+                f"shard {self._shard} has changed since the split was requested; list the shards and try again"
+            )
         raise ERRORS[Code(answer.code)](answer.message)
 
     async def _led(self, child: int) -> None:
@@ -115,7 +117,7 @@ class ShardSplit:
         state = self._leader().state
         assert state is not None
         if self._version is not None and state.descriptor.version != self._version:
-            raise Conflict(f"shard {self._shard} has been split or merged since this was decided")
+            raise Conflict(f"shard {self._shard} has been split or merged since this split was requested")
         return state.descriptor
 
     def _data_bytes(self) -> int:
@@ -127,7 +129,7 @@ class ShardSplit:
 def check_cut(key: bytes) -> None:
     """Raises Invalid for a user's key at which no shard may be split, with the nearest ones at which it may."""
     if not 0 < len(key) <= KEY_BYTES_MAX:
-        raise Invalid(f"a shard is split at a key of 1 to {KEY_BYTES_MAX} bytes, not {len(key)}")
+        raise Invalid(f"a split key must have 1 to {KEY_BYTES_MAX} bytes, not {len(key)}")
     if not is_legal_cut(key):
         low, high = (_text(one) for one in nearest_cuts(key))
         raise Invalid(

@@ -62,7 +62,7 @@ async def find_middle(store: StateStore, descriptor: ShardDescriptor, data_bytes
     if cut is None:  # there was less than believed
         _, cut = await _walk(store, descriptor, total // 2, give_way)
     if cut is None:
-        raise Invalid("no key divides the shard in two: all that it holds is one key, or one key group")
+        raise Invalid("the shard cannot be split: it holds at most one key, or one key group")
     return cut
 
 
@@ -79,7 +79,7 @@ def find_balance(sample: Sequence[bytes], descriptor: ShardDescriptor) -> bytes:
         if len(key) <= KEY_BYTES_MAX and descriptor.covers(keyspace_prefix(descriptor.keyspace) + key)
     ]
     if len(begins) < SAMPLE_KEYS_MIN:
-        raise Unavailable("too little is known yet of the keys that the shard is asked for")
+        raise Unavailable("too few requests have been sampled to split the shard by load")
     ordered = sorted(begins)
     half = len(ordered) // 2
     middle = ordered[half]
@@ -94,9 +94,9 @@ def find_balance(sample: Sequence[bytes], descriptor: ShardDescriptor) -> bytes:
             return cut
     hottest, count = Counter(newer).most_common(1)[0]
     if 3 * count < len(newer):
-        raise Invalid("no cut divides the load: it moves on through the keys, as when they are written in order")
+        raise Invalid("no split key divides the load: it moves through the key range, as with sequential writes")
     part, text = 100 * count // len(newer), hottest.decode("utf-8", "backslashreplace")
-    raise Invalid(f"no cut divides the load: {text!r}, one key or key group, has {part} % of it")
+    raise Invalid(f"no split key divides the load: the key or key group {text!r} receives {part}% of it")
 
 
 async def _walk(store: StateStore, descriptor: ShardDescriptor, half: int, give_way: GiveWay) -> tuple[int, Cut | None]:

@@ -32,11 +32,11 @@ def has_a_replica(view: View, shard: ShardView, node: NodeView) -> str | None:
 
 
 def avoided(view: View, shard: ShardView, node: NodeView) -> str | None:
-    return "a replica could not be brought there a while ago" if view.avoids(shard.id, node.id) else None
+    return "a recent attempt to add a replica there failed" if view.avoids(shard.id, node.id) else None
 
 
 def silent(view: View, shard: ShardView, node: NodeView) -> str | None:
-    return "it does not report to the placement driver; its log says why" if node.silent else None
+    return "it does not report to the placement driver; check its log" if node.silent else None
 
 
 def disk_full(view: View, shard: ShardView, node: NodeView) -> str | None:
@@ -131,5 +131,5 @@ def blocked_by(view: View, shard: ShardView) -> str:
     reasons: Counter[str] = Counter()
     for node in view.nodes.values():
         if node.health != Health.REMOVED and has_a_replica(view, shard, node) is None:
-            reasons[f"{node.name}: {veto(view, shard, node) or 'it could'}"] += 1
+            reasons[f"{node.name}: {veto(view, shard, node) or 'it is eligible'}"] += 1
     return "; ".join(sorted(reasons)) or "every node has a replica already"

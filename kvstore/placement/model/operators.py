@@ -171,7 +171,7 @@ class Operator(msgspec.Struct, gc=False):
         return step is not None and frozenset(shard.nodes) not in (self.nodes, step.nodes_after(self.nodes))
 
     def end(self, state: State, now: float, error: str = "") -> None:
-        assert self.state == State.RUNNING, "it has ended"
+        assert self.state == State.RUNNING, "the operator has already ended"
         assert state != State.RUNNING
         self.state, self.ended = state, now
         self.error = error or self.error

@@ -71,13 +71,13 @@ class _Sketch:
         node = step.node
         if step.kind == StepKind.ADD_LEARNER:
             if node in self.voters | self.learners:
-                return f"a second replica on {view.name(node)}"
+                return f"the plan would put a second replica on {view.name(node)}"
             self.learners.add(node)
         elif step.kind in (StepKind.PROMOTE, StepKind.SWAP):
             if node not in self.learners:
                 return f"{view.name(node)} has no learner to promote"
             if step.kind == StepKind.SWAP and step.other == self.leader:
-                return "the leader is removed"
+                return "the plan would remove the leader"
             self.learners.remove(node)
             self.voters.add(node)
             if view.is_up(node):  # it gets its vote once it has caught up
@@ -85,7 +85,7 @@ class _Sketch:
             self.voters.discard(step.other)
         elif step.kind == StepKind.REMOVE:
             if node == self.leader:
-                return "the leader is removed"
+                return "the plan would remove the leader"
             self.voters.discard(node)
             self.learners.discard(node)
         elif step.kind == StepKind.TRANSFER:
@@ -95,7 +95,7 @@ class _Sketch:
         elif step.kind == StepKind.MERGE:
             target = view.shards.get(step.target)
             if target is None or set(target.voters) != self.voters or target.learners or self.learners:
-                return "the two would not have their replicas on the same nodes"
+                return "the two shards would not have their replicas on the same nodes"
             self.voters.clear()
             return None
         if not _is_majority(self.voters & self.serving, self.voters):

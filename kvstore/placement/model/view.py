@@ -368,7 +368,7 @@ class View:
 
     def begin(self, plan: Plan) -> None:
         """Count the plan as if it were done."""
-        assert plan.shard not in self.running, "one plan a shard"
+        assert plan.shard not in self.running, "a shard has at most one running plan"
         self._count(plan.shard, -1)
         self.running[plan.shard] = plan
         self._placed[plan.shard] = plan.placement

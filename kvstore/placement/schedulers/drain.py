@@ -29,7 +29,7 @@ def drain(view: View) -> Iterator[Plan]:
             if not view.has_room() or view.transfers >= view.thresholds.transfers_max:
                 break
             if to is not None and shard.leader == node.id and has_quorum(view, shard):
-                yield transfer(view, shard, to=to, kind=Kind.DRAIN, reason=f"{node.name} is drained")
+                yield transfer(view, shard, to=to, kind=Kind.DRAIN, reason=f"{node.name} is being drained")
         for shard in _idle(view, tuple(view.replicas[node.id])):
             if not view.has_room():
                 return
@@ -55,7 +55,7 @@ def _move(view: View, shard: ShardView, node: str) -> Plan | None:
     target = best_target(view, shard, away=node)
     if target is None:
         return None
-    reason = f"{view.name(node)} is drained"
+    reason = f"{view.name(node)} is being drained"
     plan = replace(view, shard, away=node, to=target.id, kind=Kind.DRAIN, reason=reason)
     return plan if danger(view, shard, plan) is None else None
 
@@ -70,8 +70,10 @@ def take_off(view: View, shard: ShardView, node: str) -> Plan | None:
     able = can_send(view, shard) and view.has_room() and not shard.joint
     target = best_target(view, shard, away=node) if able else None
     if target is None:
-        raise Unavailable(f"shard {shard.id} can't be copied just now: others are, or it has no leader; try again")
-    reason = f"its replica on {view.name(node)} is to go, on request"
+        raise Unavailable(
+            f"shard {shard.id} cannot be copied now: other moves are in progress, or it has no leader; try again"
+        )
+    reason = f"removal of the replica on {view.name(node)} was requested"
     plan = replace(view, shard, away=node, to=target.id, kind=Kind.DRAIN, reason=reason)
     objection = danger(view, shard, plan)
     if objection is not None:
@@ -138,7 +140,7 @@ def _obstacle(view: View, shard: ShardView, node: str) -> str | None:
     if shard.leader is None:
         return "it has no leader"
     if view.rests(shard.id):
-        return "its last move failed, and is tried again in a while; `kvctl operators` says why"
+        return "its last move failed and will be retried; see `kvctl operators`"
     if len(shard.voters) > view.wanted(shard) or not view.has_room() or not can_send(view, shard):
         return None  # it only waits for its turn
     if best_target(view, shard, away=node) is not None:

@@ -48,7 +48,7 @@ def _next(view: View) -> Plan | None:
             outside = counts[source] > most or counts[target] < least
             if not outside or counts[source] - counts[target] < 2:
                 break
-            reason = f"{view.name(source)} leads {counts[source]} shards, {view.name(target)} {counts[target]}"
+            reason = f"{view.name(source)} leads {counts[source]} shards, {view.name(target)} leads {counts[target]}"
             plan = _transfer(view, source, target, reason)
             tried += 1
             if plan is not None or tried == PAIRS_MAX:

@@ -52,7 +52,7 @@ def _next(view: View) -> Plan | None:
     hottest = [
         one for one in hottest[:SHARDS_MAX] if one.load > least and one.id != META_SHARD and view.is_calm(one.id)
     ]
-    reason = f"{view.name(source)} does {view.load[source]} operations a second, the mean is {mean:.0f}"
+    reason = f"{view.name(source)} serves {view.load[source]} operations per second; the mean is {mean:.0f}"
     return _transfer(view, hottest, source, margin, reason) or _move(view, hottest, source, margin, reason)
 
 
@@ -133,7 +133,7 @@ def _with_room(view: View, plan: Plan, shard: ShardView, source: str, target: st
         for one in nsmallest(IDLE_MAX, able, key=_load_of):
             for to in sorted(receivers.intersection(one.voters)):
                 if one.load * (view.load[to] - view.load[giver] + one.load) < cost_max and one.leader == giver:
-                    reason = f"in exchange for a busier one: {plan.reason}"
+                    reason = f"in exchange for a busier shard: {plan.reason}"
                     return transfer(view, one, to=to, kind=Kind.LOAD, reason=reason)
     return None
 

@@ -43,11 +43,11 @@ def merge_into(view: View, source: int, target: int) -> Plan:
     """On request, whatever their sizes. Raises Unavailable."""
     right, left = view.shards.get(source), view.shards.get(target)
     if right is None or left is None or target in view.running or target in view.taking_in:
-        raise Unavailable(f"shard {source} or {target} is being changed, or not known yet; try again")
+        raise Unavailable(f"shard {source} or {target} is being changed or has not been reported yet; try again")
     plan = plan_merge(view, left, right, reason="on request")
     if plan is None:
-        reasons = "a node of these is down, full or drained, or receives other replicas"
-        raise Unavailable(f"the replicas of shard {source} can't go to where shard {target} has its own now: {reasons}")
+        reasons = "one of them is down, full, being drained or receiving other replicas"
+        raise Unavailable(f"cannot move the replicas of shard {source} to the nodes of shard {target} now: {reasons}")
     objection = danger(view, right, plan)
     if objection is not None:
         raise Unavailable(f"shard {source}: {objection}")
@@ -67,7 +67,7 @@ def _may_become_one(view: View, target: ShardView, source: ShardView) -> bool:
 
 def _reason(target: ShardView, source: ShardView) -> str:
     size, load = (source.data_bytes + target.data_bytes) / MIB, source.load + target.load
-    return f"together with shard {target.id} it has {size:.1f} MiB and {load} operations a second"
+    return f"together with shard {target.id} it has {size:.1f} MiB and {load} operations per second"
 
 
 def plan_merge(view: View, target: ShardView, source: ShardView, *, reason: str) -> Plan | None:

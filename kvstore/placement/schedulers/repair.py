@@ -66,7 +66,7 @@ def _repair_one(view: View, shard: ShardView) -> Plan | None:
             why = f"{view.name(lost[0])} was removed from the cluster, and no other node is left"
             return remove(view, shard, node=lost[0], kind=Kind.REPAIR, reason=why)
         if shard.id in view.stopped.get(lost[0], ()) and view.in_service(lost[0]) and not others:
-            why = f"{_what_is_lost(view, lost[0])}; it is to be made anew there, since no other node is left"
+            why = f"{_what_is_lost(view, lost[0])}; rebuilding it in place because no other node is left"
             return remove(view, shard, node=lost[0], kind=Kind.REPAIR, reason=why)
         return _do_without(view, shard, lost)
     if target is None:
@@ -78,7 +78,7 @@ def _what_is_lost(view: View, node: str) -> str:
     if view.is_removed(node):
         return f"{view.name(node)} was removed from the cluster"
     if view.is_lost(node):
-        return f"{view.name(node)} is down for too long"
+        return f"{view.name(node)} has been down for too long"
     return f"the replica on {view.name(node)} has not answered the shard's leader for too long"
 
 
@@ -87,7 +87,10 @@ def _do_without(view: View, shard: ShardView, lost: list[str]) -> Plan | None:
     voters = len(shard.voters)
     if (voters - len(lost)) // 2 >= voters // 2:
         return None
-    why = f"{view.name(lost[0])} is down for too long, no other node can take over, and without it more can be lost"
+    why = (
+        f"{view.name(lost[0])} has been down for too long and no other node can take over; removing it lets the shard "
+        "tolerate more failures"
+    )
     return remove(view, shard, node=lost[0], kind=Kind.REPAIR, reason=why)
 
 
@@ -103,14 +106,20 @@ def _finish(view: View, shard: ShardView, *, missing: int) -> Plan | None:
         if can_go_on and missing <= 0 and view.learning_seconds(shard.id) < LEARNER_SECONDS_MAX:
             return None
         if not can_go_on or missing <= 0:
-            why = "its addition broke off" if can_go_on else "it was being added, and could not be brought there"
+            why = (
+                "an interrupted addition left an unneeded learner"
+                if can_go_on
+                else "the learner's node is out of service or could not be reached"
+            )
             return remove(view, shard, node=node, kind=Kind.REPAIR, reason=why)
-    return promote(view, shard, node=min(shard.learners), kind=Kind.REPAIR, reason="it has no vote yet")
+    return promote(
+        view, shard, node=min(shard.learners), kind=Kind.REPAIR, reason="the shard needs this learner as a voter"
+    )
 
 
 def _take_over(view: View, shard: ShardView, node: str, away: str) -> Plan | None:
-    why = f"{view.name(away)} is drained" if view.is_draining(away) else _what_is_lost(view, away)
-    reason = f"{why}, and {view.name(node)} has begun to take over"
+    why = f"{view.name(away)} is being drained" if view.is_draining(away) else _what_is_lost(view, away)
+    reason = f"{why}, and {view.name(node)} already has a learner to replace it"
     return swap(view, shard, node=node, away=away, kind=Kind.REPAIR, reason=reason)
 
 
@@ -132,7 +141,7 @@ def _shrink(view: View, shard: ShardView, wanted: int) -> Plan | None:
             -shard.voters.index(node),
         )
 
-    reason = f"{len(shard.voters)} replicas where {wanted} are wanted"
+    reason = f"{len(shard.voters)} replicas, but the target is {wanted}"
     for node in sorted(shard.voters, key=unwanted):
         plan = remove(view, shard, node=node, kind=Kind.REPAIR, reason=reason)
         if plan is not None and danger(view, shard, plan) is None:

@@ -69,7 +69,7 @@ def balance_replicas(view: View) -> Iterator[Plan]:
             sizes = byte_distances(view)
             moves = max(1.0, (source.excess - target.excess) / 2)
             best = max(0.0, (sizes[source.node].excess - sizes[target.node].excess) / 2 / moves)
-            reason = f"{view.name(source.node)} has {source.excess:+.0f} replicas off its share, "
+            reason = f"replica count relative to target: {view.name(source.node)} {source.excess:+.0f}, "
             reason += f"{view.name(target.node)} {target.excess:+.0f}"
             plan = _move(view, source.node, target.node, best_bytes=best, reason=reason)
             if plan is not None:
@@ -88,7 +88,7 @@ def balance_bytes(view: View) -> Iterator[Plan]:
             if not in_bounds(numbers, away=source.node, to=target.node):
                 continue
             gap = source.excess - target.excess
-            reason = f"{view.name(source.node)} has {source.excess / MIB:+.0f} MiB off its share, "
+            reason = f"data size relative to target: {view.name(source.node)} {source.excess / MIB:+.0f} MiB, "
             reason += f"{view.name(target.node)} {target.excess / MIB:+.0f} MiB"
             plan = _move(
                 view,

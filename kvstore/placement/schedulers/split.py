@@ -24,6 +24,6 @@ def split(view: View) -> Iterator[Plan]:
         size = shard.data_bytes >= view.thresholds.split_bytes
         if not size and view.is_uneven(shard.id):
             continue
-        reason = f"{shard.data_bytes // MIB} MiB" if size else f"{shard.load} operations a second"
+        reason = f"{shard.data_bytes // MIB} MiB" if size else f"{shard.load} operations per second"
         kind = Kind.SPLIT if size else Kind.SPLIT_LOAD
         yield make_plan(view, shard, kind, [Step(StepKind.SPLIT)], shard.nodes, shard.leader, reason)
