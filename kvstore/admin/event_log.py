@@ -1,13 +1,13 @@
-"""What has happened lately, as this node saw it: leaders, splits, merges, replicas, members. For people.
+"""A bounded log of the cluster changes that this node has seen: leaders, splits, merges, replicas and members.
 
-It compares what the routes and the members are with what they were at the last look. What happens and is undone between
-two looks is not seen; many changes of one kind (a node dies that led thousands of shards) are told as one event.
+Events are derived by comparing routes and members with the previous sample, so a change that is reverted between two
+samples is missed. Similar changes, such as thousands of shards losing the same leader, become one event.
 
-Pure: time, routes and members come in as arguments.
+Pure: time, routes and members are arguments.
 
-Invariant: events are numbered from 1 without a gap, and at most EVENTS_MAX are kept, the newest.
-Invariant: what is seen for the first time is no event: a node that has just started knows nothing of before.
-Called by: admin/observation, once a second.
+Invariant: events are numbered consecutively from 1, and only the newest EVENTS_MAX are kept.
+Invariant: the first sample produces no events, because there is nothing to compare it with.
+Called by: admin/observation, once per second.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ import msgspec
 from kvstore.base.shards import ReplicaRole, Route
 
 EVENTS_MAX = 500
-SHARDS_NAMED_MAX = 8  # in one event; `count` has how many there are
+SHARDS_NAMED_MAX = 8  # shard ids listed per event; `count` has the total
 
 
 class Kind(StrEnum):
-    LEADER = "leader"  # another one than before
+    LEADER = "leader"  # the leader changed
     LEADERLESS = "leaderless"
     SPLIT = "split"
     MERGE = "merge"
@@ -42,20 +42,20 @@ class Level(StrEnum):
 
 class Event(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     number: int
-    at_ms: int  # wall clock of the node that tells
+    at_ms: int  # wall clock of the recording node
     kind: Kind
     level: Level
     text: str
-    node: str = ""  # name of the node that it is mostly about
+    node: str = ""  # name of the node mainly concerned
     shards: tuple[int, ...] = ()
-    count: int = 0  # of shards
+    count: int = 0  # number of shards affected
 
 
 class MemberSeen(msgspec.Struct, frozen=True):
     node: str  # id
     name: str
     state: str  # alive, suspect, dead, left
-    boots: int  # another number: it has been started again
+    boots: int  # changes when the node restarts
 
 
 _STATES = {
@@ -67,22 +67,22 @@ _STATES = {
 
 
 class EventLog:
-    """See the module."""
+    """Turns successive samples of routes and members into events."""
 
     def __init__(self) -> None:
         self._events: deque[Event] = deque(maxlen=EVENTS_MAX)
         self._number = 0
         self._now_ms = 0
         self._routes: dict[int, Route] = {}  # by shard, as last seen
-        self._leaders: dict[int, str] = {}  # by shard: the last leader that was known
-        self._members: dict[str, MemberSeen] | None = None  # by id; None = there was no look yet
+        self._leaders: dict[int, str] = {}  # last known leader, by shard
+        self._members: dict[str, MemberSeen] | None = None  # by id; None before the first sample
 
     def since(self, number: int) -> list[Event]:
-        """The events after that one, oldest first; 0 = all that are kept."""
+        """Return the events after `number`, oldest first; 0 returns all retained events."""
         return [event for event in self._events if event.number > number]
 
     def look(self, now_ms: int, changed: Sequence[Route], members: Iterable[MemberSeen]) -> None:
-        """`changed`: at least the routes that are other ones than at the last look."""
+        """Process a sample. `changed` must include every route that changed since the previous one."""
         self._now_ms = now_ms
         self._look_at_members({one.node: one for one in members})
         if changed:
@@ -136,8 +136,8 @@ class EventLog:
         self._tell(Kind.MERGE, Level.INFO, text, node=route.leader or "", shards=[route.id, *absorbed])
 
     def _look_at_leaders(self, changed: Sequence[Route]) -> None:
-        lost: dict[str, list[int]] = {}  # by the last leader
-        won: dict[tuple[str, str], list[int]] = {}  # by (leader now, the last one)
+        lost: dict[str, list[int]] = {}  # by previous leader
+        won: dict[tuple[str, str], list[int]] = {}  # by (new leader, previous leader)
         for route in changed:
             last = self._leaders.get(route.id)
             old = self._routes.get(route.id)
@@ -195,7 +195,7 @@ class EventLog:
 
 
 def key_text(key: bytes) -> str:
-    """A key for people, cut."""
+    """Format a key for display, truncating it if it is long."""
     try:
         text = repr(key.decode())
     except UnicodeDecodeError:
@@ -212,7 +212,7 @@ def _voters(route: Route) -> list[str]:
 
 
 def _covers(outer: Route, inner: Route) -> bool:
-    """Whether the whole range of `inner` lies in that of `outer`; an end of b"" is the keyspace's."""
+    """Whether the range of `outer` contains that of `inner`. An empty end means the end of the keyspace."""
     if outer.keyspace != inner.keyspace or inner.start < outer.start:
         return False
     return not outer.end or (bool(inner.end) and inner.end <= outer.end)

@@ -1,8 +1,8 @@
-"""Keyspaces on request: created and listed through any node, founded on the nodes that their records name.
+"""Creates and lists keyspaces through any node, and bootstraps a new keyspace's first shard on its founders.
 
-Invariant: a keyspace that was answered for is there, and a majority of its founders has its first shard durably.
-Invariant: created twice, by somebody who got no answer, it is one keyspace, and the answer says the same.
-Called by: admin/node_admin; the driver (found), router (find).
+Invariant: once creation is acknowledged, a majority of the founders has durably stored the first shard.
+Invariant: creation is idempotent: a retry returns the same keyspace.
+Called by: admin/node_admin, placement/driver (found), the router (find).
 """
 
 from __future__ import annotations
@@ -43,11 +43,11 @@ logger = logging.getLogger(__name__)
 META_SECONDS_MAX = 6.0
 FOUND_SECONDS_MAX = 5.0
 TELL_SECONDS_MAX = 1.0
-ASK_SECONDS = 1.0  # between two times that the meta group is asked for a name that is not known here
+ASK_SECONDS = 1.0  # minimum interval between meta group lookups of unknown names
 
 
 class NodeAccess(Protocol):
-    """What `admin.node_admin.NodeAdmin` lends."""
+    """The part of `NodeAdmin` that this module uses."""
 
     async def at_leader(
         self, shard: int, operation: str, arguments: dict[str, Any], *, seconds: float
@@ -58,7 +58,7 @@ class NodeAccess(Protocol):
 
 
 class KeyspaceAdmin:
-    """See the module."""
+    """Keyspace operations and their peer API handlers."""
 
     def __init__(
         self,
@@ -83,25 +83,27 @@ class KeyspaceAdmin:
             "learn_keyspaces": self._learn_here,
         }
 
-    # -- for people, on any node -----------------------------------------------------------------------------------
+    # -- on any node -------------------------------------------------------------------------------------------------
 
     async def all(self) -> list[dict[str, Any]]:
-        """name, number, replication_factor of each."""
+        """Return the name, number and replication_factor of every keyspace."""
         answer = await self._node.at_leader(META_SHARD, "keyspaces", {}, seconds=META_SECONDS_MAX)
         rows: list[dict[str, Any]] = answer["keyspaces"]
         self._keyspaces.learn({row["name"]: row["number"] for row in rows}, certain=True)
         return rows
 
     async def create(self, name: str, factor: int | None) -> dict[str, Any]:
-        """name, number, replication_factor, created (False: it was there)."""
+        """Return name, number, replication_factor and created (False if the keyspace already existed)."""
         arguments = {"name": name, "factor": factor}
         answer = await self._node.at_leader(META_SHARD, "create_keyspace", arguments, seconds=2 * META_SECONDS_MAX)
         self._keyspaces.learn({name: answer["number"]})
         return answer
 
     async def find(self, name: str) -> int:
-        """The number of a keyspace that is not known here: the meta group is asked, not more often than each second.
-        Raises NotFound; Unavailable where that is not certain."""
+        """Resolve a name that is not cached here, querying the meta group at most once per second.
+
+        Raises NotFound, or Unavailable if this node's list may be incomplete.
+        """
         now = asyncio.get_running_loop().time()
         if now >= self._ask_at:
             self._ask_at = now + ASK_SECONDS
@@ -116,7 +118,7 @@ class KeyspaceAdmin:
             raise NotFound(f"there is no keyspace {name!r}")
         return number
 
-    # -- where the meta group is led -------------------------------------------------------------------------------
+    # -- on the meta leader ------------------------------------------------------------------------------------------
 
     def _meta(self) -> ShardState:
         state = self._node.led(META_SHARD).state
@@ -177,7 +179,10 @@ class KeyspaceAdmin:
         return record
 
     async def _see_founded(self, record: KeyspaceRecord) -> None:
-        """Unless it was founded long ago. Raises Unavailable where a majority does not answer; the driver goes on."""
+        """Bootstrap the first shard unless the driver already knows it.
+
+        Raises Unavailable if no majority of the founders responds; the driver then keeps retrying.
+        """
         placement_service = self._placement_service()
         if record.shard in placement_service.driver.view.shards:
             return
@@ -187,7 +192,8 @@ class KeyspaceAdmin:
             raise Unavailable(f"keyspace {record.name} was created, but {text}")
 
     async def found(self, record: KeyspaceRecord) -> int:
-        """Tell all founders, the first one last, which then campaigns; how many have their replica."""
+        """Bootstrap every founder, and return how many have a replica. The first founder goes last, because it
+        campaigns immediately."""
         first, *others = record.founders
         done = sum(await asyncio.gather(*(self._tell(node, record) for node in others)))
         return done + await self._tell(first, record)
@@ -208,9 +214,8 @@ class KeyspaceAdmin:
         return True
 
     async def _tell_name(self, record: KeyspaceRecord) -> None:
-        """To the other nodes, so that it can be used through any of them at once. Whom this does not reach hears
-        of it with the answer to a report.
-        """
+        """Send the name to all nodes so that it is usable at once. A node that misses it learns it from the reply to
+        its next report."""
         own = self._host.environment.node
         addresses = [place.address for node, place in self._host.environment.addresses.items() if node != own]
         told = {"numbers": {record.name: record.number}}
@@ -223,7 +228,7 @@ class KeyspaceAdmin:
         self._keyspaces.learn(numbers)
         return {}
 
-    # -- at a founder ----------------------------------------------------------------------------------------------
+    # -- on a founder ------------------------------------------------------------------------------------------------
 
     async def _found_here(self, *, record: str) -> dict[str, Any]:
         try:

@@ -1,7 +1,7 @@
-"""Merging two neighbours on request: from any node, to the leader of the right one, which is to be over.
+"""Merges two adjacent shards. The leader of the right-hand shard (the source) coordinates the merge.
 
-Invariant: a frozen shard that is led here is always somebody's task: it ends taken in, or thawed.
-Called by: admin/node_admin.
+Invariant: every frozen shard led by this node has a task that either completes its merge or rolls it back.
+Called by: admin/shards, admin/node_admin.
 """
 
 from __future__ import annotations
@@ -31,15 +31,15 @@ TARGET_SECONDS_MAX = 3.0
 TAKE_IN_SECONDS_MAX = 3.0
 LOOK_SECONDS = 0.1
 REMEMBERED_MAX = 16_000
-"""Clients and answers that a shard may remember when it is merged. To make one of two such tables takes some 50 ms, in
-which the whole node does nothing else; ten times as many are possible."""
+"""Limit on the sessions plus stored results of a shard that is to be merged. Combining two tables of this size
+blocks the event loop for about 50 ms, and a table can be ten times as large."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _Kind = TypeVar("_Kind")
 
 
 class NodeAccess(Protocol):
-    """What `admin.node_admin.NodeAdmin` lends."""
+    """The part of `NodeAdmin` that this module uses."""
 
     async def at_leader(
         self, shard: int, operation: str, arguments: dict[str, Any], *, seconds: float
@@ -48,13 +48,13 @@ class NodeAccess(Protocol):
 
 
 class MergeAdmin:
-    """See the module. It is the `Neighbour` of the merges that are driven here."""
+    """Merge operations and their peer API handlers. Implements `shard_merge.Neighbour`."""
 
     def __init__(self, host: HostDriver, node: NodeAccess) -> None:
         self._host = host
         self._node = node
         self._tasks: dict[int, asyncio.Task[bool | None]] = {}  # by source
-        self._freezing: set[int] = set()  # sources whose task is begun as soon as they are frozen
+        self._freezing: set[int] = set()  # sources whose task starts once they are frozen
         host.on_frozen = self._look
         self.operations: Mapping[str, Callable[..., Awaitable[dict[str, Any]]]] = {
             "merge": self._merge_here,
@@ -66,8 +66,10 @@ class MergeAdmin:
     # -- from any node -------------------------------------------------------------------------------------------
 
     async def merge(self, target: Route, source: Route) -> dict[str, Any]:
-        """Both as this node knows them: on other epochs it is refused. Raises KVError. Ends as soon as they are known
-        to be one: who leads the source may have no time to say so."""
+        """Merge the shards if they still have the versions in these routes. Raises KVError.
+
+        Returns as soon as the routes show the merge, because the source's leader may never get to reply.
+        """
         arguments = {
             "shard": source.id,
             "version": source.version,
@@ -83,13 +85,13 @@ class MergeAdmin:
             return await asked
         finally:
             asked.cancel()
-            del asked  # its error, if it has one, leads back to this frame
+            del asked  # break the reference cycle through its exception's traceback
 
     def _are_one(self, target: Route, source: Route) -> bool:
         (found, *_) = self._host.environment.find_routes(source.keyspace, [source.start]) or (source,)
         return found.id == target.id and found.version > max(target.version, source.version)
 
-    # -- where the source is led ---------------------------------------------------------------------------------
+    # -- on the source's leader --------------------------------------------------------------------------------------
 
     async def _merge_here(self, *, shard: int, version: int, target: int, target_version: int) -> dict[str, Any]:
         if shard in self._freezing:
@@ -120,7 +122,7 @@ class MergeAdmin:
         return {"shard": target, "absorbed": shard}
 
     def _look(self) -> None:
-        """Something is frozen here: go on with what is led here and nobody goes on with."""
+        """Start a task for each frozen shard that is led here and has none."""
         for group, replica in self._host.core.frozen.items():
             if group not in self._tasks and group not in self._freezing and replica.leads is not None:
                 self._start(group)
@@ -133,7 +135,7 @@ class MergeAdmin:
         return task
 
     async def _finish(self, shard: int) -> bool | None:
-        """None: the next leader goes on."""
+        """Return whether the merge committed, or None if the next leader must continue it."""
         try:
             return await self._merge_of(shard).finish()
         except (NotLeader, Unavailable) as error:
@@ -145,7 +147,7 @@ class MergeAdmin:
         return ShardMerge(self._host, shard, self, jitter=lambda: rng.uniform(0.5, 1.5))
 
     def _descriptor(self, shard: int) -> ShardDescriptor:
-        """Of one that can be merged now."""
+        """Return the shard's descriptor, or raise if it cannot be merged now."""
         replica = self._node.led(shard)
         descriptor, state = replica.leads, replica.state
         if descriptor is None or state is None:  # its log may hold a split or a merge that is not applied yet
@@ -158,7 +160,7 @@ class MergeAdmin:
             )
         return descriptor
 
-    # -- the target, wherever it is led --------------------------------------------------------------------------
+    # -- requests to the target's leader -----------------------------------------------------------------------------
 
     async def take_in(self, target: int, commit: CommitMerge) -> None:
         arguments = {"shard": target, "commit": _encode(commit).hex()}
@@ -191,7 +193,7 @@ class MergeAdmin:
         return {"taken_in": told}
 
     async def close(self) -> None:
-        """Leave what is under way to the next leaders."""
+        """Cancel the running merges; the next leaders resume them."""
         tasks = list(self._tasks.values())
         for task in tasks:
             task.cancel()

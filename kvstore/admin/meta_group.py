@@ -1,7 +1,7 @@
-"""Reading and writing the cluster's own records, where the meta group is led: past the checks that keep everybody else
-out of the system keyspace.
+"""Reads and writes cluster records on the meta leader, bypassing the checks that keep clients out of the system
+keyspace.
 
-Called by: admin.
+Called by: admin/node_admin, admin/membership.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ META_TIMEOUT_MS = 5_000
 
 
 async def catch_up(router: ShardRouter, replica: Replica) -> None:
-    """Until the state here holds all that was acknowledged before. Raises NotLeader."""
+    """Wait until the local state includes every acknowledged write. Raises NotLeader."""
     assert replica.state is not None
     frame = Read(
         id=0,
@@ -38,7 +38,7 @@ async def catch_up(router: ShardRouter, replica: Replica) -> None:
 
 
 async def write(router: ShardRouter, replica: Replica, operation: Mutation) -> Result:
-    """Raises KVError."""
+    """Commit one mutation of the cluster records. Raises KVError."""
     assert replica.state is not None
     frame = Mutate(
         id=0,

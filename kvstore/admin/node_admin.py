@@ -1,10 +1,9 @@
-"""The administration of a node: what it tells about itself and the cluster, and membership on request.
+"""The entry point for administration: wires up the operation modules and routes requests to shard leaders.
 
-What must be done by a leader is done here where it is led here, and otherwise by the leader's node, which is asked once
-and never passes it on (`perform` is what such a request runs).
+An operation that needs a leader runs locally if this node leads the shard, and is otherwise sent to the leader's node,
+where `perform` runs it.
 
-Invariant: a name is bound by compare-and-set in the meta group, so that two nodes never have it at the same time.
-Invariant: the names of all founders are bound before any other name, and before any of them could be taken by another.
+Invariant: the receiver does not forward the operation again (except "admit", once); the sender follows leader changes.
 """
 
 from __future__ import annotations
@@ -62,14 +61,14 @@ from raft import RaftError
 logger = logging.getLogger(__name__)
 
 CHANGE_SECONDS_MAX = 60.0
-META_SECONDS_MAX = META_TIMEOUT_MS / 1_000 + 1.0  # what such an operation may take, one attempt at the end included
-NEWS_SECONDS_MAX = 1.0  # what another node has done is heard of by then
+META_SECONDS_MAX = META_TIMEOUT_MS / 1_000 + 1.0  # includes the final attempt
+NEWS_SECONDS_MAX = 1.0  # time allowed for a change made on another node to propagate
 READY_TIMEOUT_MS = 1_000
 REMOVAL_ATTEMPTS_MAX = 5
 
 
 class NodeAdmin:
-    """Fulfils `service.protocol.Admin`."""
+    """Implements `service.protocol.Admin`."""
 
     def __init__(
         self,
@@ -114,10 +113,10 @@ class NodeAdmin:
             placement_service=lambda: self.placement.placement_service,
             started_ms=started_ms,
         )
-        self._removing = asyncio.Lock()  # of two removals at once each could count on the other's node
-        self._told: Records | None = None  # by a node with a replica of the meta group, as last asked
+        self._removing = asyncio.Lock()  # two concurrent removals could each rely on the other's node for quorum
+        self._told: Records | None = None  # last copy fetched from a node with a meta replica
         self._operations: Mapping[str, Callable[..., Awaitable[dict[str, Any]]]] = {
-            "admit": self.join,  # of a node that is none yet, and asks whomever it knows
+            "admit": self.join,  # sent by a joining node to any member
             "join": self._join_here,
             "remove_node": self._remove_node_here,
             "add_replica": self._add_replica_here,
@@ -173,14 +172,14 @@ class NodeAdmin:
         }
 
     async def members(self) -> list[dict[str, Any]]:
-        """As `census` has them. A node without the records asks for them; without an answer, by what it last knew."""
+        """List the members. A node without the records fetches them, and falls back to its last copy."""
         records = self._records()
         if records is None:
             records = await self._ask_records()
         return [asdict(row) for row in self._census(records)]
 
     def member_counts(self) -> dict[str, float]:
-        """How many members are in each state, for the metrics: by what this node knows without asking."""
+        """Count members by state for metrics, using only local information."""
         return count_states(self._census(self._records() or self._told))
 
     def _census(self, records: Records | None) -> list[MemberStatus]:
@@ -216,7 +215,7 @@ class NodeAdmin:
             "epoch": {"version": descriptor.version, "conf": descriptor.conf},
             "leader": leader.name if leader else None,
             "term": replica.raw.term,
-            "joint": bool(replica.raw.conf_state.voters_outgoing),  # a change of the replicas is under way
+            "joint": bool(replica.raw.conf_state.voters_outgoing),  # a membership change is in progress
             "replicas": [
                 {
                     "node": place.name if (place := self._environment.address_of(one.node)) else one.node,
@@ -231,7 +230,7 @@ class NodeAdmin:
             "approximate_bytes": replica.state.data_bytes,
             "large_group": _group_json(self.placement.large_groups.find(replica)),
             "taken_in_by": merging.target if (merging := replica.state.merging) is not None else None,
-            "indivisible": replica.splits.is_indivisible,  # no cut was found: one key, or one key group
+            "indivisible": replica.splits.is_indivisible,  # no split key exists: one key, or one key group
             "reads_per_second": reads,
             "writes_per_second": writes,
             "log_bytes": replica.log.bytes_behind(replica.raw.last_index),
@@ -244,7 +243,7 @@ class NodeAdmin:
         return await self.placement.operators()
 
     async def ready(self) -> dict[str, Any]:
-        """A linearizable read through every shard's leader, as far as this node knows them."""
+        """Check that the disk has room, every known shard has a leader and a linearizable read succeeds."""
         if self._environment.disk_full:
             raise Unavailable("the disk is nearly full: this node rejects writes")
         routes = self._router.routes()[2]
@@ -263,7 +262,7 @@ class NodeAdmin:
         return await self.at_leader(META_SHARD, "join", arguments, seconds=META_SECONDS_MAX)
 
     async def remove_node(self, name: str, node_id: str | None = None) -> dict[str, Any]:
-        """`node_id`: only this node, should the name be another one's by now."""
+        """Remove a member permanently. `node_id` guards against the name having passed to another node."""
         # An older leader refuses arguments that it does not know.
         arguments = {"name": name} if node_id is None else {"name": name, "node_id": node_id}
         return await self.at_leader(META_SHARD, "remove_node", arguments, seconds=META_SECONDS_MAX)
@@ -272,9 +271,11 @@ class NodeAdmin:
         return await self.at_leader(shard, "add_replica", {"shard": shard, "node": node})
 
     async def remove_replica(self, shard: int, node: str) -> dict[str, Any]:
-        """Where another node can take it, a replica is built there first, and the shard never has fewer than before.
-        That one is too many, or nobody can take it, is decided anew if the replicas have changed meanwhile: whoever has
-        taken another one off would else leave too few."""
+        """Remove a replica, first building a replacement if a node can take one, so that the replica count never drops.
+
+        A removal without replacement is conditional on the membership epoch, and is planned again if that changes.
+        Otherwise two concurrent removals could leave too few replicas.
+        """
         attempts = 0
         while True:
             replaced, conf = await self.placement.take_off(shard, node)
@@ -296,8 +297,11 @@ class NodeAdmin:
     async def split(
         self, shard: int, key: bytes | None, version: int | None = None, *, by_load: bool = False
     ) -> dict[str, Any]:
-        """At the user's key, or in the middle of its data or of its load. `version`: only on this epoch; without it and
-        without a key, on the one that this node knows, so that a request that has to be repeated splits once."""
+        """Split at `key`, or at the midpoint of the shard's data or load.
+
+        The split is conditional on the shard `version`. Without a key, that defaults to the version known here, so a
+        retried request splits only once.
+        """
         route = await self._route_of(shard)
         if key is None and version is None:
             version = route.version
@@ -306,17 +310,19 @@ class NodeAdmin:
         return {"shard": shard, "child": done["child"], **_key_json("at", at)}
 
     async def merge(self, shard: int, absorb: int | None = None, *, apart: bool = True) -> dict[str, Any]:
-        """Have the shard take its right neighbour in; only if that is `absorb`. `apart`: where their replicas are on
-        different nodes, have them moved before. Raises KVError."""
+        """Merge the right neighbour into `shard`. Raises KVError.
+
+        `absorb`: the expected id of the neighbour. `apart`: first move its replicas if they are on different nodes.
+        """
         target = await self._route_of(shard)
         if target.end or absorb is not None:
-            # A split, or a merge, that was asked for elsewhere a moment ago may still be news.
+            # A split or merge just made through another node may not have reached this one yet.
             await self._router.known(lambda: self._neighbour_of(shard, absorb), NEWS_SECONDS_MAX)
             target = await self._route_of(shard)
         source = self._neighbour_of(shard)
         if not target.end:
             last = f"shard {shard} is the last of its keyspace"
-            if absorb is not None:  # which it may have taken in already, as whoever asks will hear soon
+            if absorb is not None:  # it may already be merged, with the caller's routes out of date
                 raise Conflict(f"shard {absorb} is not the right neighbour of shard {shard}: {last}")
             raise Invalid(f"{last}: it has no right neighbour to merge")
         if source is None:
@@ -334,7 +340,7 @@ class NodeAdmin:
         return await self.consistency.check(shard)
 
     def _neighbour_of(self, shard: int, expected: int | None = None) -> Route | None:
-        """The shard behind it, as this node knows them; None as well if it is not the expected one."""
+        """Return the shard's right neighbour, or None if it is unknown or is not `expected`."""
         target = self._router.route_of(shard)
         if target is None or not target.end:
             return None
@@ -342,7 +348,7 @@ class NodeAdmin:
         return next((one for one in found if one.start == target.end and expected in (None, one.id)), None)
 
     async def _route_of(self, shard: int) -> Route:
-        """Raises NotFound. A shard that was born elsewhere a moment ago is waited for."""
+        """Return the route, waiting briefly in case the shard was just created. Raises NotFound."""
         route = await self._router.known(lambda: self._router.route_of(shard), NEWS_SECONDS_MAX)
         if route is None:
             raise NotFound(f"this node knows no shard {shard}")
@@ -351,7 +357,7 @@ class NodeAdmin:
     async def at_leader(
         self, shard: int, operation: str, arguments: dict[str, Any], *, seconds: float = CHANGE_SECONDS_MAX
     ) -> dict[str, Any]:
-        """Here, or by the leader's node; follows a leadership that moves, for a bounded time."""
+        """Run the operation on the shard's leader, following leader changes for a bounded time."""
         loop = asyncio.get_running_loop()
         began = loop.time()
         why = ""
@@ -371,7 +377,7 @@ class NodeAdmin:
         raise Unavailable(why)
 
     async def perform(self, operation: str, arguments: Mapping[str, Any]) -> dict[str, Any]:
-        """Do it here or raise NotLeader. What another node's request runs."""
+        """Run the operation on this node, or raise NotLeader. Requests from peers enter here."""
         if operation == "records":
             records = self._records()
             if records is None:
@@ -391,8 +397,8 @@ class NodeAdmin:
             raise Unavailable("this node's copy of the required data is corrupt; try another node") from None
 
     def _leader_of(self, shard: int) -> str | None:
-        """HOST:PORT of another node that leads the shard, as the replica here knows or gossip tells; where nobody does,
-        of one that has a replica, or of any that lives."""
+        """Return the HOST:PORT of another node to try: the known leader, else a replica's node, else any live
+        member."""
         own = self._environment.config.advertise_address
         route = self._router.route_of(shard)
         if route is not None and route.address is not None and route.address != own:
@@ -426,7 +432,7 @@ class NodeAdmin:
             logger.warning("node %s takes over the name %s from lost node %s", node_id, name, known.record.node)
             await self._remove_node_here(name=name, node_id=known.record.node)
             known = None
-        told = known.record.version if known is not None else ""  # by its reports; see meta/cluster_version
+        told = known.record.version if known is not None else ""  # set from its reports: meta/cluster_version
         version = __version__ if node_id == self._environment.node else told
         record = MemberRecord(name=name, node=node_id, address=address, labels=labels, version=version)
         if known is None or known.record != record:
@@ -435,15 +441,17 @@ class NodeAdmin:
         return {"cluster": self._cluster, "name": name}
 
     def _refused_join(self, who: str, text: str) -> DuplicateName:
-        """Told here, too: whoever looks after this cluster may not see the other node's log."""
+        """Log the refusal here too: the cluster's administrator may not see the joining node's log."""
         now = self._environment.clock.boot_ms() / 1_000
         self._quiet.warn(f"join {who}", f"node {who} is refused: DUPLICATE_NAME: {text}", now=now)
         return DuplicateName(text)
 
     async def bind_founders(self) -> None:
-        """A founder whose disk is lost before it wrote its record would come back under its name as another node, while
-        the replicas of the old one stayed, with no name by which to remove it. Only founders lead the meta group before
-        anybody has joined."""
+        """Write the member record of every founder that has none.
+
+        Otherwise a founder that lost its disk before registering could rejoin under its name with a new id, leaving the
+        old id's replicas with no name to remove them by. Until the first join, only a founder can be the meta leader.
+        """
         records = self.led_records()
         names = {member.record.name for member in records.members}
         missing = [
@@ -456,7 +464,7 @@ class NodeAdmin:
             await self.write_meta(Batch(0, [*writes, *([] if names else self._first_settings())]))
 
     def _first_settings(self) -> list[Cas]:
-        """What the cluster is founded with, where this node was told to differ from the default."""
+        """Return the writes for initial settings that this node's flags change from the default."""
         value, state = float(self._environment.config.dead_after_seconds), self.led(META_SHARD).state
         key = setting_key("dead_after_seconds")
         assert state is not None
@@ -465,7 +473,7 @@ class NodeAdmin:
         return [Cas(0, key, encode_setting(value), 0)]
 
     async def _remove_node_here(self, *, name: str, node_id: str | None = None) -> dict[str, Any]:
-        """Done again, by somebody who got no answer, it says the same."""
+        """Idempotent: a retry returns the same result."""
         await self.bind_founders()
         async with self._removing:
             records = await self._current_records()
@@ -508,7 +516,7 @@ class NodeAdmin:
             return {"shard": shard, "leader": node}
         progress = replica.raw.status().progress.get(place.replica_id)
         if progress is None or not progress.is_active:
-            # It would be waited for, while the shard takes no writes, for as long as an election takes.
+            # The attempt would block the shard's writes for an election timeout.
             raise Unavailable(f"{node} has not answered the leader of shard {shard} recently; check that it is up")
         try:
             replica.raw.transfer_leader(place.replica_id)
@@ -530,23 +538,23 @@ class NodeAdmin:
         return self._host.led(shard)
 
     async def _current_records(self) -> Records:
-        """With all that was acknowledged. A leader that was just elected may still have to apply the last changes, one
-        that was just deposed knows nothing of them; and a node that is refused for what such records say ends."""
+        """Read the records linearizably. A newly elected or deposed leader may have stale records, and a node that
+        is refused because of them would exit."""
         await meta_group.catch_up(self._router, self.led(META_SHARD))
         return self.led_records()
 
     def led_records(self) -> Records:
-        """As the meta group's state holds them here, where it is led."""
+        """Read the member records from the local state. Raises NotLeader unless this node is the meta leader."""
         state = self.led(META_SHARD).state
         assert state is not None
         return read_records(state)
 
     def node_id(self, node: str) -> str:
-        """From a member's name or id; node ids of replicas whose member is gone stand for themselves."""
+        """Resolve a member's name or id. Also accepts the id of a former member that a shard still lists."""
         rows = [row for row in self._census(self._records()) if node in (row.name, row.node_id)]
-        if rows:  # without the records it may be somebody's of the same name who was removed
+        if rows:  # without the records, a removed node of the same name may match too
             return min(rows, key=lambda row: row.state in ("dead", "left")).node_id
-        for node_id, place in self._environment.addresses.items():  # of a founder that nobody has heard yet
+        for node_id, place in self._environment.addresses.items():  # founders that gossip has not seen yet
             if node == place.name:
                 return node_id
         for replica in self._host.core.replicas.values():
@@ -555,7 +563,7 @@ class NodeAdmin:
         raise NotFound(f"there is no member {node}")
 
     async def write_meta(self, operation: Mutation) -> Result:
-        """One mutation of the cluster's records, by the leader of the meta group here. Raises KVError."""
+        """Commit one mutation of the cluster records; this node must be the meta leader. Raises KVError."""
         return await meta_group.write(self._router, self.led(META_SHARD), operation)
 
 
@@ -564,5 +572,5 @@ def _group_json(group: LargeGroup | None) -> dict[str, Any] | None:
 
 
 def _key_json(name: str, key: bytes) -> dict[str, str]:
-    """To be read: UTF-8 as it is, other bytes escaped. And to be relied on."""
+    """Encode a key twice: as readable text with invalid UTF-8 escaped, and exactly as base64."""
     return {name: key.decode("utf-8", "backslashreplace"), f"{name}_base64": b64encode(key).decode()}

@@ -1,11 +1,11 @@
-"""What people look at: every node's pulse, the placement driver's census, and what has happened lately.
+"""Monitoring data: node stats ("pulse"), the placement driver's cluster summary ("census") and the event log.
 
-Pulse and census are made when somebody asks, and nobody asks unless a page is open (api/dashboard/events). Only the chronicle is
-kept all the time: an O(1) look at the routes and one at each member, a second.
+Stats and the summary are computed only on request (api/dashboard/events). The event log is updated every second, from
+the changed routes and the member list.
 
-Invariant: nothing here decides anything; what can't be had is told as absent.
-Invariant: a pulse's `reads` and `writes` only rise, as long as `boot` is the same.
-Called by: admin/node_admin (operations of other nodes), api (through router.protocol.Admin), node (run).
+Invariant: no decision depends on this data; whatever cannot be fetched is reported as absent.
+Invariant: a node's `reads` and `writes` counters never decrease while its `boot` is unchanged.
+Called by: admin/node_admin (peer requests), api (through service.protocol.Admin), node (run).
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ from kvstore.replica.environment import Environment
 from kvstore.router.router import ShardRouter
 
 LOOK_SECONDS = 1.0
-PULSES_MAX = 128  # nodes that are asked at once
-ENDED_TOLD_MAX = 30  # operators that have ended; GET /v1/operators has more
-SLOWEST_MAX = 0.5  # seconds that an answer is waited for
+PULSES_MAX = 128  # nodes queried at once
+ENDED_TOLD_MAX = 30  # finished operators or faulty shards per reply; GET /v1/operators lists more
+SLOWEST_MAX = 0.5  # how long to wait for a peer
 
 
 class NodeAccess(Protocol):
-    """What `admin.node_admin.NodeAdmin` lends."""
+    """The part of `NodeAdmin` that this module uses."""
 
     async def at_leader(
         self, shard: int, operation: str, arguments: dict[str, Any], *, seconds: float = ...
@@ -41,7 +41,7 @@ class NodeAccess(Protocol):
 
 
 class Tally:
-    """Operations of the shards led here, ever. From counters of each shard, which go wherever its leader goes."""
+    """Cumulative reads and writes served by this node as a leader, derived from per-shard counters."""
 
     def __init__(self) -> None:
         self.reads = 0
@@ -49,7 +49,7 @@ class Tally:
         self._seen: dict[int, tuple[int, int, int]] = {}  # shard -> (term, operations read, revision)
 
     def look(self, host: HostDriver) -> tuple[int, int]:
-        """Count on; how many shards are led here, how many replicas there are."""
+        """Update the totals. Returns the numbers of leaders and of replicas on this node."""
         before, self._seen = self._seen, {}
         replicas = host.core.replicas
         for group, replica in replicas.items():
@@ -66,7 +66,7 @@ class Tally:
 
 
 class Observation:
-    """Fulfils `service.protocol.Observation`."""
+    """Implements `service.protocol.Observation`."""
 
     def __init__(
         self,
@@ -91,14 +91,14 @@ class Observation:
         self._started_ms = started_ms
         self._tally = Tally()
         self._event_log = EventLog()
-        self._version = 0  # of the routes at the last look
+        self._version = 0  # routes version of the last sample
         self.operations: Mapping[str, Callable[..., Awaitable[dict[str, Any]]]] = {
             "pulse": self._pulse_here,
             "census": self._census_here,
         }
 
     async def run(self) -> None:
-        """Keeps the chronicle, for ever."""
+        """Update the event log until cancelled."""
         while True:
             self.look()
             await asyncio.sleep(LOOK_SECONDS)
@@ -117,7 +117,7 @@ class Observation:
         ]
         self._event_log.look(self._environment.clock.wall_ms(), routing.routes, members)
 
-    # -- for people, on any node -----------------------------------------------------------------------------------
+    # -- on any node -------------------------------------------------------------------------------------------------
 
     def events(self, after: int) -> list[Event]:
         return self._event_log.since(after)
@@ -141,12 +141,12 @@ class Observation:
         try:
             pulse = await self._peers.admin(address, "pulse", {}, seconds=SLOWEST_MAX)
         except KVError as error:
-            # Whoever refuses lives: a node of an earlier version does not know the question.
+            # Any other error shows that the node is alive: older versions do not know this operation.
             return None if error.code == Code.UNAVAILABLE else {}
-        # Half of the round trip may be on either side of the moment at which it looked at its clock.
+        # Assume that the peer read its clock halfway through the round trip.
         return pulse | {"clock_ms": pulse["wall_ms"] - (began_ms + clock.wall_ms()) // 2}
 
-    # -- what is answered ------------------------------------------------------------------------------------------
+    # -- peer API handlers -------------------------------------------------------------------------------------------
 
     async def _pulse_here(self) -> dict[str, Any]:
         environment, metrics = self._environment, self._environment.metrics
@@ -156,7 +156,7 @@ class Observation:
             "boot": environment.boot,
             "at_ms": now_ms,
             "wall_ms": environment.clock.wall_ms(),
-            "clock_ms": 0,  # the asking node's clock is behind by so much; it fills this in
+            "clock_ms": 0,  # how far this clock is ahead of the requester's, which fills it in
             "uptime_ms": now_ms - self._started_ms,
             "version": __version__,
             "reads": self._tally.reads,
@@ -174,7 +174,7 @@ class Observation:
         }
 
     async def _census_here(self) -> dict[str, Any]:
-        """Raises NotLeader where the placement driver is not."""
+        """Raises NotLeader unless the placement driver runs on this node."""
         driver = self._placement_service().driver
         view = driver.view
         shards = list(view.shards.values())

@@ -1,9 +1,8 @@
-"""Small questions between nodes over HTTP: founding, joining, and administrative requests for a leader elsewhere.
+"""HTTP requests between nodes: bootstrap, join, and administrative operations for a remote leader.
 
-With a cluster secret each request carries an HMAC-SHA-256 over its time, path and body, as everything between nodes.
+If a cluster secret is set, each request carries an HMAC-SHA-256 of its timestamp, path and body.
 
-Invariant: a request made here is not passed on by its receiver (but "admit", once, to the leader), so nothing goes in
-           circles.
+Invariant: the receiver never forwards a request (except "admit", once, to the leader), so there are no loops.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ FOUNDING_PATH = "/v1/peer/founding"
 ADMIN_PATH = "/v1/peer/admin"
 AUTH_HEADER = "X-Kvstore-Auth"
 AUTH_AGE_MS_MAX = 30_000
-JOIN_SECONDS = 7.0  # the one that is asked follows a moving leadership for some seconds
+JOIN_SECONDS = 7.0  # the receiver may spend several seconds following a leader change
 
 
 _SIGNATURE = re.compile(r"([0-9]{1,15})\.[0-9a-f]{64}")
@@ -39,13 +38,13 @@ def encode_records(records: Records) -> str:
 
 
 def sign(secret: bytes, *, stamp_ms: int, path: str, body: bytes) -> str:
-    """The header's value."""
+    """Return the value for AUTH_HEADER."""
     mac = hmac.new(secret, b"%d\n%s\n" % (stamp_ms, path.encode()) + body, hashlib.sha256)
     return f"{stamp_ms}.{mac.hexdigest()}"
 
 
 def check_signature(secrets: Sequence[bytes], value: str, *, now_ms: int, path: str, body: bytes) -> None:
-    """With any of the secrets; without one everything passes. Raises Unauthenticated."""
+    """Accept a signature made with any of the secrets, or any request if there are none. Raises Unauthenticated."""
     if not secrets:
         return
     shape = _SIGNATURE.fullmatch(value)
@@ -60,7 +59,7 @@ def check_signature(secrets: Sequence[bytes], value: str, *, now_ms: int, path: 
 
 
 class PeerClient:
-    """Asks other nodes. Raises Unavailable when there is no answer, and the KVError that the other side answered."""
+    """Client for the peer API. Methods raise the peer's KVError, or Unavailable if there is no reply."""
 
     def __init__(self, *, secrets: Sequence[bytes], clock: Clock) -> None:
         self._secrets = tuple(secrets)
@@ -69,7 +68,7 @@ class PeerClient:
         self._closed = False
 
     def set_secrets(self, secrets: Sequence[bytes]) -> None:
-        """The first one signs from now on."""
+        """Sign future requests with the first secret."""
         self._secrets = tuple(secrets)
 
     async def founding(self, address: str) -> FoundingState:
@@ -90,12 +89,12 @@ class PeerClient:
     async def admin(
         self, address: str, operation: str, arguments: Mapping[str, Any], *, seconds: float
     ) -> dict[str, Any]:
-        """Have `operation` done by the node at `address`, which must be the right one."""
+        """Run `operation` on the node at `address`, which must be responsible for it."""
         body = msgspec.json.encode({"operation": operation, "arguments": arguments})
         return await self._request(address, "POST", ADMIN_PATH, body, seconds=seconds)
 
     async def records(self, address: str) -> Records:
-        """Of the members, as a node with a replica of the meta group has them."""
+        """Fetch the member records from a node that has a meta replica."""
         answer = await self.admin(address, "records", {}, seconds=ASK_SECONDS)
         try:
             return msgspec.msgpack.decode(base64.b64decode(str(answer.get("records"))), type=Records)
@@ -123,16 +122,16 @@ class PeerClient:
     ) -> tuple[int, bytes]:
         """(status, body). Raises TimeoutError, OSError, aiohttp.ClientError."""
         if self._closed:
-            raise ConnectionError("this node is shutting down")  # a session that is made now would never be closed
+            raise ConnectionError("this node is shutting down")  # a new session would never be closed
         if self._session is None:
-            # Steps of placement hold a connection for as long as a snapshot takes: aiohttp's limit of 100 would let all
-            # other questions wait behind them. How many there are, those who ask have bounds for.
+            # An operator step can hold a connection for a whole snapshot, so aiohttp's default limit of 100 could block
+            # all other requests. Callers bound their own concurrency.
             connector = aiohttp.TCPConnector(limit=0)
             self._session = aiohttp.ClientSession(connector=connector, auto_decompress=False)
         async with self._session.request(
             method,
             f"http://{address}{path}",
-            data=BytesIO(body) if method == "POST" else None,  # aiohttp sends it in pieces
+            data=BytesIO(body) if method == "POST" else None,  # aiohttp sends a stream in chunks
             headers=headers,
             timeout=aiohttp.ClientTimeout(total=seconds),
         ) as response:
@@ -145,7 +144,7 @@ class PeerClient:
 
 
 def _error_of(answer: Any) -> KVError:
-    """The error that a problem document tells."""
+    """Convert a problem document to an exception."""
     if not isinstance(answer, dict):
         return Unavailable("the peer returned an error without a problem document")
     message = str(answer.get("detail") or answer.get("title") or "")

@@ -1,9 +1,9 @@
-"""What a node does for the placement driver and for those who talk to it: steps of operators, drains, settings.
+"""Placement operations: drains, settings, node reports, and the requests that execute operator steps.
 
-People's wishes are records of the meta group and survive every driver; operators are asked of the driver itself.
+Drains and settings are stored in the meta group and survive a change of driver. Operator requests go to the driver.
 
-Invariant: a wish is answered once its record is committed; carrying it out is the driver's business.
-Called by: admin/node_admin (operations), api (through router.protocol.Admin), placement/driver (as its Actions).
+Invariant: a drain or setting is acknowledged once its record is committed; the driver acts on it asynchronously.
+Called by: admin/node_admin, api (through service.protocol.Admin), placement/driver (as its Actions).
 """
 
 from __future__ import annotations
@@ -40,13 +40,13 @@ from kvstore.placement.service import PlacementService
 from kvstore.replica.replica import Replica
 
 CHANGE_SECONDS_MAX = 60.0
-CATCH_UP_SECONDS_MAX = 5.0  # of one request; a snapshot may take longer than somebody wants what comes after it
+CATCH_UP_SECONDS_MAX = 5.0  # per request: the operator may be cancelled while a snapshot is still being sent
 META_SECONDS_MAX = 6.0
-SETTINGS_MAX = 100  # that one request changes
+SETTINGS_MAX = 100  # per request
 
 
 class NodeAccess(Protocol):
-    """What `admin.node_admin.NodeAdmin` lends."""
+    """The part of `NodeAdmin` that this module uses."""
 
     async def at_leader(
         self, shard: int, operation: str, arguments: dict[str, Any], *, seconds: float
@@ -67,7 +67,7 @@ class NodeAccess(Protocol):
 
 
 class PlacementAdmin:
-    """See the module. `office` is set before anything is asked."""
+    """Placement operations and their peer API handlers. `placement_service` must be set before use."""
 
     placement_service: PlacementService
 
@@ -93,10 +93,10 @@ class PlacementAdmin:
         self.large_groups = LargeGroups(host.core.replicas)
         host.environment.metrics.add_gauge("kvstore_key_group_bytes", self.large_groups.sizes)
 
-    # -- for people, on any node -----------------------------------------------------------------------------------
+    # -- on any node -------------------------------------------------------------------------------------------------
 
     async def operators(self) -> list[dict[str, Any]]:
-        """Those under way and lately ended, newest first."""
+        """Return running and recently finished operators, newest first."""
         operators: list[dict[str, Any]] = (await self._at_driver("operators"))["operators"]
         return operators
 
@@ -104,29 +104,32 @@ class PlacementAdmin:
         return await self._at_driver("cancel_operator", operator=operator)
 
     async def scatter(self, shards: Sequence[int], keyspace: str | None) -> dict[str, Any]:
-        """Spread these shards, or those of a keyspace, over all nodes: shards, and the operators under way for it."""
+        """Spread these shards, or a keyspace's, over all nodes. Returns the shards and their running operators."""
         return await self._at_driver("scatter", shards=list(shards), keyspace=keyspace)
 
     async def take_off(self, shard: int, node: str) -> tuple[bool, int | None]:
-        """Where another node can take this replica's place, see to it that one does, and wait for that. False: none
-        can, or more are there than are wanted; that holds on the membership (`conf`) that is told with it, if one is.
-        Raises Unavailable."""
+        """Move the replica to another node if possible, and wait for the move. Raises Unavailable.
+
+        Returns (replaced, conf). `replaced` is False if no node can take the replica or it is surplus. `conf`, if
+        known, is the membership epoch on which that decision was based.
+        """
         try:
             answer = await self._follow("take_off", shard=shard, node=node)
         except Invalid:
             if self._host.environment.cluster_version.at_least("0.2.0"):
                 raise
-            return False, None  # an older driver does not know how
+            return False, None  # older drivers lack this operation
         return answer["begun"], answer.get("conf")
 
     async def merge_apart(self, source: int, target: int) -> None:
-        """Merge two neighbours whose replicas are on different nodes: the right one's are moved first. Raises
-        Unavailable."""
+        """Move the source's replicas to the target's nodes, then merge the shards. Raises Unavailable."""
         await self._follow("merge_apart", shard=source, target=target)
 
     async def _follow(self, request: str, **arguments: Any) -> dict[str, Any]:
-        """Ask the driver for an operator, and again until that has done its work. The last answer, and whether there
-        was one (`begun`). Raises Unavailable."""
+        """Request an operator and poll until it finishes. Raises Unavailable.
+
+        Returns the last reply, plus `begun`: whether an operator was started.
+        """
         loop, operator = asyncio.get_running_loop(), 0
         until = loop.time() + CHANGE_SECONDS_MAX - META_SECONDS_MAX
         while True:
@@ -141,7 +144,7 @@ class PlacementAdmin:
             await asyncio.sleep(self._host.environment.rng.uniform(0.1, 0.3))
 
     async def drain(self, name: str) -> dict[str, Any]:
-        """From now on the node gets nothing, and what it has goes elsewhere; answers with the progress."""
+        """Start moving all leaders and replicas off the node, and return the progress."""
         await self._at_driver("drain", name=name)
         return await self._at_driver("drain_progress", name=name)
 
@@ -155,7 +158,7 @@ class PlacementAdmin:
         return await self._at_driver("settings")
 
     async def set_settings(self, changes: Mapping[str, Any]) -> dict[str, Any]:
-        """A value of None goes back to the default. All or nothing."""
+        """Apply the changes atomically. None resets a setting to its default."""
         return await self._at_driver("set_settings", changes=dict(changes))
 
     async def send_report(self, report: str) -> Answer:
@@ -173,10 +176,10 @@ class PlacementAdmin:
     async def _at_driver(self, operation: str, **arguments: Any) -> dict[str, Any]:
         return await self._node.at_leader(META_SHARD, operation, arguments, seconds=META_SECONDS_MAX)
 
-    # -- where the meta group is led -------------------------------------------------------------------------------
+    # -- on the meta leader ------------------------------------------------------------------------------------------
 
     async def _report_here(self, *, report: str, keyspaces: int = 0) -> dict[str, Any]:
-        """`keyspaces`: how many the node knows; it is told where there are others."""
+        """`keyspaces`: how many the node knows. If the count differs, the reply lists them all."""
         answer = self.placement_service.on_report(unpack_node(report))
         numbers = self._node.known_keyspaces.numbers()
         return {
@@ -200,7 +203,7 @@ class PlacementAdmin:
         return self.placement_service.driver.scatter(shards, None if keyspace is None else numbers[keyspace])
 
     async def _take_off_here(self, *, shard: int, node: str, operator: int) -> dict[str, Any]:
-        member = self._node.led_records().named(node)  # or an id, of a replica whose member is gone
+        member = self._node.led_records().named(node)  # `node` may also be the id of a former member
         begun, conf = self.placement_service.driver.take_off(shard, member.record.node if member else node, operator)
         return {"operator": begun, "conf": conf}
 
@@ -228,8 +231,10 @@ class PlacementAdmin:
         return self.placement_service.driver.drain_progress(node) | {"node": name, "draining": wished}
 
     def check_removal(self, member: MemberRecord, removed: Collection[str]) -> None:
-        """Of a node that seems to be up, and ends when it is removed. Raises Invalid where a shard would lose its
-        majority by that, for good. `removed`: who has been before."""
+        """Raise Invalid if removing this live node, which makes it exit, would cost a shard its majority.
+
+        `removed`: ids of the nodes already removed.
+        """
         driver = self.placement_service.driver
         if not driver.ready and not self._is_cut_off(member.node):
             raise Unavailable(JUST_BEGUN)
@@ -241,17 +246,17 @@ class PlacementAdmin:
             )
 
     def _is_cut_off(self, node: str) -> bool:
-        """Whether it has a replica of the meta group and no connection with the leader: it has just died, mostly, and
-        gossip takes some seconds to believe that."""
+        """Whether the node has a meta replica but no connection to this leader. Usually it has just crashed, which
+        gossip takes several seconds to confirm."""
         connected = node != self._host.environment.node and node in self._node.led(META_SHARD).node_of.values()
         return connected and not self._host.core.liveness.is_alive(node)
 
     def may_give_up(self, node: str) -> bool:
-        """See the driver, which is here."""
+        """See `PlacementDriver.may_give_up`."""
         return self.placement_service.driver.may_give_up(node)
 
     def _member(self, name: str) -> str:
-        """Its node id. Raises NotFound."""
+        """Return the member's node id. Raises NotFound."""
         known = self._node.led_records().named(name)
         if known is None:
             raise NotFound(f"there is no member {name}")
@@ -294,13 +299,13 @@ class PlacementAdmin:
         return await self._settings_here()
 
     def _key_of(self, name: str) -> str:
-        """A setting's record: a keyspace is named by people and numbered there."""
+        """Return a setting's stored name, which identifies a keyspace by number instead of by name."""
         if not name.startswith(FACTOR_PREFIX):
             return name
         keyspace = name.removeprefix(FACTOR_PREFIX)
         return f"{FACTOR_PREFIX}{self._node.known_keyspaces.numbers().get(keyspace, keyspace)}"
 
-    # -- the driver's actions, wherever the shard is led -----------------------------------------------------------
+    # -- the driver's actions, sent to the shard's leader ------------------------------------------------------------
 
     async def add_learner(self, shard: int, node: str, conf: int) -> ShardReport | None:
         return await self._at_shard("add_learner", shard, node=node, conf=conf)
@@ -313,7 +318,7 @@ class PlacementAdmin:
 
     async def transfer(self, shard: int, node: str) -> ShardReport | None:
         await self._node.transfer(shard, node)
-        return None  # the one that leads now will report
+        return None  # the new leader will report
 
     async def merge(self, source: int, target: int) -> ShardReport | None:
         await self._node.merge(target, absorb=source, apart=False)
@@ -341,8 +346,8 @@ class PlacementAdmin:
         return self._seen(shard)
 
     async def _promote_here(self, *, shard: int, node: str, conf: int, other: str) -> dict[str, Any]:
-        """Done or not: the driver asks again as long as its operator runs. No request that it has left behind, because
-        that was cancelled, should move anything much later."""
+        """Try for a short time only; the driver retries while its operator runs. This keeps the request of a
+        cancelled operator from changing the membership much later."""
         with contextlib.suppress(TimeoutError):
             await self._change(shard, conf, CATCH_UP_SECONDS_MAX).promote(node, other=other or None)
         return self._seen(shard)
@@ -355,7 +360,7 @@ class PlacementAdmin:
         return ReplicaChange(self._host, shard, timeout_seconds=seconds, conf=conf)
 
     def _seen(self, shard: int) -> dict[str, Any]:
-        """With its load: one that counted as idle until the next report would draw others to its leader."""
+        """Report the shard with its load. If it appeared idle, the driver would move more load to its leader."""
         reads, writes = self.placement_service.load(shard)
         try:
             report = look_at(self._node.led(shard), reads=reads, writes=writes)

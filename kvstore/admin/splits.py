@@ -1,7 +1,7 @@
-"""Splitting a shard on request: from any node, to the shard's leader, with an id from the meta group's.
+"""Routes a split to the shard's leader, which gets the new shard's id from the meta leader.
 
-Invariant: an id is asked for only when all that can be refused before has been looked at: ids are not many, but free.
-Called by: admin/node_admin.
+Invariant: the id is allocated only after the request has been validated, so invalid requests do not use up ids.
+Called by: admin/shards.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from kvstore.meta.shard_ids import take_next
 from kvstore.placement.execution.shard_split import ShardSplit, check_cut
 from kvstore.replica.replica import Replica
 
-SPLIT_SECONDS_MAX = 60.0  # a large shard is walked through for its middle
+SPLIT_SECONDS_MAX = 60.0  # finding the midpoint of a large shard requires a scan
 META_SECONDS_MAX = 6.0
 
 
 class NodeAccess(Protocol):
-    """What `admin.node_admin.NodeAdmin` lends."""
+    """The part of `NodeAdmin` that this module uses."""
 
     async def at_leader(
         self, shard: int, operation: str, arguments: dict[str, Any], *, seconds: float
@@ -32,7 +32,7 @@ class NodeAccess(Protocol):
 
 
 class SplitAdmin:
-    """See the module."""
+    """The split operation and its peer API handlers."""
 
     def __init__(self, host: HostDriver, node: NodeAccess) -> None:
         self._host = host
@@ -45,8 +45,10 @@ class SplitAdmin:
     async def split(
         self, shard: int, key: bytes | None, version: int | None = None, *, by_load: bool = False
     ) -> dict[str, Any]:
-        """At the user's key, or in the middle of its data or of its load. shard, child (None: the cut was there
-        already), at. Raises KVError."""
+        """Split at `key`, or at the midpoint of the shard's data or load. Raises KVError.
+
+        Returns shard, child (None if the boundary already existed) and key (hexadecimal).
+        """
         if key is not None:
             check_cut(key)
         arguments = {"shard": shard, "key": None if key is None else key.hex(), "version": version}

@@ -1,13 +1,13 @@
-"""How a cluster begins, and how a new node gets into one.
+"""Bootstraps a new cluster, or joins an existing one.
 
-Founding: the nodes of --initial-cluster ask each other until all are heard. Where none has founded, the one with the
-lowest name writes down the list of names and node ids, with a new cluster id; the others read it there and write it
-down too. A node that finds its own id in the list of a founded one takes part; one that does not joins as a new node.
+The nodes in --initial-cluster (the founders) poll each other until all respond. If none has a cluster yet, the one with
+the lowest name stores the list of names and node ids with a new cluster id, and the others copy it. A node whose id is
+missing from an existing list joins as a new member instead.
 
-Invariant: `identity.cluster` is written last, after the first state and log of every founding replica, and no Raft
-           group runs before that: a crash in between is repeated from the start, with the same list.
-Invariant: all founders write the same list: only the lowest name ever makes one, and it makes it once.
-Invariant: which founders get a replica follows from the list alone.
+Invariant: `identity.cluster` is written after the initial state and log of every replica, and no Raft group runs before
+           then. After a crash in between, bootstrap starts over with the same list.
+Invariant: all founders store the same list, because only the lowest name creates one, and only once.
+Invariant: the list alone determines which founders get a replica.
 """
 
 from __future__ import annotations
@@ -39,31 +39,31 @@ Founders = tuple[tuple[str, str, str], ...]  # (name, node id, HOST:PORT), by na
 
 
 class FoundingState(msgspec.Struct, frozen=True):
-    """What a node tells others while the cluster begins."""
+    """A node's bootstrap state, as served to the other founders."""
 
     name: str
     node: str
-    cluster: str  # "" = not founded
+    cluster: str  # empty until bootstrapped
     founders: Founders
     version: str = ""  # the node's before the cluster exists, then the cluster's; 0.2 sends none
 
 
 class PeerApi(Protocol):
-    """Small questions between nodes over HTTP. Raise Unavailable when there is no answer."""
+    """The peer requests that bootstrap needs. They raise Unavailable if there is no reply."""
 
     async def founding(self, address: str) -> FoundingState: ...
     async def join(self, address: str, *, name: str, node_id: str, own_address: str, labels: Mapping[str, str]) -> str:
-        """The cluster's id."""
+        """Register this node and return the cluster id."""
 
 
 def founding_shards(founders: Founders) -> list[tuple[ShardDescriptor, ConfState]]:
-    """The two shards that a cluster begins with, the same on every founder; not every founder has a replica.
+    """Return the two initial shards. Every founder computes the same result, but not all get a replica.
 
-    The second shard's replicas begin where those of the meta group end, so that no founder gets more than it must.
-    Labels are not known yet: where two replicas come to lie in one zone, the spread scheduler soon moves one.
+    Replicas are assigned round-robin across both shards. Labels are not known yet, so the spread scheduler later
+    separates replicas that share a zone.
     """
     shards = []
-    taken = 0  # replicas so far, over both shards: ids are not even equal between the two
+    taken = 0  # replicas assigned so far; ids are unique across both shards
     for shard, keyspace, count in (
         (META_SHARD, SYSTEM_KEYSPACE, meta_voters(len(founders))),
         (DEFAULT_SHARD, DEFAULT_KEYSPACE, min(DEFAULTS.replication_factor, len(founders))),
@@ -80,7 +80,7 @@ def founding_shards(founders: Founders) -> list[tuple[ShardDescriptor, ConfState
 
 
 class Founding:
-    """Finds out for one node with an empty directory what it belongs to."""
+    """Determines the cluster of a node that starts with an empty data directory."""
 
     def __init__(self, config: NodeConfig, identity: NodeIdentity, api: PeerApi, rng: random.Random) -> None:
         self._config = config
@@ -89,9 +89,9 @@ class Founding:
         self._rng = rng
 
     async def run(self) -> NodeIdentity:
-        """The identity to be written: with founders (take part), or with a cluster only (joined).
+        """Return the identity to store. It lists the founders only if this node is one of them.
 
-        Raises StartRefused after start_timeout_ms, or when the cluster does not want this node.
+        Raises StartRefused after start_timeout_ms, or if the cluster rejects this node.
         """
         config = self._config
         if not config.initial_cluster and not config.join:
@@ -126,14 +126,14 @@ class Founding:
         return msgspec.structs.replace(self._identity, cluster=cluster, founders=founders, cluster_version=version)
 
     async def _found(self) -> NodeIdentity | None:
-        """One round of asking all founders; None = not everybody is ready yet."""
+        """Poll the other founders once. Returns None if the list has not been created yet."""
         config = self._config
         others = {name: address for name, address in config.initial_cluster.items() if name != config.name}
         answers = await asyncio.gather(
             *(self._api.founding(address) for address in others.values()), return_exceptions=True
         )
         heard: dict[str, FoundingState] = {}
-        silent: dict[str, str] = {}  # why, by name
+        silent: dict[str, str] = {}  # reason, by name
         for name, answer in zip(others, answers, strict=True):
             if isinstance(answer, FoundingState):
                 if answer.name != name:
@@ -159,7 +159,7 @@ class Founding:
         return self._founded(founders, random_id(self._rng), version)
 
     async def _follow(self, address: str, state: FoundingState) -> NodeIdentity:
-        """Somebody has founded: with this very node among the founders, or without it."""
+        """Enter an existing cluster: as a founder if this node is listed, otherwise by joining."""
         if any(node == self._identity.node for _, node, _ in state.founders):
             return self._founded(state.founders, state.cluster, state.version)
         return await self._join((address,))

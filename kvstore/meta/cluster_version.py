@@ -1,14 +1,13 @@
-"""How the cluster's version rises: by what the members report, decided where the meta group is led.
+"""Raises the cluster version, on the meta leader, from the versions that members report.
 
-Pure: reports come in, mutations of the meta group go out.
+Pure: takes reports and returns mutations of the meta group.
 
-`cluster/version` of the system keyspace holds the version that every member has been seen to run at least. A member
-that has not reported to this driver yet, be it down, holds the version where it is: it may come back as what it was.
-One that was removed does not.
+The key `cluster/version` holds the lowest version that any member runs. A member that has not reported to the current
+driver blocks an increase, because it may come back with its old version. Removed members do not count.
 
-Invariant: the record never falls, by compare-and-set; so what was begun because of it may go on for ever.
-Invariant: a member's record says the version that the member itself told last. (0.1 wrote the leader's own there.)
-Called by: office.
+Invariant: the version never decreases (compare-and-set), so a feature that it enables stays enabled.
+Invariant: a member's record holds the version that the member last reported. (0.1 stored the leader's version.)
+Called by: placement/service.
 """
 
 from __future__ import annotations
@@ -23,20 +22,20 @@ from kvstore.meta.members import Records, encode_member, member_key
 from kvstore.state.shard import ShardState
 
 VERSION_KEY = b"cluster/version"
-CORRECTED_MAX = 100  # members' records in one batch
+CORRECTED_MAX = 100  # member records updated per batch
 
 
 def read_version(meta: ShardState) -> str:
-    """The cluster's version, as the meta group's state holds it here."""
+    """Read the cluster version from the local meta replica."""
     found = meta.get(VERSION_KEY)
     return OLDEST if found is None else found.value.decode("ascii", "replace")
 
 
 class Upgrades:
-    """What one driver has heard."""
+    """The member versions reported to the current placement driver."""
 
     def __init__(self) -> None:
-        self._heard: dict[str, str] = {}  # node id -> version; "" = it does not say
+        self._heard: dict[str, str] = {}  # node id -> version; empty if its report has none
 
     @property
     def heard(self) -> Mapping[str, str]:
@@ -46,13 +45,13 @@ class Upgrades:
         self._heard[node] = version
 
     def lowest(self, records: Records) -> str | None:
-        """What every member runs at least; None while one of them has not reported."""
+        """Return the lowest member version, or None until every member has reported."""
         told = [self._heard.get(member.record.node) for member in records.members]
         known = [version or OLDEST for version in told if version is not None]
         return min(known, key=order) if known and len(known) == len(told) else None
 
     def writes(self, records: Records, meta: ShardState) -> list[Cas]:
-        """What is to be written now: corrected records of members, then the version if it rises."""
+        """Return updates of outdated member records, followed by the new cluster version if it rises."""
         writes: list[Cas] = []
         for member in records.members:
             version = self._heard.get(member.record.node)

@@ -1,9 +1,9 @@
-"""What people want of placement and what must survive its driver: nodes to be drained, and settings.
+"""The desired state that must survive a change of placement driver: drain flags and settings.
 
-Keys of the system keyspace beside the members' records: `draining/NAME` (value: the node's id), `settings/NAME` (value:
-JSON), `settings/replication_factor/KEYSPACE` (its number).
+Keys in the system keyspace: `draining/NAME` (the node id), `settings/NAME` (JSON) and
+`settings/replication_factor/KEYSPACE`, where KEYSPACE is the keyspace number.
 
-Invariant: an unreadable setting (written by a later version, say) counts as not set; the others hold.
+Invariant: an unreadable setting, such as one from a later version, is treated as unset and does not affect others.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class DesiredState:
     draining: dict[str, str] = field(default_factory=dict)  # member name -> node id
     thresholds: Thresholds = DEFAULTS
     factors: dict[int, int] = field(default_factory=dict)  # keyspace -> replication factor
-    set_names: tuple[str, ...] = ()  # settings that are not the defaults
+    set_names: tuple[str, ...] = ()  # settings that were set explicitly
 
 
 def draining_key(name: str) -> bytes:
@@ -53,14 +53,14 @@ def check_name(name: str) -> None:
 
 
 def checked_setting(name: str, value: Any) -> Any:
-    """The value as it is kept. Raises Invalid for an unknown name or a value that is not possible."""
+    """Return the value in its stored form. Raises Invalid for an unknown name or an invalid value."""
     check_name(name)
     field_name = "replication_factor" if name.startswith(FACTOR_PREFIX) else name
     return getattr(changed(DEFAULTS, {field_name: value}), field_name)
 
 
 def read_desired_state(state: ShardState) -> DesiredState:
-    """As the meta group's state holds them here."""
+    """Read the desired state from the local meta replica."""
     draining = {
         item.key[len(DRAINING_PREFIX) :].decode(): item.value.decode()
         for item in all_items(state, DRAINING_PREFIX, DRAINING_PREFIX[:-1] + b"0")
@@ -81,7 +81,7 @@ def read_desired_state(state: ShardState) -> DesiredState:
 
 
 class DesiredStateReader:
-    """Reads them again only when the state is another one than at the last look."""
+    """Caches the desired state until the meta group's state changes."""
 
     def __init__(self) -> None:
         self._state: ShardState | None = None

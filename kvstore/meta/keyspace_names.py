@@ -1,11 +1,11 @@
-"""Which keyspaces there are, as this node knows: from its replica of the meta group, and from what it was told.
+"""This node's cache of keyspace names, filled from its meta replica and from the meta leader.
 
-Keyspaces are only added, so whoever knows more knows better, and a node that knows as many as another knows the same.
+Keyspaces are never deleted, so two nodes that know the same number of keyspaces know the same ones.
 
-Invariant: a name that is known here has that number for ever. That one is not known says nothing before `certain`: a
-           node that has just started may have an old state. Later it may be missing for the moment that it takes to
-           tell of a new one.
-Called by: shard_map (holds it), router, admin and its parts.
+Invariant: a name's number never changes.
+Invariant: a missing name proves nothing until `certain` is set, because a restarted node may have stale state. After
+           that, a new keyspace is missing only while its name propagates.
+Called by: router (which owns the instance), admin.
 """
 
 from __future__ import annotations
@@ -22,32 +22,32 @@ SYSTEM_NAME = "_system"
 
 
 class Keyspaces:
-    """See the module."""
+    """Maps keyspace names to numbers."""
 
     def __init__(self, replicas: Mapping[int, Replica]) -> None:
-        """`replicas`: the host's, by group."""
-        self.on_change: Callable[[], None] = lambda: None  # there is one more
+        """`replicas`: the host's replicas by group id."""
+        self.on_change: Callable[[], None] = lambda: None  # called when a keyspace is added
         self._replicas = replicas
         self._numbers = numbers_of(())
-        self.certain = False  # the leader of the meta group has told since the start, or is here
-        self._seen: tuple[ShardState | None, int] = (None, -1)  # the meta group's state as last read, its revision
+        self.certain = False  # synchronized with the meta leader at least once since startup
+        self._seen: tuple[ShardState | None, int] = (None, -1)  # meta state and revision last read
 
     def numbers(self) -> dict[str, int]:
-        """By name. Not to be changed."""
+        """Return the numbers by name. Callers must not modify the result."""
         meta = self._replicas.get(META_SHARD)
         state = None if meta is None else meta.state
         if state is not None and self._seen != (state, state.revision):
             try:
                 self.learn(numbers_of(read_keyspaces(state)))
             except DamagedRecord:
-                return self._numbers  # whoever reads it next for more than names deals with that
+                return self._numbers  # other readers of the meta state handle the corruption
             self._seen = (state, state.revision)
         if meta is not None and meta.leads is not None:
             self.certain = True
         return self._numbers
 
     def learn(self, told: Mapping[str, int], *, certain: bool = False) -> None:
-        """`certain`: it is all that the meta group's leader knows, or what this node did not know of that."""
+        """Add names. `certain`: with these, this node knows every keyspace that the meta leader knows."""
         self.certain = self.certain or certain
         more = {name: number for name, number in told.items() if name not in self._numbers}
         if more:
@@ -55,7 +55,7 @@ class Keyspaces:
             self.on_change()
 
     def name(self, number: int) -> str:
-        """For people; the number itself where the name is not known here."""
+        """Return the name for display, or the number as text if the name is unknown."""
         if number == SYSTEM_KEYSPACE:
             return SYSTEM_NAME
         return next((name for name, one in self.numbers().items() if one == number), str(number))

@@ -1,17 +1,17 @@
-"""Keyspaces: names bound to numbers, as records of the meta group, and the shard that each begins with.
+"""Keyspace records, which bind a name to a number and describe the keyspace's first shard.
 
-Keys of the system keyspace: `keyspaces/NAME`, and `keyspace-numbers/next`, the counter. The keyspace `default` is there
-from the founding and has no record. A keyspace is never deleted, so its number never means anything else.
+Keys in the system keyspace: `keyspaces/NAME` and the counter `keyspace-numbers/next`. The `default` keyspace exists
+from bootstrap and has no record. Keyspaces are never deleted, so numbers are never reused.
 
-A new keyspace is a Raft group of its own, founded as those of the cluster are: the record lists the founding replicas,
-each founder writes the same first state, and the group elects its leader. Writing the record creates the keyspace; the
-founders are told afterwards, again and again until the shard is led (driver).
+Committing the record creates the keyspace. Its first shard is then bootstrapped like the cluster's initial shards: each
+founder listed in the record writes the same initial state, and the group elects a leader. The placement driver repeats
+the request to the founders until the shard has one.
 
-Invariant: a number and a name are given once: the record, both counters and the setting are one atomic batch.
-Invariant: a founder founds at most once: not where its log knows the group, be it by a tombstone. One that is told when
-           the group has long gone on without it gets no votes, and goes as others do that are left behind. So the
-           group's first leader has the votes of a majority of the founders that the record lists.
-Called by: admin/keyspaces, meta/keyspace_names, driver.
+Invariant: names and numbers are unique: the record, both counters and the setting are written in one atomic batch.
+Invariant: a founder never bootstraps a group that its log knows, even as a tombstone, so the first leader is elected by
+           a majority of the listed founders. A founder that bootstraps after its removal from the group gets no votes
+           and is garbage-collected.
+Called by: admin/keyspaces, meta/keyspace_names, placement, recovery.
 """
 
 from __future__ import annotations
@@ -35,14 +35,14 @@ PREFIX = b"keyspaces/"
 PREFIX_END = b"keyspaces0"
 NEXT_NUMBER = b"keyspace-numbers/next"
 KEYSPACES_MAX = 1_000
-"""Every node knows the names of all; tenants in their thousands belong into keys."""
+"""Every node caches all names. Use key prefixes to separate thousands of tenants."""
 
 
 class KeyspaceRecord(msgspec.Struct, array_like=True, frozen=True):
     name: str
     number: int
-    shard: int  # its first one
-    founders: tuple[str, ...]  # node ids; the founding replicas are 1, 2, ... in this order
+    shard: int  # id of the first shard
+    founders: tuple[str, ...]  # node ids, in the order of their replica ids 1, 2, ...
 
     def descriptor(self) -> ShardDescriptor:
         start, end = keyspace_range(self.number)
@@ -65,25 +65,24 @@ def encode_keyspace(record: KeyspaceRecord) -> bytes:
 
 
 def read_keyspaces(state: ShardState) -> list[KeyspaceRecord]:
-    """By name; without `default`."""
+    """Return the records sorted by name. `default` has none."""
     return [_decode(item.value) for item in all_items(state, PREFIX, PREFIX_END)]
 
 
 def numbers_of(records: Sequence[KeyspaceRecord]) -> dict[str, int]:
-    """By name; with `default`."""
+    """Return the numbers by name, including `default`."""
     return {DEFAULT_KEYSPACE_NAME: int(DEFAULT_KEYSPACE)} | {record.name: record.number for record in records}
 
 
 def take_next_number(meta: ShardState) -> tuple[int, Cas]:
-    """A number, and the mutation of the meta group that makes it the caller's if it holds."""
+    """Return the next number and the compare-and-set that must succeed to allocate it."""
     found = meta.get(NEXT_NUMBER)
     number = int(found.value) if found is not None else int(DEFAULT_KEYSPACE) + 1
     return number, Cas(0, NEXT_NUMBER, b"%d" % (number + 1), found.mod_revision if found is not None else 0)
 
 
 def choose_founders(view: View, count: int) -> list[str]:
-    """The nodes of the founding replicas: spread over zones and hosts, those that hold least first. As many as there
-    are in service, `count` at most. Raises Unavailable."""
+    """Choose up to `count` nodes in service, spread over zones and hosts, emptiest first. Raises Unavailable."""
     able = [node for node in view.serving() if not (node.disk_full or node.silent)]
     if not able:
         raise Unavailable("no node in service has room for a new keyspace")
@@ -96,18 +95,18 @@ def choose_founders(view: View, count: int) -> list[str]:
 
     while len(chosen) < count and len(chosen) < len(able):
         chosen.append(min((node for node in able if node.id not in chosen), key=worth).id)
-    # The first one is the first to campaign: let it be one that leads little.
+    # The first founder campaigns first, so put the node with the fewest leaders there.
     return sorted(chosen, key=lambda node: (len(view.leaders[node]), node))
 
 
 class LateFounding:
-    """Founds replicas on this node while it runs."""
+    """Bootstraps the replicas of new keyspaces on a running node."""
 
     def __init__(self, host: HostDriver) -> None:
         self._host = host
 
     async def found(self, record: KeyspaceRecord) -> None:
-        """Until its replica is here and durable, unless there is one already, or was one. Raises Invalid."""
+        """Durably create the local replica, unless one exists or has existed. Raises Invalid."""
         descriptor, host = record.descriptor(), self._host
         if descriptor.replica_on(host.environment.node) is None:
             raise Invalid("this node is not one of the keyspace's founders")
@@ -122,7 +121,7 @@ class LateFounding:
             await written
 
     def campaign(self, record: KeyspaceRecord) -> None:
-        """Nobody can lead it yet: the first founder need not wait for an election timeout."""
+        """Campaign at once on the first founder: a new group has no leader to wait for."""
         replica = self._host.core.replicas.get(record.shard)
         if replica is not None and replica.replica_id == 1 and not replica.raw.leader_id:
             replica.raw.campaign()

@@ -1,9 +1,9 @@
-"""Who the members are and how each of them is: the meta group's records, joined with what gossip believes.
+"""The member list: the meta group's records joined with gossip's liveness information.
 
-Invariant: the records say who is a member: a name that is bound is listed even if gossip has never heard of its node
-           (then it counts as dead), and a node that was removed for good is not.
-Invariant: gossip says how a member is, and nothing that it says is more than a hint.
-Called by: coordinator, admin/node_admin.
+Invariant: the records define membership. A registered node unknown to gossip is listed as dead; a removed node is not
+           listed.
+Invariant: liveness comes from gossip and is only a hint.
+Called by: admin/membership.
 """
 
 from __future__ import annotations
@@ -19,25 +19,25 @@ from kvstore.meta.members import MemberRecord, Records
 
 
 class Gossip(Protocol):
-    """What placement asks of gossip; `gossip.driver.GossipDriver` fulfils it."""
+    """The gossip interface used by placement and admin; implemented by `gossip.driver.GossipDriver`."""
 
     def now(self) -> float:
-        """The clock of `members`, seconds."""
+        """The current time in seconds, on the clock that `members` uses."""
 
     def members(self) -> list[MemberView]:
-        """All that are known, this node included, whatever their state."""
+        """All known members in any state, including this node."""
 
     def member(self, node: str) -> Member | None: ...
     def alive(self, node: str) -> bool:
-        """Whether the node takes part, as far as is known; a suspect does."""
+        """Whether the node is alive or merely suspect."""
 
     def declare_left(self, node: str) -> None:
-        """It was removed for good."""
+        """Announce that the node was permanently removed."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MemberStatus:
-    """One member, as GET /v1/members tells it. None: not known, or (times) the node that answers is meant."""
+    """One row of GET /v1/members. None means unknown or, for times, that the row is the responding node's own."""
 
     name: str
     node_id: str
@@ -47,13 +47,15 @@ class MemberStatus:
     labels: dict[str, str]
     version: str
     round_trip_ms: float | None  # smoothed
-    state_age_ms: int | None  # since it is believed to be in this state
-    heard_age_ms: int | None  # since its last own answer to a probe of the node that tells
+    state_age_ms: int | None  # time in this state
+    heard_age_ms: int | None  # time since it last answered a probe from this node
 
 
 def census(records: Records | None, views: Iterable[MemberView], now: float) -> list[MemberStatus]:
-    """The members by name. `records` None: nobody could be asked; then it is whom gossip knows, dead ones and such that
-    may have been removed included. Of nodes without a record only those are told that live: they are just joining."""
+    """List the members by name. A node without a record is included only if it is alive, as it is then joining.
+
+    If `records` is None (unavailable), list every node known to gossip, including dead and possibly removed ones.
+    """
     known = {view.member.node: view for view in views}
     bound = [] if records is None else [member.record for member in records.members]
     rows = [_of_record(record, known.pop(record.node, None), now) for record in bound]

@@ -1,7 +1,7 @@
-"""The members of the cluster, as records in the system keyspace: one key a name, so that a name is bound to one node.
+"""Member records in the system keyspace. Each name is one key, so it belongs to one node.
 
-Invariant: a name is bound to one node id until the record is deleted (`kvctl node remove`).
-Invariant: the id of a removed node stays on record: it never takes part again (its disk may hold old votes).
+Invariant: a name stays bound to its node id until the record is deleted (`kvctl node remove`).
+Invariant: a removed node's id is recorded permanently and may never rejoin, because its disk may hold old votes.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from kvstore.state.shard import ShardState
 REMOVED_PREFIX = b"removed/"
 REMOVED_PREFIX_END = b"removed0"
 PREFIX = b"members/"
-PREFIX_END = b"members0"  # "0" is the character behind "/"
+PREFIX_END = b"members0"  # "0" follows "/" in ASCII
 
 
 class MemberRecord(msgspec.Struct, frozen=True, array_like=True):
-    """What the meta group knows of a node."""
+    """A member as stored in the meta group."""
 
     name: str
     node: str  # node id
@@ -36,10 +36,10 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Records(msgspec.Struct, frozen=True, array_like=True):
-    """All that the meta group says about members, at one moment."""
+    """A consistent snapshot of all membership records."""
 
     members: list[Member]  # by name
-    removed: dict[str, str]  # nodes that were removed for good: id -> the name that it had last
+    removed: dict[str, str]  # permanently removed nodes: id -> last name
 
     def named(self, name: str) -> Member | None:
         return next((member for member in self.members if member.record.name == name), None)
@@ -62,7 +62,7 @@ def removed_key(node: str) -> bytes:
 
 
 def read_records(state: ShardState) -> Records:
-    """What the meta group's state holds here."""
+    """Read the records from the local meta replica."""
     members = [Member(_decoder.decode(item.value), item.mod_revision) for item in all_items(state, PREFIX, PREFIX_END)]
     removed = {
         item.key[len(REMOVED_PREFIX) :].decode(): item.value.decode()
@@ -72,7 +72,7 @@ def read_records(state: ShardState) -> Records:
 
 
 class RecordReader:
-    """Reads them again only when the state is another one than at the last look: they are looked at all the time."""
+    """Caches the records until the meta group's state changes."""
 
     def __init__(self) -> None:
         self._state: ShardState | None = None
@@ -81,7 +81,7 @@ class RecordReader:
 
     def read(self, state: ShardState) -> Records:
         if state is not self._state or state.revision != self._revision:
-            self._records = read_records(state)  # raises where it is damaged, and shall do so again
+            self._records = read_records(state)  # first, so that a corrupt record raises on every call
             self._state, self._revision = state, state.revision
         return self._records
 

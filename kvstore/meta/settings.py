@@ -1,6 +1,6 @@
-"""The numbers by which placement decides, with their bounds: what `kvctl settings` shows and sets.
+"""The cluster-wide placement settings and their bounds, as shown and changed by `kvctl settings`.
 
-Invariant: a Thresholds that exists is within its bounds; an unknown name or a value out of bounds is `Invalid`.
+Invariant: `changed` validates every update; an unknown name or an out-of-range value raises Invalid.
 """
 
 from __future__ import annotations
@@ -18,54 +18,54 @@ META_VOTERS_MAX = 5
 
 
 def meta_voters(nodes: int) -> int:
-    """How many voters the meta group has, of so many nodes: odd, up to five. With two nodes it is two: one voter alone
-    would lose the cluster's records with its disk."""
+    """Return the meta group's voter count for a cluster size: odd and at most five, except that two nodes get two
+    voters so that the records survive the loss of a disk."""
     return META_VOTERS_MAX if nodes >= META_VOTERS_MAX else max(1, min(3, nodes))
 
 
 class Thresholds(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Settings of the whole cluster. Loads are operations a second at a shard's leader."""
+    """Cluster-wide settings. Load is measured in operations per second on a shard's leader."""
 
     dead_after_seconds: Annotated[float, Meta(ge=1, le=86_400)] = float(DEAD_AFTER_SECONDS)
-    """A node that is down for longer is taken for lost, and its replicas are replaced. Shorter outages are cheaper to
-    wait out than to copy everything."""
+    """A node that is down for longer is considered lost, and its replicas are replaced. Waiting out a shorter outage
+    is cheaper than copying the data."""
     replication_factor: Annotated[int, Meta(ge=1, le=7)] = 3
     rebalance: bool = True
-    """False: only repair, drain and spread move anything; shards are split, and not merged."""
+    """If false, automatic balancing and merging stop. Repair, drain, spread, split and scatter continue."""
     split_bytes: Annotated[int, Meta(ge=1 * MIB, le=4096 * MIB)] = 64 * MIB
     split_load: Annotated[int, Meta(ge=10, le=1_000_000_000)] = 100_000
-    """About what the leader of one shard can do on a small machine. Halves make for half as full frames, entries and
-    rounds of reads, so a split by load pays only where a leader is used up."""
+    """Roughly the capacity of one shard leader on a small machine. A split halves the size of frames, entries and
+    read batches, so it pays off only when the leader is saturated."""
     merge_bytes: Annotated[int, Meta(ge=0, le=2048 * MIB)] = 16 * MIB
-    """Neighbours that together have less (and less than a quarter of split_bytes), and do less than half of split_load,
-    become one; 0 = never."""
+    """Adjacent shards are merged if their combined size is below both this and a quarter of split_bytes, and their
+    combined load is below half of split_load. 0 disables merging."""
     merge_after_seconds: Annotated[float, Meta(ge=0, le=31_536_000)] = 3_600.0
-    """A shard that has been split or merged is left as it is for so long: it was split for a reason, and what is loaded
-    into it may be on its way."""
+    """Minimum time between a split or merge and an automatic merge. A pre-split shard may still be awaiting its
+    data."""
     operators_max: Annotated[int, Meta(ge=1, le=1_000)] = 64
     receiving_max: Annotated[int, Meta(ge=1, le=100)] = 2
-    """Replicas on their way to one node. A snapshot fills a connection; more at once only delay each other."""
+    """Concurrent incoming replicas per node. One snapshot saturates a connection, so more only delay each other."""
     sending_max: Annotated[int, Meta(ge=1, le=100)] = 2
-    """Replicas on their way from one node, which is the leader of their shards."""
+    """Concurrent outgoing replicas per node. The shard's leader is the sender."""
     snapshot_bytes_per_second: Annotated[int, Meta(ge=1 * MIB, le=16_384 * MIB)] = SNAPSHOT_BYTES_PER_SECOND
-    """What each node sends of replicas on their way, all together. One that takes longer than ten minutes is given up:
-    at the least rate that is a shard of 600 MiB."""
+    """Total outgoing snapshot bandwidth per node. A snapshot times out after 10 minutes, which limits a shard to 600
+    MiB at the lowest rate."""
     transfers_max: Annotated[int, Meta(ge=1, le=1_000)] = 8
-    """Leaderships on their way, in all: each is a pause of a few milliseconds for its shard."""
+    """Concurrent leader transfers in the cluster. Each pauses its shard for a few milliseconds."""
     disk_used_max: Annotated[float, Meta(gt=0, le=1)] = 0.9
-    """A node with a larger part of its disk in use receives nothing."""
+    """A node whose disk usage exceeds this fraction receives no replicas."""
     balance_tolerance: Annotated[float, Meta(ge=0.01, le=1)] = 0.05
-    """How far counts may be from their share before something is moved."""
+    """Allowed relative deviation of a node's replica and leader counts from their targets."""
     load_tolerance: Annotated[float, Meta(ge=0.05, le=10)] = 0.2
     load_ignored: Annotated[int, Meta(ge=0, le=1_000_000_000)] = 500
-    """Differences of load below this move nothing: they come and go."""
+    """Load differences below this are treated as noise."""
     rest_seconds: Annotated[float, Meta(ge=0, le=3_600)] = 30.0
-    """How long a shard that was moved for its load, or whose operator failed, is left alone by balancing; by repair and
-    drain, too, if it was an operator of theirs that failed."""
+    """Cooldown for balancing after a shard was moved for load or its operator failed. Repair and drain wait only
+    after one of their own operators failed."""
 
     @property
     def merged_bytes_max(self) -> int:
-        """Far enough below what is split again, whatever was set."""
+        """The effective merge threshold, capped so that a merged shard is not split again soon."""
         return min(self.merge_bytes, self.split_bytes // 4)
 
 
@@ -74,7 +74,7 @@ NAMES = tuple(field.name for field in msgspec.structs.fields(Thresholds))
 
 
 def changed(thresholds: Thresholds, changes: dict[str, Any]) -> Thresholds:
-    """With the changes. Raises Invalid."""
+    """Return a validated copy with the changes applied. Raises Invalid."""
     unknown = sorted(set(changes) - set(NAMES))
     if unknown:
         raise Invalid(f"there is no setting {unknown[0]!r}; valid settings: {', '.join(NAMES)}")

@@ -1,10 +1,9 @@
-"""The counter from which new shards get their ids: one record of the meta group.
+"""The shard id counter, stored in the meta group.
 
-Invariant: an id is given at most once, whatever is lost or retried: the counter only rises, by compare-and-set, and an
-           id belongs to the one attempt whose compare-and-set made it rise. An attempt whose answer was lost takes
-           another one; the id that nobody heard of is never used. Where the meta group goes on from an old copy, the
-           counter is lifted above all that the survivors have seen (recovery/carry_out).
-Called by: admin/splits and keyspace_admin, where the meta group is led; recovery.
+Invariant: an id is allocated at most once, to the attempt whose compare-and-set advanced the counter. If the reply is
+           lost, the retry takes a new id and the old one stays unused. Recovery from an old copy of the meta group
+           raises the counter above every id that the survivors have seen (recovery/carry_out).
+Called by: admin/splits and admin/keyspaces on the meta leader; recovery.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ FIRST = DEFAULT_SHARD + 1
 
 
 def take_next(meta: ShardState) -> tuple[int, Cas]:
-    """An id, and the mutation of the meta group that makes it the caller's if it holds."""
+    """Return the next id and the compare-and-set that must succeed to allocate it."""
     found = meta.get(KEY)
     number = int(found.value) if found is not None else FIRST
     return number, Cas(0, KEY, b"%d" % (number + 1), found.mod_revision if found is not None else 0)

@@ -1,12 +1,9 @@
-"""Who is in the cluster and where replicas live: founding, members, the placement driver, changes of shards.
+"""Decides where replicas and leaders are placed and when shards split or merge, and executes those decisions.
 
-The cluster's own records (members, drains, settings) are keys of the system keyspace, whose shard is the meta group
-(shard 1), so they are replicated, flushed and sent in snapshots like all other data.
+Read docs/placement.md first, then model/ (the cluster view and plans), schedulers/ (view to plans), execution/ (running
+a plan) and driver (the loop that connects them). service runs the driver on the meta leader and sends each node's
+reports; coordinator is the background loop of every node.
 
-Read members and wishes (the records), founding (how a cluster begins), coordinator (what every node does). Of the
-driver: view (what it knows), schedulers (what it wants), operators and board (what is under way), driver (the three
-together), office and reports (where it is, and what it hears), replica_change (how one change is carried out). view,
-operators, moves, filters, shares, safety, board and schedulers are pure. docs/placement.md tells how it goes.
-
-What must stay true: placement proposes, only Raft decides; losing the meta group stops changes, never reads and writes.
+Invariant: placement only proposes changes; each shard's Raft group commits them.
+Invariant: losing the meta group stops placement changes, but never reads or writes.
 """

@@ -1,9 +1,9 @@
-"""What a node does about the cluster in the background: keep its own record, know where others are, place shards.
+"""Every node's background loop: registers the node, tracks peer addresses and runs the placement service.
 
-Every node runs one. Placement (office), and telling gossip of removed nodes, happen only where the meta group is led.
+Only the meta leader runs the placement driver and announces removed nodes to gossip.
 
-Invariant: nothing is remembered here that matters: all of it follows from the members' records and from gossip.
-Invariant: a node connects only with those that it shares a group with (host/peer_set).
+Invariant: all state here can be rebuilt from the member records and gossip.
+Invariant: a node connects only to nodes that share a Raft group with it (host/peer_set).
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ logger = logging.getLogger(__name__)
 
 ROUND_SECONDS = 0.5
 ANNOUNCE_SECONDS = 60.0
-"""Between two times at which a node makes sure that it is a member as it says; sooner when others took it for gone."""
+"""Interval between registrations with the meta leader. A node also registers after refuting a report of its failure."""
 
 
 class Actions(Protocol):
-    """What the coordinator has done by the node's administration (admin/node_admin)."""
+    """The part of `NodeAdmin` that the coordinator uses."""
 
     async def join(self, *, name: str, node_id: str, address: str, labels: dict[str, str]) -> dict[str, Any]: ...
 
@@ -51,8 +51,8 @@ class Coordinator:
         set_peers: Callable[[dict[str, str]], None],
         on_refused: Callable[[BaseException], None],
     ) -> None:
-        """`set_peers`: HOST:PORT by node id of whom to be connected with. `on_refused`: the cluster does not want this
-        node (any more); it must end."""
+        """`set_peers` receives the peers to connect to, as HOST:PORT by node id. `on_refused` is called if the
+        cluster rejects this node, which must then exit."""
         self._host = host
         self._environment = environment
         self._actions = actions
@@ -63,11 +63,11 @@ class Coordinator:
         self._reader = RecordReader()
         self._records: Records | None = None  # as of the last round
         self._peers: dict[str, str] | None = None  # as last set
-        self._announced = -1  # this node's incarnation at that time
+        self._announced = -1  # gossip incarnation at the last registration
         self._announce_at = 0.0
 
     async def run(self) -> None:
-        """For ever; cancelled at the node's stop."""
+        """Run until cancelled, or until the cluster rejects this node."""
         while True:
             try:
                 self._learn()
@@ -89,16 +89,16 @@ class Coordinator:
                 logger.debug("coordinator round failed: %s", error)
             await asyncio.sleep(ROUND_SECONDS * self._environment.rng.uniform(0.8, 1.2))
 
-    # -- who is there ----------------------------------------------------------------------------------------------
+    # -- membership --------------------------------------------------------------------------------------------------
 
     def records(self) -> Records | None:
-        """As the meta group's replica here has them; None where there is none, or none that hears of a leader: it may
-        have been left behind, or removed."""
+        """Return the local copy of the records. None if there is no local meta replica, or if it knows no leader and
+        so may be stale or removed."""
         meta = self._host.core.replicas.get(META_SHARD)
         return None if meta is None or not meta.raw.leader_id else self._read(meta)
 
     def _read(self, meta: Replica) -> Records | None:
-        """None where the replica has no state, or a damaged one."""
+        """Return None if the replica has no state or is corrupt."""
         if meta.state is None or meta.failed:
             return None
         try:
@@ -108,7 +108,7 @@ class Coordinator:
             return None
 
     def _learn(self) -> None:
-        """Where gossip has not heard of a node (yet), its record says where it is."""
+        """Reload the records, and use their addresses for nodes that gossip does not know yet."""
         meta = self._host.core.replicas.get(META_SHARD)
         self._records = None if meta is None else self._read(meta)
         for member in self._records.members if self._records else ():
@@ -117,7 +117,7 @@ class Coordinator:
                 self._environment.addresses[record.node] = NodeAddress(record.name, record.address)
 
     def connect(self) -> None:
-        """With the nodes that share a group with this one, as far as it is known where they are."""
+        """Connect to every node that shares a group with this one and has a known address."""
         addresses = self._environment.addresses
         nodes = self._host.core.peer_set.nodes(self._environment.clock.boot_ms())
         peers = {node: addresses[node].address for node in nodes if node in addresses}
@@ -126,8 +126,11 @@ class Coordinator:
             self._set_peers(peers)
 
     async def _announce(self) -> None:
-        """Have this node's record say what it is. Whoever was told to be gone, and lives, has a new incarnation: maybe
-        it was removed for good, which it hears by this. Raises DuplicateName then."""
+        """Register with the meta leader, periodically and whenever the gossip incarnation changes.
+
+        A new incarnation means that this node refuted a report of its failure or departure, so it may have been
+        removed. If it was, this raises DuplicateName.
+        """
         loop = asyncio.get_running_loop()
         environment = self._environment
         own = self._gossip.member(environment.node)
@@ -145,7 +148,7 @@ class Coordinator:
         self._announce_at = loop.time() + ANNOUNCE_SECONDS * environment.rng.uniform(0.8, 1.2)
 
     def _see_version(self) -> None:
-        """Raises StartRefused where this program is older than what the cluster may do by now."""
+        """Raise StartRefused if this program is older than the cluster version."""
         version = self._environment.cluster_version
         if version.is_beyond:
             text = (
@@ -154,7 +157,7 @@ class Coordinator:
             raise StartRefused(f"{text}: downgrades are not supported, install {version.text}")
 
     def _tell_removals(self) -> None:
-        """Gossip must not go on looking for nodes that were removed; one that still runs will ask (`_announce`)."""
+        """Stop gossip from probing removed nodes. One that is still running finds out through `_announce`."""
         for node in self._records.removed if self._records else ():
             member = self._gossip.member(node)
             if member is not None and member.state != MemberState.LEFT:

@@ -1,21 +1,21 @@
-"""How long a drain still takes, by how fast the node has become emptier of late.
+"""Estimates a drain's remaining time from its recent rate. Pure.
 
-Invariant: there is no estimate while nothing moves, and it says nothing of what is blocked.
-Called by: driver.   Pure.
+Invariant: there is no estimate without progress, and blocked shards are excluded.
+Called by: driver.
 """
 
 from __future__ import annotations
 
 from collections import deque
 
-WINDOW_SECONDS = 300.0  # in which the pace is taken: that it once stood still, or was faster, is soon forgotten
+WINDOW_SECONDS = 300.0  # sliding window, so that earlier stalls and bursts stop affecting the rate
 
 
 class DrainPace:
-    """Of one node. Work is counted in bytes (schedulers/drain), times are the driver's."""
+    """The drain rate of one node. Work is in bytes (schedulers/drain); times are on the driver's clock."""
 
     def __init__(self) -> None:
-        self._seen: deque[tuple[float, int]] = deque()  # (when, work left then), one a round
+        self._seen: deque[tuple[float, int]] = deque()  # (time, remaining work), one per round
 
     def look(self, now: float, left: int) -> None:
         self._seen.append((now, left))
@@ -23,7 +23,8 @@ class DrainPace:
             self._seen.popleft()
 
     def seconds(self, now: float, left: int, movable: int) -> float | None:
-        """For what is `movable` of the work that is left. None: nothing has moved of late, or nothing can."""
+        """Estimate the time for the `movable` part of the work `left`. None if nothing has moved recently or can
+        move."""
         if not self._seen or not movable:
             return None
         since, before = self._seen[0]

@@ -1,14 +1,13 @@
-"""The placement driver: where the meta group is led, it keeps the view, lets the schedulers decide, and acts.
+"""The placement driver: runs on the meta leader, maintains the view, calls the schedulers and executes their plans.
 
-It begins with nothing but the records of the meta group: nodes report to it within a second, and before all that are
-alive have, it decides nothing. What the driver before it had begun shows in the shards (a learner too many) and is
-finished or taken back by repair. So nothing of the view or the operators need survive; what operators there were is
-written down for people (history).
+A new driver starts from the meta group's records alone, and waits for reports from all live nodes before scheduling.
+Its predecessor's unfinished work is visible in the shards, for example as an extra learner, and the repair scheduler
+completes or reverts it. Neither the view nor the operators need to be persisted; the history is only for display.
 
-Invariant: a step is carried out by a request to the shard's leader with the epoch that was observed; it is done when
-           a report shows it, and asked for again until then.
-Invariant: after `close` no task of the driver is left.
-Called by: coordinator, once a round.
+Invariant: each step is a request to the shard's leader, conditional on the observed epoch. It is retried until a report
+           shows its effect.
+Invariant: no task outlives `close`.
+Called by: service, once per round; admin/placement.
 """
 
 from __future__ import annotations
@@ -41,13 +40,13 @@ from kvstore.placement.schedulers.merge import merge_into
 
 logger = logging.getLogger(__name__)
 
-WARM_UP_SECONDS = 10.0  # nodes that are alive and do not report are waited for so long
-SILENT_SECONDS = 30.0  # a node that is alive and has not reported for so long gets nothing: it may lead whatever it got
+WARM_UP_SECONDS = 10.0  # longest wait for the first reports of live nodes
+SILENT_SECONDS = 30.0  # a live node that has not reported for this long receives nothing, as its leaders are unknown
 RETRY_SECONDS = 0.5
 SCATTERS_MAX = 16
-FOUND_SECONDS = 2.0  # between two times that the founders of a keyspace are told
-TURN_SECONDS = 0.05  # how soon it goes on when a step is seen to be done
-DECIDING_MAX = 0.25  # of the loop's time: with thousands of shards the schedulers take tens of milliseconds each time
+FOUND_SECONDS = 2.0  # interval between bootstrap requests to a keyspace's founders
+TURN_SECONDS = 0.05  # delay of the extra iteration after a step may have completed
+DECIDING_MAX = 0.25  # fraction of event loop time; scheduling thousands of shards takes tens of milliseconds
 
 JUST_BEGUN = "the placement driver has just started and is waiting for node reports; try again"
 UNKNOWN = "it has had no leader since the placement driver started: too few of its nodes are up"
@@ -56,28 +55,30 @@ Down = Callable[[str], float | None]
 
 
 class Actions(Protocol):
-    """What is asked of a shard's leader. Each raises KVError; the answer holds how the shard is then, where that is
-    known. `conf`: only on this membership."""
+    """Requests to a shard's leader. Each returns the resulting shard state if known, or raises KVError.
+
+    `conf` is the membership epoch that the shard must still have.
+    """
 
     async def add_learner(self, shard: int, node: str, conf: int) -> ShardReport | None: ...
     async def promote(self, shard: int, node: str, conf: int, *, other: str) -> ShardReport | None:
-        """`other`: the voter that goes in the same change; "" = none."""
+        """`other`: the voter to remove in the same change, or "" for none."""
 
     async def remove(self, shard: int, node: str, conf: int) -> ShardReport | None: ...
     async def transfer(self, shard: int, node: str) -> ShardReport | None: ...
     async def split(self, shard: int, version: int, *, by_load: bool) -> ShardReport | None:
-        """`by_load`: so that both halves are as busy, and not as large."""
+        """`by_load`: divide the load evenly instead of the data."""
 
     async def merge(self, source: int, target: int) -> ShardReport | None: ...
     async def found(self, record: KeyspaceRecord) -> object:
-        """Tell the founders of a keyspace."""
+        """Ask the founders to bootstrap the keyspace's first shard."""
 
     async def remember(self, writes: Sequence[Put | Cas]) -> None:
-        """Write records of the meta group, all or none."""
+        """Write records to the meta group atomically."""
 
 
 class PlacementDriver:
-    """One term of office; see the module."""
+    """The driver for one term of the meta leader."""
 
     def __init__(
         self,
@@ -88,14 +89,14 @@ class PlacementDriver:
         history: History | None = None,
         clock: Callable[[], float] = lambda: 0.0,
     ) -> None:
-        """`now`: seconds on a clock that only rises. `first_id`: above those of all drivers before.
-        `clock`: seconds, by which it is seen how long it takes to decide."""
+        """`now`: monotonic seconds. `first_id`: greater than every earlier driver's operator ids. `clock`: measures
+        scheduling time, in seconds."""
         self.view = View()
         self.view.now = now
         self.controller = OperatorController(self.view, first_id=first_id)
         self._history = history or History()
         self.controller.on_change = self._history.note
-        self._told: dict[int, bytes] = {}  # by id, of operators that have ended, as JSON: they never change again
+        self._told: dict[int, bytes] = {}  # cached JSON of finished operators, by id
         self._save_at = now + SAVE_SECONDS
         self._saving: asyncio.Task[None] | None = None
         self._found_at = now
@@ -103,19 +104,19 @@ class PlacementDriver:
         self._actions = actions
         self._began = now
         self._clock = clock
-        self._decide_at = 0.0  # on that clock
-        self._heard: dict[str, float] = {}  # nodes that have reported in full -> when they reported last
-        self._leaderless: dict[str, tuple[int, ...]] = {}  # node -> shards of its replicas that hear no leader
+        self._decide_at = 0.0  # on `clock`
+        self._heard: dict[str, float] = {}  # time of the last report, for nodes that have sent a full one
+        self._leaderless: dict[str, tuple[int, ...]] = {}  # node -> shards whose replica there has no leader
         self._disks: dict[str, dict[str, Any]] = {}  # node -> fields of NodeView, as it reported
         self._ranks: dict[int, tuple[int, int, int]] = {}  # shard -> (version, term, conf) as observed
-        self._whole: dict[int, int] = {}  # shards that could not be split: the size at which it is tried again
+        self._whole: dict[int, int] = {}  # unsplittable shard -> size at which to retry
         self._drains: dict[str, DrainPace] = {}  # by node
-        self._tasks: dict[int, asyncio.Task[None]] = {}  # operator -> its step under way
+        self._tasks: dict[int, asyncio.Task[None]] = {}  # operator id -> task of its current step
         self._turn_handle: asyncio.TimerHandle | None = None
-        self._broken: BaseException | None = None  # what a turn or a step ran into; told by the next round
+        self._broken: BaseException | None = None  # from a callback or task; raised by the next round
 
     async def close(self) -> None:
-        """The meta group is led elsewhere, or the node stops."""
+        """Cancel all tasks, on loss of the meta leadership or at shutdown."""
         if self._turn_handle is not None:
             self._turn_handle.cancel()
         tasks = [*self._tasks.values(), *self._founding.values(), *([self._saving] if self._saving is not None else [])]
@@ -123,10 +124,10 @@ class PlacementDriver:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    # -- what is observed ------------------------------------------------------------------------------------------
+    # -- observation -------------------------------------------------------------------------------------------------
 
     def hear(self, report: NodeReport) -> bool:
-        """Take a node's report over; returns whether a full one is wanted."""
+        """Apply a node's report to the view. Returns True if the node must send a full report."""
         if not report.full and report.node not in self._heard:
             return True
         self._heard[report.node] = self.view.now
@@ -152,7 +153,7 @@ class PlacementDriver:
         return False
 
     def gone(self, report: NodeReport) -> tuple[tuple[int, int], ...]:
-        """(shard, replica id) of the orphans that it names and that are no members any more."""
+        """Return (shard, replica id) for the report's orphans that are no longer members of their shard."""
         return tuple(gone(report.node, report.orphans, self.view.shards, self.view.ranges))
 
     def _given_up(self, shard: int, term: int, node: str) -> None:
@@ -167,7 +168,7 @@ class PlacementDriver:
             return
         holder = self.view.ranges.holder(descriptor.start)
         if holder is not None and holder.id != descriptor.id and holder.version > descriptor.version:
-            return  # it is over; the leader of one that was left behind does not know it yet
+            return  # a stale report of a shard that has been merged away
         self._ranks[descriptor.id] = rank
         self.view.put_shard(
             shard_view(
@@ -232,13 +233,13 @@ class PlacementDriver:
 
     @property
     def ready(self) -> bool:
-        """Whether enough has been heard to decide."""
+        """Whether enough nodes have reported to start scheduling."""
         if self.view.now - self._began >= WARM_UP_SECONDS:
             return bool(self._heard)
         up = [node.id for node in self.view.nodes.values() if node.health == Health.UP]
         return bool(up) and self._heard.keys() >= set(up)
 
-    # -- what is done ----------------------------------------------------------------------------------------------
+    # -- scheduling and execution ------------------------------------------------------------------------------------
 
     def round(
         self,
@@ -250,7 +251,8 @@ class PlacementDriver:
         down: Down,
         keyspaces: Collection[KeyspaceRecord] = (),
     ) -> None:
-        """Observe, decide, act. `down`: for how many seconds a node (by id) is believed to be down; None = it is up."""
+        """Update the view, schedule and execute. `down` maps a node id to its downtime in seconds, or None if it is
+        up."""
         if self._broken is not None:
             raise self._broken
         self.view.now = now
@@ -264,7 +266,7 @@ class PlacementDriver:
             self._found([record for record in keyspaces if record.shard not in self.view.shards])
 
     def _found(self, records: Collection[KeyspaceRecord]) -> None:
-        """The first shards that nobody leads yet: who created them has not told all founders."""
+        """Retry the bootstrap of keyspaces whose first shard has no leader yet."""
         for record in records:
             if record.shard not in self._founding:
                 task = asyncio.get_running_loop().create_task(self._tell_founders(record), name="keyspace")
@@ -288,7 +290,7 @@ class PlacementDriver:
             try:
                 await self._actions.remember(writes)
             except KVError as error:
-                logger.debug("cannot save the operator history: %s", error.message)  # and again, with what is new then
+                logger.debug("cannot save the operator history: %s", error.message)  # retried by the next save
             else:
                 self._history.confirmed(states)
 
@@ -296,7 +298,7 @@ class PlacementDriver:
         self._saving.add_done_callback(self._on_task_done)
 
     def _hurry(self) -> None:
-        """A step may be done: look before the next round."""
+        """Schedule an iteration before the next round, because a step may have completed."""
         if self._turn_handle is None:
             self._turn_handle = asyncio.get_running_loop().call_later(TURN_SECONDS, self._early_turn)
 
@@ -305,7 +307,7 @@ class PlacementDriver:
         try:
             self._turn()
         except Exception as error:
-            self._broken = error  # a loop would only log it
+            self._broken = error  # the event loop would only log it
 
     def _turn(self) -> None:
         if not self.ready:
@@ -313,7 +315,7 @@ class PlacementDriver:
         self._go_on()
         began = self._clock()
         if began < self._decide_at:
-            return  # what is under way goes on; the next round decides, if no report comes before
+            return  # the scheduling budget is used up; running operators continue
         for operator in self.controller.decide():
             plan = operator.plan
             logger.info("shard %d: %s: %s", plan.shard, plan.kind, plan.reason)
@@ -322,7 +324,7 @@ class PlacementDriver:
         self._decide_at = ended + (ended - began) * (1 / DECIDING_MAX - 1)
 
     def _go_on(self) -> None:
-        """With the operators whose step is done, and those that have ended."""
+        """Start the next step of operators that have advanced, and cancel the tasks of finished ones."""
         for operator in self.controller.observe():
             self._drop_task(operator.id)
             self._act(operator)
@@ -344,7 +346,7 @@ class PlacementDriver:
             self._broken = error
 
     async def _carry_out(self, operator: Operator) -> None:
-        """Ask for the operator's step until it is done, observed or given up; ends by cancellation, mostly."""
+        """Retry the current step until it is observed or the operator ends, which normally cancels this task."""
         step = operator.step
         while operator.state == State.RUNNING and operator.step == step:
             try:
@@ -354,15 +356,15 @@ class PlacementDriver:
                     self._hurry()
             except KVError as error:
                 final = isinstance(error, Invalid)
-                if final and operator.state == State.RUNNING:  # else its shard may be over by now
+                if final and operator.state == State.RUNNING:  # otherwise the shard may no longer exist
                     self._note_refusal(operator)
                     logger.info("shard %d: %s: %s", operator.plan.shard, operator.plan.kind, error.message)
                 self.controller.refused(operator, error.message, final=final)
             await asyncio.sleep(RETRY_SECONDS)
 
     def _note_refusal(self, operator: Operator) -> None:
-        """A shard without a legal key to split it at (one key group) is not asked again until it has grown; one whose
-        load no cut would divide, not for a while."""
+        """Back off after a refused split: until the shard has grown if it has no legal split key, or for a fixed
+        time if no key divides its load."""
         shard = self.view.shards[operator.plan.shard]
         if operator.plan.kind == Kind.SPLIT_LOAD:
             self.view.note_uneven(shard.id)
@@ -373,7 +375,7 @@ class PlacementDriver:
     async def _ask(self, operator: Operator) -> ShardReport | None:
         step, shard = operator.step, self.view.shards[operator.plan.shard]
         assert step is not None
-        if operator.is_overtaken(shard):  # the board sees that in its next turn; with the new `conf` it might be done
+        if operator.is_overtaken(shard):  # the step could succeed with the new `conf` before the controller notices
             raise Conflict("the replicas have changed since this operator was planned")
         actions = self._actions
         if step.kind == StepKind.ADD_LEARNER:
@@ -389,10 +391,10 @@ class PlacementDriver:
         assert step.kind == StepKind.SPLIT
         return await actions.split(shard.id, operator.plan.version, by_load=operator.plan.kind == Kind.SPLIT_LOAD)
 
-    # -- for people ------------------------------------------------------------------------------------------------
+    # -- administrative requests -------------------------------------------------------------------------------------
 
     def cancel(self, operator: int) -> dict[str, Any]:
-        """Raises NotFound. Steps that are done stay done; a learner without a need is taken back by repair."""
+        """Cancel an operator. Completed steps remain; repair removes an unneeded learner. Raises NotFound."""
         found = self.controller.cancel(operator)
         if found is None:
             raise NotFound(f"no operator {operator} is running")
@@ -400,8 +402,10 @@ class PlacementDriver:
         return found.told(self.view)
 
     def scatter(self, shards: Collection[int], keyspace: int | None) -> dict[str, Any]:
-        """Begin to spread these shards, or those of a keyspace, over all nodes; tells what is under way for it. Asked
-        again it goes on with what it has. Raises NotFound, Unavailable, Overloaded."""
+        """Start or continue spreading these shards, or a keyspace's, over all nodes, and return the running operators.
+
+        Raises NotFound, Unavailable or Overloaded.
+        """
         if not self.ready:
             raise Unavailable(JUST_BEGUN)
         view = self.view
@@ -413,7 +417,7 @@ class PlacementDriver:
         if len(view.scattering) >= SCATTERS_MAX and tuple(sorted(group)) not in view.scattering:
             raise Overloaded(f"{SCATTERS_MAX} sets of shards are already being scattered; try again later")
         view.scatter(tuple(sorted(group)))
-        self._decide_at = 0.0  # the answer tells what has begun
+        self._decide_at = 0.0  # schedule now, so that the reply lists the new operators
         self._turn()
         mine = [
             one for one in self.controller.running.values() if one.plan.shard in group and one.plan.kind == Kind.SCATTER
@@ -421,10 +425,11 @@ class PlacementDriver:
         return {"shards": sorted(group), "operators": [one.told(self.view) for one in mine]}
 
     def take_off(self, shard: int, node: str, operator: int) -> tuple[int, int | None]:
-        """Have another replica take the place of the one on this node (by id), which goes only then. The operator that
-        does it; 0: nothing is to be done, or nothing can be, see `schedulers.drain.take_off`, on the membership
-        (`conf`) that is told with it. `operator`: what was answered before; asked again it goes on with that. Raises
-        Unavailable."""
+        """Start or poll the replacement of the replica on `node` (an id). Raises Unavailable.
+
+        `operator` is the id returned by the previous call, or 0. Returns (operator id, None) while an operator runs,
+        and (0, conf) if no replacement is needed or possible at that membership epoch; see `schedulers.drain.take_off`.
+        """
         if not self.ready:
             raise Unavailable(JUST_BEGUN)
         self._has_done(operator)
@@ -445,8 +450,10 @@ class PlacementDriver:
         return begun.id, None
 
     def merge(self, source: int, target: int, operator: int) -> int:
-        """Have a shard's replicas go to where those of its left neighbour are, and then the shard into that one. The
-        operator that does it; 0: it has. `operator` as in `take_off`. Raises Unavailable."""
+        """Start or poll an operator that moves the source's replicas to the target's nodes and merges the shards.
+
+        Returns its id, or 0 once it has completed. `operator` is as in `take_off`. Raises Unavailable.
+        """
         if not self.ready:
             raise Unavailable(JUST_BEGUN)
         if self._has_done(operator):
@@ -459,14 +466,14 @@ class PlacementDriver:
         return begun.id
 
     def _has_done(self, operator: int) -> bool:
-        """Whether it has ended, and done what it was begun for. Raises Unavailable where it has not."""
+        """Whether the operator has completed. Raises Unavailable if it failed or was cancelled."""
         ended = next((one for one in self.controller.ended if one.id == operator), None)
         if ended is not None and ended.state != State.DONE:
             raise Unavailable(f"operator {operator} did not complete: {ended.error}")
         return ended is not None
 
     def _running_at(self, shard: int, does_it: Callable[[Plan], bool]) -> int:
-        """The operator at the shard, 0 = none. Raises Unavailable if it is there for something else."""
+        """Return the id of the shard's running operator, or 0. Raises Unavailable if its plan does not match."""
         running = next((one for one in self.controller.running.values() if one.plan.shard == shard), None)
         if running is None:
             return 0
@@ -475,13 +482,13 @@ class PlacementDriver:
         return running.id
 
     def may_give_up(self, node: str) -> bool:
-        """Whether the node (by id) is lost, and no shard needs it back: one without a majority waits for its disk."""
+        """Whether the node (an id) is lost and no shard needs its disk to regain a majority."""
         view = self.view
         needed = any(node in shard.nodes and not has_quorum(view, shard) for shard in view.shards.values())
         return self.ready and view.is_lost(node) and not needed and not self._unknown_on(node)
 
     def describe(self, *, ended_max: int = HISTORY_MAX) -> list[dict[str, Any]]:
-        """The operators, newest first, of those that have ended the last ones; those of the drivers before behind."""
+        """List running and recently finished operators, newest first, including those of earlier drivers."""
         told, view = self._told, self.view
         self._told = {one.id: told.get(one.id) or json.encode(one.told(view)) for one in self.controller.ended}
         rows = [operator.told(view) for operator in self.controller.running.values()]
@@ -493,7 +500,7 @@ class PlacementDriver:
         return sorted(rows, key=lambda row: -row["id"])[:HISTORY_MAX]
 
     def drain_progress(self, node: str) -> dict[str, Any]:
-        """Of a node (by id) that is drained."""
+        """Return the drain progress of a node (an id)."""
         view = self.view
         state = drain_state(view, node)
         unknown = self._unknown_on(node)
@@ -520,14 +527,16 @@ class PlacementDriver:
         return progress
 
     def _unknown_on(self, node: str) -> list[int]:
-        """Shards that no leader has reported to this driver, with a replica on the node; where the node itself can't
-        tell, on any: what is left of such a shard may be there."""
+        """Return shards with a replica on the node that no leader has reported to this driver.
+
+        If the node is down, return all such shards on live nodes, since any of them may also have a replica there.
+        """
         view = self.view
         holders = [node] if view.is_up(node) else list(filter(view.is_up, self._leaderless))
         return sorted({shard for one in holders for shard in self._leaderless.get(one, ())} - view.shards.keys())
 
     def counts(self) -> Mapping[str, float]:
-        """For metrics."""
+        """Count operators by state, for metrics."""
         ended = self.controller.ended
         return {
             "running": len(self.controller.running),
@@ -535,7 +544,7 @@ class PlacementDriver:
         }
 
     def shard_counts(self) -> Mapping[str, float]:
-        """For metrics."""
+        """Count known and under-replicated shards, for metrics."""
         view = self.view
         found = [shard for number in view.unwell if (shard := view.shards.get(number)) is not None]
         lacking = sum(sum(view.serves(one, node) for node in one.voters) < view.wanted(one) for one in found)
@@ -543,12 +552,12 @@ class PlacementDriver:
 
 
 def _since(before: NodeView | None, now: float, silence: float | None) -> float:
-    """When it went down, as was first believed: what others tell later may count from their own first doubt."""
+    """Return when the node went down. Keeps the first estimate, because later gossip may restart the count."""
     if silence is None:
         return 0.0
     return before.down_since if before is not None and before.down_since else now - silence
 
 
 def _rounded(used_bytes: int) -> int:
-    """To 64 MiB: a few bytes more are no news."""
+    """Round down to 64 MiB, so that small changes do not update the view."""
     return used_bytes >> 26 << 26

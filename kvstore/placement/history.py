@@ -1,15 +1,14 @@
-"""What operators there were, kept in the meta group's records: so that the next driver can tell of its predecessor's.
+"""Stores the operator history in the meta group, so that a new driver can list its predecessors' operators.
 
-A ring of records in the system keyspace, `operators/000` and so on, one an operator. An operator is written when it has
-begun and when it has ended, all that is new in one batch at most each SAVE_SECONDS; one that begins and ends in between
-is written once. That is about half a kilobyte an operator, beside the data that it moves.
+The records form a ring (`operators/000` and up) with one record of about 500 bytes per operator. An operator is saved
+when it starts and when it finishes, in at most one batch per SAVE_SECONDS; a short one is saved only once.
 
-It is for people only: a driver decides by what it observes, and what was under way it finds in the shards. What a
-driver could not write in its last moments is lost; an operator of which no end was written is told as abandoned.
+The history is only for display; scheduling never reads it. A driver's last updates may be lost, and an operator with no
+recorded result is listed as abandoned.
 
-Invariant: the records are bounded: SLOTS of them, each a few texts of at most TEXT_MAX.
-Invariant: what was written and not confirmed is written again.
-Called by: driver, office.
+Invariant: there are at most SLOTS records, each with a few texts of at most TEXT_MAX characters.
+Invariant: an unconfirmed write is repeated.
+Called by: driver, service.
 """
 
 from __future__ import annotations
@@ -30,8 +29,8 @@ from kvstore.state.shard import ShardState
 SLOTS = 250
 SAVE_SECONDS = 2.0
 SAVED_MAX = 100  # in one batch
-EVENTS_MAX = 12  # of an operator's history that are kept, the last ones
-TEXT_MAX = 300  # characters of a reason, an error, an event
+EVENTS_MAX = 12  # most recent events kept per operator
+TEXT_MAX = 300  # characters per reason, error or event
 PREFIX = b"operators/"
 PREFIX_END = b"operators0"
 
@@ -40,9 +39,9 @@ ABANDONED_WHY = "its placement driver stopped or lost leadership before recordin
 
 
 class _Record(msgspec.Struct, array_like=True, frozen=True):
-    sequence: int  # its slot is the rest of it
-    began_ms: int  # wall clock of the driver then
-    row: dict[str, Any]  # as PlacementDriver.describe tells it
+    sequence: int  # the slot is sequence % SLOTS
+    began_ms: int  # on the driver's wall clock
+    row: dict[str, Any]  # a row of PlacementDriver.describe
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -51,17 +50,17 @@ _decode = msgspec.msgpack.Decoder(_Record).decode
 
 @dataclass(slots=True)
 class History:
-    """Of one driver: what it has found, and what it has still to write. `wall_ms` is for ages that people read."""
+    """A driver's inherited records and unsaved updates. `wall_ms` is used only for displayed ages."""
 
     wall_ms: Callable[[], int] = lambda: 0
-    found: dict[int, bytes] = field(default_factory=dict)  # of the drivers before, by sequence: as they were written
+    found: dict[int, bytes] = field(default_factory=dict)  # encoded records of earlier drivers, by sequence
     _sequence: int = 0  # of the next operator
-    _pending: dict[int, Operator] = field(default_factory=dict)  # by id: begun or ended since they were confirmed
-    _sequences: dict[int, int] = field(default_factory=dict)  # of those that run, or are pending
+    _pending: dict[int, Operator] = field(default_factory=dict)  # operators with unsaved changes, by id
+    _sequences: dict[int, int] = field(default_factory=dict)  # by id, for running and pending operators
 
     @classmethod
     def read(cls, state: ShardState, wall_ms: Callable[[], int]) -> History:
-        """As the meta group's state holds it here. What can't be read (of a later version, say) is left out."""
+        """Load the history from the local meta replica, skipping unreadable records such as a later version's."""
         found = {}
         for item in all_items(state, PREFIX, PREFIX_END):
             with contextlib.suppress(msgspec.DecodeError):
@@ -69,22 +68,22 @@ class History:
         return cls(wall_ms, dict(sorted(found.items())), max(found, default=-1) + 1)
 
     def rows(self, count: int = SLOTS) -> list[dict[str, Any]]:
-        """The last operators of the drivers before, as `PlacementDriver.describe` tells them."""
+        """Return the latest operators of earlier drivers, in the format of `PlacementDriver.describe`."""
         now = self.wall_ms()
         return [_inherited(_decode(record), now) for record in islice(reversed(self.found.values()), count)]
 
     def note(self, operator: Operator) -> None:
-        """It has begun, or ended."""
+        """Queue an operator that has started or finished for saving."""
         self._pending[operator.id] = operator
         if operator.id not in self._sequences:
             self._sequences[operator.id] = self._sequence
             self._sequence += 1
-        if len(self._pending) > SLOTS:  # nothing can be written for long: its slot is somebody else's by now
+        if len(self._pending) > SLOTS:  # saving is so far behind that the oldest slot has been reassigned
             oldest = next(iter(self._pending))
             del self._pending[oldest]
 
     def news(self, describe: Callable[[Operator], dict[str, Any]]) -> tuple[list[Put], dict[int, State]]:
-        """What is to be written, and of which operators in which state: for `confirmed`."""
+        """Return the next batch of writes, and the operator states to pass to `confirmed`."""
         writes: list[Put] = []
         states: dict[int, State] = {}
         for operator in list(self._pending.values())[:SAVED_MAX]:
@@ -97,7 +96,7 @@ class History:
         return writes, states
 
     def confirmed(self, states: Mapping[int, State]) -> None:
-        """What `news` gave is committed."""
+        """Record that a batch from `pending_writes` was committed."""
         for number, state in states.items():
             operator = self._pending.get(number)
             if operator is not None and operator.state == state:
@@ -115,6 +114,6 @@ def _inherited(record: _Record, now_ms: int) -> dict[str, Any]:
 
 
 def _cut(row: dict[str, Any]) -> dict[str, Any]:
-    """Bounded in size; plans have few steps."""
+    """Truncate the texts and events. Steps need no limit, as plans have few."""
     events = [event | {"event": event["event"][:TEXT_MAX]} for event in row["history"][-EVENTS_MAX:]]
     return row | {"reason": row["reason"][:TEXT_MAX], "error": row["error"][:TEXT_MAX], "history": events}

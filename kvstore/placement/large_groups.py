@@ -1,12 +1,12 @@
-"""Key groups that have become too large: no cut ever parts one, and people should know in time.
+"""Detects oversized key groups, so that administrators get a warning: a key group can never be split.
 
-With `split_bytes` at its default a group that has outgrown a shard is all of it: whatever else was there was cut off.
-To know that, and its size, two keys are read. Where shards may be larger, a large group can lie beside other keys: then
-the shard is walked through, at a slow pace, and what was found holds until the shard has changed a lot.
+With the default `split_bytes`, such a group ends up alone in its shard, which reading two keys reveals. With larger
+shards it may sit among other keys; the shard is then scanned slowly, and the result is cached until it changes
+significantly.
 
-Invariant: a shard is one group exactly if its first and its last key are in the same one (a group is a range of keys).
-Invariant: only shards that could hold a group of that size are walked through, one at a time on a node.
-Called by: admin/node_admin (GET /v1/shards), admin/placement (metrics), node (run).
+Invariant: a group is a key range, so a shard is one group exactly if its first and last keys are in the same group.
+Invariant: only shards large enough to hold an oversized group are scanned, one at a time per node.
+Called by: admin/status (GET /v1/shards), admin/placement (metrics), node (run).
 """
 
 from __future__ import annotations
@@ -25,21 +25,21 @@ from kvstore.replica.replica import Replica
 from kvstore.state.shard import ShardState
 from kvstore.storage.protocol import StateStore
 
-LOOK_SECONDS = 30.0  # long enough for a shard that is to be split to be so before it is looked at
-SLICE_PAUSE_SECONDS = 0.02  # a slice takes the loop about a millisecond; a gigabyte takes some minutes
-CHANGED_PART = 8  # a shard that has grown or shrunk by one part of so many is walked through again,
-WRITTEN_SECONDS = 3_600.0  # and one that is only written to, after so long
+LOOK_SECONDS = 30.0  # long enough for a pending split to happen first
+SLICE_PAUSE_SECONDS = 0.02  # a slice takes about 1 ms, so a gigabyte takes a few minutes
+CHANGED_PART = 8  # rescan when the size has changed by 1/CHANGED_PART
+WRITTEN_SECONDS = 3_600.0  # rescan after this long if there has been any write
 
 
 @dataclass(frozen=True, slots=True)
 class LargeGroup:
-    name: bytes  # what its keys begin with
+    name: bytes  # the common prefix of its keys
     data_bytes: int
 
 
 @dataclass(frozen=True, slots=True)
 class _Walk:
-    """What was found in a shard, and how it was then."""
+    """A scan result, with the state of the shard at that time."""
 
     largest: LargeGroup | None
     version: int
@@ -55,34 +55,35 @@ class _Walk:
 
 
 class LargeGroups:
-    """Of the shards that are led on one node."""
+    """Tracks oversized key groups in the shards that this node leads."""
 
     def __init__(self, replicas: Mapping[int, Replica]) -> None:
-        """`replicas`: the host's, by group."""
+        """`replicas`: the host's replicas by group id."""
         self._replicas = replicas
         self._walks: dict[int, _Walk] = {}
 
     def find(self, replica: Replica) -> LargeGroup | None:
-        """The largest group of a shard that is led here, if it is to be told of."""
+        """Return the shard's largest group, if this node is the leader and the group reaches the reporting
+        threshold."""
         state = replica.state
         if state is None or not _may_hold_one(replica):
             return None
         try:
             name = _only_group(replica.environment.state_store, state.descriptor)
         except DamagedRecord:
-            return None  # whoever reads it next deals with that
+            return None  # other readers handle the corruption
         if name is not None:
             return LargeGroup(name, state.data_bytes)
         walk = self._walks.get(replica.group)
         return walk.largest if walk is not None and walk.version == state.descriptor.version else None
 
     def sizes(self) -> dict[str, float]:
-        """For metrics. largest: of the groups led here that are reported, 0 = there is none."""
+        """For metrics: the size of the largest oversized group (0 if none) and the reporting threshold."""
         found = [group.data_bytes for replica in self._replicas.values() if (group := self.find(replica)) is not None]
         return {"largest": max(found, default=0), "reported_from": KEY_GROUP_REPORTED_BYTES}
 
     async def run(self) -> None:
-        """For ever."""
+        """Scan periodically until cancelled."""
         while True:
             await asyncio.sleep(LOOK_SECONDS)
             able = [replica for replica in self._replicas.values() if _may_hold_one(replica)]
@@ -115,7 +116,7 @@ def _only_group(store: StateStore, descriptor: ShardDescriptor) -> bytes | None:
     ends = []
     for reverse in (False, True):
         pairs, _ = store.page(descriptor.start, descriptor.end, limit=1, bytes_max=1, reverse=reverse)
-        if not pairs:  # or so many were deleted at this end that it takes a walk to know
+        if not pairs:  # empty, or too many deleted keys at this end to know without a scan
             return None
         ends.append(group_of(pairs[0][0][KEYSPACE_PREFIX_BYTES:]))
     first, last = ends
@@ -123,8 +124,8 @@ def _only_group(store: StateStore, descriptor: ShardDescriptor) -> bytes | None:
 
 
 async def _largest_group(store: StateStore, descriptor: ShardDescriptor) -> LargeGroup | None:
-    """Of those that are to be told of."""
-    name: bytes | None = None  # of the group that the last key was in
+    """Scan for the largest group that reaches the reporting threshold."""
+    name: bytes | None = None  # group of the previous key
     largest, most, total = b"", KEY_GROUP_REPORTED_BYTES - 1, 0
     give_way = partial(asyncio.sleep, SLICE_PAUSE_SECONDS)
     async for key, size in record_sizes(store, descriptor.start, descriptor.end, give_way):

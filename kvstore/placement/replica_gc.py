@@ -1,30 +1,30 @@
-"""Replicas that hear no leader for long, or were stopped: whether they were removed meanwhile, is asked of the driver.
+"""Garbage collection of replicas that missed their own removal.
 
-Members tell a removed replica so when it asks for votes. That fails where it never asks (a learner), and where all that
-were members with it have left the shard, too, and are gone; and where it was stopped (`Replica.failed`), since then it
-neither asks nor listens. Such a replica would keep its range on this node for ever, and no other replica of that range
-could come here. So a node names those that have heard nobody for LEADERLESS_SECONDS in its report, and the answer names
-those of them that are gone. One that has lost log records never asks for votes either, and a split that it has lost may
-keep the other half's replica from being made here: it is named after SUSPECT_SECONDS. So is one that has heard of
-others of its group that they are gone: they may all have left it, or have been taken in by a neighbour.
+A removed replica normally finds out when it requests votes. That fails if it is a learner, if all the peers it knows
+have also left the shard, or if it has stopped (`Replica.failed`). It would then occupy its range on this node forever
+and block new replicas of that range.
 
-Safety: gone is who is not in a descriptor of the same shard with a higher `conf` than the replica has applied itself,
-and no lower `version`. Descriptors are reported by leaders from what they have applied, so a majority has that change
-in its log, and it lies behind what the replica has applied. Between the two the replica was removed, and a replica id
-is used once: it never is a member again, whatever is added to this node later. A descriptor of before its addition has
-no higher `conf`.
-A replica without a state has no `conf` to compare with. It is gone if a shard that has a leader has none on its node. A
-founder's id is never given again, so that is certain. One that was added may only be so new that the driver has not
-heard of it, and has waited for its snapshot for LEADERLESS_SECONDS all the same: it has acknowledged nothing, and its
-addition is made anew.
-Gone are as well the replicas of a shard whose start another one of a higher version holds: a merge has ended it
-(state/merge.is_over). But not where that one has a replica beside it, which takes it in, or clears it away, once it is
-so far. Until then it may be needed: a majority of those that are to take it in may have it still to do, and who has
-done it may be lost.
-The replica then goes as one goes whom a member has told (`Replica.on_removed`): after a while, tombstone first.
+So a node reports replicas that have had no leader for LEADERLESS_SECONDS, and the driver replies with those that were
+removed. Two kinds are reported after only SUSPECT_SECONDS. A replica that lost log records never campaigns, and if it
+lost a split, it blocks the other half's replica. A replica that learned that peers are gone may belong to a shard that
+has moved or merged.
 
-Invariant: nobody is named who runs and leads, sleeps, or heard a leader within SUSPECT_SECONDS.
-Called by: office (ReplicaCollector), driver (gone).
+A replica is declared removed in three cases:
+
+1. A descriptor of its shard with a higher `conf`, and no lower `version`, omits its node. Leaders report only applied
+   descriptors, so the removal is committed and follows everything that the replica has applied. Replica ids are never
+   reused, so it cannot become a member again. A descriptor from before its addition cannot have a higher `conf`.
+2. It has no state, and so no `conf`, and the shard has a leader and no replica on its node. This is certain for a
+   founder, whose id is never reassigned. An added replica might be unknown to the driver even after waiting
+   LEADERLESS_SECONDS for its snapshot, but it has acknowledged nothing and is simply added again.
+3. Its shard was merged away: one with a higher version contains its start key (state/merge.is_over). This does not
+   apply if that shard has a replica on the same node, which will absorb or delete it. A majority of the target may
+   still need its source replicas to apply the merge, and the replicas that have applied it may be lost.
+
+Deletion then follows the usual path (`Replica.on_removed`): after a delay, tombstone first.
+
+Invariant: a running replica is never reported if it leads, hibernates or had a leader within SUSPECT_SECONDS.
+Called by: service (ReplicaCollector), driver (gone).
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ NAMED_MAX = 1_000  # in one report
 
 
 class Orphan(msgspec.Struct, array_like=True, frozen=True):
-    """A replica that hears nobody, with the epoch that it has applied; 0, 0 and no start where it has no state."""
+    """A leaderless replica and its applied epoch. Without state, the epoch is (0, 0) and `start` is empty."""
 
     shard: int
     replica_id: int
@@ -55,23 +55,23 @@ class Orphan(msgspec.Struct, array_like=True, frozen=True):
 
 
 def is_deaf(replica: Replica) -> bool:
-    """Whether it hears no leader, and waits for no snapshot of one."""
+    """Whether the replica has no contact with a leader and is not installing a snapshot."""
     deaf = bool(replica.failed) or not (replica.raw.asleep or replica.raw.hears_leader)
     return deaf and not replica.installing
 
 
 class ReplicaCollector:
-    """Of one node: since when which of its replicas hear no leader."""
+    """Tracks how long each local replica has been leaderless."""
 
     def __init__(self, replicas: Mapping[int, Replica]) -> None:
-        """`replicas`: the host's, by group."""
+        """`replicas`: the host's replicas by group id."""
         self._replicas = replicas
         self._silent: dict[int, tuple[int, float]] = {}  # group -> (replica id, since when)
         self._look_at = 0.0
-        self._name_at: dict[int, float] = {}  # when it is to be named again
+        self._name_at: dict[int, float] = {}  # group -> earliest time to report it again
 
     def look(self, now: float) -> tuple[Orphan, ...]:
-        """Those to be asked about at `now` (seconds of a clock that only rises); mostly none."""
+        """Return the replicas to report at `now` (monotonic seconds); usually none."""
         if now < self._look_at:
             return ()
         self._look_at = now + LOOK_SECONDS
@@ -103,7 +103,7 @@ class ReplicaCollector:
 def gone(
     node: str, orphans: Iterable[Orphan], shards: Mapping[int, ShardView], ranges: Ranges
 ) -> list[tuple[int, int]]:
-    """(shard, replica id) of those on the node that are no members any more, by what leaders have reported."""
+    """Return (shard, replica id) for the node's orphans that leader reports prove to be removed."""
     found = []
     for orphan in orphans:
         holder = ranges.holder(orphan.start)

@@ -1,11 +1,11 @@
-"""What each node tells the placement driver: its disk, and the shards that it leads, as far as they have changed.
+"""Node reports for the placement driver: disk usage, and changes to the shards that the node leads.
 
-A report is what placement takes for observed. It is made where the shard is led, from what is applied there.
+Reports are built from the leader's applied state, and are the driver's only source of shard information.
 
-Invariant: a full report names every shard that the node leads; the ones between name what is new since the last one
-           that arrived. A driver that does not know the node (it has just begun) asks for a full one.
-Invariant: loads are smoothed over about half a minute, so that no single second moves a shard.
-Called by: coordinator (collect), driver (the records).
+Invariant: a full report lists every shard that the node leads; other reports list the changes since the last one
+           delivered. A driver that does not know the node requests a full report.
+Invariant: load is a moving average over SMOOTHING_SECONDS, so a short spike does not move a shard.
+Called by: service, driver, admin/placement.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ from kvstore.state.shard import ShardState
 from raft import ProgressState
 
 SMOOTHING_SECONDS = 16.0
-BYTES_STEP = 1 << 20  # a size that has changed by less than this, and less than a 16th, is not told
-LOAD_STEP = 20  # operations a second
+BYTES_STEP = 1 << 20  # a size change is reported once it reaches both this and 1/16 of the size
+LOAD_STEP = 20  # operations per second
 
 
 class ShardReport(msgspec.Struct, array_like=True, frozen=True):
-    """A shard as its leader has it. Loads in operations a second."""
+    """A shard as seen by its leader. Loads are in operations per second."""
 
     descriptor: ShardDescriptor
     leader: str  # node id
@@ -40,7 +40,7 @@ class ShardReport(msgspec.Struct, array_like=True, frozen=True):
     reads: int
     writes: int
     silent: tuple[str, ...] = ()  # node ids of members that do not answer the leader
-    behind: tuple[str, ...] = ()  # of those that it sends all of the data to
+    behind: tuple[str, ...] = ()  # node ids of members that need a snapshot
 
 
 class NodeReport(msgspec.Struct, array_like=True, frozen=True):
@@ -49,21 +49,21 @@ class NodeReport(msgspec.Struct, array_like=True, frozen=True):
     capacity_bytes: int
     used_bytes: int
     led: tuple[ShardReport, ...]
-    given_up: tuple[tuple[int, int], ...] = ()  # (shard, the term in which it was led here) since the last report
-    disk_full: bool = False  # it refuses writes, and hands leaderships over
-    orphans: tuple[Orphan, ...] = ()  # replicas that hear no leader for long
+    given_up: tuple[tuple[int, int], ...] = ()  # (shard, term) of leaderships lost since the last report
+    disk_full: bool = False  # the node rejects writes and transfers its leaders away
+    orphans: tuple[Orphan, ...] = ()  # candidates for replica garbage collection
     version: str = ""  # of the program
-    disk_slow: bool = False  # it hands leaderships over
-    leaderless: tuple[int, ...] = ()  # shards of replicas here that hear no leader: nobody else may tell of them
-    stopped: tuple[int, ...] = ()  # shards of replicas here that were stopped alone
+    disk_slow: bool = False  # the node transfers its leaders away
+    leaderless: tuple[int, ...] = ()  # shards whose local replica has no leader, which may otherwise go unreported
+    stopped: tuple[int, ...] = ()  # shards whose local replica has failed
 
 
 class Answer(msgspec.Struct, array_like=True, frozen=True):
-    """To a NodeReport."""
+    """The driver's reply to a NodeReport."""
 
-    full: bool  # a full one is wanted
-    gone: tuple[tuple[int, int], ...] = ()  # (shard, replica id) of the orphans that are no members any more
-    version: str = ""  # of the cluster, see upgrades
+    full: bool  # the next report must be a full one
+    gone: tuple[tuple[int, int], ...] = ()  # (shard, replica id) of the orphans to delete
+    version: str = ""  # the cluster version; see meta/cluster_version
     snapshot_bytes_per_second: int = 0  # the setting; 0 = an older driver, which has none
 
 
@@ -73,7 +73,7 @@ _decode_shard = msgspec.msgpack.Decoder(ShardReport).decode
 
 
 def pack(report: NodeReport | ShardReport) -> str:
-    """For a JSON document."""
+    """Encode a report as a string for a JSON document."""
     return base64.b64encode(_encode(report)).decode()
 
 
@@ -94,7 +94,7 @@ def unpack_shard(text: Any) -> ShardReport:
 
 
 def look_at(replica: Replica, *, reads: int = 0, writes: int = 0) -> ShardReport | None:
-    """The report on a shard that is led here; None = it is not, or not all of earlier terms is applied yet."""
+    """Report a shard. Returns None unless this node leads it and has applied all entries of earlier terms."""
     descriptor, state = replica.leads, replica.state
     if descriptor is None or state is None:
         return None
@@ -105,8 +105,8 @@ def look_at(replica: Replica, *, reads: int = 0, writes: int = 0) -> ShardReport
 
 
 def _ailing(replica: Replica) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Nodes of members that a leader can't count on: silent ones, and those that are to get a snapshot. A member that
-    takes one in is silent, too, and not to be given up for that."""
+    """Return the nodes of (unresponsive peers, peers that need a snapshot). A peer that is installing a snapshot
+    does not respond either, but must not be treated as lost."""
     silent: list[str] = []
     behind: list[str] = []
     for peer, state in replica.raw.ailing_peers:
@@ -116,7 +116,7 @@ def _ailing(replica: Replica) -> tuple[tuple[str, ...], tuple[str, ...]]:
 
 @dataclass(slots=True)
 class _Meter:
-    """What was last told of one shard, and its load, from two counters that only rise."""
+    """A shard's last report, and its load as derived from two monotonic counters."""
 
     seconds: float
     read: int
@@ -126,7 +126,7 @@ class _Meter:
     writes: float = 0.0
 
     def is_idle(self, replica: Replica, state: ShardState, descriptor: ShardDescriptor) -> bool:
-        """Whether all is as it was told, and no load fades. Of thousands of shards most are, each second."""
+        """Whether the shard has no load and is unchanged since its last report: the fast path for most shards."""
         told = self.told
         return (
             told is not None
@@ -139,7 +139,8 @@ class _Meter:
         )
 
     def _is_as_told(self, replica: Replica, silent: tuple[str, ...], behind: tuple[str, ...]) -> bool:
-        """Of the members. Nobody is asked anything while the group sleeps, so nobody falls silent then."""
+        """Whether peer health is as last reported. A hibernating group sends nothing, so no peer can stop
+        responding."""
         was_well = not (silent or behind)
         return (was_well and replica.raw.asleep) or (silent, behind) == _ailing(replica)
 
@@ -165,7 +166,7 @@ class Reporter:
         disk_full: Callable[[], bool] = lambda: False,
         disk_slow: Callable[[], bool] = lambda: False,
     ) -> None:
-        """`replicas`: the host's, by group. `space`: (free, total) bytes of the disk."""
+        """`replicas`: the host's replicas by group id. `space` returns the disk's (free, total) bytes."""
         self._node = node
         self._replicas = replicas
         self._space = space
@@ -175,16 +176,16 @@ class Reporter:
         self._full = True
 
     def forget(self) -> None:
-        """The last report may not have arrived, or its receiver knows nothing of the ones before."""
+        """Make the next report a full one, because the driver may have missed earlier ones."""
         self._full = True
 
     def load(self, group: int) -> tuple[int, int]:
-        """(reads, writes) a second of a shard that is led here, smoothed; (0, 0) of others."""
+        """Return smoothed (reads, writes) per second, or (0, 0) if this node does not lead the shard."""
         meter = self._meters.get(group)
         return (round(meter.reads), round(meter.writes)) if meter is not None else (0, 0)
 
     def collect(self, now: float) -> NodeReport:
-        """What is new at `now` (seconds of a clock that only rises); everything after `forget`."""
+        """Build the report at `now` (monotonic seconds): only changes, or everything after `forget`."""
         full, self._full = self._full, False
         before, self._meters = self._meters, {}
         news = []

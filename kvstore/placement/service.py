@@ -1,9 +1,8 @@
-"""The placement driver's office on a node: every node reports to it, and where the meta group is led it is open.
+"""Sends this node's reports to the placement driver, and runs the driver while this node is the meta leader.
 
-Invariant: a driver serves one term of the meta group's leader here; when that ends, it is closed before anything else
-           is done. Two nodes may believe for a moment that they lead: what the older one asks for is decided by Raft
-           like everything, on the membership that it names.
-Invariant: a report that did not arrive, or was not understood, is followed by a full one.
+Invariant: a driver lasts for one term, and is closed before anything else happens in the next. Two drivers may overlap
+           briefly; that is safe because each request goes through Raft and names the expected membership.
+Invariant: a lost or rejected report is followed by a full one.
 Called by: coordinator (round), node (report), admin/placement (driver, on_report).
 """
 
@@ -38,13 +37,13 @@ from kvstore.state.shard import ShardState
 logger = logging.getLogger(__name__)
 
 REPORT_SECONDS = 1.0
-UNHEARD_SECONDS = 30.0  # without a report that has arrived, before that is told; again after as long
-PAUSE_SECONDS = 0.1  # between two reports, where leaders or members change in quick succession
-IDS_A_TERM = 1_000_000  # operators' ids rise from driver to driver
+UNHEARD_SECONDS = 30.0  # interval between warnings while no report is delivered
+PAUSE_SECONDS = 0.1  # minimum interval between reports
+IDS_A_TERM = 1_000_000  # keeps operator ids increasing across drivers
 
 
 class PlacementService:
-    """See the module."""
+    """One node's reporter and, on the meta leader, its placement driver."""
 
     def __init__(
         self,
@@ -57,8 +56,8 @@ class PlacementService:
         send: Callable[[str], Awaitable[Answer]],
         set_snapshot_rate: Callable[[int], None] = lambda bytes_per_second: None,
     ) -> None:
-        """`space`: (free, total) bytes of the disk. `send`: a packed report to the meta group's leader elsewhere, with
-        its answer; raises KVError. `set_snapshot_rate`: of this node, as the cluster's settings have it."""
+        """`space` returns the disk's (free, total) bytes. `send` delivers a packed report to a remote meta leader,
+        or raises KVError. `set_snapshot_rate` applies the cluster setting to this node."""
         self._host = host
         self._environment = environment
         self._actions = actions
@@ -75,32 +74,32 @@ class PlacementService:
         self._left_behind = ReplicaCollector(host.core.replicas)
         self._news = asyncio.Event()
         self._desired = DesiredStateReader()
-        self._records: list[KeyspaceRecord] = []  # as read at
+        self._records: list[KeyspaceRecord] = []  # cached for the state and revision in `_read`
         self._read: tuple[object, int] = (None, -1)
         self._driver: PlacementDriver | None = None
-        self._term = 0  # of the meta group, that the driver serves
+        self._term = 0  # the meta group term of the current driver
         self._upgrades = Upgrades()
         self._upgrading: asyncio.Task[None] | None = None
 
-    # -- the driver's side -----------------------------------------------------------------------------------------
+    # -- on the meta leader ------------------------------------------------------------------------------------------
 
     @property
     def driver(self) -> PlacementDriver:
-        """Raises NotLeader where it is not, or not yet."""
+        """Raises NotLeader unless the driver is running on this node."""
         if self._driver is None or not self._host.leads(META_SHARD):
             raise NotLeader("the placement driver is not on this node")
         return self._driver
 
     def counts(self) -> dict[str, float]:
-        """Operators by state, for the metrics; all 0 where the driver is not."""
+        """Operator counts by state, for metrics; empty unless the driver runs here."""
         return dict(self._driver.counts()) if self._driver is not None else {}
 
     def shard_counts(self) -> dict[str, float]:
-        """Shards by how they are, for the metrics; nothing where the driver is not."""
+        """Shard counts by health, for metrics; empty unless the driver runs here."""
         return dict(self._driver.shard_counts()) if self._driver is not None else {}
 
     def desired(self) -> DesiredState:
-        """Of the meta group's replica here. Raises NotLeader where it is not led."""
+        """Return the desired state. Raises NotLeader unless this node is the meta leader."""
         replica = self._host.core.replicas.get(META_SHARD)
         if replica is None or replica.state is None or not replica.is_leader:
             raise NotLeader("the placement driver is not on this node")
@@ -123,7 +122,7 @@ class PlacementService:
         return Answer(driver.hear(report), driver.gone(report), self._environment.cluster_version.text, rate)
 
     async def round(self, records: Records | None) -> None:
-        """Look, decide, act; or leave, when the meta group is led elsewhere."""
+        """Start or stop the driver to match the meta leadership, then run one round."""
         replica = self._host.core.replicas.get(META_SHARD)
         term = replica.raw.term if replica is not None and replica.leads is not None else 0
         if term != self._term:
@@ -139,9 +138,9 @@ class PlacementService:
                 self._upgrades = Upgrades()
                 self._reporter.forget()
                 logger.info("this node is the placement driver, in term %d", term)
-            self._term = term  # last: what is read of the meta group may be damaged
+            self._term = term  # set last, because reading the meta state can raise DamagedRecord
         if self._driver is None or records is None or not records.members:
-            return  # nobody has announced itself yet; the first one binds all founders
+            return  # no node has registered yet; the first registration records all founders
         assert replica is not None
         assert replica.state is not None
         self._upgrade(records, replica.state)
@@ -156,7 +155,7 @@ class PlacementService:
         )
 
     def _upgrade(self, records: Records, meta: ShardState) -> None:
-        """Write what members run, and what all of them do, where that is news."""
+        """Store any changes to the member versions and the cluster version."""
         self._learn(read_version(meta))
         writes = self._upgrades.writes(records, meta)
         if writes and (self._upgrading is None or self._upgrading.done()):
@@ -166,18 +165,18 @@ class PlacementService:
         try:
             await self._actions.remember(writes)
         except KVError as error:
-            logger.debug("cannot record member versions: %s", error.message)  # the next round looks again
+            logger.debug("cannot record member versions: %s", error.message)  # the next round retries
         else:
             self.wake()
 
     def _possible(self, desired: DesiredState) -> DesiredState:
-        """Nothing is planned that would be refused."""
+        """Disable merges if the cluster version does not support them."""
         if self._environment.cluster_version.allows(Feature.MERGE):
             return desired
         return dataclasses.replace(desired, thresholds=replace(desired.thresholds, merge_bytes=0))
 
     async def close(self) -> None:
-        """Ends the driver, if there is one."""
+        """Stop the driver, if there is one."""
         driver, self._driver, self._term = self._driver, None, 0
         upgrading, self._upgrading = self._upgrading, None
         if upgrading is not None:
@@ -189,18 +188,18 @@ class PlacementService:
     def _now(self) -> float:
         return self._environment.clock.boot_ms() / 1_000
 
-    # -- every node's side -----------------------------------------------------------------------------------------
+    # -- on every node -----------------------------------------------------------------------------------------------
 
     def load(self, shard: int) -> tuple[int, int]:
-        """(reads, writes) a second where it is led here; (0, 0) elsewhere."""
+        """Return (reads, writes) per second, or (0, 0) if this node does not lead the shard."""
         return self._reporter.load(shard)
 
     def wake(self) -> None:
-        """What is led here has changed: worth a report ahead of time."""
+        """Send the next report early, after a change of leader or membership."""
         self._news.set()
 
     async def report(self) -> None:
-        """For ever."""
+        """Send reports until cancelled."""
         rng = self._environment.rng
         heard_at = self._now()
         while True:
@@ -233,6 +232,6 @@ class PlacementService:
             self.wake()
 
     def _learn(self, version: str) -> None:
-        """Of the cluster."""
+        """Adopt a newer cluster version."""
         if self._environment.cluster_version.learn(version):
             logger.info("every member of the cluster runs version %s or later", version)

@@ -1,11 +1,10 @@
-"""A cluster has lost majorities for good: what the surviving nodes' directories still hold goes on as a new cluster.
+"""Offline recovery from permanent quorum loss: turns the surviving data directories into a new cluster.
 
-Read first: docs/recovery.md, then survey.py (what a directory holds) -> plan.py (which replica of each shard goes on,
-pure) -> carry_out.py (what is written, and in which order).
+Read docs/recovery.md first, then survey (inspects a directory), plan (chooses the replicas to keep) and carry_out
+(applies the plan).
 
-Invariant: nothing here runs beside a node: the directory is locked, as by a node.
-Invariant: whoever was not in the plan can't take part again: the cluster's id is another one, so that no old node gets
-           past the hello of a new one.
+Raft's guarantees do not apply: data that only the lost nodes held is gone, even if it was acknowledged.
 
-It is no part of Raft's promises: what only the lost nodes held is lost, and what they had acknowledged may be missing.
+Invariant: recovery holds the directory lock, so it never runs concurrently with the node.
+Invariant: nodes outside the plan cannot rejoin, because the new cluster id fails their handshake.
 """

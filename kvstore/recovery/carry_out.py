@@ -1,15 +1,12 @@
-"""Carries a plan out in one survivor's directory. It may be cut off at any moment, and is then done again.
+"""Applies a recovery plan to one survivor's directory. If interrupted, it can safely be run again.
 
-First, durable before all else, comes the new cluster's id, behind which no old node can follow; then shard by shard the
-replicas that go on alone, and the tombstones of those that are dropped (their data is deleted when the node starts, as
-after any crash between a tombstone and its deletes).
+The new cluster id is made durable first, which fences off the old nodes. Each kept replica then becomes its shard's
+only voter, and each dropped replica gets a tombstone. The node deletes tombstoned data at its next start.
 
-Invariant: no plan is carried out again once the node has run on what was made of its directory: new members of the
-           shards, and what they have written, would go the way of the old.
-Invariant: what goes on has its own replica as its only voter, a membership epoch above every one that was, and no entry
-           behind its state that would bring another membership or shape back.
-Invariant: no id of a shard or keyspace that a survivor has seen is given out again, whatever the cluster's records that
-           go on have heard of.
+Invariant: a plan is refused once the node has run after it, since it would discard new members and their writes.
+Invariant: a kept replica is the only voter, its membership epoch exceeds all earlier ones, and no unapplied entry
+           changes its membership or range.
+Invariant: no shard or keyspace id that a survivor has seen is reused, even if the kept meta replica is stale.
 """
 
 from __future__ import annotations
@@ -31,11 +28,12 @@ from kvstore.storage.protocol import LogWrite, ReplicaIdentity, ShardImage
 from raft import Entry, EntryKind
 
 CONF_STEP = 1_000
-"""Above every change of the members that the lost nodes can have made and this replica has not heard of."""
+"""Added to the membership epoch, to exceed any changes made by the lost nodes that this replica missed."""
 
 
 async def carry_out(node: StoppedNode, plan: Plan) -> list[ShardPlan]:
-    """The shards of which something was changed here. Raises NotUsable: nothing was changed unless a disk failed."""
+    """Return the shards that were changed. Raises NotUsable, in which case nothing was changed unless a write
+    failed."""
     identity = node.identity
     if identity.node not in plan.nodes:
         raise NotUsable(f"the node in {node.path} is not part of the plan")
@@ -57,7 +55,7 @@ async def carry_out(node: StoppedNode, plan: Plan) -> list[ShardPlan]:
         replica = found.get(shard.group)
         fate = shard.fates[identity.node]
         if replica is None or fate is Fate.LEAVE:
-            continue  # dropped before already
+            continue  # already dropped, or to be left unchanged
         if fate is Fate.KEEP:
             await _keep(node, replica)
             if shard.group == META_SHARD:
@@ -93,7 +91,7 @@ async def _keep(node: StoppedNode, replica: ReplicaSurvey) -> None:
     if replica.last_index > log.last_index():
         writes.append(LogWrite(group=group, reset=(replica.applied, node.state.shards()[group].applied_term)))
     reshaped = first_reshape(log, replica.applied) if not writes else 0
-    if reshaped:  # an empty entry takes its place, and what stands behind it goes
+    if reshaped:  # overwrite it with an empty entry, which truncates the rest of the log
         empty = Entry(log.term(reshaped), reshaped, EntryKind.NORMAL, b"")
         writes.append(LogWrite(group=group, entries=[empty]))
     if log.identity.damaged_at:
@@ -107,7 +105,7 @@ async def _keep(node: StoppedNode, replica: ReplicaSurvey) -> None:
 
 
 async def _begin_ids_at(node: StoppedNode, records: ReplicaSurvey, next_id: int) -> None:
-    """By an entry behind all others, since those may give out ids too. Done twice it is the same."""
+    """Raise the id counters in a final log entry, since earlier entries may also set them. Idempotent."""
     assert records.descriptor is not None
     puts = [Put(0, key, b"%d" % next_id) for key in (shard_ids.KEY, keyspaces.NEXT_NUMBER)]
     write = Write(records.descriptor.version, b"", 0, 0, msgspec.Raw(encode(puts)))
@@ -131,7 +129,7 @@ def alone(image: ShardImage, replica_id: int, node: str) -> ShardImage:
 
 
 async def _done(node: StoppedNode, submit: Callable[[Callable[[], None]], None]) -> None:
-    """Until it is durable. Raises NotUsable when the disk fails."""
+    """Submit a write and wait until it is durable. Raises NotUsable if the disk fails."""
     done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
     submit(lambda: done.set_result(None))
     await asyncio.wait((done, node.failed), return_when=asyncio.FIRST_COMPLETED)

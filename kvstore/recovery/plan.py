@@ -1,11 +1,10 @@
-"""Which replica of each shard goes on, from what the surviving nodes hold. Pure.
+"""Chooses which replicas to keep, from the surveys of the surviving nodes. Pure.
 
-A shard that still has a majority among the survivors is left as it is. Of every other one the most advanced replica
-goes on alone (by Raft's own order: the term of the last entry, then its index), and what other survivors hold of it is
-dropped; placement fills it up again later.
+A shard that still has a majority is left unchanged. For every other shard, the most up-to-date replica (by last term,
+then last index, as in Raft) becomes the only voter and the others are dropped. Placement later re-replicates it.
 
-Invariant: a plan covers every keyspace, and the system's, without gap or overlap; else there is none.
-Invariant: a function of the surveys and the new cluster's id alone.
+Invariant: a plan covers every keyspace, including the system keyspace, without gaps or overlaps.
+Invariant: the plan depends only on the surveys and the new cluster id.
 """
 
 from __future__ import annotations
@@ -21,44 +20,44 @@ from kvstore.base.shards import keyspace_range
 from kvstore.recovery.survey import FORMAT, NodeSurvey, ReplicaSurvey
 
 ID_STEP = 1_000
-"""Above every id that only a log names so far: the surveys tell of what is flushed."""
+"""Margin for ids that so far appear only in a log: surveys read the flushed state."""
 
 
 class Fate(StrEnum):
     LEAVE = "leave"  # the shard has its majority
-    KEEP = "keep"  # it goes on as the shard's only voter
-    DROP = "drop"  # another one goes on
+    KEEP = "keep"  # this replica becomes the only voter
+    DROP = "drop"  # another replica is kept
 
 
 class ShardPlan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     group: int
-    fates: dict[str, Fate]  # by node id; of those that hold a replica
-    keeper: str = ""  # node id, where one is KEPT
+    fates: dict[str, Fate]  # by id, for each node that has a replica
+    keeper: str = ""  # node id of the kept replica, if any
     keeper_id: int = 0  # its replica id
     last_index: int = 0
     last_term: int = 0
-    stamp: int = 0  # ms; of the last write that is in the flushed state
-    unsure: int = 0  # entries that go on although nobody may have known them committed
-    cut: int = 0  # entries that don't: they stand behind a change of the shard that nobody may have known committed
+    stamp: int = 0  # timestamp in ms of the last flushed write
+    unsure: int = 0  # entries kept although not known to be committed
+    cut: int = 0  # entries discarded, starting at a membership change, split or merge not known to be committed
     damaged: bool = False
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     format: int = FORMAT
-    cluster: str  # the old one's id
+    cluster: str  # the old cluster id
     new_cluster: str
     nodes: dict[str, str]  # node id -> name, of the survivors
-    next_id: int  # the first one for a new shard or keyspace, where the cluster's records go on from one replica
+    next_id: int  # next shard or keyspace id, if the meta group is recovered from one replica
     shards: tuple[ShardPlan, ...]
 
     @property
     def lost(self) -> list[ShardPlan]:
-        """Those without a majority."""
+        """The shards that have lost their majority."""
         return [shard for shard in self.shards if shard.keeper]
 
 
 class NoPlan(Exception):
-    """`reasons`: a line each."""
+    """Recovery is not possible. `reasons` has one line per problem."""
 
     def __init__(self, reasons: Sequence[str]) -> None:
         super().__init__("; ".join(reasons))
@@ -90,15 +89,15 @@ def _plan_shard(group: int, surveys: Sequence[NodeSurvey], reasons: list[str]) -
     held = {one.node: replica for one in surveys if (replica := one.replica(group)) is not None}
     usable = {node: replica for node, replica in held.items() if replica.usable}
     if not usable:
-        return None  # whether that is a loss, the cover tells
+        return None  # the coverage check decides whether keys are missing
     newest = max(usable.values(), key=lambda one: (one.applied, one.last_term, one.last_index))
     sound = {replica.replica_id for replica in usable.values() if not replica.damaged}
     if all(_has_majority(voters, sound) for voters in newest.voters if voters):
         for node, one in usable.items():
-            if newest.applied < one.reshaped_at <= one.commit:  # it may have other members by now
+            if newest.applied < one.reshaped_at <= one.commit:  # the membership may have changed since the flush
                 reasons.append(_unflushed(one, _name(surveys, node)))
         return ShardPlan(group=group, fates=dict.fromkeys(held, Fate.LEAVE))
-    # One that lost records may lack what it acknowledged: only where there is nothing else.
+    # A replica that lost log records may lack acknowledged writes, so it is the last resort.
     keeper = _most_advanced({node: one for node, one in usable.items() if not one.damaged} or usable)
     kept = usable[keeper]
     if 0 < kept.reshaped_at <= kept.commit:
@@ -127,7 +126,8 @@ def _unflushed(replica: ReplicaSurvey, name: str) -> str:
 
 
 def _most_advanced(replicas: dict[str, ReplicaSurvey]) -> str:
-    """The node of it. Not one that would be cut off before a change which another one knows to be committed."""
+    """Return the node of the best replica, avoiding one whose log would be truncated before a change that another
+    replica knows to be committed."""
     committed = max(replica.commit for replica in replicas.values())
 
     def rank(node: str) -> tuple[bool, int, int, str]:
@@ -146,7 +146,7 @@ def _name(surveys: Sequence[NodeSurvey], node: str) -> str:
 
 
 def _uncovered(plan: Plan, surveys: Sequence[NodeSurvey]) -> list[str]:
-    """What no replica that goes on holds, and what two of them do."""
+    """Describe the gaps and overlaps in the ranges of the remaining replicas."""
     numbers = {int(SYSTEM_KEYSPACE), int(DEFAULT_KEYSPACE)}.union(*[one.keyspaces.values() for one in surveys])
     ranges: dict[int, list[tuple[bytes, bytes]]] = {number: [] for number in sorted(numbers)}
     for shard in plan.shards:

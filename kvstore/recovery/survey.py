@@ -1,7 +1,6 @@
-"""What the directory of a stopped node holds of each shard: read under the node's lock, changed in nothing that a start
-of the node would not change as well.
+"""Inspects the replicas in a stopped node's directory, under its lock. Changes nothing that a normal start would not.
 
-Invariant: `usable` is true only for a replica whose flushed state is whole, and whose log from there on can be read.
+Invariant: a replica is `usable` only if its flushed state is complete and the log after it is readable.
 """
 
 from __future__ import annotations
@@ -41,18 +40,18 @@ class ReplicaSurvey(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     group: int
     replica_id: int
     usable: bool
-    why: str = ""  # it is not
+    why: str = ""  # why it is unusable
     damaged: bool = False  # it has lost log records that it may have acknowledged
     term: int = 0
     commit: int = 0
     last_index: int = 0
     last_term: int = 0
     applied: int = 0  # of the flushed state
-    reshaped_at: int = 0  # the first entry behind it that changes the shard or its members; 0 = none
+    reshaped_at: int = 0  # first unapplied membership change, split or merge entry; 0 = none
     conf_state: ConfTuple = ((), (), (), (), False)
     descriptor: ShardDescriptor | None = None
     revision: int = 0
-    stamp: int = 0  # ms; of the last write that was applied
+    stamp: int = 0  # timestamp in ms of the last applied write
 
     @property
     def voters(self) -> tuple[tuple[int, ...], tuple[int, ...]]:
@@ -66,15 +65,15 @@ class NodeSurvey(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     node: str  # id
     name: str
     replicas: tuple[ReplicaSurvey, ...]
-    next_id: int  # above all ids of shards and keyspaces that replicas, tombstones and the records here name
-    keyspaces: dict[str, int] = {}  # numbers by name, as the cluster's records here have them; where they are here
+    next_id: int  # greater than every shard and keyspace id in local replicas, tombstones and records
+    keyspaces: dict[str, int] = {}  # numbers by name; empty without a local meta replica
 
     def replica(self, group: int) -> ReplicaSurvey | None:
         return next((one for one in self.replicas if one.group == group), None)
 
 
 class NotUsable(Exception):
-    """The directory can't be looked at or changed; the text says why, and what to do."""
+    """The directory cannot be read or changed. The message gives the reason and the remedy."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,12 +82,12 @@ class StoppedNode:
     identity: NodeIdentity
     log: LmdbLogStore
     state: LmdbStateStore
-    failed: asyncio.Future[BaseException]  # a write that failed
+    failed: asyncio.Future[BaseException]  # resolves if a write fails
 
 
 @contextlib.asynccontextmanager
 async def stopped_node(path: Path) -> AsyncIterator[StoppedNode]:
-    """Open and locked. Raises NotUsable."""
+    """Open and lock a data directory. Raises NotUsable."""
     # Storage needs POSIX; the rest of kvctl must load without it.
     from kvstore.storage.directory import DataDirectory
     from kvstore.storage.log.store import LmdbLogStore
@@ -141,7 +140,7 @@ def survey(node: StoppedNode) -> NodeSurvey:
 
 
 def _records(node: StoppedNode) -> tuple[dict[str, int], int]:
-    """Of the cluster's, where they are here: the keyspaces' numbers by name, and the higher one of the next ids."""
+    """Return the keyspace numbers and the higher of the two id counters from the local meta replica, if any."""
     image = node.state.shards().get(META_SHARD)
     if image is None:
         return {}, 0
@@ -176,7 +175,7 @@ def _survey_replica(node: StoppedNode, group: int, replica_id: int) -> ReplicaSu
 def _describe(group: int, replica_id: int, image: ShardImage, log: GroupLog) -> ReplicaSurvey:
     meta = decode_meta(image.meta)
     hard_state, _ = log.initial_state()
-    # A log that ends before the flushed state (a snapshot was installed, and its reset not written) begins there.
+    # The log can end before the flushed state if a snapshot was installed but the log reset was not written.
     behind = log.last_index() <= image.applied_index
     return ReplicaSurvey(
         group=group,
@@ -197,8 +196,8 @@ def _describe(group: int, replica_id: int, image: ShardImage, log: GroupLog) -> 
 
 
 def first_reshape(log: GroupLog, applied: int) -> int:
-    """The first entry behind `applied` that is a change of the members, a split or a step of a merge; 0 = none.
-    Raises DamagedRecord."""
+    """Return the index of the first membership change, split or merge step after `applied`, or 0. Raises
+    DamagedRecord."""
     index = max(applied + 1, log.first_index())
     while index <= log.last_index():
         for entry in log.entries(low=index, high=log.last_index() + 1, bytes_max=READ_BYTES):

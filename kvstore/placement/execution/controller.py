@@ -1,9 +1,9 @@
-"""The operators that run, and those that have ended: begun, observed, timed out, cancelled.
+"""Starts, tracks, times out and cancels operators.
 
-Pure: time comes in with the view (`View.now`), and what is to be done next goes out as values (`due`).
+Pure: reads the time from `View.now` and returns the operators whose next step is due.
 
-Invariant: every running operator is counted in the view (`View.running`), and nothing else is.
-Invariant: no plan begins that `safety.danger` objects to.
+Invariant: `View.running` holds exactly the plans of the running operators.
+Invariant: a plan starts only if it passes `safety.danger`.
 Called by: driver.
 """
 
@@ -18,31 +18,31 @@ from kvstore.placement.model.view import View
 from kvstore.placement.schedulers import schedulers_of
 
 HISTORY_MAX = 500
-ROUND_PLANS_MAX = 200  # begun in one round: bounds how long a round holds the loop
-FAILURES_MAX = 8  # doublings of a shard's rest after operators that failed
+ROUND_PLANS_MAX = 200  # bounds how long one round blocks the event loop
+FAILURES_MAX = 8  # cap on the exponent of a shard's backoff after failed operators
 UNANSWERED_SECONDS_MAX = 60.0
-"""A newcomer that the shard's leader can't reach for so long is given up, and another node is tried. One that is being
-sent a snapshot is not silent, however long that takes."""
+"""After a new learner has been unreachable from the leader for this long, another node is tried. A learner that is
+receiving a snapshot does not count as unreachable."""
 GIVES_VOTE = (StepKind.PROMOTE, StepKind.SWAP)
 NEEDS_TARGET = (StepKind.ADD_LEARNER, StepKind.PROMOTE, StepKind.SWAP, StepKind.TRANSFER)
 
 RESTING = (Kind.LOAD, Kind.SPLIT_LOAD)
-"""What was done about a load shows in the smoothed loads only after a while."""
+"""These need a cooldown even after success, because the smoothed load reflects a change only gradually."""
 
 
 class OperatorController:
-    """See the module."""
+    """Owns the running and recently finished operators."""
 
     def __init__(self, view: View, *, first_id: int = 1) -> None:
         self.view = view
         self.running: dict[int, Operator] = {}  # by id
-        self.on_change: Callable[[Operator], None] = lambda operator: None  # it has begun, or ended
+        self.on_change: Callable[[Operator], None] = lambda operator: None  # called on start and on finish
         self.ended: deque[Operator] = deque(maxlen=HISTORY_MAX)  # newest last
         self._next_id = first_id
         self._failures: dict[int, int] = {}  # shard -> operators that failed in a row
 
     def decide(self) -> list[Operator]:
-        """Ask the schedulers, the more important ones first, and begin what they want."""
+        """Run the schedulers in priority order and start their plans."""
         begun: list[Operator] = []
         for scheduler in schedulers_of(self.view):
             for plan in scheduler(self.view):
@@ -66,7 +66,7 @@ class OperatorController:
         return operator
 
     def observe(self) -> list[Operator]:
-        """Compare all that run with the view; those returned are due: their next step is to be carried out."""
+        """Advance the running operators from the view. Returns those whose next step must be started."""
         due = []
         for operator in list(self.running.values()):
             shard = self.view.shards[operator.plan.shard]
@@ -82,8 +82,7 @@ class OperatorController:
         return due
 
     def on_over(self, shard: int, target: int) -> None:
-        """The shard has been taken in by `target`: the operator whose step that was is done, and any other has lost its
-        object."""
+        """Handle the merge of `shard` into `target`: complete its operator if it was merging, else cancel it."""
         operator = next((one for one in self.running.values() if one.plan.shard == shard), None)
         if operator is not None:
             wanted = operator.step is not None and operator.step.kind == StepKind.MERGE
@@ -92,7 +91,7 @@ class OperatorController:
         self._failures.pop(shard, None)
 
     def refused(self, operator: Operator, message: str, *, final: bool) -> None:
-        """The attempt at its step was refused; not `final`: it is tried again until the step's time is up."""
+        """Record a refused attempt. Unless it is `final`, the step is retried until it times out."""
         if operator.state != State.RUNNING:
             return
         if final:
@@ -102,14 +101,14 @@ class OperatorController:
             operator.history.append((self.view.now, f"refused: {message}"))
 
     def cancel(self, operator_id: int) -> Operator | None:
-        """None: no such operator runs. What it has begun is taken back by repair."""
+        """Return None if no such operator is running. The repair scheduler cleans up partial work."""
         operator = self.running.get(operator_id)
         if operator is not None:
             self._end(operator, State.CANCELLED, "cancelled on request")
         return operator
 
     def _failure(self, operator: Operator) -> str | None:
-        """Why it cannot go on."""
+        """Return why the operator cannot continue, or None."""
         step, shard = operator.step, operator.plan.shard
         assert step is not None
         if step.kind in NEEDS_TARGET and not self.view.in_service(step.node):
@@ -133,8 +132,8 @@ class OperatorController:
         self._close(operator)
 
     def _close(self, operator: Operator) -> None:
-        """Take it off the running ones. A shard whose operators fail again and again rests longer and longer. What
-        balance had begun is at once open to repair, which takes it back."""
+        """Retire the operator. Repeated failures back off exponentially, but a failed balancing operator never
+        delays repair."""
         del self.running[operator.id]
         self.ended.append(operator)
         self.on_change(operator)

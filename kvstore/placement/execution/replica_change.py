@@ -1,8 +1,8 @@
-"""One change of a shard's replicas, carried out at its leader: learner first, voter once it has caught up.
+"""Runs one membership change on a shard's leader. A new replica is a learner until it has caught up.
 
-Every change goes through joint consensus and one step at a time; each step waits until the one before is applied.
+Every change uses joint consensus, and waits until the previous one has been applied.
 
-Invariant: nothing here is needed for safety: broken off at any point, the shard is left with a working membership.
+Invariant: the change can be interrupted at any point and leaves a working membership; safety does not depend on it.
 """
 
 from __future__ import annotations
@@ -21,21 +21,21 @@ from raft import ConfChange, ConfChangeKind, ConfChangeSingle, ConfTransition, R
 
 logger = logging.getLogger(__name__)
 
-CATCH_UP_ENTRIES = 64  # a learner this near to the commit index is caught up
+CATCH_UP_ENTRIES = 64  # a learner within this distance of the commit index has caught up
 
 
 class ReplicaChange:
-    """Adds or removes a replica of one group led here. Raises NotLeader as soon as it is led elsewhere."""
+    """Adds or removes a replica. Methods raise NotLeader as soon as this node loses the leadership."""
 
     def __init__(self, host: HostDriver, group: int, *, timeout_seconds: float, conf: int | None = None) -> None:
-        """`conf`: the epoch that the change was decided for; on another one it is refused. None = whatever it is."""
+        """`conf`: the membership epoch that the shard must have, or None for any."""
         self._host = host
         self._group = group
         self._timeout = timeout_seconds
         self._conf = conf
 
     async def add(self, node: str) -> None:
-        """Make `node` a voter; returns at once when it is one."""
+        """Make `node` a voter. Idempotent."""
         async with self._bounded():
             place = self._descriptor_place(node)
             if place is None:
@@ -48,14 +48,14 @@ class ReplicaChange:
             await self._change(ConfChangeSingle(ConfChangeKind.ADD_VOTER, replica_id))
 
     async def add_learner(self, node: str) -> None:
-        """Put a replica without a vote on `node`; returns at once when there is one."""
+        """Add a learner on `node`, unless it already has a replica."""
         async with self._bounded():
             if self._descriptor_place(node) is None:
                 await self._add_learner(node)
 
     async def promote(self, node: str, *, other: str | None = None) -> None:
-        """Give the learner on `node` a vote once it has caught up, and take the replica on `other` out in the same
-        joint change: so the number of voters stays what it is. Returns at once when all that is done."""
+        """Promote the learner on `node` once it has caught up. The replica on `other` is removed in the same joint
+        change, which keeps the voter count constant. Idempotent."""
         async with self._bounded():
             place = self._descriptor_place(node)
             gone = self._descriptor_place(other) if other is not None else None
@@ -73,7 +73,7 @@ class ReplicaChange:
                 await self._change(*changes)
 
     async def remove(self, node: str) -> None:
-        """Take the replica on `node` out; a leader hands the leadership over first."""
+        """Remove the replica on `node`. If it is the leader, start a leader transfer and raise NotLeader."""
         async with self._bounded():
             place = self._descriptor_place(node)
             if place is None:
@@ -91,7 +91,7 @@ class ReplicaChange:
     async def _add_learner(self, node: str) -> int:
         replica = await self._settled()
         place = self._descriptor_place(node)
-        if place is not None:  # an addition that the last leader had proposed is applied by now
+        if place is not None:  # the previous leader's addition was applied in the meantime
             return place.replica_id
         replica_id = id_of_addition(replica.raw.last_index + 1)
         context = encode_context(ConfContext(nodes=((replica_id, node),)))
@@ -101,10 +101,10 @@ class ReplicaChange:
         return replica_id
 
     async def _change(self, *changes: ConfChangeSingle, context: bytes = b"") -> int:
-        """Propose once no other change is under way, and wait until it is applied and the joint state is left."""
+        """Propose once no other change is pending, then wait until the group has left the joint configuration."""
         replica = await self._settled()
-        self._check_conf()  # who waited for a snapshot, or for another change, may find other replicas than before
-        self._conf = None  # from here on it is this change that makes another one of it
+        self._check_conf()  # the membership may have changed during the wait
+        self._conf = None  # this change itself advances the epoch
         change = ConfChange(changes=changes, transition=ConfTransition.JOINT_IMPLICIT, context=context)
         try:
             _term, index = replica.raw.propose_conf_change(change)
@@ -118,8 +118,10 @@ class ReplicaChange:
         return index
 
     async def _settled(self) -> Replica:
-        """Once all that earlier terms left in the log is applied and the configuration is not joint: the core takes a
-        change. A shard that freezes takes none: it would be applied to a frozen one."""
+        """Wait until Raft accepts a change: entries of earlier terms are applied and the configuration is not joint.
+
+        Raises Conflict if the shard is freezing for a merge, since the change would be applied after the freeze.
+        """
 
         def settled() -> bool:
             replica = self._leader()
@@ -136,7 +138,7 @@ class ReplicaChange:
         progress = replica.raw.status().progress.get(replica_id)
         if progress is None:
             raise Conflict(f"the new replica of shard {self._group} was removed while catching up")
-        # The joint change needs a majority of the new voters, too: with one that is gone it might never end.
+        # A joint change also needs a majority of the new voters, so promoting a dead learner could block it forever.
         answers = progress.is_active and self._host.core.liveness.is_alive(replica.node_of.get(replica_id, ""))
         return answers and progress.match + CATCH_UP_ENTRIES >= replica.raw.commit and progress.match > 0
 

@@ -1,17 +1,16 @@
-"""One merge of a shard into its left neighbour, carried out at the leader of the shard that is to be over (the source).
+"""Merges a shard (the source) into its left neighbour (the target). Runs on the source's leader.
 
-    freeze the source -> wait until all its replicas hold that -> the target takes it in
-                         or else: bar the target's epoch -> thaw the source
+    freeze the source -> wait until all its replicas have the freeze -> commit the merge on the target
+                         on failure: fence the target's epoch (BarMerge) -> unfreeze the source
 
-Whoever leads a frozen shard goes on with this, so a merge whose driver is lost ends all the same, one way or the other.
+Any leader of a frozen shard resumes this procedure, so a merge commits or rolls back even if its coordinator fails.
 
-Invariant: the target is asked to take the source in only when every replica of the source durably holds the
-           PrepareMerge. What is committed is never taken back, so each node can bring its own replica that far without
-           anybody else.
-Invariant: the source thaws only after an entry that was applied where the target's start is led has shown that the
-           target stands in another epoch, or is over, and that nobody has taken the source in. (The target remembers;
-           its range alone does not tell, as it may have been split again where the source began.)
-Called by: admin/merges.   Read first: kvstore/state/merge.
+Invariant: CommitMerge is proposed only after every source replica has durably stored PrepareMerge. Committed entries
+           are never lost, so each node can apply up to the freeze without contacting another.
+Invariant: the source unfreezes only after an entry applied by the shard that holds the target's start key proves that
+           the target has changed epoch or no longer exists, and that the source was not absorbed. The target records
+           its merges; its range is no proof, as it may have split again at the same key.
+Called by: admin/merges. Read state/merge first.
 """
 
 from __future__ import annotations
@@ -35,41 +34,41 @@ logger = logging.getLogger(__name__)
 
 STEP_TIMEOUT_MS = 3_000
 HOLD_SECONDS_MAX = 1.0
-"""How long the frozen source waits for its slowest replica: nobody is answered meanwhile."""
+"""How long the frozen source waits for its slowest replica. Its requests are blocked meanwhile."""
 RETRY_SECONDS = 0.2
 LAG_ENTRIES_MAX = 1_000
-"""How far a replica may be behind when the source is to freeze."""
+"""The source is not frozen if a replica lags by more entries than this."""
 
 
 class Neighbour(Protocol):
-    """Whoever leads the target, on whatever node."""
+    """Requests to the target's leader, which may be on another node."""
 
     async def take_in(self, target: int, commit: CommitMerge) -> None:
-        """Raises KVError; the outcome may be unknown."""
+        """Commit the merge. Raises KVError, in which case the outcome may be unknown."""
 
     async def bar(self, merging: Merging, source: ShardDescriptor) -> bool:
-        """Make sure that it will not be taken in any more; True when it has been already. Raises KVError."""
+        """Fence the merge so that it can no longer commit. Returns True if it already has. Raises KVError."""
 
 
 class ShardMerge:
-    """See the module. Raises NotLeader as soon as the source is led elsewhere."""
+    """One merge. Methods raise NotLeader as soon as this node stops leading the source."""
 
     def __init__(self, host: HostDriver, shard: int, neighbour: Neighbour, jitter: Callable[[], float]) -> None:
-        """`shard`: the source. `jitter`: between 0.5 and 1.5, for the pauses between attempts."""
+        """`shard`: the source. `jitter` returns a factor between 0.5 and 1.5 for retry delays."""
         self._host = host
         self._shard = shard
         self._neighbour = neighbour
         self._jitter = jitter
 
     async def freeze(self, prepare: PrepareMerge) -> None:
-        """Raises KVError when the source goes on as before, Timeout when that is not known."""
+        """Freeze the source. Raises Timeout if the outcome is unknown, or another KVError if it was not frozen."""
         lagging = self._lagging(self._leader().raw.commit - LAG_ENTRIES_MAX, alive=True)
         if lagging:
             raise Unavailable(f"cannot merge shard {self._shard} while its replica on {lagging} is down or far behind")
         await step(self._host, self._leader(), prepare)
 
     async def finish(self) -> bool:
-        """Of a frozen shard: True when it has been taken in, False when it goes on by itself."""
+        """Resolve a frozen shard. Returns True if the merge committed, False if it was rolled back."""
         state = self._leader().state
         assert state is not None
         merging, source = state.merging, state.descriptor
@@ -96,13 +95,13 @@ class ShardMerge:
             raise
 
     def _is_taken_in(self, source: ShardDescriptor) -> bool:
-        """Whether a replica of the whole is here: the source was handed over to it."""
+        """Whether a local replica has already absorbed the source."""
         states = [replica.state for replica in self._host.core.replicas.values()]
         return any(state is not None and is_over(source, state.descriptor) for state in states)
 
     async def _call_off(self, merging: Merging, source: ShardDescriptor) -> bool:
         while True:
-            self._leader()  # whoever has lost the leadership must not bar anything in its name
+            self._leader()  # a deposed leader must not fence the target
             try:
                 if await self._neighbour.bar(merging, source):
                     return True
@@ -117,8 +116,8 @@ class ShardMerge:
                 return False
 
     def _lagging(self, index: int, *, alive: bool = False) -> str:
-        """A node whose replica does not hold the log up to `index`, as far as this leader knows; "" = there is none.
-        `alive`: or that is not heard from."""
+        """Return the name of a node not known to have the log up to `index`, or "" if there is none. With `alive`,
+        an unreachable node also counts."""
         replica = self._leader()
         progress = replica.raw.status().progress
         for replica_id in replica.raw.conf_state.voters:
@@ -138,7 +137,8 @@ class ShardMerge:
 
 
 async def step(host: HostDriver, replica: Replica, command: MergeStep) -> None:
-    """Have it applied here. Raises KVError: definite when it is refused, Timeout when nobody knows."""
+    """Propose the command and wait until it is applied. Raises Timeout if the outcome is unknown, or another KVError
+    if it was refused."""
     answer = await host.answer_of(
         replica, lambda reply: replica.merges.stage(command, timeout_ms=STEP_TIMEOUT_MS, reply=reply)
     )
@@ -150,14 +150,16 @@ async def step(host: HostDriver, replica: Replica, command: MergeStep) -> None:
 
 
 async def bar(host: HostDriver, replica: Replica, merging: Merging, source: ShardDescriptor) -> bool:
-    """At whoever leads the shard that holds the target's start: have an entry applied behind which the target takes
-    this source in no more; True when it has been taken in before. Raises KVError while neither is certain."""
+    """Apply an entry after which the merge cannot commit, on the leader of the shard with the target's start key.
+
+    Returns True if the merge had already committed. Raises KVError while the outcome is uncertain.
+    """
     is_target = replica.group == merging.target
     command = BarMerge(merging.target_version, merging.target_conf) if is_target else BarMerge(0, 0)
     try:
         await step(host, replica, command)
     except KVError as error:
-        # Refused where it was applied: the epoch is another one, which is as good.
+        # STALE_ROUTE means that the epoch had already changed at apply time, which fences the merge too.
         if error.code != Code.STALE_ROUTE:
             raise
     state = replica.state

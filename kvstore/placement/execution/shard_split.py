@@ -1,8 +1,8 @@
-"""One split of a shard, carried out at its leader: where to cut, the command, and the child's first leader.
+"""Runs one split on the shard's leader: chooses the key, proposes the command and waits for the child's leader.
 
-Invariant: nothing here is needed for safety. The command names the epoch that it was made for; an attempt whose answer
-           was lost is made again with another child id, and at most one of them is carried out.
-Invariant: asked again for a cut that is there already, it says so and changes nothing.
+Invariant: safety does not depend on this module. The command is conditional on the shard epoch, so at most one attempt
+           succeeds, although each retry uses a new child id.
+Invariant: splitting at the shard's existing end key succeeds without changing anything.
 Called by: admin/splits.
 """
 
@@ -27,29 +27,29 @@ from kvstore.state.command import Split
 logger = logging.getLogger(__name__)
 
 SPLIT_TIMEOUT_MS = 5_000
-LED_SECONDS_MAX = 2.0  # for the child's leader, who is there within a few commits
+LED_SECONDS_MAX = 2.0  # wait for the child's leader, which normally takes a few commits
 
 
 @dataclass(frozen=True, slots=True)
 class Done:
-    """`child`: 0 when the shard ended at `key` already. `key` is the user's."""
+    """`child` is 0 if the shard already ended at `key`. `key` has no keyspace prefix."""
 
     child: int
     key: bytes
 
 
 class ShardSplit:
-    """See the module. Raises NotLeader as soon as the shard is led elsewhere."""
+    """One split. Raises NotLeader as soon as this node loses the leadership."""
 
     def __init__(self, host: HostDriver, shard: int, *, version: int | None = None) -> None:
-        """`version`: of the epoch that the split was decided for; on another one it is refused. None = whatever."""
+        """`version`: the version that the shard must have, or None for any."""
         self._host = host
         self._shard = shard
         self._version = version
 
     async def run(self, key: bytes | None, new_id: Callable[[], Awaitable[int]], *, by_load: bool = False) -> Done:
-        """At the user's key, or in the middle of the data or of the load. `new_id`: a shard id that nobody has used,
-        asked for last."""
+        """Split at `key`, or at the midpoint of the data or load. `new_id` allocates the child's id, after
+        validation."""
         descriptor = self._descriptor()
         if descriptor.keyspace == SYSTEM_KEYSPACE:
             raise Invalid("the meta shard, which holds the cluster records, cannot be split")
@@ -98,7 +98,7 @@ class ShardSplit:
         raise ERRORS[Code(answer.code)](answer.message)
 
     async def _led(self, child: int) -> None:
-        """So that who has split a shard finds both halves at work. The child is there in any case."""
+        """Wait briefly for the child's leader, so that the caller can use both halves. The split stands either way."""
 
         def led() -> bool:
             replica = self._host.core.replicas.get(child)
@@ -127,7 +127,7 @@ class ShardSplit:
 
 
 def check_cut(key: bytes) -> None:
-    """Raises Invalid for a user's key at which no shard may be split, with the nearest ones at which it may."""
+    """Raise Invalid if `key` is not a legal split key, suggesting the nearest legal ones."""
     if not 0 < len(key) <= KEY_BYTES_MAX:
         raise Invalid(f"a split key must have 1 to {KEY_BYTES_MAX} bytes, not {len(key)}")
     if not is_legal_cut(key):

@@ -1,15 +1,12 @@
-"""Where a shard is to be cut: in the middle of its data or of its load, at a key that parts no group; and how much is
-left of a cut.
+"""Chooses a split key at the midpoint of a shard's data or load, never inside a key group.
 
-The keys are walked in slices, about a millisecond each, between which everybody else has their turn: that costs a
-fraction of what it took to write them, and no counter has to be kept for it. What changes under the walk makes the
-result a little wrong, which does no harm: it is an estimate by nature.
+Keys are scanned in slices of about 1 ms, yielding to the event loop in between. The scan costs a fraction of what the
+writes did and needs no counters on the write path. Concurrent writes make the result approximate, which is harmless.
 
-The middle of the load is told by the keys that the shard was lately asked for (replica/key_sample).
+The load midpoint comes from a sample of recently requested keys (replica/key_sample).
 
-Invariant: a cut that is given lies inside the shard and is legal, and both halves held a key, or were asked for one,
-           when it was looked at.
-Called by: shard_split; large_groups (record_sizes).
+Invariant: a returned key is legal and inside the shard, and each half had a stored or requested key when examined.
+Called by: shard_split; placement/large_groups (record_sizes).
 """
 
 from __future__ import annotations
@@ -30,15 +27,15 @@ SLICE_KEYS = 400
 SLICE_BYTES = 256 * KIB
 SAMPLE_KEYS_MIN = 64
 LOAD_PART_MAX = 0.75
-"""Of the load, that the busier half may have. A split is paid for with smaller frames, entries and rounds of reads: it
-has to take a good part of the work away."""
+"""Largest fraction of the load that the busier half may keep. A split makes batching less efficient, so it must
+remove a substantial part of the load."""
 
 GiveWay = Callable[[], Awaitable[None]]
 
 
 @dataclass(frozen=True, slots=True)
 class Cut:
-    """`key` (full) begins the right half; `left_bytes` of keys and values lie before it."""
+    """`key` (with keyspace prefix) starts the right half; `left_bytes` is the size of the left half."""
 
     key: bytes
     left_bytes: int
@@ -47,7 +44,7 @@ class Cut:
 async def measure_left(
     store: StateStore, descriptor: ShardDescriptor, key: bytes, data_bytes: int, give_way: GiveWay
 ) -> int:
-    """Bytes of keys and values in front of a cut; half of all where that would take too long to find out."""
+    """Return the bytes before `key`. Beyond MEASURED_BYTES_MAX, stop scanning and assume at least half of the shard."""
     total = 0
     async for _, size in record_sizes(store, descriptor.start, key, give_way):
         total += size
@@ -57,9 +54,9 @@ async def measure_left(
 
 
 async def find_middle(store: StateStore, descriptor: ShardDescriptor, data_bytes: int, give_way: GiveWay) -> Cut:
-    """`data_bytes`: of the shard, about. Raises Invalid when there is no cut with keys on both sides."""
+    """`data_bytes`: the shard's approximate size. Raises Invalid if no split leaves keys on both sides."""
     total, cut = await _walk(store, descriptor, data_bytes // 2, give_way)
-    if cut is None:  # there was less than believed
+    if cut is None:  # `data_bytes` was an overestimate
         _, cut = await _walk(store, descriptor, total // 2, give_way)
     if cut is None:
         raise Invalid("the shard cannot be split: it holds at most one key, or one key group")
@@ -67,13 +64,13 @@ async def find_middle(store: StateStore, descriptor: ShardDescriptor, data_bytes
 
 
 def find_balance(sample: Sequence[bytes], descriptor: ShardDescriptor) -> bytes:
-    """The user's key at which the load falls into halves. `sample`: keys that the shard was asked for, oldest first.
+    """Return the user key that halves the load. `sample`: requested keys, oldest first.
 
-    Raises Invalid when no cut would take a good part of the load away, Unavailable while too little is known. The cut
-    is chosen by the whole sample and judged by the newer half of it: where the load moves on through the keys (written
-    in ascending order, say), a cut between what was busy and what will be divides nothing.
+    Raises Invalid if no key divides the load well, and Unavailable if the sample is too small. The key is chosen from
+    the whole sample but validated against its newer half. This rejects a moving hot spot, such as sequential writes,
+    whose future load would all fall on one side.
     """
-    begins = [  # of what can't be parted: the name of a group, or a key
+    begins = [  # start of each indivisible unit: a group name or a single key
         group_of(key) or key
         for key in sample
         if len(key) <= KEY_BYTES_MAX and descriptor.covers(keyspace_prefix(descriptor.keyspace) + key)
@@ -100,10 +97,10 @@ def find_balance(sample: Sequence[bytes], descriptor: ShardDescriptor) -> bytes:
 
 
 async def _walk(store: StateStore, descriptor: ShardDescriptor, half: int, give_way: GiveWay) -> tuple[int, Cut | None]:
-    """(bytes seen, the legal cut that is nearest to `half` bytes); as far as needed to know."""
+    """Return (bytes scanned, the legal cut nearest to `half` bytes), scanning no further than necessary."""
     total = 0
-    below: Cut | None = None  # the last legal one before `half`
-    group: bytes | None = None  # that of the key before
+    below: Cut | None = None  # the last legal cut before `half`
+    group: bytes | None = None  # group of the previous key
     async for key, size in record_sizes(store, descriptor.start, descriptor.end, give_way):
         own = group_of(key[KEYSPACE_PREFIX_BYTES:])
         if total and (own is None or own != group):
@@ -114,16 +111,16 @@ async def _walk(store: StateStore, descriptor: ShardDescriptor, half: int, give_
             below = cut
         group = own
         total += size
-    # The end came first: all the rest is one group, or there was less than believed.
+    # The scan reached the end: the remainder is one group, or the size was overestimated.
     return total, below if total >= half else None
 
 
 def _begin(key: bytes, own: bytes | None, before: bytes | None) -> bytes:
-    """The legal cut that has this key as the first of its right half: the group's name where the key is in one."""
+    """Return the split key that makes `key` the first of the right half: its group's name, if it has a group."""
     prefix = key[:KEYSPACE_PREFIX_BYTES]
     if own is None:
         return key
-    # The name is not below the end of the group before: groups do not overlap, and this one's keys come behind.
+    # Groups do not overlap, so this name cannot fall inside the previous group.
     assert before is None or own >= group_end(before)
     return prefix + own
 
@@ -131,7 +128,7 @@ def _begin(key: bytes, own: bytes | None, before: bytes | None) -> bytes:
 async def record_sizes(
     store: StateStore, start: bytes, end: bytes, give_way: GiveWay
 ) -> AsyncIterator[tuple[bytes, int]]:
-    """(full key, bytes of key and value) in order, giving way before each slice."""
+    """Yield (full key, bytes of key and value) in order, awaiting `give_way` before each slice."""
     while True:
         await give_way()
         pairs, bound = store.page(start, end, limit=SLICE_KEYS, bytes_max=SLICE_BYTES)

@@ -1,7 +1,8 @@
-"""Which node may receive a replica of a shard, and why another may not: each filter vetoes with a reason.
+"""Filters that decide whether a node may receive a replica. Each returns the reason for a veto, or None.
 
-The reasons are for people: a drain that cannot go on shows them.
-Invariant: whatever has no veto here is safe to try; that it is also the best is the scheduler's business.
+Users see these reasons when a drain is blocked.
+
+Invariant: a node that passes all filters is safe to try; choosing the best one is up to the scheduler.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ def silent(view: View, shard: ShardView, node: NodeView) -> str | None:
 
 
 def disk_full(view: View, shard: ShardView, node: NodeView) -> str | None:
-    """With what is to come counted too: the room must be there when the snapshot arrives."""
+    """Includes the incoming shard's size, since the snapshot must fit."""
     if node.disk_full:
         return "its disk is nearly full"
     if node.capacity_bytes <= 0:
@@ -57,7 +58,7 @@ FILTERS: tuple[Filter, ...] = (not_up, drains, has_a_replica, silent, avoided, d
 
 
 def veto(view: View, shard: ShardView, node: NodeView) -> str | None:
-    """The first reason why this node cannot receive a replica of the shard; None = it can."""
+    """Return the first reason why the node cannot receive a replica of the shard, or None if it can."""
     for one in FILTERS:
         reason = one(view, shard, node)
         if reason is not None:
@@ -66,7 +67,7 @@ def veto(view: View, shard: ShardView, node: NodeView) -> str | None:
 
 
 def can_send(view: View, shard: ShardView) -> bool:
-    """Whether its leader may send one snapshot more."""
+    """Whether the shard's leader may send another snapshot."""
     return shard.leader is not None and view.sending[shard.leader] < view.thresholds.sending_max
 
 
@@ -81,13 +82,15 @@ def crowding_after(view: View, shard: ShardView, *, away: str | None, to: str) -
 
 
 def _others(view: View, shard: ShardView, away: str | None) -> list[NodeView]:
-    """Where the voters are that stay; a node that nobody knows has no zone, and is a host of its own."""
+    """Return the nodes of the remaining voters. An unknown node has no zone and counts as its own host."""
     return [view.nodes.get(node) or NodeView(id=node, name="") for node in shard.voters if node != away]
 
 
 def _met(node: NodeView, others: list[NodeView]) -> Crowding:
-    """How many of them are in the node's zone, and on its host: by so many pairs more it would crowd them. To count all
-    pairs takes ten times as long, and where thousands of shards wait, that is done for each of them again and again."""
+    """Count the `others` in the node's zone and on its host, which is the crowding that the node would add.
+
+    This runs repeatedly for every waiting shard, and is about ten times faster than counting all pairs.
+    """
     zone = host = 0
     for other in others:
         zone += other.zone == node.zone
@@ -96,9 +99,9 @@ def _met(node: NodeView, others: list[NodeView]) -> Crowding:
 
 
 def targets(view: View, shard: ShardView, *, away: str | None) -> Iterator[NodeView]:
-    """Nodes that may receive a replica, `away` being its replica that goes: the best spread first, then the emptiest.
+    """Return the eligible nodes, best spread first and then emptiest. `away`: the replica being replaced.
 
-    A node in a zone that has a replica comes only after all others: "while there is a choice".
+    Nodes in a zone that already has a replica come last, but are not excluded.
     """
     able = [node for node in view.nodes.values() if not busy(view, shard, node) and veto(view, shard, node) is None]
     shares, others = view.shares(), _others(view, shard, away)
@@ -111,9 +114,9 @@ def targets(view: View, shard: ShardView, *, away: str | None) -> Iterator[NodeV
 
 
 def best_target(view: View, shard: ShardView, *, away: str | None) -> NodeView | None:
-    """The first of `targets`; None too where a better spread has only to wait for a node that is busy.
+    """Return the first of `targets`, or None if there is none or a temporarily busy node would give a better spread.
 
-    Taking the second zone because the first one's nodes are receiving just now would be undone later by spread.
+    Settling for a worse zone now would only make the spread scheduler move the replica again.
     """
     best = next(targets(view, shard, away=away), None)
     if best is None:
@@ -127,7 +130,7 @@ def best_target(view: View, shard: ShardView, *, away: str | None) -> NodeView |
 
 
 def blocked_by(view: View, shard: ShardView) -> str:
-    """Why no node can receive a replica, in a sentence's part: "n4 is down; n5 ..."; nodes with a replica left out."""
+    """Explain why no node can receive a replica, as in "n4: it is down; n5: ...". Omits nodes that have one."""
     reasons: Counter[str] = Counter()
     for node in view.nodes.values():
         if node.health != Health.REMOVED and has_a_replica(view, shard, node) is None:

@@ -1,7 +1,7 @@
-"""The plans that schedulers are made of: add, remove, replace a replica, transfer a leadership.
+"""Plan builders for the schedulers: add, remove or replace a replica, or transfer the leadership.
 
-A replacement never has fewer voters than before, nor an even number for long: the newcomer is a learner until it has
-caught up, and its promotion and the other's removal are one joint change.
+A replacement never reduces the voter count or leaves it even for long. The new replica catches up as a learner; one
+joint change then promotes it and removes the old one.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ def make_plan(
 
 
 def heir(view: View, shard: ShardView, *, but: str) -> str | None:
-    """Who should lead instead of `but`: of the voters in service the one with the fewest leaderships; one whose disk is
-    full or slow only where there is no other."""
+    """Choose a leader other than `but`: the serving voter with the fewest leaders, avoiding full or slow disks if
+    possible."""
     able = [node for node in shard.voters if node != but and view.in_service(node) and view.serves(shard, node)]
     return min(
         able, key=lambda node: (not view.may_lead(node), len(view.leaders[node]), view.load[node], node), default=None
@@ -48,7 +48,7 @@ def promote(view: View, shard: ShardView, *, node: str, kind: Kind, reason: str)
 
 
 def swap(view: View, shard: ShardView, *, node: str, away: str, kind: Kind, reason: str) -> Plan | None:
-    """The learner on `node` in place of the voter on `away`. None where that one leads and nobody else can."""
+    """Replace the voter on `away` with the learner on `node`. None if `away` leads and has no successor."""
     nodes = tuple(one for one in shard.nodes if one != away)
     if shard.leader != away:
         return make_plan(view, shard, kind, [Step(StepKind.SWAP, node, away)], nodes, shard.leader, reason)
@@ -60,7 +60,7 @@ def swap(view: View, shard: ShardView, *, node: str, away: str, kind: Kind, reas
 
 
 def remove(view: View, shard: ShardView, *, node: str, kind: Kind, reason: str) -> Plan | None:
-    """None where it leads and nobody else can."""
+    """Remove the replica on `node`. None if it leads and has no successor."""
     nodes = tuple(one for one in shard.nodes if one != node)
     if shard.leader != node:
         return make_plan(view, shard, kind, [Step(StepKind.REMOVE, node)], nodes, shard.leader, reason)
@@ -72,7 +72,7 @@ def remove(view: View, shard: ShardView, *, node: str, kind: Kind, reason: str) 
 
 
 def replace(view: View, shard: ShardView, *, away: str, to: str, kind: Kind, reason: str) -> Plan:
-    """`away` is a voter. Where it leads, another takes over first; where none can, the newcomer does."""
+    """Move the voter on `away` to `to`. If it leads, another voter takes over first, or else the new replica."""
     nodes = (*(one for one in shard.nodes if one != away), to)
     steps = [Step(StepKind.ADD_LEARNER, to)]
     leader = shard.leader

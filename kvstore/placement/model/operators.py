@@ -1,12 +1,12 @@
-"""What is to be done about one shard: a plan of steps, and the operator that is a plan being carried out.
+"""A plan is a sequence of steps for one shard; an operator is a plan being executed.
 
-A step is done when the *observed* shard shows it, whoever did it, and never because a request was answered: the
-answer may be lost, and the placement driver may be another one by then.
+A step completes when the observed shard shows its effect, whoever caused it. A reply alone never completes it, because
+replies can be lost and the driver can change.
 
-Invariant: the steps of a plan, done in order, lead from the observed shard to `placement`.
-Invariant: an operator that has ended never changes again.
+Invariant: a plan's steps, in order, lead from the observed shard to `placement`.
+Invariant: a finished operator never changes.
 
-A driver remembers hundreds of operators, so Python's collector of cycles is to pass them by (`gc=False`).
+A driver retains hundreds of operators, so they are excluded from cyclic garbage collection (`gc=False`).
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ class StepKind(StrEnum):
     REMOVE = "remove"
     TRANSFER = "transfer leader"
     SPLIT = "split"
-    MERGE = "merge"  # into its left neighbour; then the shard is over
+    MERGE = "merge"  # into the left neighbour, after which the shard no longer exists
 
 
 STEP_SECONDS_MAX = {
     StepKind.ADD_LEARNER: 60.0,
-    StepKind.PROMOTE: 1_800.0,  # a snapshot of a large shard at the rate limit, behind others
+    StepKind.PROMOTE: 1_800.0,  # allows for a large, rate-limited snapshot queued behind others
     StepKind.SWAP: 1_800.0,
     StepKind.REMOVE: 60.0,
     StepKind.TRANSFER: 30.0,
@@ -42,7 +42,7 @@ STEP_SECONDS_MAX = {
 
 
 class Kind(StrEnum):
-    """Which scheduler wants it; earlier ones matter more."""
+    """The scheduler that made the plan, in priority order."""
 
     REPAIR = "repair"
     DRAIN = "drain"
@@ -57,8 +57,8 @@ class Kind(StrEnum):
 
 
 class Step(msgspec.Struct, frozen=True, gc=False):
-    """`node`: whom it concerns (the newcomer of a swap); `other`: the voter that a swap removes; `target`: the shard
-    that takes this one in."""
+    """`node`: the node acted on (the learner, in a swap). `other`: the voter that a swap removes. `target`: the
+    merge target."""
 
     kind: StepKind
     node: str = ""
@@ -78,12 +78,12 @@ class Step(msgspec.Struct, frozen=True, gc=False):
         if kind == StepKind.TRANSFER:
             return shard.leader == self.node
         if kind == StepKind.MERGE:
-            return False  # then there is no shard to be seen
+            return False  # a merged shard disappears; see OperatorController.on_merged
         assert kind == StepKind.SPLIT
         return shard.version > plan.version
 
     def nodes_after(self, nodes: frozenset[str]) -> frozenset[str]:
-        """Where the shard has replicas once it is done."""
+        """Return the shard's nodes after this step."""
         kind = self.kind
         if kind == StepKind.ADD_LEARNER:
             return nodes | {self.node}
@@ -102,14 +102,14 @@ class Placement(msgspec.Struct, frozen=True, gc=False):
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """Made by a scheduler from the view; `version` and `conf` are those of the shard that it saw."""
+    """A scheduler's decision. `version` and `conf` are the shard epoch that it was based on."""
 
     kind: Kind
     shard: int
     version: int
     conf: int
     steps: tuple[Step, ...]
-    placement: Placement  # once it is done
+    placement: Placement  # the result of all steps
     sender: str | None  # the node that leads the shard and sends the snapshot
     reason: str
 
@@ -119,7 +119,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
     @property
     def target(self) -> int:
-        """The shard that takes this one in at the end; 0 = none does."""
+        """The merge target, or 0 if the plan is not a merge."""
         return self.steps[-1].target
 
     @property
@@ -135,26 +135,26 @@ class State(StrEnum):
 
 
 class Operator(msgspec.Struct, gc=False):
-    """A plan under way. Times are seconds on the driver's clock."""
+    """A plan being executed. Times are seconds on the driver's clock."""
 
     id: int
     plan: Plan
     began: float
-    nodes: frozenset[str] = frozenset()  # that have replicas before the step under way, by what was done so far
+    nodes: frozenset[str] = frozenset()  # nodes expected to have a replica before the current step
     state: State = State.RUNNING
     done_steps: int = 0
     step_began: float = 0.0
     ended: float = 0.0
-    error: str = ""  # why it failed, or what the last attempt at its step was refused with
+    error: str = ""  # the cause of failure, or the latest refusal of the current step
     history: list[tuple[float, str]] = []
 
     @property
     def step(self) -> Step | None:
-        """The one to be done now."""
+        """The current step, or None once finished."""
         return self.plan.steps[self.done_steps] if self.state == State.RUNNING else None
 
     def observe(self, shard: ShardView, now: float) -> bool:
-        """Go on past every step that the shard shows to be done; returns whether any was."""
+        """Advance past every step whose effect the shard shows. Returns whether there was one."""
         before = self.done_steps
         while self.state == State.RUNNING and self.plan.steps[self.done_steps].is_done(shard, self.plan):
             self.nodes = self.plan.steps[self.done_steps].nodes_after(self.nodes)
@@ -166,7 +166,7 @@ class Operator(msgspec.Struct, gc=False):
         return self.done_steps > before
 
     def is_overtaken(self, shard: ShardView) -> bool:
-        """Whether somebody else has changed the replicas: what was decided about other ones may do harm now."""
+        """Whether the replicas were changed outside this operator, which may make its plan unsafe."""
         step = self.step
         return step is not None and frozenset(shard.nodes) not in (self.nodes, step.nodes_after(self.nodes))
 
@@ -178,7 +178,7 @@ class Operator(msgspec.Struct, gc=False):
         self.history.append((now, f"{state}: {error}" if error else str(state)))
 
     def told(self, view: View) -> dict[str, Any]:
-        """For people."""
+        """Return the row for GET /v1/operators. `name_of` maps a node id to its name."""
         plan = self.plan
         end = view.now if self.state == State.RUNNING else self.ended
         return {

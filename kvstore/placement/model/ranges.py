@@ -1,9 +1,9 @@
-"""Which shard holds a key, who its neighbours are, and who is over: an index of the shards by their starts.
+"""An index of shards by start key, for finding a key's shard, neighbours and shards that were merged away.
 
-A shard's start never changes as long as it lives, and its id never comes again; so what a merge has ended is known by
-another shard of a higher version that holds its start (state/merge.is_over).
+A shard's start key never changes and its id is never reused. So a shard has been merged away if another shard with a
+higher version contains its start key (state/merge.is_over).
 
-Invariant: holds exactly the shards of the view that have a range; on paper they may have none.
+Invariant: contains exactly the view's shards that have a range. Shards in simulations may have none.
 Called by: view.
 """
 
@@ -22,12 +22,12 @@ NEAREST = 16
 
 class Ranges:
     def __init__(self, shards: Mapping[int, ShardView]) -> None:
-        """`shards`: the view's, by id; read only."""
+        """`shards`: the view's shards by id; never modified here."""
         self._shards = shards
         self._starts: list[tuple[bytes, int]] = []  # (full key, id), sorted
 
     def add(self, shard: ShardView) -> None:
-        """A shard that was not there."""
+        """Index a shard that is not indexed yet."""
         if shard.end:
             insort(self._starts, (shard.start, shard.id))
 
@@ -36,7 +36,7 @@ class Ranges:
             del self._starts[bisect_left(self._starts, (shard.start, shard.id))]
 
     def holder(self, key: bytes) -> ShardView | None:
-        """Of a full key: of those that were reported with it the one of the highest version."""
+        """Return the shard with the highest version among those reported to contain the full key."""
         able = [shard for shard in self._before(key + b"\0") if key < shard.end]
         return max(able, key=lambda one: one.version, default=None)
 
@@ -46,14 +46,14 @@ class Ranges:
         return next((one for one in same if one.end == shard.start), None)
 
     def _before(self, key: bytes) -> Iterator[ShardView]:
-        """Shards that start before the key, the nearest first. Reports come one by one, so what the nearest say of
-        their ends may contradict each other for a moment."""
+        """Yield shards that start before the key, nearest first. Their ranges may overlap briefly, because reports
+        arrive independently."""
         place = bisect_left(self._starts, (key, 0))
         for _, shard in reversed(self._starts[max(0, place - NEAREST) : place]):
             yield self._shards[shard]
 
     def within(self, shard: ShardView) -> Iterator[ShardView]:
-        """The other shards whose starts it holds."""
+        """Yield the other shards whose start keys lie in this shard's range."""
         place = bisect_left(self._starts, (shard.start, 0))
         while place < len(self._starts) and self._starts[place][0] < shard.end:
             other = self._shards[self._starts[place][1]]

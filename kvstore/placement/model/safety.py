@@ -1,8 +1,10 @@
-"""What no plan may do, whoever made it: the operator board asserts it of every plan before it begins.
+"""Safety rules that the operator controller asserts for every plan before starting it.
 
-Invariant (of a plan that passes): never two replicas of a shard on one node; at every step, in both halves of a joint
-change, the voters that serve are a majority, if they are one now; at its end it is where it said that it would be. A
-voter serves if its node is up and it answers the shard's leader: it may have been stopped alone, or be cut off.
+A voter is serving if its node is up and it responds to the shard's leader. A replica on a live node may still be
+stopped or partitioned.
+
+Invariant: a plan that passes never puts two replicas on one node, keeps a serving majority at every step (in both
+           halves of a joint change), and ends at its declared placement.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ from kvstore.placement.model.view import ShardView, View
 
 
 def has_quorum(view: View, shard: ShardView, voters: Collection[str] | None = None) -> bool:
-    """Whether a majority serves: of its voters, or of those that it would have."""
+    """Whether a majority of `voters` (by default the current ones) is serving."""
     voters = shard.voters if voters is None else voters
     return _is_majority([node for node in voters if view.serves(shard, node)], voters)
 
@@ -25,8 +27,8 @@ def _is_majority(some: Collection[str], voters: Collection[str]) -> bool:
 
 
 def relies_on(view: View, node: str, removed: Collection[str]) -> ShardView | None:
-    """A shard that has a majority of its voters, and would have none without this node. `removed`: nodes that are gone
-    for good, some of them since the view was made."""
+    """Return a shard that would lose its majority without this node, if any. `removed`: permanently removed nodes,
+    which the view may not reflect yet."""
     for shard in view.shards.values():
         up = [one for one in shard.voters if view.serves(shard, one) and one not in removed]
         if node in up and len(up) == shard.quorum:
@@ -35,7 +37,7 @@ def relies_on(view: View, node: str, removed: Collection[str]) -> ShardView | No
 
 
 def danger(view: View, shard: ShardView, plan: Plan) -> str | None:
-    """What is wrong with the plan; None = nothing."""
+    """Return why the plan is unsafe, or None."""
     serving = {node for node in shard.voters if view.serves(shard, node)}
     if not _is_majority(serving, shard.voters):
         return "the shard has no quorum"
@@ -50,8 +52,7 @@ def danger(view: View, shard: ShardView, plan: Plan) -> str | None:
 
 
 def costs_quorum(view: View, shard: ShardView, step: Step) -> bool:
-    """Whether doing this step now would: since its plan was made, nodes may have died. Only a removal can; a newcomer
-    that is up never makes a majority smaller."""
+    """Whether the step would now break the quorum, given failures since planning. Only a removal can."""
     if step.kind != StepKind.REMOVE or not has_quorum(view, shard):
         return False
     return not has_quorum(view, shard, [node for node in shard.voters if node != step.node])
@@ -59,7 +60,7 @@ def costs_quorum(view: View, shard: ShardView, step: Step) -> bool:
 
 @dataclass(slots=True)
 class _Sketch:
-    """A shard on paper, after some steps."""
+    """A shard's simulated membership partway through a plan."""
 
     voters: set[str]
     learners: set[str]
@@ -67,7 +68,7 @@ class _Sketch:
     leader: str | None
 
     def do(self, view: View, step: Step) -> str | None:
-        """Do the step, or say what is wrong with it."""
+        """Simulate the step. Returns why it is unsafe, or None."""
         node = step.node
         if step.kind == StepKind.ADD_LEARNER:
             if node in self.voters | self.learners:
@@ -80,7 +81,7 @@ class _Sketch:
                 return "the plan would remove the leader"
             self.learners.remove(node)
             self.voters.add(node)
-            if view.is_up(node):  # it gets its vote once it has caught up
+            if view.is_up(node):  # it is promoted only after catching up
                 self.serving.add(node)
             self.voters.discard(step.other)
         elif step.kind == StepKind.REMOVE:

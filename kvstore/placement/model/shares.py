@@ -1,7 +1,7 @@
-"""How replicas ought to be divided among nodes: by capacity, as far as spreading over zones allows.
+"""Computes each node's target share of the replicas: proportional to capacity, within the limits of zone spreading.
 
-With three zones and three replicas each zone holds one replica of every shard, however many nodes it has; a target that
-ignored it could never be reached, and balance would try for ever.
+With three zones and three replicas, each zone holds one replica of every shard, however many nodes it has. A target
+that ignored this would be unreachable, and balancing would never converge.
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ Crowding = tuple[int, int]
 """Pairs of a shard's replicas in one zone, pairs on one host; compared in this order."""
 
 WEIGHT_MIN, WEIGHT_MAX = 0.5, 2.0
-"""A disk of ten times the size makes no processor of ten times the speed."""
+"""Bounds on capacity weights: a much larger disk does not imply a much faster CPU."""
 ROUNDS = 64
 
 
 def least_crowding(places: Sequence[tuple[str, str]], count: int) -> Crowding:
-    """The least crowding of `count` replicas on nodes at these (zone, host)s; one replica a node.
+    """Return the minimum crowding of `count` replicas on distinct nodes with these (zone, host) labels.
 
-    Greedy: the next replica goes to the zone with the fewest of them, there to the host with the fewest.
+    Greedy: each replica goes to the least used zone, and within it to the least used host.
     """
     nodes = Counter(places)
     zones: Counter[str] = Counter()
@@ -36,9 +36,9 @@ def least_crowding(places: Sequence[tuple[str, str]], count: int) -> Crowding:
 
 
 def node_shares(capacities: Mapping[str, int], zones: Mapping[str, str], sizes: Mapping[int, int]) -> dict[str, float]:
-    """Which part of all replicas should be on each node; the parts add up to 1.
+    """Return each node's target fraction of all replicas. The fractions sum to 1.
 
-    capacities: bytes by node id, 0 = unknown; zones: by node id; sizes: how many shards want so many replicas.
+    `capacities`: bytes by node id, 0 if unknown. `zones`: by node id. `sizes`: shard count by replication factor.
     """
     if not capacities:
         return {}
@@ -69,8 +69,8 @@ def _weights(capacities: Mapping[str, int]) -> dict[str, float]:
 
 
 def _zone_parts(by_zone: Mapping[str, Sequence[str]], weights: Mapping[str, float], count: int) -> dict[str, float]:
-    """How many of a shard's `count` replicas each zone gets on average: by weight, between the bounds of an even
-    spread. The factor that makes the bounded parts add up is found by halving."""
+    """Return each zone's average share of `count` replicas: proportional to weight, clamped to an even spread.
+    Bisection finds the scale at which the clamped shares sum to `count`."""
     even, spare = divmod(count, len(by_zone))
     low = {zone: float(min(even, len(nodes))) for zone, nodes in by_zone.items()}
     high = {zone: float(min(even + (spare > 0), len(nodes))) for zone, nodes in by_zone.items()}

@@ -1,16 +1,15 @@
-"""The cluster as the placement driver sees it: values for nodes and shards, and indexes over them.
+"""The placement driver's view of the cluster: nodes, shards and indexes over them.
 
-Nodes and shards are immutable values; `put_node` and `put_shard` exchange one and correct the indexes by it, so that a
-round costs what has changed and not shards times nodes. Everything that is counted is counted *as if the running
-operators were done* (`begin`, `end`): a scheduler never sees a gap that is being filled already.
+`put_node` and `put_shard` replace an immutable value and update the indexes incrementally, so a round's cost depends on
+what changed rather than on shards times nodes. Counts treat running plans as completed (`begin`, `end`), so schedulers
+never correct the same imbalance twice.
 
-Invariant: for each node, `replicas`, `leaders`, `data_bytes` and `load` say what the placements of all shards say.
-Invariant: a shard has at most one running plan, and is not touched by another until that has ended.
-Invariant: a shard that another one is to take in is in a plan, and that other one in `taking_in`: balance leaves both.
-Invariant: `unwell` holds exactly the shards that are not as they are wanted, leaving aside balance; `crowded` those
-           that could be spread better over zones or hosts if every node had room; `oversize` those to be split; `small`
-           those that are worth a look for a merge.
-Called by: driver (writes), schedulers and filters (read only).
+Invariant: each node's `replicas`, `leaders`, `data_bytes` and `load` agree with the placements of all shards.
+Invariant: a shard has at most one running plan.
+Invariant: a merge source is in `running` and its target in `taking_in`; balancing skips both.
+Invariant: `unwell` holds exactly the shards with missing, surplus or out-of-service replicas; `crowded` those that
+           could be spread better if every node had room; `oversize` those to split; `small` the merge candidates.
+Called by: driver and execution/controller (write); schedulers and filters (read).
 """
 
 from __future__ import annotations
@@ -27,10 +26,10 @@ from kvstore.placement.model.operators import Kind, Placement, Plan
 from kvstore.placement.model.ranges import Ranges
 from kvstore.placement.model.shares import Crowding, least_crowding, node_shares, pairs
 
-SCATTER_SECONDS = 60.0  # a scatter for which nothing could be done for so long is over
-KEPT_SECONDS = 300.0  # so long balance moves other shards than those that were scattered
-AVOIDED_SECONDS = 600.0  # so long no replica of a shard is put on a node where one could not be brought
-UNEVEN_SECONDS = 600.0  # so long a shard whose load no cut would divide is not split for it: loads change their keys
+SCATTER_SECONDS = 60.0  # a scatter ends after this long without an operator
+KEPT_SECONDS = 300.0  # how long balancing leaves scattered shards in place
+AVOIDED_SECONDS = 600.0  # how long a shard avoids a node after failing to add a replica there
+UNEVEN_SECONDS = 600.0  # delay before retrying a load split that found no key; hot keys change over time
 
 
 URGENT = (Kind.REPAIR, Kind.DRAIN)
@@ -39,35 +38,35 @@ URGENT = (Kind.REPAIR, Kind.DRAIN)
 class Health(StrEnum):
     UP = "up"
     DOWN = "down"
-    REMOVED = "removed"  # for good
+    REMOVED = "removed"  # permanently
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeView:
-    """One node. `down_since`: seconds on the driver's clock, 0 = it is up."""
+    """One node. `down_since` is in seconds on the driver's clock, and 0 while the node is up."""
 
     id: str
     name: str
-    zone: str = ""  # nodes without the label are in one zone
-    host: str = ""  # a node without the label is a host of its own
+    zone: str = ""  # unlabelled nodes share one zone
+    host: str = ""  # an unlabelled node counts as its own host
     health: Health = Health.UP
     down_since: float = 0.0
     draining: bool = False
     capacity_bytes: int = 0  # of the disk; 0 = not known yet
     used_bytes: int = 0
-    disk_full: bool = False  # it refuses writes and hands leaderships over by itself
-    disk_slow: bool = False  # it hands leaderships over by itself
-    silent: bool = False  # it is up and does not report: nobody knows what it leads
+    disk_full: bool = False  # the node rejects writes and transfers its leaders away
+    disk_slow: bool = False  # the node transfers its leaders away
+    silent: bool = False  # up but not reporting, so its leaders are unknown
 
     @property
     def in_service(self) -> bool:
-        """Whether it may receive anything."""
+        """Whether the node may receive replicas or leaders."""
         return self.health == Health.UP and not self.draining
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ShardView:
-    """One shard as its replicas report it. Loads are operations a second, smoothed."""
+    """One shard as reported by its leader. Loads are smoothed operations per second."""
 
     id: int
     keyspace: int
@@ -76,14 +75,14 @@ class ShardView:
     voters: tuple[str, ...]  # node ids
     learners: tuple[str, ...] = ()
     leader: str | None = None  # node id; None = not known
-    joint: bool = False  # a membership change is under way
+    joint: bool = False  # a membership change is in progress
     silent: tuple[str, ...] = ()  # nodes whose replicas do not answer the leader, though the nodes may be up
-    behind: tuple[str, ...] = ()  # nodes to whose replicas it sends all of the data
+    behind: tuple[str, ...] = ()  # nodes whose replicas need a snapshot
     data_bytes: int = 0
     reads: int = 0
     writes: int = 0
-    splittable: bool = True  # False: its leader has found no legal key to split it at
-    start: bytes = b""  # full keys; on paper there may be none
+    splittable: bool = True  # False if the leader found no legal split key
+    start: bytes = b""  # with keyspace prefix; may be empty in simulations
     end: bytes = b""
 
     @property
@@ -100,7 +99,7 @@ class ShardView:
 
 
 def shard_view(descriptor: ShardDescriptor, **observed: object) -> ShardView:
-    """From a descriptor and what else was observed (fields of ShardView)."""
+    """Build a ShardView from a descriptor and further field values."""
     return ShardView(
         id=descriptor.id,
         keyspace=descriptor.keyspace,
@@ -115,49 +114,49 @@ def shard_view(descriptor: ShardDescriptor, **observed: object) -> ShardView:
 
 
 class View:
-    """See the module. The attributes are to be read; only the methods change them."""
+    """The indexed cluster state. Read the attributes directly, but change them through the methods."""
 
     def __init__(self, thresholds: Thresholds = DEFAULTS, factors: dict[int, int] | None = None) -> None:
-        """`factors`: replication factors of keyspaces (by number) where they differ from the thresholds'."""
+        """`factors`: replication factor overrides by keyspace number."""
         self.thresholds = thresholds
         self.factors = dict(factors or {})
         self.now = 0.0  # seconds, the driver's clock
         self.nodes: dict[str, NodeView] = {}
         self.shards: dict[int, ShardView] = {}
         self.running: dict[int, Plan] = {}  # by shard
-        self.replicas: dict[str, dict[int, None]] = {}  # node -> shards, ordered for the sake of determinism
+        self.replicas: dict[str, dict[int, None]] = {}  # node -> shards; a dict keeps the order deterministic
         self.leaders: dict[str, dict[int, None]] = {}
         self.data_bytes: Counter[str] = Counter()
         self.load: Counter[str] = Counter()
-        self.receiving: Counter[str] = Counter()  # replicas on their way to a node
+        self.receiving: Counter[str] = Counter()  # incoming replicas, by node
         self.sending: Counter[str] = Counter()
         self.transfers = 0  # running plans that only transfer a leadership
         self.unwell: dict[int, None] = {}
         self.crowded: dict[int, None] = {}
         self.oversize: dict[int, None] = {}
         self.small: dict[int, None] = {}
-        self.stopped: dict[str, frozenset[int]] = {}  # node -> shards whose replica was stopped there, alone
+        self.stopped: dict[str, frozenset[int]] = {}  # node -> shards whose replica there has failed
         self.ranges = Ranges(self.shards)
-        self.taking_in: dict[int, int] = {}  # shard -> its right neighbour, whose plan is to be taken in by it
-        self._reshaped: dict[int, float] = {}  # shard -> since when it has been seen with its version
-        self.sizes: Counter[int] = Counter()  # number of voters wanted -> shards
-        self._placed: dict[int, Placement] = {}  # what is counted of each shard
+        self.taking_in: dict[int, int] = {}  # target -> source of each running merge plan
+        self._reshaped: dict[int, float] = {}  # shard -> when its current version was first seen
+        self.sizes: Counter[int] = Counter()  # target voter count -> number of shards
+        self._placed: dict[int, Placement] = {}  # shard -> the placement included in the counts
         self._wanted: dict[int, int] = {}
-        self._rest: dict[int, float] = {}  # shard -> until when balance leaves it alone
-        self._stuck: dict[int, float] = {}  # shard -> until when repair and drain do, too: their last try failed
-        self._silent: dict[int, dict[str, float]] = {}  # shard -> node with a silent replica -> since when
-        self._avoided: dict[tuple[int, str], float] = {}  # (shard, node) -> until when no replica is to be put there
-        self._uneven: dict[int, float] = {}  # shard -> until when it is not split for its load
-        self._learning: dict[int, float] = {}  # shard -> since when it has been seen with a learner
-        self.scattering: dict[tuple[int, ...], float] = {}  # groups of shards -> when something was last done for it
-        self._kept: dict[int, float] = {}  # shard -> until when balance leaves it where it is
-        self._least: dict[int, Crowding] = {}  # by number of replicas, from the nodes
-        self._shares: dict[str, float] | None = None  # until nodes or the number of shards change, or
-        self._shares_until = 0.0  # a node that is down is taken for lost
+        self._rest: dict[int, float] = {}  # shard -> end of its balancing cooldown
+        self._stuck: dict[int, float] = {}  # shard -> end of its repair and drain backoff
+        self._silent: dict[int, dict[str, float]] = {}  # shard -> node -> when its replica stopped responding
+        self._avoided: dict[tuple[int, str], float] = {}  # (shard, node) -> when the node is eligible again
+        self._uneven: dict[int, float] = {}  # shard -> when a load split may be retried
+        self._learning: dict[int, float] = {}  # shard -> when a learner was first seen
+        self.scattering: dict[tuple[int, ...], float] = {}  # set of shards -> time of its last activity
+        self._kept: dict[int, float] = {}  # scattered shard -> when balancing may move it again
+        self._least: dict[int, Crowding] = {}  # cache of least_crowding, by replica count
+        self._shares: dict[str, float] | None = None  # cache; reset when the nodes or the shard count change
+        self._shares_until = 0.0  # the cache also expires when a down node becomes lost
         self._homes = 0  # nodes that may keep a replica
         self._meta_wanted = 1
 
-    # -- what is asked ---------------------------------------------------------------------------------------------
+    # -- queries -----------------------------------------------------------------------------------------------------
 
     def name(self, node: str) -> str:
         known = self.nodes.get(node)
@@ -172,7 +171,7 @@ class View:
         return known is not None and known.in_service
 
     def may_lead(self, node: str) -> bool:
-        """Whether a leadership may be given to it."""
+        """Whether the node may receive leaders."""
         known = self.nodes.get(node)
         return known is not None and known.in_service and not (known.disk_full or known.disk_slow or known.silent)
 
@@ -185,46 +184,46 @@ class View:
         return known is not None and known.health == Health.REMOVED
 
     def is_lost(self, node: str) -> bool:
-        """Removed for good, or down for longer than dead-after. A node that nobody knows is not lost: its record may
-        be under way."""
+        """Whether the node was removed or has been down for dead_after_seconds. An unknown node is not lost: its
+        record may not have arrived yet."""
         known = self.nodes.get(node)
         if known is None or known.health == Health.UP:
             return False
         return known.health == Health.REMOVED or self.now - known.down_since >= self.thresholds.dead_after_seconds
 
     def serves(self, shard: ShardView, node: str) -> bool:
-        """Whether the replica there counts for a majority now."""
+        """Whether the replica on the node currently counts toward a majority."""
         return self.is_up(node) and node not in shard.silent and node not in shard.behind
 
     def silent_seconds(self, shard: int, node: str) -> float:
-        """How long the replica there has been seen not to answer the shard's leader."""
+        """How long the replica on the node has not responded to the shard's leader."""
         return self.now - self._silent.get(shard, {}).get(node, self.now)
 
     def has_lost(self, shard: ShardView, node: str) -> bool:
-        """Whether its replica there is lost: with the node, or alone on a node that goes on."""
+        """Whether the replica is lost, either with its node or by being unresponsive for dead_after_seconds."""
         return self.is_lost(node) or self.silent_seconds(shard.id, node) >= self.thresholds.dead_after_seconds
 
     def avoids(self, shard: int, node: str) -> bool:
-        """Whether a replica could not be brought there a while ago."""
+        """Whether adding a replica of the shard on the node failed recently."""
         return self._avoided.get((shard, node), 0.0) > self.now
 
     def serving(self) -> list[NodeView]:
-        """The nodes that may receive something, by id."""
+        """The nodes that are up and not being drained."""
         return [node for node in self.nodes.values() if node.in_service]
 
     def leading(self) -> list[str]:
-        """The nodes that may be given leaderships, by id."""
+        """The ids of the nodes that may receive leaders."""
         return [node for node in self.nodes if self.may_lead(node)]
 
     def wanted(self, shard: ShardView) -> int:
-        """How many voters it should have."""
+        """The shard's target number of voters."""
         if shard.id == META_SHARD:
             return self._meta_wanted
         factor = self.factors.get(shard.keyspace, self.thresholds.replication_factor)
         return max(1, min(factor, self._homes))
 
     def crowding(self, nodes: tuple[str, ...]) -> Crowding:
-        """Pairs of these nodes in one zone, pairs on one host. Less is better."""
+        """Count the pairs of these nodes that share a zone, and those that share a host. Lower is better."""
         zones: Counter[str] = Counter()
         hosts: Counter[str] = Counter()
         for node in nodes:
@@ -234,17 +233,17 @@ class View:
         return pairs(zones.values()), pairs(hosts.values())
 
     def least_crowding(self, count: int) -> Crowding:
-        """The least that this many replicas can have on the nodes in service."""
+        """The minimum crowding of `count` replicas on the nodes in service."""
         if count not in self._least:
             self._least[count] = least_crowding([(node.zone, node.host or node.id) for node in self.serving()], count)
         return self._least[count]
 
     def placed(self, shard: int) -> Placement:
-        """Where its replicas and its leader are, or will be once the running plan is done."""
+        """The shard's placement once its running plan, if any, has completed."""
         return self._placed[shard]
 
     def is_calm(self, shard: int) -> bool:
-        """Whether balance may touch it: it is well, no plan runs, it was not moved or refused a moment ago."""
+        """Whether the shard is healthy, is not part of a running plan and is not in a cooldown."""
         if (
             shard in self.running
             or shard in self.taking_in
@@ -256,33 +255,34 @@ class View:
         return not known.joint and known.leader is not None and self.in_service(known.leader)
 
     def may_balance(self, shard: int) -> bool:
-        """Whether it may be moved so that the numbers of all shards come out even. What was scattered a while ago stays
-        where it is: others are moved for it."""
+        """Whether balancing by count or size may move the shard. Recently scattered shards stay in place."""
         return self.is_calm(shard) and self._kept.get(shard, 0.0) <= self.now
 
     def rests(self, shard: int) -> bool:
-        """Whether repair and drain have to wait: they failed a moment ago."""
+        """Whether repair and drain are backing off after a failure."""
         return self._stuck.get(shard, 0.0) > self.now
 
     def is_uneven(self, shard: int) -> bool:
-        """Whether its leader found a while ago that no cut would divide its load."""
+        """Whether the leader recently found no key that divides the shard's load."""
         return self._uneven.get(shard, 0.0) > self.now
 
     def learning_seconds(self, shard: int) -> float:
-        """How long it has been seen with a learner."""
+        """How long the shard has had a learner."""
         return self.now - self._learning.get(shard, self.now)
 
     def shape_seconds(self, shard: int) -> float:
-        """For how long it has been seen as it was last split or merged."""
+        """How long this driver has observed the shard without a split or merge."""
         return self.now - self._reshaped[shard]
 
     def has_room(self) -> bool:
         return len(self.running) < self.thresholds.operators_max
 
     def shares(self) -> dict[str, float]:
-        """Of each node: which part of all replicas should be on it, by capacity and zones. One that is down keeps its
-        replicas, and so its share, until it is taken for lost: else the others of its zone would seem to lack what is
-        on it, and balance would look for it, in vain, all that time."""
+        """Return each node's target fraction of all replicas, by capacity and zone.
+
+        A down node keeps its replicas, and therefore its share, until it is lost. Otherwise the other nodes in its zone
+        would appear underfilled, and balancing would keep searching for moves that do not exist.
+        """
         if self._shares is None or self.now >= self._shares_until:
             staying = [node for node in self.nodes.values() if not node.draining and not self.is_lost(node.id)]
             lost_at = [node.down_since for node in staying if node.health == Health.DOWN]
@@ -292,13 +292,13 @@ class View:
             self._shares = node_shares(capacities, zones, self.sizes)
         return self._shares
 
-    # -- what changes it -------------------------------------------------------------------------------------------
+    # -- updates -----------------------------------------------------------------------------------------------------
 
     def put_node(self, node: NodeView) -> None:
         self.put_nodes((node,))
 
     def put_nodes(self, nodes: Iterable[NodeView]) -> None:
-        """All that are seen at one time: a zone may go, or come back, at once."""
+        """Update several nodes with a single recheck of the shards, since a whole zone can fail or return at once."""
         stands_anew = False
         for node in nodes:
             before = self.nodes.get(node.id)
@@ -310,7 +310,7 @@ class View:
             self._shares = None
             stands_anew |= before is None or _standing(before) != _standing(node)
         if stands_anew:
-            # Rare (a node comes, goes, drains, is relabelled): what is wanted of any shard may be another thing now.
+            # A node joined, left, started draining or was relabelled. This is rare, and can affect any shard.
             self._recheck()
 
     def set_rules(self, thresholds: Thresholds, factors: dict[int, int]) -> None:
@@ -343,16 +343,16 @@ class View:
         self._check(shard)
 
     def note_uneven(self, shard: int) -> None:
-        """No cut would divide its load."""
+        """Record that no key divides the shard's load."""
         self._uneven[shard] = self.now + UNEVEN_SECONDS
 
     def avoid(self, shard: int, node: str) -> None:
-        """A replica could not be brought there: the next one goes to another node."""
+        """Record that adding a replica on the node failed, so that the next attempt uses another node."""
         self._avoided = {place: until for place, until in self._avoided.items() if until > self.now}
         self._avoided[shard, node] = self.now + AVOIDED_SECONDS
 
     def drop_shard(self, shard: int) -> None:
-        """It is over: a merge has ended it. No plan for it is running."""
+        """Forget a shard that was merged away. It must have no running plan."""
         assert shard not in self.running
         self._count(shard, -1)
         known = self.shards[shard]
@@ -378,7 +378,7 @@ class View:
             self.taking_in[plan.target] = plan.shard
 
     def end(self, shard: int, *, rest_seconds: float = 0.0) -> None:
-        """Count the shard as it is observed; `rest_seconds`: balance leaves it alone for so long, and so do repair and
+        """Count the shard as observed again. `rest_seconds` is a cooldown for balancing, and also for repair and
         drain if the plan was theirs."""
         plan = self.running.pop(shard)
         self._weigh(plan, -1)
@@ -394,12 +394,12 @@ class View:
                 rests.pop(shard, None)
 
     def scatter(self, group: tuple[int, ...]) -> None:
-        """From now on, until nothing was to be done for SCATTER_SECONDS."""
+        """Scatter these shards until no operator has run for SCATTER_SECONDS."""
         self.scattering[group] = self.now
         self._kept |= dict.fromkeys(group, self.now + KEPT_SECONDS)
 
     def end_scatters(self) -> None:
-        """Those that are done, or can't go on."""
+        """Expire the scatters that are complete or blocked."""
         self._kept = {shard: until for shard, until in self._kept.items() if until > self.now}
         for group, since in list(self.scattering.items()):
             if any(shard in self.running and self.running[shard].kind == Kind.SCATTER for shard in group):
@@ -461,14 +461,17 @@ class View:
 
 
 def homes(nodes: Iterable[NodeView]) -> int:
-    """How many nodes may keep a replica. One that is drained does until another can take over. Not so the one of two:
-    nobody ever could, and it can't be taken out before, since one of two voters is no majority."""
+    """Count the nodes that may keep a replica, including draining ones, which keep theirs until they are replaced.
+
+    The exception is draining one of two nodes: no replacement exists, and removing the node while it is one of two
+    voters would break the quorum.
+    """
     draining = [node.draining for node in nodes if node.health != Health.REMOVED]
     return 1 if sorted(draining) == [False, True] else len(draining)
 
 
 def meta_voters_wanted(nodes: Collection[NodeView]) -> int:
-    """Of the meta group. A node that is drained makes no fifth voter, but it counts where there are few."""
+    """The meta group's target voter count. Draining nodes count toward three voters, but not toward five."""
     staying = sum(not node.draining for node in nodes if node.health != Health.REMOVED)
     return min(meta_voters(homes(nodes)), max(3, meta_voters(staying)))
 

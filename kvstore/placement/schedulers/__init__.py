@@ -1,20 +1,19 @@
-"""The schedulers: each a pure function from the view to plans, in a file of its own.
+"""The schedulers: pure functions from the view to plans, one per module. Read repair first.
 
-A scheduler is a generator: whoever runs it begins each plan (`View.begin`) before asking for the next, so that the next
-one is decided on a view in which the first is done. It ends by itself when nothing is to be done or no room is left.
+A scheduler is a generator. The caller starts each plan (`View.begin`) before requesting the next, so every decision
+accounts for the previous ones. It stops when there is nothing to do or a concurrency limit is reached.
 
-They are ranked, and together they come to rest: an earlier one acts when its own measure is out of bounds, and a later
-one makes no move that would bring it there. So nothing is moved to and fro.
+    repair      fixes lost, missing and surplus replicas and interrupted additions, in the meta group too
+    drain       moves leaders, then replicas, off draining nodes
+    spread      separates replicas across zones and hosts
+    split       splits large or busy shards
+    scatter     spreads selected shards over all nodes, on request
+    merge       merges small, idle neighbours
+    replicas    balances replica counts, then bytes
+    leaders     balances leader counts
+    load        separates hot shards
 
-    repair      replicas on lost nodes, missing and surplus ones, additions that broke off; the meta group's number
-    drain       leaderships, then replicas, off the nodes that are drained
-    spread      replicas over zones and hosts
-    split       shards that are too large or too busy
-    merge       neighbours that are small and idle
-    scatter     some shards over all nodes, where somebody has asked for it
-    replicas    the number of replicas of each node, then their bytes
-    leaders     the number of leaderships
-    load        hot shards
+Invariant: schedulers run in this order, and none makes a move that an earlier one would undo, so placement converges.
 """
 
 from __future__ import annotations
@@ -36,9 +35,9 @@ from kvstore.placement.schedulers.spread import spread
 Scheduler = Callable[[View], Iterator[Plan]]
 
 KEEPING: tuple[Scheduler, ...] = (repair, drain, spread, split, scatter)
-"""Always."""
+"""Always enabled."""
 BALANCING: tuple[Scheduler, ...] = (merge, balance_replicas, balance_bytes, balance_leaders, balance_load)
-"""Where the setting `rebalance` is on."""
+"""Enabled by the `rebalance` setting."""
 
 
 def schedulers_of(view: View) -> tuple[Scheduler, ...]:

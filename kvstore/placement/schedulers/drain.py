@@ -1,9 +1,8 @@
-"""Everything off a node that is drained: its leaderships first, so that no client waits, then its replicas.
+"""Empties a draining node: leaders first, so that clients do not wait, then replicas. Also moves single replicas on
+request.
 
-Also a single replica that somebody wants to be gone.
-
-Invariant: a replica goes only when another has taken over; a drain that nobody can take over waits and says so. The one
-           exception, of two nodes, is repair's: one replica is wanted then (view.homes).
+Invariant: a replica is removed only after it has been replaced; otherwise the drain waits and reports why. The
+           exception is a two-node cluster, where repair shrinks each shard to one replica (view.homes).
 """
 
 from __future__ import annotations
@@ -18,8 +17,8 @@ from kvstore.placement.model.operators import Kind, Plan
 from kvstore.placement.model.safety import danger, has_quorum
 from kvstore.placement.model.view import Health, ShardView, View
 
-BLOCKED_MAX = 10  # shards that a report names
-REPLICA_BYTES = 8 << 20  # an empty replica takes as long to replace as so many bytes more in a full one
+BLOCKED_MAX = 10  # blocked shards listed in the progress report
+REPLICA_BYTES = 8 << 20  # fixed cost of moving a replica, expressed in bytes
 
 
 def drain(view: View) -> Iterator[Plan]:
@@ -47,9 +46,9 @@ def _idle(view: View, shards: tuple[int, ...]) -> Iterator[ShardView]:
 
 def _move(view: View, shard: ShardView, node: str) -> Plan | None:
     if node not in shard.voters or shard.leader is None or len(shard.voters) > view.wanted(shard):
-        return None  # too many voters: repair takes this one away
+        return None  # repair removes surplus voters
     if shard.leader == node and heir(view, shard, but=node) is not None:
-        return None  # its leadership goes first
+        return None  # transfer the leadership first
     if not can_send(view, shard):
         return None
     target = best_target(view, shard, away=node)
@@ -61,8 +60,8 @@ def _move(view: View, shard: ShardView, node: str) -> Plan | None:
 
 
 def take_off(view: View, shard: ShardView, node: str) -> Plan | None:
-    """One replica, on request. None: it can just go, since there are more than are wanted, or has to, since no other
-    node could take it. Raises Unavailable where one could, and not now."""
+    """Plan the replacement of one replica. Returns None if it is surplus or no node can take it, so that it should
+    simply be removed. Raises Unavailable if a replacement is only temporarily impossible."""
     if node not in shard.voters or len(shard.voters) > view.wanted(shard):
         return None
     if all(veto(view, shard, one) not in (None, BUSY) for one in view.nodes.values()):
@@ -83,8 +82,11 @@ def take_off(view: View, shard: ShardView, node: str) -> Plan | None:
 
 @dataclass(frozen=True, slots=True)
 class DrainState:
-    """How far a drain is. `blocked`: (shard, why), at most BLOCKED_MAX of them. `work`: as `work_left`; `movable`: what
-    of it is not blocked, 0 where more may be than is named."""
+    """The progress of a drain.
+
+    `blocked`: up to BLOCKED_MAX (shard, reason) pairs. `work`: see `work_left`. `movable`: the unblocked part of
+    `work`, or 0 if `blocked` may be truncated.
+    """
 
     leaders: int
     replicas: int
@@ -100,7 +102,7 @@ class DrainState:
 
 
 def work_left(view: View, node: str) -> int:
-    """What there is to move off the node, in bytes, each replica counting for some."""
+    """Return the bytes to move off the node, plus a fixed cost per replica."""
     return sum(map(_work, _shards_on(view, node)))
 
 
@@ -113,7 +115,7 @@ def _work(shard: ShardView) -> int:
 
 
 def drain_state(view: View, node: str) -> DrainState:
-    """As observed, not as planned: what is still there."""
+    """Summarize what is observed on the node, without counting running plans as completed."""
     shards = _shards_on(view, node)
     blocked: list[tuple[int, str]] = []
     for shard in shards:
@@ -142,7 +144,7 @@ def _obstacle(view: View, shard: ShardView, node: str) -> str | None:
     if view.rests(shard.id):
         return "its last move failed and will be retried; see `kvctl operators`"
     if len(shard.voters) > view.wanted(shard) or not view.has_room() or not can_send(view, shard):
-        return None  # it only waits for its turn
+        return None  # queued, not blocked
     if best_target(view, shard, away=node) is not None:
         return None
     busy = any(view.receiving[one.id] >= view.thresholds.receiving_max for one in view.serving())

@@ -1,7 +1,7 @@
-"""The same number of leaderships on every node: each costs work, and a node that dies takes them all with it.
+"""Balances leader counts, which spreads the work and limits the elections caused by one node's failure.
 
-Invariant: a transfer brings both nodes nearer to the mean.
-Invariant: the meta group's leader stays: the driver would lose its view for nothing.
+Invariant: a transfer brings both nodes closer to the mean.
+Invariant: the meta leader is never moved, because the driver would have to rebuild its view.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ from kvstore.placement.model.operators import Kind, Plan
 from kvstore.placement.model.view import View
 
 STEP = 0.99
-STEP_UNDER_LOAD = 1.5  # lets hot shards be parted even where each node leads but a few
+STEP_UNDER_LOAD = 1.5  # leaves room to separate hot shards even if each node leads only a few
 PAIRS_MAX = 100
 
 
 def leader_bounds(view: View) -> tuple[float, float]:
-    """(least, most) leaderships that a node in service should have."""
+    """Return the (minimum, maximum) leader count for a node in service."""
     nodes = view.leading()
     if not nodes:
         return 0.0, 0.0

@@ -1,11 +1,10 @@
-"""Hot shards apart: the operations a second of the shards that a node leads, near to the mean.
+"""Separates hot shards, keeping each node's leader load near the mean.
 
-First a leadership goes to another of its voters; where all of them are busy, a replica to a node that is not.
-Load is never at rest, so this one has three brakes: differences below a threshold move nothing, a move must leave a
-margin, and a shard that was moved rests.
+It prefers a leader transfer, and moves a replica to an idle node only if all voters are busy. Three rules keep
+fluctuating load from causing oscillation: a minimum difference, a required margin, and a cooldown after each move.
 
-Invariant: a move leaves the target less busy than the source was, by a margin, and the number of leaderships in
-           its bounds. The number of replicas may leave them by one: balance gives an idle follower back for it.
+Invariant: a move leaves the target less busy than the source was, by a margin, and keeps leader counts in bounds.
+           Replica counts may exceed their bounds by one, which balancing corrects by moving an idle follower.
 """
 
 from __future__ import annotations
@@ -22,11 +21,11 @@ from kvstore.placement.schedulers.leaders import leader_bounds
 from kvstore.placement.schedulers.replicas import Distance, in_bounds, replica_distances
 
 MARGIN = 0.05  # of the mean load of a node
-MOVES_MAX = 500  # a shard with less than this part of what is too much is not worth a move
-OPTIONS_MAX = 8  # of what could be done, the best are looked at closely
-GIVERS_MAX = 8  # nodes that could make room by giving a leadership away
-IDLE_MAX = 4  # shards of each
-SHARDS_MAX = 100  # the busiest of a node are looked at
+MOVES_MAX = 500  # skip shards with less than 1/MOVES_MAX of the excess load
+OPTIONS_MAX = 8  # best candidates evaluated in full
+GIVERS_MAX = 8  # nodes considered for giving up a leader to make room
+IDLE_MAX = 4  # shards considered on each of those nodes
+SHARDS_MAX = 100  # hottest shards considered per node
 
 
 def balance_load(view: View) -> Iterator[Plan]:
@@ -74,7 +73,7 @@ def _transfer(view: View, hottest: list[ShardView], source: str, margin: float, 
 
 
 def _move(view: View, hottest: list[ShardView], source: str, margin: float, reason: str) -> Plan | None:
-    """A follower of a hot shard to a node that is not busy, which then leads it."""
+    """Move a follower of a hot shard to an idle node, and make it the leader."""
     numbers = replica_distances(view)
     idle = sorted(view.serving(), key=lambda node: (view.load[node.id], node.id))
     for shard in hottest[:OPTIONS_MAX]:
@@ -99,7 +98,7 @@ def _move(view: View, hottest: list[ShardView], source: str, margin: float, reas
 
 
 def _least_needed(view: View, shard: ShardView, source: str, to: str, numbers: dict[str, Distance]) -> str | None:
-    """Which follower the newcomer can replace."""
+    """Choose the follower that the new replica replaces."""
     able = [
         one
         for one in shard.voters
@@ -111,8 +110,8 @@ def _least_needed(view: View, shard: ShardView, source: str, to: str, numbers: d
 
 
 def _with_room(view: View, plan: Plan, shard: ShardView, source: str, target: str) -> Plan | None:
-    """The plan, where the numbers of leaderships allow it; else one that makes room for it, an idle shard's leadership
-    to the source or away from the target. That costs less than the plan will gain."""
+    """Return the plan if leader counts stay in bounds. Otherwise make room by transferring an idle shard's
+    leadership to the source or off the target, provided that this costs less than the plan gains."""
     least, most = leader_bounds(view)
     counts = {node: len(view.leaders[node]) for node in view.leading()}
     cost_max = shard.load * _gain(view, shard, source, target) / 2
@@ -143,5 +142,5 @@ def _load_of(shard: ShardView) -> tuple[int, int]:
 
 
 def _gain(view: View, shard: ShardView, source: str, target: str) -> float:
-    """By how much the target stays below the source's load of before."""
+    """How far the target's new load stays below the source's old load."""
     return view.load[source] - view.load[target] - shard.load

@@ -1,9 +1,8 @@
-"""Neighbours that are small and idle become one: each shard costs memory, heartbeats and a fragment of every batch.
+"""Merges small, idle neighbours, because every shard costs memory and heartbeats and fragments batches.
 
-The right one goes to where the left one's replicas are, and then into it. What was split or merged lately is left
-alone.
+The right shard's replicas first move to the left shard's nodes. Recently split or merged shards are skipped.
 
-Invariant: what comes of a merge is not to be split for its size or its load.
+Invariant: the merged shard is below the split thresholds for both size and load.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from kvstore.placement.model.safety import danger
 from kvstore.placement.model.view import ShardView, View
 
 MERGES_MAX = 8
-"""At once. Each holds up the callers of a shard for some milliseconds."""
+"""Concurrent merges. Each blocks a shard's requests for a few milliseconds."""
 
 
 def merge(view: View) -> Iterator[Plan]:
@@ -29,7 +28,7 @@ def merge(view: View) -> Iterator[Plan]:
         if not view.has_room() or len(view.taking_in) >= MERGES_MAX:
             return
         if view.shape_seconds(number) < view.thresholds.merge_after_seconds:
-            continue  # looked at first: it costs least, and holds for most where there are thousands
+            continue  # checked first: it is cheap and rules out most shards
         source = view.shards[number]
         target = view.ranges.left_of(source)
         if target is None or META_SHARD in (source.id, target.id) or not _may_become_one(view, target, source):
@@ -40,7 +39,7 @@ def merge(view: View) -> Iterator[Plan]:
 
 
 def merge_into(view: View, source: int, target: int) -> Plan:
-    """On request, whatever their sizes. Raises Unavailable."""
+    """Plan a requested merge, regardless of size. Raises Unavailable."""
     right, left = view.shards.get(source), view.shards.get(target)
     if right is None or left is None or target in view.running or target in view.taking_in:
         raise Unavailable(f"shard {source} or {target} is being changed or has not been reported yet; try again")
@@ -71,7 +70,7 @@ def _reason(target: ShardView, source: ShardView) -> str:
 
 
 def plan_merge(view: View, target: ShardView, source: ShardView, *, reason: str) -> Plan | None:
-    """Move the source's replicas beside the target's, then merge. None where a replica can't be moved now."""
+    """Plan to move the source's replicas to the target's nodes and merge. None if a replica cannot move now."""
     steps: list[Step] = []
     sketch = source
     for away in [node for node in source.voters if node not in target.voters]:

@@ -1,11 +1,10 @@
-"""As many replicas as are wanted, none on a node that is lost. Also keeps up the meta group: only its number differs.
+"""Keeps every shard, including the meta group, at its target replica count with no replica on a lost node.
 
-Invariant: a node that is merely down keeps its replicas; so does one that is lost while no other node can take over,
-           unless it was removed for good, or the shard can lose more of the others without it.
-Invariant: a replica that was lost alone, on a node that goes on, is replaced like one on a lost node. Where there is no
-           other node it is taken off and made anew there, if it was stopped: one that is only cut off from its leader
-           may still vote for another one.
-Invariant: applied again and again to its own results it ends: each plan lessens what is missing, surplus or unfinished.
+Invariant: a down node keeps its replicas. So does a lost node while no other can take over, unless it was removed or
+           dropping its replica lets the shard tolerate more failures.
+Invariant: a lost replica on a live node is replaced too. If there is no other node, it is rebuilt in place, but only if
+           it has stopped: one that is merely partitioned from its leader may still vote for another.
+Invariant: repair terminates, because each plan reduces the number of missing, surplus or unfinished replicas.
 """
 
 from __future__ import annotations
@@ -18,11 +17,11 @@ from kvstore.placement.model.operators import Kind, Plan
 from kvstore.placement.model.safety import danger, has_quorum
 from kvstore.placement.model.view import ShardView, View
 
-LEARNER_SECONDS_MAX = 30.0  # for an addition by hand; then a learner that nobody needs is taken back
+LEARNER_SECONDS_MAX = 30.0  # grace period for a manual addition before an unneeded learner is removed
 
 
 def repair(view: View) -> Iterator[Plan]:
-    """The shards with the fewest voters alive first."""
+    """Repair the shards with the fewest serving voters first."""
     lost = {node for node in view.nodes if view.is_lost(node)}
     unwell = [view.shards[shard] for shard in view.unwell if shard not in view.running]
     waiting = [shard for shard in unwell if _lacks_something(view, shard, lost)]
@@ -37,8 +36,7 @@ def repair(view: View) -> Iterator[Plan]:
 
 
 def _lacks_something(view: View, shard: ShardView, lost: set[str]) -> bool:
-    """Most that are unwell only wait for a node that is down. There may be thousands, and this is asked all the
-    time."""
+    """A cheap prefilter: thousands of unhealthy shards may just be waiting for a down node to return."""
     return (
         len(shard.voters) != view.wanted(shard)
         or bool(shard.learners)
@@ -83,7 +81,8 @@ def _what_is_lost(view: View, node: str) -> str:
 
 
 def _do_without(view: View, shard: ShardView, lost: list[str]) -> Plan | None:
-    """No other node can take over: of four voters, one of them lost, no other may go down; of three, one may."""
+    """Drop an irreplaceable voter if that lowers the quorum. For example, four voters with one lost tolerate no
+    further failure, whereas three tolerate one."""
     voters = len(shard.voters)
     if (voters - len(lost)) // 2 >= voters // 2:
         return None
@@ -95,8 +94,8 @@ def _do_without(view: View, shard: ShardView, lost: list[str]) -> Plan | None:
 
 
 def _finish(view: View, shard: ShardView, *, missing: int) -> Plan | None:
-    """A learner without a running plan: take it in where it is needed, in place of a voter that is to go if there is
-    one. Where it is not, its addition broke off, or somebody adds it by hand just now."""
+    """Handle a learner that has no running plan. Promote it if needed, preferably in place of a lost or draining
+    voter. An unneeded one comes from an interrupted or a manual addition, and is removed after a grace period."""
     for node in sorted(shard.learners):
         going = sorted(shard.voters, key=lambda one: (not view.has_lost(shard, one), one))
         going = [one for one in going if view.has_lost(shard, one) or view.is_draining(one)]
@@ -124,8 +123,8 @@ def _take_over(view: View, shard: ShardView, node: str, away: str) -> Plan | Non
 
 
 def _shrink(view: View, shard: ShardView, wanted: int) -> Plan | None:
-    """One voter less: a lost one, one that is drained, one that crowds a zone, the one on the fullest node, the latest;
-    rather a follower than the leader."""
+    """Remove one voter. In order of preference: lost, out of service, crowding a zone, a follower, on the fullest
+    node, most recently added."""
     shares = view.shares()
 
     def unwanted(node: str) -> tuple[object, ...]:

@@ -1,7 +1,7 @@
-"""Each node's share of the replicas: first by number, then by bytes.
+"""Balances replicas across nodes, first by count and then by bytes.
 
-Invariant: a move brings both nodes nearer to their shares, makes no shard more crowded, and one made for bytes leaves
-           the numbers in bounds. So the sum of squared distances falls with each move, and balance comes to rest.
+Invariant: a move brings both nodes closer to their shares and never worsens the spread; a move for bytes keeps the
+           counts in bounds. The sum of squared deviations therefore falls with each move, and balancing converges.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from kvstore.placement.model.moves import replace
 from kvstore.placement.model.operators import Kind, Plan
 from kvstore.placement.model.view import ShardView, View
 
-PAIRS_MAX = 40  # pairs of nodes that are tried for one move: bounds the work of a round where nothing is possible
-SHARDS_MAX = 200  # shards that are tried for one pair
-STEP = 0.99  # numbers are whole: a node that is nearer than one to its share is there
+PAIRS_MAX = 40  # node pairs tried per move; bounds a round in which no move is possible
+SHARDS_MAX = 200  # shards tried per pair
+STEP = 0.99  # counts are integers, so a deviation below one is balanced
 SIZE_STEP = 16 * MIB  # sizes nearer to each other than this count as equal
-BYTES_MIN = 64 * MIB  # a difference that is worth a move
+BYTES_MIN = 64 * MIB  # smallest difference worth a move
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,7 +33,7 @@ class Distance:
 
 
 def distances(view: View, counts: dict[str, int], *, step: float, factor: float = 1.0) -> dict[str, Distance]:
-    """Of the nodes that have a share. counts: by node; step: the least tolerance, in the same unit."""
+    """Return each node's deviation from its share. `step`: the minimum tolerance, in the unit of `counts`."""
     shares = view.shares()
     total = sum(counts.values())
     found = {}
@@ -49,19 +49,19 @@ def replica_distances(view: View) -> dict[str, Distance]:
 
 
 def byte_distances(view: View) -> dict[str, Distance]:
-    """Twice the tolerance of numbers: sizes change by themselves."""
+    """Uses twice the tolerance of counts, because sizes fluctuate."""
     counts = {node: view.data_bytes[node] for node in view.shares()}
     return distances(view, counts, step=float(BYTES_MIN), factor=2.0)
 
 
 def in_bounds(numbers: dict[str, Distance], *, away: str, to: str, slack: float = 0.0) -> bool:
-    """Whether one replica may move without bringing the number of either node further than `slack` out of bounds."""
+    """Whether moving one replica keeps both nodes' counts within their bounds plus `slack`."""
     source, target = numbers[away], numbers[to]
     return source.excess - 1 >= -source.tolerance - slack and target.excess + 1 <= target.tolerance + slack
 
 
 def balance_replicas(view: View) -> Iterator[Plan]:
-    """By number. Of the shards that could move, one whose size brings the bytes nearer, too."""
+    """Balance counts, preferring shards whose size also improves the byte balance."""
     while view.has_room():
         numbers = replica_distances(view)
         plan = None
@@ -107,8 +107,7 @@ def balance_bytes(view: View) -> Iterator[Plan]:
 
 
 def _pairs(view: View, found: dict[str, Distance], *, gap: float) -> Iterator[tuple[Distance, Distance]]:
-    """Of nodes in service, from the fullest to the emptiest, where one of the two is out of bounds and a move of `gap`
-    would better it."""
+    """Yield (fuller, emptier) nodes in service that differ by more than `gap`, with at least one out of bounds."""
     able = [one for one in found.values() if view.in_service(one.node)]
     ranked = sorted(able, key=lambda one: (-one.excess, one.node))
     tried = 0
@@ -133,7 +132,7 @@ def _move(
     bytes_min: float = 0.0,
     bytes_max: float = float("inf"),
 ) -> Plan | None:
-    """One replica from `away` to `to`: of a size near to the best one, rather a follower's."""
+    """Move one replica from `away` to `to`, preferring a size near `best_bytes`, then a follower."""
     if view.receiving[to] >= view.thresholds.receiving_max:
         return None
     there = view.replicas[to]
@@ -152,7 +151,7 @@ def _move(
         if not view.may_balance(shard.id) or not can_send(view, shard):
             continue
         if shard.id == META_SHARD and shard.leader == away:
-            continue  # the driver's own node: it would lose its view
+            continue  # moving the meta leader would discard the driver's view
         if keeps_spread(view, shard, away=away, to=to) and veto(view, shard, view.nodes[to]) is None:
             return replace(view, shard, away=away, to=to, kind=Kind.REPLICAS, reason=reason)
         tried += 1

@@ -1,11 +1,10 @@
-"""The replicas and leaderships of some shards over all nodes, on request.
+"""Spreads the replicas and leaders of selected shards over all nodes, on request.
 
-Balance counts all shards of a node. Those that have come of one shard by splits sit on its three nodes, and stay there
-while the totals are even: then these nodes alone do the work of what they hold. Here only the shards of a *group* are
-counted, each group that was asked for by itself.
+Shards split from one parent stay on its nodes as long as the cluster-wide counts are balanced, so those nodes serve all
+of their load. This scheduler balances each requested set of shards (a `group`) on its own.
 
-Invariant: a move brings both nodes nearer to their share of the group, and crowds no zone or host, so it comes to rest.
-Invariant: the meta group is no part of it.
+Invariant: a move brings both nodes closer to their share of the set and never worsens the spread, so it converges.
+Invariant: the meta group is never scattered.
 """
 
 from __future__ import annotations
@@ -19,11 +18,11 @@ from kvstore.placement.model.operators import Kind, Plan
 from kvstore.placement.model.safety import danger
 from kvstore.placement.model.view import ShardView, View
 
-PAIRS_MAX = 40  # pairs of nodes that are tried for one move, and shards for one pair: bounds a round's work
+PAIRS_MAX = 40  # node pairs tried per move; with SHARDS_MAX per pair, this bounds a round's work
 SHARDS_MAX = 200
 
 Held = dict[str, dict[int, None]]
-"""Shards by node, ordered for the sake of determinism."""
+"""Shards by node; a dict keeps the order deterministic."""
 
 
 def scatter(view: View) -> Iterator[Plan]:
@@ -95,7 +94,7 @@ def _next_transfer(view: View, led: Held, size: int) -> Plan | None:
 
 
 def _held(view: View, places: Iterable[tuple[int, str]], able: set[str] | None = None) -> Held:
-    """Of the nodes that have a share, or of `able`."""
+    """Group the shards by node, for nodes that have a share and, if given, are in `able`."""
     held: Held = {node: {} for node in view.shares() if able is None or node in able}
     for shard, node in places:
         if node in held:

@@ -1,7 +1,7 @@
-"""Shards that are too large or too busy are split; where, their leader decides, since only it has the keys.
+"""Splits shards that are too large or too busy. The shard's leader chooses the key, since it has the data.
 
-A shard whose leader finds no legal key (one key group) is not asked again until it has grown. One whose load no cut
-would divide (one hot key) is asked again after some minutes, and is split for its size all the same.
+A shard with no legal split key (one key group) is retried once it has grown. A shard whose load cannot be divided (one
+hot key) is retried after a delay, and can still be split by size.
 """
 
 from __future__ import annotations

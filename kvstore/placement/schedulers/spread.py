@@ -1,6 +1,6 @@
-"""Replicas of a shard in as many zones, and on as many hosts, as there are.
+"""Spreads each shard's replicas over as many zones and hosts as possible.
 
-Invariant: each plan makes its shard less crowded.
+Invariant: each plan reduces its shard's crowding.
 """
 
 from __future__ import annotations
