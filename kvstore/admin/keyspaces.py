@@ -10,14 +10,15 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, Protocol
+from typing import Any
 
 import msgspec
 
+from kvstore.admin.access import META_SECONDS_MAX, NodeAccess
 from kvstore.admin.peer_api import PeerClient
 from kvstore.base.errors import Conflict, Invalid, KVError, NotFound, Unavailable
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME, META_SHARD
-from kvstore.base.operations import Batch, Cas, Delete, Get, Mutation, Put, Result
+from kvstore.base.operations import Batch, Cas, Delete, Get, Put
 from kvstore.base.versions import Feature
 from kvstore.host.driver import HostDriver
 from kvstore.meta.desired_state import FACTOR_PREFIX, checked_setting, encode_setting, setting_key
@@ -26,7 +27,6 @@ from kvstore.meta.keyspaces import (
     KEYSPACES_MAX,
     KeyspaceRecord,
     LateFounding,
-    choose_founders,
     encode_keyspace,
     keyspace_key,
     numbers_of,
@@ -34,27 +34,16 @@ from kvstore.meta.keyspaces import (
     take_next_number,
 )
 from kvstore.meta.shard_ids import take_next
+from kvstore.placement.driver import JUST_BEGUN
+from kvstore.placement.model.founders import choose_founders
 from kvstore.placement.service import PlacementService
-from kvstore.replica.replica import Replica
 from kvstore.state.shard import ShardState
 
 logger = logging.getLogger(__name__)
 
-META_SECONDS_MAX = 6.0
 FOUND_SECONDS_MAX = 5.0
 TELL_SECONDS_MAX = 1.0
 ASK_SECONDS = 1.0  # minimum interval between meta group lookups of unknown names
-
-
-class NodeAccess(Protocol):
-    """The part of `NodeAdmin` that this module uses."""
-
-    async def at_leader(
-        self, shard: int, operation: str, arguments: dict[str, Any], *, seconds: float
-    ) -> dict[str, Any]: ...
-    async def bind_founders(self) -> None: ...
-    async def write_meta(self, operation: Mutation) -> Result: ...
-    def led(self, shard: int) -> Replica: ...
 
 
 class KeyspaceAdmin:
@@ -161,7 +150,7 @@ class KeyspaceAdmin:
     async def _write(self, state: ShardState, name: str, factor: int | None) -> KeyspaceRecord:
         placement_service = self._placement_service()
         if not placement_service.driver.ready:
-            raise Unavailable("the placement driver has just started and is waiting for node reports; try again")
+            raise Unavailable(JUST_BEGUN)
         wanted = placement_service.desired().thresholds.replication_factor if factor is None else factor
         number, next_number = take_next_number(state)
         shard, next_shard = take_next(state)

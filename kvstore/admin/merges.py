@@ -9,17 +9,17 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, Protocol, TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 
+from kvstore.admin.access import NodeAccess
 from kvstore.base.errors import Conflict, Invalid, NotLeader, Unavailable
 from kvstore.base.limits import KEYSPACE_PREFIX_BYTES
 from kvstore.base.shards import Route, ShardDescriptor
 from kvstore.host.driver import HostDriver
 from kvstore.placement.execution import shard_merge
 from kvstore.placement.execution.shard_merge import ShardMerge
-from kvstore.replica.replica import Replica
 from kvstore.state.command import CommitMerge, PrepareMerge
 from kvstore.state.merge import nodes_of
 from kvstore.state.shard_meta import Merging
@@ -36,15 +36,6 @@ blocks the event loop for about 50 ms, and a table can be ten times as large."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _Kind = TypeVar("_Kind")
-
-
-class NodeAccess(Protocol):
-    """The part of `NodeAdmin` that this module uses."""
-
-    async def at_leader(
-        self, shard: int, operation: str, arguments: dict[str, Any], *, seconds: float
-    ) -> dict[str, Any]: ...
-    def led(self, shard: int) -> Replica: ...
 
 
 class MergeAdmin:

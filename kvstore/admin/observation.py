@@ -12,9 +12,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, Protocol
+from typing import Any
 
 from kvstore import __version__
+from kvstore.admin.access import NodeAccess
 from kvstore.admin.event_log import Event, EventLog, MemberSeen
 from kvstore.admin.peer_api import PeerClient
 from kvstore.base.errors import Code, KVError
@@ -30,14 +31,6 @@ LOOK_SECONDS = 1.0
 PULSES_MAX = 128  # nodes queried at once
 ENDED_TOLD_MAX = 30  # finished operators or faulty shards per reply; GET /v1/operators lists more
 SLOWEST_MAX = 0.5  # how long to wait for a peer
-
-
-class NodeAccess(Protocol):
-    """The part of `NodeAdmin` that this module uses."""
-
-    async def at_leader(
-        self, shard: int, operation: str, arguments: dict[str, Any], *, seconds: float = ...
-    ) -> dict[str, Any]: ...
 
 
 class Tally:

@@ -13,10 +13,11 @@ import contextlib
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import Any, Protocol
 
+from kvstore.admin.access import CHANGE_SECONDS_MAX, META_SECONDS_MAX, NodeAccess
 from kvstore.admin.keyspaces import KeyspaceAdmin
 from kvstore.base.errors import Invalid, NotFound, NotLeader, Unavailable
 from kvstore.base.ids import META_SHARD
-from kvstore.base.operations import Batch, Cas, Delete, Get, Mutation, Put, Result
+from kvstore.base.operations import Batch, Cas, Delete, Get, Put
 from kvstore.base.versions import Feature
 from kvstore.host.driver import HostDriver
 from kvstore.meta.desired_state import (
@@ -29,7 +30,7 @@ from kvstore.meta.desired_state import (
 )
 from kvstore.meta.keyspace_names import Keyspaces
 from kvstore.meta.keyspaces import KeyspaceRecord
-from kvstore.meta.members import MemberRecord, Records
+from kvstore.meta.members import MemberRecord
 from kvstore.meta.settings import DEFAULTS, NAMES
 from kvstore.placement.driver import JUST_BEGUN
 from kvstore.placement.execution.replica_change import ReplicaChange
@@ -37,28 +38,18 @@ from kvstore.placement.large_groups import LargeGroups
 from kvstore.placement.model.safety import relies_on
 from kvstore.placement.reports import Answer, ShardReport, look_at, pack, unpack_node, unpack_shard
 from kvstore.placement.service import PlacementService
-from kvstore.replica.replica import Replica
 
-CHANGE_SECONDS_MAX = 60.0
 CATCH_UP_SECONDS_MAX = 5.0  # per request: the operator may be cancelled while a snapshot is still being sent
-META_SECONDS_MAX = 6.0
 SETTINGS_MAX = 100  # per request
 
 
-class NodeAccess(Protocol):
+class PlacementAccess(NodeAccess, Protocol):
     """The part of `NodeAdmin` that this module uses."""
 
-    async def at_leader(
-        self, shard: int, operation: str, arguments: dict[str, Any], *, seconds: float
-    ) -> dict[str, Any]: ...
     @property
     def known_keyspaces(self) -> Keyspaces: ...
     @property
     def keyspaces(self) -> KeyspaceAdmin: ...
-    async def bind_founders(self) -> None: ...
-    async def write_meta(self, operation: Mutation) -> Result: ...
-    def led(self, shard: int) -> Replica: ...
-    def led_records(self) -> Records: ...
     async def transfer(self, shard: int, node: str) -> dict[str, Any]: ...
     async def split(
         self, shard: int, key: bytes | None, version: int | None = None, *, by_load: bool = False
@@ -71,7 +62,7 @@ class PlacementAdmin:
 
     placement_service: PlacementService
 
-    def __init__(self, host: HostDriver, node: NodeAccess) -> None:
+    def __init__(self, host: HostDriver, node: PlacementAccess) -> None:
         self._host = host
         self._node = node
         self.operations: Mapping[str, Callable[..., Awaitable[dict[str, Any]]]] = {

@@ -7,28 +7,16 @@ Called by: admin/shards.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, Protocol
+from typing import Any
 
+from kvstore.admin.access import META_SECONDS_MAX, NodeAccess
 from kvstore.base.errors import Invalid
 from kvstore.base.ids import META_SHARD
-from kvstore.base.operations import Mutation, Result
 from kvstore.host.driver import HostDriver
 from kvstore.meta.shard_ids import take_next
 from kvstore.placement.execution.shard_split import ShardSplit, check_cut
-from kvstore.replica.replica import Replica
 
 SPLIT_SECONDS_MAX = 60.0  # finding the midpoint of a large shard requires a scan
-META_SECONDS_MAX = 6.0
-
-
-class NodeAccess(Protocol):
-    """The part of `NodeAdmin` that this module uses."""
-
-    async def at_leader(
-        self, shard: int, operation: str, arguments: dict[str, Any], *, seconds: float
-    ) -> dict[str, Any]: ...
-    async def write_meta(self, operation: Mutation) -> Result: ...
-    def led(self, shard: int) -> Replica: ...
 
 
 class SplitAdmin:

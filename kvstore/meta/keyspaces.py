@@ -21,13 +21,12 @@ from collections.abc import Sequence
 
 import msgspec
 
-from kvstore.base.errors import Invalid, Unavailable
+from kvstore.base.errors import Invalid
 from kvstore.base.ids import DEFAULT_KEYSPACE, DEFAULT_KEYSPACE_NAME
 from kvstore.base.operations import Cas
 from kvstore.base.shards import Replica, ShardDescriptor, keyspace_range
 from kvstore.host.driver import HostDriver
 from kvstore.meta.members import all_items
-from kvstore.placement.model.view import NodeView, View
 from kvstore.state.shard import ShardState
 from raft import ConfState
 
@@ -79,24 +78,6 @@ def take_next_number(meta: ShardState) -> tuple[int, Cas]:
     found = meta.get(NEXT_NUMBER)
     number = int(found.value) if found is not None else int(DEFAULT_KEYSPACE) + 1
     return number, Cas(0, NEXT_NUMBER, b"%d" % (number + 1), found.mod_revision if found is not None else 0)
-
-
-def choose_founders(view: View, count: int) -> list[str]:
-    """Choose up to `count` nodes in service, spread over zones and hosts, emptiest first. Raises Unavailable."""
-    able = [node for node in view.serving() if not (node.disk_full or node.silent)]
-    if not able:
-        raise Unavailable("no node in service has room for a new keyspace")
-    shares = view.shares()
-    chosen: list[str] = []
-
-    def worth(node: NodeView) -> tuple[object, ...]:
-        fullness = len(view.replicas[node.id]) / max(shares.get(node.id, 0.0), 1e-9)
-        return view.crowding((*chosen, node.id)), fullness, len(view.leaders[node.id]), node.id
-
-    while len(chosen) < count and len(chosen) < len(able):
-        chosen.append(min((node for node in able if node.id not in chosen), key=worth).id)
-    # The first founder campaigns first, so put the node with the fewest leaders there.
-    return sorted(chosen, key=lambda node: (len(view.leaders[node]), node))
 
 
 class LateFounding:

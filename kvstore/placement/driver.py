@@ -30,9 +30,10 @@ from kvstore.meta.members import MemberRecord
 from kvstore.placement.drain_pace import DrainPace
 from kvstore.placement.execution.controller import HISTORY_MAX, OperatorController
 from kvstore.placement.history import SAVE_SECONDS, History
+from kvstore.placement.model.observed import Health, NodeView, shard_view
 from kvstore.placement.model.operators import Kind, Operator, Plan, State, StepKind
 from kvstore.placement.model.safety import has_quorum
-from kvstore.placement.model.view import Health, NodeView, View, shard_view
+from kvstore.placement.model.view import View
 from kvstore.placement.replica_gc import gone
 from kvstore.placement.reports import NodeReport, ShardReport
 from kvstore.placement.schedulers.drain import BLOCKED_MAX, drain_state, take_off, work_left
@@ -282,7 +283,7 @@ class PlacementDriver:
             del self._founding[record.shard]
 
     def _save(self) -> None:
-        writes, states = self._history.news(lambda operator: operator.told(self.view))
+        writes, states = self._history.news(self._row)
         if not writes:
             return
 
@@ -399,7 +400,7 @@ class PlacementDriver:
         if found is None:
             raise NotFound(f"no operator {operator} is running")
         self._drop_task(operator)
-        return found.told(self.view)
+        return self._row(found)
 
     def scatter(self, shards: Collection[int], keyspace: int | None) -> dict[str, Any]:
         """Start or continue spreading these shards, or a keyspace's, over all nodes, and return the running operators.
@@ -422,7 +423,7 @@ class PlacementDriver:
         mine = [
             one for one in self.controller.running.values() if one.plan.shard in group and one.plan.kind == Kind.SCATTER
         ]
-        return {"shards": sorted(group), "operators": [one.told(self.view) for one in mine]}
+        return {"shards": sorted(group), "operators": [self._row(one) for one in mine]}
 
     def take_off(self, shard: int, node: str, operator: int) -> tuple[int, int | None]:
         """Start or poll the replacement of the replica on `node` (an id). Raises Unavailable.
@@ -490,14 +491,17 @@ class PlacementDriver:
     def describe(self, *, ended_max: int = HISTORY_MAX) -> list[dict[str, Any]]:
         """List running and recently finished operators, newest first, including those of earlier drivers."""
         told, view = self._told, self.view
-        self._told = {one.id: told.get(one.id) or json.encode(one.told(view)) for one in self.controller.ended}
-        rows = [operator.told(view) for operator in self.controller.running.values()]
+        self._told = {one.id: told.get(one.id) or json.encode(self._row(one)) for one in self.controller.ended}
+        rows = [self._row(operator) for operator in self.controller.running.values()]
         rows += [
             json.decode(self._told[one.id]) | {"age_seconds": round(view.now - one.began, 1)}
             for one in islice(reversed(self.controller.ended), ended_max)
         ]
         rows += self._history.rows(max(0, ended_max - len(self.controller.ended)))
         return sorted(rows, key=lambda row: -row["id"])[:HISTORY_MAX]
+
+    def _row(self, operator: Operator) -> dict[str, Any]:
+        return operator.describe(self.view.now, self.view.name)
 
     def drain_progress(self, node: str) -> dict[str, Any]:
         """Return the drain progress of a node (an id)."""

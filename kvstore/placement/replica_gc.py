@@ -33,8 +33,8 @@ from collections.abc import Iterable, Mapping
 
 import msgspec
 
+from kvstore.placement.model.observed import ShardView
 from kvstore.placement.model.ranges import Ranges
-from kvstore.placement.model.view import ShardView
 from kvstore.replica.replica import Replica
 
 LEADERLESS_SECONDS = 300.0

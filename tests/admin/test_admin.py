@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 
 from jepsen.sim.loop import simulated
-from kvstore.admin.node_admin import META_TIMEOUT_MS, NodeAdmin
+from kvstore.admin.meta_group import META_TIMEOUT_MS
+from kvstore.admin.node_admin import NodeAdmin
 from kvstore.base.errors import Unavailable
 
 
@@ -28,7 +29,7 @@ def test_a_leader_that_cannot_be_reached_is_asked_within_the_time_that_is_left(s
 
         node: Any = SimpleNamespace(
             _host=SimpleNamespace(leads=lambda shard: False),
-            _leader_of=lambda shard: "n1:1",
+            leader_address=lambda shard: "n1:1",
             _peers=SimpleNamespace(admin=ask),
             _environment=SimpleNamespace(rng=random.Random(1)),
         )

@@ -19,7 +19,8 @@ from kvstore.base.errors import DuplicateName, StartRefused, Unauthenticated, Un
 from kvstore.base.ids import META_SHARD, random_id
 from kvstore.meta import bootstrap as founding
 from kvstore.meta.bootstrap import Founding, FoundingState, founding_shards
-from kvstore.placement.model.view import NodeView, View, shard_view
+from kvstore.placement.model.observed import NodeView, shard_view
+from kvstore.placement.model.view import View
 from kvstore.placement.schedulers.spread import spread
 from kvstore.replica.membership import FOUNDERS_IDS_MAX
 from kvstore.storage.protocol import NodeIdentity

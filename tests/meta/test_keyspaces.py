@@ -13,8 +13,9 @@ import pytest
 
 from kvstore.base.errors import Invalid, Unavailable
 from kvstore.base.shards import keyspace_range
-from kvstore.meta.keyspaces import KeyspaceRecord, LateFounding, choose_founders
+from kvstore.meta.keyspaces import KeyspaceRecord, LateFounding
 from kvstore.placement.execution.replica_change import ReplicaChange
+from kvstore.placement.model.founders import choose_founders
 from tests.placement.pictures import picture, with_shards
 from tests.replica.world import SimNode, World, simulated
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 from dataclasses import replace
 
 from kvstore.meta.settings import DEFAULTS, Thresholds
+from kvstore.placement.model.observed import Health, NodeView, ShardView
 from kvstore.placement.model.operators import Plan, StepKind
-from kvstore.placement.model.view import Health, NodeView, ShardView, View
+from kvstore.placement.model.view import View
 
 SHORT = {
     StepKind.ADD_LEARNER: "+",

@@ -13,9 +13,10 @@ from kvstore.meta.settings import DEFAULTS, Thresholds, changed
 from kvstore.placement.execution.controller import UNANSWERED_SECONDS_MAX, OperatorController
 from kvstore.placement.model.moves import add, make_plan, remove, transfer
 from kvstore.placement.model.moves import replace as replaced
+from kvstore.placement.model.observed import Health
 from kvstore.placement.model.operators import STEP_SECONDS_MAX, Kind, Plan, State, Step, StepKind
 from kvstore.placement.model.safety import danger, has_quorum, relies_on
-from kvstore.placement.model.view import Health, View
+from kvstore.placement.model.view import View
 from kvstore.placement.schedulers.repair import LEARNER_SECONDS_MAX
 from tests.placement.pictures import picture, told, with_shards
 

@@ -15,9 +15,10 @@ from msgspec.structs import replace as changed
 from benchmarks.placement import PaperCluster, measure, uniform_cluster
 from kvstore.base.limits import MIB
 from kvstore.meta.settings import Thresholds
+from kvstore.placement.model.observed import ShardView
 from kvstore.placement.model.operators import StepKind
 from kvstore.placement.model.safety import danger
-from kvstore.placement.model.view import ShardView, View
+from kvstore.placement.model.view import View
 from kvstore.placement.schedulers.merge import MERGES_MAX, merge
 from tests.placement.pictures import picture, plans, told
 

@@ -17,8 +17,8 @@ from kvstore.base.ids import META_SHARD
 from kvstore.base.shards import ShardDescriptor
 from kvstore.placement import replica_gc as left_behind
 from kvstore.placement.execution.replica_change import ReplicaChange
+from kvstore.placement.model.observed import ShardView
 from kvstore.placement.model.ranges import Ranges
-from kvstore.placement.model.view import ShardView
 from kvstore.placement.replica_gc import AGAIN_SECONDS, LEADERLESS_SECONDS, Orphan, ReplicaCollector, gone
 from kvstore.placement.reports import Answer, unpack_node
 from kvstore.placement.service import PlacementService

@@ -16,7 +16,7 @@ from kvstore.gossip.events import MemberView
 from kvstore.gossip.member import Member as GossipMember
 from kvstore.gossip.member import MemberState
 from kvstore.meta.members import Member, MemberRecord, Records
-from kvstore.placement.model.view import Health
+from kvstore.placement.model.observed import Health
 from kvstore.placement.reports import Answer, NodeReport, unpack_node
 from kvstore.placement.service import IDS_A_TERM, PlacementService
 from tests.placement.test_driver import Leaders

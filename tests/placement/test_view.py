@@ -14,9 +14,10 @@ from kvstore.meta.settings import Thresholds
 from kvstore.placement.model.filters import blocked_by, crowding_after, keeps_spread, targets, veto
 from kvstore.placement.model.moves import replace as replaced
 from kvstore.placement.model.moves import transfer
+from kvstore.placement.model.observed import Health, ShardView, shard_view
 from kvstore.placement.model.operators import Kind, Placement
 from kvstore.placement.model.shares import least_crowding, node_shares
-from kvstore.placement.model.view import Health, ShardView, View, shard_view
+from kvstore.placement.model.view import View
 from tests.placement.pictures import picture, with_shards
 
 

@@ -10,8 +10,9 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator
 
+from kvstore.placement.model.observed import Health, NodeView, ShardView
 from kvstore.placement.model.shares import Crowding
-from kvstore.placement.model.view import Health, NodeView, ShardView, View
+from kvstore.placement.model.view import View
 
 Filter = Callable[[View, ShardView, NodeView], str | None]
 BUSY = "it is receiving other replicas"

@@ -6,8 +6,9 @@ joint change then promotes it and removes the old one.
 
 from __future__ import annotations
 
+from kvstore.placement.model.observed import ShardView
 from kvstore.placement.model.operators import Kind, Placement, Plan, Step, StepKind
-from kvstore.placement.model.view import ShardView, View
+from kvstore.placement.model.view import View
 
 
 def make_plan(

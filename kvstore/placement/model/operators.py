@@ -11,13 +11,13 @@ A driver retains hundreds of operators, so they are excluded from cyclic garbage
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from enum import StrEnum
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
-if TYPE_CHECKING:
-    from kvstore.placement.model.view import ShardView, View
+from kvstore.placement.model.observed import ShardView
 
 
 class StepKind(StrEnum):
@@ -78,7 +78,7 @@ class Step(msgspec.Struct, frozen=True, gc=False):
         if kind == StepKind.TRANSFER:
             return shard.leader == self.node
         if kind == StepKind.MERGE:
-            return False  # a merged shard disappears; see OperatorController.on_merged
+            return False  # a merged shard disappears; see OperatorController.on_over
         assert kind == StepKind.SPLIT
         return shard.version > plan.version
 
@@ -177,10 +177,10 @@ class Operator(msgspec.Struct, gc=False):
         self.error = error or self.error
         self.history.append((now, f"{state}: {error}" if error else str(state)))
 
-    def told(self, view: View) -> dict[str, Any]:
+    def describe(self, now: float, name_of: Callable[[str], str]) -> dict[str, Any]:
         """Return the row for GET /v1/operators. `name_of` maps a node id to its name."""
         plan = self.plan
-        end = view.now if self.state == State.RUNNING else self.ended
+        end = now if self.state == State.RUNNING else self.ended
         return {
             "id": self.id,
             "kind": plan.kind.value,
@@ -189,12 +189,12 @@ class Operator(msgspec.Struct, gc=False):
             "state": self.state.value,
             "error": self.error,
             "seconds": round(end - self.began, 1),
-            "age_seconds": round(view.now - self.began, 1),
+            "age_seconds": round(now - self.began, 1),
             "steps": [
                 {
                     "kind": step.kind.value,
-                    "node": view.name(step.node) if step.node else "",
-                    **({"other": view.name(step.other)} if step.other else {}),
+                    "node": name_of(step.node) if step.node else "",
+                    **({"other": name_of(step.other)} if step.other else {}),
                     "done": number < self.done_steps,
                 }
                 for number, step in enumerate(plan.steps)

@@ -11,11 +11,8 @@ from __future__ import annotations
 
 from bisect import bisect_left, insort
 from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from kvstore.placement.model.view import ShardView
-
+from kvstore.placement.model.observed import ShardView
 
 NEAREST = 16
 

@@ -12,8 +12,9 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import dataclass
 
+from kvstore.placement.model.observed import ShardView
 from kvstore.placement.model.operators import Plan, Step, StepKind
-from kvstore.placement.model.view import ShardView, View
+from kvstore.placement.model.view import View
 
 
 def has_quorum(view: View, shard: ShardView, voters: Collection[str] | None = None) -> bool:

@@ -16,12 +16,10 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable
-from dataclasses import dataclass
-from enum import StrEnum
 
 from kvstore.base.ids import META_SHARD
-from kvstore.base.shards import ReplicaRole, ShardDescriptor
 from kvstore.meta.settings import DEFAULTS, Thresholds, meta_voters
+from kvstore.placement.model.observed import Health, NodeView, ShardView
 from kvstore.placement.model.operators import Kind, Placement, Plan
 from kvstore.placement.model.ranges import Ranges
 from kvstore.placement.model.shares import Crowding, least_crowding, node_shares, pairs
@@ -33,84 +31,6 @@ UNEVEN_SECONDS = 600.0  # delay before retrying a load split that found no key; 
 
 
 URGENT = (Kind.REPAIR, Kind.DRAIN)
-
-
-class Health(StrEnum):
-    UP = "up"
-    DOWN = "down"
-    REMOVED = "removed"  # permanently
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class NodeView:
-    """One node. `down_since` is in seconds on the driver's clock, and 0 while the node is up."""
-
-    id: str
-    name: str
-    zone: str = ""  # unlabelled nodes share one zone
-    host: str = ""  # an unlabelled node counts as its own host
-    health: Health = Health.UP
-    down_since: float = 0.0
-    draining: bool = False
-    capacity_bytes: int = 0  # of the disk; 0 = not known yet
-    used_bytes: int = 0
-    disk_full: bool = False  # the node rejects writes and transfers its leaders away
-    disk_slow: bool = False  # the node transfers its leaders away
-    silent: bool = False  # up but not reporting, so its leaders are unknown
-
-    @property
-    def in_service(self) -> bool:
-        """Whether the node may receive replicas or leaders."""
-        return self.health == Health.UP and not self.draining
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ShardView:
-    """One shard as reported by its leader. Loads are smoothed operations per second."""
-
-    id: int
-    keyspace: int
-    version: int
-    conf: int
-    voters: tuple[str, ...]  # node ids
-    learners: tuple[str, ...] = ()
-    leader: str | None = None  # node id; None = not known
-    joint: bool = False  # a membership change is in progress
-    silent: tuple[str, ...] = ()  # nodes whose replicas do not answer the leader, though the nodes may be up
-    behind: tuple[str, ...] = ()  # nodes whose replicas need a snapshot
-    data_bytes: int = 0
-    reads: int = 0
-    writes: int = 0
-    splittable: bool = True  # False if the leader found no legal split key
-    start: bytes = b""  # with keyspace prefix; may be empty in simulations
-    end: bytes = b""
-
-    @property
-    def load(self) -> int:
-        return self.reads + self.writes
-
-    @property
-    def nodes(self) -> tuple[str, ...]:
-        return self.voters + self.learners
-
-    @property
-    def quorum(self) -> int:
-        return len(self.voters) // 2 + 1
-
-
-def shard_view(descriptor: ShardDescriptor, **observed: object) -> ShardView:
-    """Build a ShardView from a descriptor and further field values."""
-    return ShardView(
-        id=descriptor.id,
-        keyspace=descriptor.keyspace,
-        version=descriptor.version,
-        conf=descriptor.conf,
-        start=descriptor.start,
-        end=descriptor.end,
-        voters=tuple(place.node for place in descriptor.replicas if place.role == ReplicaRole.VOTER),
-        learners=tuple(place.node for place in descriptor.replicas if place.role == ReplicaRole.LEARNER),
-        **observed,  # type: ignore[arg-type]
-    )
 
 
 class View:

@@ -13,9 +13,10 @@ from dataclasses import dataclass
 from kvstore.base.errors import Unavailable
 from kvstore.placement.model.filters import BUSY, best_target, blocked_by, can_send, veto
 from kvstore.placement.model.moves import heir, replace, transfer
+from kvstore.placement.model.observed import Health, ShardView
 from kvstore.placement.model.operators import Kind, Plan
 from kvstore.placement.model.safety import danger, has_quorum
-from kvstore.placement.model.view import Health, ShardView, View
+from kvstore.placement.model.view import View
 
 BLOCKED_MAX = 10  # blocked shards listed in the progress report
 REPLICA_BYTES = 8 << 20  # fixed cost of moving a replica, expressed in bytes

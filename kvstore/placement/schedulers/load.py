@@ -15,8 +15,9 @@ from heapq import nsmallest
 from kvstore.base.ids import META_SHARD
 from kvstore.placement.model.filters import can_send, crowding_after, keeps_spread, veto
 from kvstore.placement.model.moves import make_plan, transfer
+from kvstore.placement.model.observed import ShardView
 from kvstore.placement.model.operators import Kind, Plan, Step, StepKind
-from kvstore.placement.model.view import ShardView, View
+from kvstore.placement.model.view import View
 from kvstore.placement.schedulers.leaders import leader_bounds
 from kvstore.placement.schedulers.replicas import Distance, in_bounds, replica_distances
 

@@ -15,9 +15,10 @@ from kvstore.base.ids import META_SHARD
 from kvstore.base.limits import MIB
 from kvstore.placement.model.filters import can_send, veto
 from kvstore.placement.model.moves import make_plan, replace
+from kvstore.placement.model.observed import ShardView
 from kvstore.placement.model.operators import Kind, Plan, Step, StepKind
 from kvstore.placement.model.safety import danger
-from kvstore.placement.model.view import ShardView, View
+from kvstore.placement.model.view import View
 
 MERGES_MAX = 8
 """Concurrent merges. Each blocks a shard's requests for a few milliseconds."""

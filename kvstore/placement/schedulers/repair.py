@@ -13,9 +13,10 @@ from collections.abc import Iterator
 
 from kvstore.placement.model.filters import best_target, can_send
 from kvstore.placement.model.moves import add, promote, remove, replace, swap
+from kvstore.placement.model.observed import ShardView
 from kvstore.placement.model.operators import Kind, Plan
 from kvstore.placement.model.safety import danger, has_quorum
-from kvstore.placement.model.view import ShardView, View
+from kvstore.placement.model.view import View
 
 LEARNER_SECONDS_MAX = 30.0  # grace period for a manual addition before an unneeded learner is removed
 

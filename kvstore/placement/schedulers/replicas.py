@@ -13,8 +13,9 @@ from kvstore.base.ids import META_SHARD
 from kvstore.base.limits import MIB
 from kvstore.placement.model.filters import can_send, keeps_spread, veto
 from kvstore.placement.model.moves import replace
+from kvstore.placement.model.observed import ShardView
 from kvstore.placement.model.operators import Kind, Plan
-from kvstore.placement.model.view import ShardView, View
+from kvstore.placement.model.view import View
 
 PAIRS_MAX = 40  # node pairs tried per move; bounds a round in which no move is possible
 SHARDS_MAX = 200  # shards tried per pair

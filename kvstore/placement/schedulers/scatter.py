@@ -14,9 +14,10 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from kvstore.base.ids import META_SHARD
 from kvstore.placement.model.filters import can_send, keeps_spread, veto
 from kvstore.placement.model.moves import replace, transfer
+from kvstore.placement.model.observed import ShardView
 from kvstore.placement.model.operators import Kind, Plan
 from kvstore.placement.model.safety import danger
-from kvstore.placement.model.view import ShardView, View
+from kvstore.placement.model.view import View
 
 PAIRS_MAX = 40  # node pairs tried per move; with SHARDS_MAX per pair, this bounds a round's work
 SHARDS_MAX = 200

@@ -9,9 +9,10 @@ from collections.abc import Iterator
 
 from kvstore.placement.model.filters import can_send, crowding_after, targets
 from kvstore.placement.model.moves import replace
+from kvstore.placement.model.observed import ShardView
 from kvstore.placement.model.operators import Kind, Plan
 from kvstore.placement.model.safety import danger
-from kvstore.placement.model.view import ShardView, View
+from kvstore.placement.model.view import View
 
 
 def spread(view: View) -> Iterator[Plan]:

@@ -1,0 +1,215 @@
+"""Lists, admits and removes cluster members.
+
+Invariant: a name is bound by compare-and-set in the meta group, so two nodes never hold it at once.
+Invariant: all founders' names are bound before any join is processed, so no other node can take one.
+Called by: admin/node_admin.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import asdict
+from typing import Any
+
+from kvstore import __version__
+from kvstore.admin import meta_group
+from kvstore.admin.access import META_SECONDS_MAX, NodeAccess
+from kvstore.admin.peer_api import PeerClient
+from kvstore.admin.placement import PlacementAdmin
+from kvstore.base.errors import (
+    Conflict,
+    DuplicateName,
+    Invalid,
+    KVError,
+    NotFound,
+)
+from kvstore.base.ids import META_SHARD
+from kvstore.base.operations import Batch, Cas, Delete, Put
+from kvstore.host.driver import HostDriver
+from kvstore.meta.bootstrap import Founders
+from kvstore.meta.desired_state import draining_key, encode_setting, setting_key
+from kvstore.meta.member_status import Gossip, MemberStatus, census, count_states
+from kvstore.meta.members import MemberRecord, Records, encode_member, member_key, removed_key
+from kvstore.meta.settings import DEFAULTS
+from kvstore.replica.environment import Environment
+from kvstore.router.router import ShardRouter
+from kvstore.transport.quiet_log import QuietLog
+
+logger = logging.getLogger(__name__)
+
+
+class MembershipAdmin:
+    """Membership operations and their peer API handlers."""
+
+    def __init__(
+        self,
+        host: HostDriver,
+        environment: Environment,
+        router: ShardRouter,
+        peers: PeerClient,
+        *,
+        node: NodeAccess,
+        placement: PlacementAdmin,
+        gossip: Gossip,
+        cluster: str,
+        founders: Founders,
+    ) -> None:
+        self._host = host
+        self._environment = environment
+        self._router = router
+        self._peers = peers
+        self._node = node
+        self._placement = placement
+        self._gossip = gossip
+        self._cluster = cluster
+        self._founders = founders
+        self._quiet = QuietLog(logger)
+        self._removing = asyncio.Lock()  # two concurrent removals could each rely on the other's node for quorum
+        self._told: Records | None = None  # last copy fetched from a node with a meta replica
+        self.operations: Mapping[str, Callable[..., Awaitable[dict[str, Any]]]] = {
+            "admit": self.join,  # sent by a joining node to any member
+            "join": self._join_here,
+            "remove_node": self._remove_node_here,
+        }
+
+    # -- on any node -------------------------------------------------------------------------------------------------
+
+    async def members(self) -> list[dict[str, Any]]:
+        """List the members. A node without the records fetches them, and falls back to its last copy."""
+        records = self._node.local_records()
+        if records is None:
+            records = await self._ask_records()
+        return [asdict(row) for row in self._census(records)]
+
+    def member_counts(self) -> dict[str, float]:
+        """Count members by state for metrics, using only local information."""
+        return count_states(self._census(self._node.local_records() or self._told))
+
+    def node_id(self, node: str) -> str:
+        """Resolve a member's name or id. Also accepts the id of a former member that a shard still lists."""
+        rows = [row for row in self._census(self._node.local_records()) if node in (row.name, row.node_id)]
+        if rows:  # without the records, a removed node of the same name may match too
+            return min(rows, key=lambda row: row.state in ("dead", "left")).node_id
+        for node_id, place in self._environment.addresses.items():  # founders that gossip has not seen yet
+            if node == place.name:
+                return node_id
+        for replica in self._host.core.replicas.values():
+            if replica.state is not None and replica.state.descriptor.replica_on(node) is not None:
+                return node
+        raise NotFound(f"there is no member {node}")
+
+    async def join(self, *, name: str, node_id: str, address: str, labels: dict[str, str]) -> dict[str, Any]:
+        arguments = {"name": name, "node_id": node_id, "address": address, "labels": labels}
+        return await self._node.at_leader(META_SHARD, "join", arguments, seconds=META_SECONDS_MAX)
+
+    async def remove_node(self, name: str, node_id: str | None = None) -> dict[str, Any]:
+        """Remove a member permanently. `node_id` guards against the name having passed to another node."""
+        # An older leader refuses arguments that it does not know.
+        arguments = {"name": name} if node_id is None else {"name": name, "node_id": node_id}
+        return await self._node.at_leader(META_SHARD, "remove_node", arguments, seconds=META_SECONDS_MAX)
+
+    def _census(self, records: Records | None) -> list[MemberStatus]:
+        return census(records, self._gossip.members(), self._gossip.now())
+
+    async def _ask_records(self) -> Records | None:
+        address = self._node.leader_address(META_SHARD)
+        if address is not None:
+            with contextlib.suppress(KVError):
+                self._told = await self._peers.records(address)
+        return self._told
+
+    # -- on the meta leader ------------------------------------------------------------------------------------------
+
+    async def _join_here(self, *, name: str, node_id: str, address: str, labels: dict[str, str]) -> dict[str, Any]:
+        await self.bind_founders()
+        records = await self._current_records()
+        if node_id in records.removed:
+            raise self._refused_join(
+                f"{node_id} at {address}",
+                f"node {name} ({node_id[:8]}) was removed from the cluster permanently: start it with an empty "
+                "--data directory to join as a new node",
+            )
+        known = records.named(name)
+        if known is not None and known.record.node != node_id:
+            if not self._placement.may_give_up(known.record.node):
+                raise self._refused_join(
+                    f"{node_id} at {address}",
+                    f"the name {name} belongs to another node, at {known.record.address}; choose another --name "
+                    f"or, if that node is permanently gone, run `kvctl node remove {name}` or wait until it has "
+                    "been down for --dead-after",
+                )
+            logger.warning("node %s takes over the name %s from lost node %s", node_id, name, known.record.node)
+            await self._remove_node_here(name=name, node_id=known.record.node)
+            known = None
+        told = known.record.version if known is not None else ""  # set from its reports: meta/cluster_version
+        version = __version__ if node_id == self._environment.node else told
+        record = MemberRecord(name=name, node=node_id, address=address, labels=labels, version=version)
+        if known is None or known.record != record:
+            revision = known.revision if known else 0
+            await self._node.write_meta(Cas(0, member_key(name), encode_member(record), revision))
+        return {"cluster": self._cluster, "name": name}
+
+    def _refused_join(self, who: str, text: str) -> DuplicateName:
+        """Log the refusal here too: the cluster's administrator may not see the joining node's log."""
+        now = self._environment.clock.boot_ms() / 1_000
+        self._quiet.warn(f"join {who}", f"node {who} is refused: DUPLICATE_NAME: {text}", now=now)
+        return DuplicateName(text)
+
+    async def bind_founders(self) -> None:
+        """Write the member record of every founder that has none.
+
+        Otherwise a founder that lost its disk before registering could rejoin under its name with a new id, leaving the
+        old id's replicas with no name to remove them by. Until the first join, only a founder can be the meta leader.
+        """
+        records = self._node.led_records()
+        names = {member.record.name for member in records.members}
+        missing = [
+            MemberRecord(name=name, node=node, address=address)
+            for name, node, address in self._founders
+            if name not in names and node not in records.removed
+        ]
+        if missing:
+            writes = [Cas(0, member_key(one.name), encode_member(one), 0) for one in missing]
+            await self._node.write_meta(Batch(0, [*writes, *([] if names else self._first_settings())]))
+
+    def _first_settings(self) -> list[Cas]:
+        """Return the writes for initial settings that this node's flags change from the default."""
+        value, state = float(self._environment.config.dead_after_seconds), self._node.led(META_SHARD).state
+        key = setting_key("dead_after_seconds")
+        assert state is not None
+        if value == DEFAULTS.dead_after_seconds or state.get(key) is not None:
+            return []
+        return [Cas(0, key, encode_setting(value), 0)]
+
+    async def _remove_node_here(self, *, name: str, node_id: str | None = None) -> dict[str, Any]:
+        """Idempotent: a retry returns the same result."""
+        await self.bind_founders()
+        async with self._removing:
+            records = await self._current_records()
+            known = records.named(name)
+            if known is None or (node_id is not None and known.record.node != node_id):
+                gone = [node for node, last in records.removed.items() if last == name and node_id in (None, node)]
+                if known is not None and not gone:
+                    raise Conflict(f"{name} is node {known.record.node} now, not {node_id}")
+                if not gone:
+                    raise NotFound(f"there is no member {name}")
+                return {"removed": name, "node_id": gone[-1]}
+            if len(records.members) == 1:
+                raise Invalid("the last member cannot be removed")
+            node = known.record.node
+            if self._gossip.alive(node):
+                self._placement.check_removal(known.record, records.removed)
+            unbind = Cas(0, member_key(name), None, known.revision)
+            forget = Delete(0, draining_key(name))
+            await self._node.write_meta(Batch(0, [unbind, forget, Put(0, removed_key(node), name.encode())]))
+            self._gossip.declare_left(node)
+            return {"removed": name, "node_id": node}
+
+    async def _current_records(self) -> Records:
+        """Read the records linearizably. A newly elected or deposed leader may have stale records, and a node that
+        is refused because of them would exit."""
+        await meta_group.catch_up(self._router, self._node.led(META_SHARD))
+        return self._node.led_records()

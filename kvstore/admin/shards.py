@@ -1,0 +1,193 @@
+"""Manual shard operations: replica changes, leader transfers, splits, merges and consistency checks.
+
+Called by: admin/node_admin.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any
+
+from kvstore.admin.access import CHANGE_SECONDS_MAX, META_SECONDS_MAX, NodeAccess
+from kvstore.admin.consistency.operations import ConsistencyAdmin
+from kvstore.admin.merges import MergeAdmin
+from kvstore.admin.meta_group import META_TIMEOUT_MS
+from kvstore.admin.placement import PlacementAdmin
+from kvstore.admin.splits import SplitAdmin
+from kvstore.admin.status import key_json
+from kvstore.base.errors import (
+    Conflict,
+    Invalid,
+    NotFound,
+    Unavailable,
+)
+from kvstore.base.ids import META_SHARD
+from kvstore.base.shards import ReplicaRole, Route
+from kvstore.host.driver import HostDriver
+from kvstore.placement.execution.replica_change import ReplicaChange
+from kvstore.replica.environment import Environment
+from kvstore.router.router import ShardRouter
+from raft import RaftError
+
+NEWS_SECONDS_MAX = 1.0  # time allowed for a change made on another node to propagate
+REMOVAL_ATTEMPTS_MAX = 5
+
+
+class ShardAdmin:
+    """Validates shard operations against the local routes and sends them to the shard's leader."""
+
+    def __init__(
+        self,
+        host: HostDriver,
+        environment: Environment,
+        router: ShardRouter,
+        *,
+        node: NodeAccess,
+        placement: PlacementAdmin,
+        merges: MergeAdmin,
+        consistency: ConsistencyAdmin,
+    ) -> None:
+        self._host = host
+        self._environment = environment
+        self._router = router
+        self._node = node
+        self._placement = placement
+        self._merges = merges
+        self._consistency = consistency
+        self._splits = SplitAdmin(host, node)
+        self.operations: Mapping[str, Callable[..., Awaitable[dict[str, Any]]]] = {
+            "add_replica": self._add_replica_here,
+            "remove_replica": self._remove_replica_here,
+            "transfer": self._transfer_here,
+            **self._splits.operations,
+        }
+
+    # -- on any node -------------------------------------------------------------------------------------------------
+
+    async def add_replica(self, shard: int, node: str) -> dict[str, Any]:
+        return await self._node.at_leader(shard, "add_replica", {"shard": shard, "node": node})
+
+    async def remove_replica(self, shard: int, node: str) -> dict[str, Any]:
+        """Remove a replica, first building a replacement if a node can take one, so that the replica count never drops.
+
+        A removal without replacement is conditional on the membership epoch, and is planned again if that changes.
+        Otherwise two concurrent removals could leave too few replicas.
+        """
+        attempts = 0
+        while True:
+            replaced, conf = await self._placement.take_off(shard, node)
+            try:
+                return await self._node.at_leader(shard, "remove_replica", {"shard": shard, "node": node, "conf": conf})
+            except NotFound:
+                if replaced:
+                    return {"shard": shard, "removed": node}
+                raise
+            except Conflict:
+                attempts += 1
+                if conf is None or attempts == REMOVAL_ATTEMPTS_MAX:
+                    raise
+            await asyncio.sleep(NEWS_SECONDS_MAX)
+
+    async def transfer(self, shard: int, node: str) -> dict[str, Any]:
+        return await self._node.at_leader(shard, "transfer", {"shard": shard, "node": node}, seconds=META_SECONDS_MAX)
+
+    async def split(
+        self, shard: int, key: bytes | None, version: int | None = None, *, by_load: bool = False
+    ) -> dict[str, Any]:
+        """Split at `key`, or at the midpoint of the shard's data or load.
+
+        The split is conditional on the shard `version`. Without a key, that defaults to the version known here, so a
+        retried request splits only once.
+        """
+        route = await self._route_of(shard)
+        if key is None and version is None:
+            version = route.version
+        done = await self._splits.split(shard, key, version, by_load=by_load)
+        at = bytes.fromhex(done["key"])
+        return {"shard": shard, "child": done["child"], **key_json("at", at)}
+
+    async def merge(self, shard: int, absorb: int | None = None, *, apart: bool = True) -> dict[str, Any]:
+        """Merge the right neighbour into `shard`. Raises KVError.
+
+        `absorb`: the expected id of the neighbour. `apart`: first move its replicas if they are on different nodes.
+        """
+        target = await self._route_of(shard)
+        if target.end or absorb is not None:
+            # A split or merge just made through another node may not have reached this one yet.
+            await self._router.known(lambda: self._neighbour_of(shard, absorb), NEWS_SECONDS_MAX)
+            target = await self._route_of(shard)
+        source = self._neighbour_of(shard)
+        if not target.end:
+            last = f"shard {shard} is the last of its keyspace"
+            if absorb is not None:  # it may already be merged, with the caller's routes out of date
+                raise Conflict(f"shard {absorb} is not the right neighbour of shard {shard}: {last}")
+            raise Invalid(f"{last}: it has no right neighbour to merge")
+        if source is None:
+            raise Unavailable(f"the right neighbour of shard {shard} is not known yet")
+        if absorb is not None and source.id != absorb:
+            raise Conflict(f"the right neighbour of shard {shard} is shard {source.id}, not {absorb}")
+        if apart and {node for node, _, _ in target.replicas} != {node for node, _, _ in source.replicas}:
+            await self._placement.merge_apart(source.id, target.id)
+            return {"shard": target.id, "absorbed": source.id}
+        return await self._merges.merge(target, source)
+
+    async def check_consistency(self, shard: int) -> dict[str, Any]:
+        if shard != META_SHARD:
+            await self._route_of(shard)
+        return await self._consistency.check(shard)
+
+    def _neighbour_of(self, shard: int, expected: int | None = None) -> Route | None:
+        """Return the shard's right neighbour, or None if it is unknown or is not `expected`."""
+        target = self._router.route_of(shard)
+        if target is None or not target.end:
+            return None
+        found = self._environment.find_routes(target.keyspace, [target.end])
+        return next((one for one in found if one.start == target.end and expected in (None, one.id)), None)
+
+    async def _route_of(self, shard: int) -> Route:
+        """Return the route, waiting briefly in case the shard was just created. Raises NotFound."""
+        route = await self._router.known(lambda: self._router.route_of(shard), NEWS_SECONDS_MAX)
+        if route is None:
+            raise NotFound(f"this node knows no shard {shard}")
+        return route
+
+    # -- on the shard's leader ---------------------------------------------------------------------------------------
+
+    async def _add_replica_here(self, *, shard: int, node: str, conf: int | None = None) -> dict[str, Any]:
+        node_id = self._node.node_id(node)
+        await ReplicaChange(self._host, shard, timeout_seconds=CHANGE_SECONDS_MAX, conf=conf).add(node_id)
+        return {"shard": shard, "added": node}
+
+    async def _remove_replica_here(self, *, shard: int, node: str, conf: int | None = None) -> dict[str, Any]:
+        change = ReplicaChange(self._host, shard, timeout_seconds=CHANGE_SECONDS_MAX, conf=conf)
+        await change.remove(self._node.node_id(node))
+        return {"shard": shard, "removed": node}
+
+    async def _transfer_here(self, *, shard: int, node: str) -> dict[str, Any]:
+        replica = self._node.led(shard)
+        assert replica.state is not None
+        place = replica.state.descriptor.replica_on(self._node.node_id(node))
+        if place is None or place.role != ReplicaRole.VOTER:
+            raise NotFound(f"shard {shard} has no voter on {node}")
+        if place.replica_id == replica.replica_id:
+            return {"shard": shard, "leader": node}
+        progress = replica.raw.status().progress.get(place.replica_id)
+        if progress is None or not progress.is_active:
+            # The attempt would block the shard's writes for an election timeout.
+            raise Unavailable(f"{node} has not answered the leader of shard {shard} recently; check that it is up")
+        try:
+            replica.raw.transfer_leader(place.replica_id)
+        except RaftError as error:
+            raise Unavailable(str(error)) from None
+        self._host.mark(replica)
+        target = place.replica_id
+
+        def decided() -> bool:
+            return replica.raw.leader_id == target or (replica.is_leader and not replica.raw.status().transfer_target)
+
+        async with asyncio.timeout(META_TIMEOUT_MS / 1_000):
+            await self._host.until(decided)
+        if replica.raw.leader_id != target:
+            raise Unavailable(f"{node} did not become the leader; check that it is up and not far behind")
+        return {"shard": shard, "leader": node}

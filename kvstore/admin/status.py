@@ -1,0 +1,150 @@
+"""Describes this node and its replicas, and checks readiness.
+
+Invariant: only `ready` contacts other nodes, so the status is available without a quorum.
+Called by: admin/node_admin.
+"""
+
+from __future__ import annotations
+
+from base64 import b64encode
+from typing import Any
+
+from kvstore import __version__
+from kvstore.admin.consistency.operations import ConsistencyAdmin
+from kvstore.admin.placement import PlacementAdmin
+from kvstore.base import operations as ops
+from kvstore.base.errors import (
+    Unavailable,
+)
+from kvstore.base.shards import ReplicaRole, user_bounds
+from kvstore.host.driver import HostDriver
+from kvstore.placement.large_groups import LargeGroup
+from kvstore.replica.environment import Environment
+from kvstore.replica.replica import Replica
+from kvstore.router.router import ShardRouter
+
+READY_TIMEOUT_MS = 1_000
+
+
+class NodeStatus:
+    """Builds the node's status, shard list and readiness documents."""
+
+    def __init__(
+        self,
+        host: HostDriver,
+        environment: Environment,
+        router: ShardRouter,
+        *,
+        placement: PlacementAdmin,
+        consistency: ConsistencyAdmin,
+        cluster: str,
+        started_ms: int,
+    ) -> None:
+        self._host = host
+        self._environment = environment
+        self._router = router
+        self._placement = placement
+        self._consistency = consistency
+        self._cluster = cluster
+        self._started_ms = started_ms
+
+    def status(self) -> dict[str, Any]:
+        environment = self._environment
+        return {
+            "name": environment.config.name,
+            "node_id": environment.node,
+            "cluster_id": self._cluster,
+            "boot_id": environment.boot,
+            "version": __version__,
+            "cluster_version": environment.cluster_version.text,
+            "address": environment.config.advertise_address,
+            "uptime_ms": environment.clock.boot_ms() - self._started_ms,
+            "read_mode": environment.config.read_mode.value,
+            "disk_full": environment.disk_full,
+            "disk_slow": environment.disk_slow,
+            "log": dict(environment.log_store.sizes()),
+            "state": dict(environment.state_store.sizes()),
+            "inconsistent_shards": self._consistency.findings(),
+            "shards": [self._replica_status(replica) for replica in self._host.core.replicas.values()],
+        }
+
+    def _replica_status(self, replica: Replica) -> dict[str, Any]:
+        raw = replica.raw
+        leader = self._environment.address_of(replica.leader_node)
+        return {
+            "id": replica.group,
+            "replica_id": replica.replica_id,
+            "role": replica.role_name.replace("_", "-"),
+            "problem": replica.failed,
+            "term": raw.term,
+            "leader": leader.name if leader else None,
+            "commit": raw.commit,
+            "applied": replica.state.applied_index if replica.state else 0,
+            "last_index": raw.last_index,
+            "first_index": replica.log.first_index(),
+            "damaged": replica.healing.damaged,
+            "revision": replica.state.revision if replica.state else 0,
+        }
+
+    def shards(self) -> list[dict[str, Any]]:
+        return [
+            self._shard(replica) for _, replica in sorted(self._host.core.replicas.items()) if replica.state is not None
+        ]
+
+    def _shard(self, replica: Replica) -> dict[str, Any]:
+        assert replica.state is not None
+        descriptor = replica.state.descriptor
+        start, end = user_bounds(descriptor)
+        leader = self._environment.address_of(replica.leader_node)
+        progress = replica.raw.status().progress if replica.is_leader else {}
+        reads, writes = self._placement.placement_service.load(descriptor.id)
+        return {
+            "id": descriptor.id,
+            "keyspace": self._router.keyspaces.name(descriptor.keyspace),
+            **key_json("start", start),
+            **key_json("end", end),
+            "epoch": {"version": descriptor.version, "conf": descriptor.conf},
+            "leader": leader.name if leader else None,
+            "term": replica.raw.term,
+            "joint": bool(replica.raw.conf_state.voters_outgoing),  # a membership change is in progress
+            "replicas": [
+                {
+                    "node": place.name if (place := self._environment.address_of(one.node)) else one.node,
+                    "replica_id": one.replica_id,
+                    "role": ReplicaRole(one.role).name.lower(),
+                    "match": progress[one.replica_id].match if one.replica_id in progress else None,
+                }
+                for one in descriptor.replicas
+            ],
+            "revision": replica.state.revision,
+            "applied": replica.state.applied_index,
+            "approximate_bytes": replica.state.data_bytes,
+            "large_group": _group_json(self._placement.large_groups.find(replica)),
+            "taken_in_by": merging.target if (merging := replica.state.merging) is not None else None,
+            "indivisible": replica.splits.is_indivisible,  # no split key exists: one key, or one key group
+            "reads_per_second": reads,
+            "writes_per_second": writes,
+            "log_bytes": replica.log.bytes_behind(replica.raw.last_index),
+        }
+
+    async def ready(self) -> dict[str, Any]:
+        """Check that the disk has room, every known shard has a leader and a linearizable read succeeds."""
+        if self._environment.disk_full:
+            raise Unavailable("the disk is nearly full: this node rejects writes")
+        routes = self._router.routes()[2]
+        if not routes:
+            raise Unavailable("this node does not know any shard yet")
+        for route in routes:
+            if route.leader is None:
+                raise Unavailable(f"shard {route.id} has no leader known to this node")
+        await self._router.query("default", [ops.Get(0, routes[0].start or b"\0")], timeout_ms=READY_TIMEOUT_MS)
+        return {"ready": True, "shards": len(routes)}
+
+
+def _group_json(group: LargeGroup | None) -> dict[str, Any] | None:
+    return None if group is None else {**key_json("name", group.name), "bytes": group.data_bytes}
+
+
+def key_json(name: str, key: bytes) -> dict[str, str]:
+    """Encode a key twice: as readable text with invalid UTF-8 escaped, and exactly as base64."""
+    return {name: key.decode("utf-8", "backslashreplace"), f"{name}_base64": b64encode(key).decode()}
