@@ -84,58 +84,58 @@ class EventLog:
     def look(self, now_ms: int, changed: Sequence[Route], members: Iterable[MemberSeen]) -> None:
         """Process a sample. `changed` must include every route that changed since the previous one."""
         self._now_ms = now_ms
-        self._look_at_members({one.node: one for one in members})
+        self._diff_members({one.node: one for one in members})
         if changed:
-            self._look_at_ranges(changed)
-            self._look_at_leaders(changed)
-            self._look_at_replicas(changed)
+            self._diff_ranges(changed)
+            self._diff_leaders(changed)
+            self._diff_replicas(changed)
             self._routes |= {route.id: route for route in changed}
 
     # -- members ---------------------------------------------------------------------------------------------------
 
-    def _look_at_members(self, members: dict[str, MemberSeen]) -> None:
+    def _diff_members(self, members: dict[str, MemberSeen]) -> None:
         before, self._members = self._members, members
         if before is None:
             return
         for node, seen in members.items():
             old = before.get(node)
             if old is None and seen.state in ("alive", "suspect"):
-                self._tell(Kind.MEMBER, Level.GOOD, f"{seen.name} has joined", node=seen.name)
+                self._record(Kind.MEMBER, Level.GOOD, f"{seen.name} has joined", node=seen.name)
             elif old is not None and old.boots != seen.boots and seen.state == "alive":
-                self._tell(Kind.MEMBER, Level.INFO, f"{seen.name} restarted", node=seen.name)
+                self._record(Kind.MEMBER, Level.INFO, f"{seen.name} restarted", node=seen.name)
             elif old is not None and old.state != seen.state:
                 level, what = _STATES[seen.state]
-                self._tell(Kind.MEMBER, level, f"{seen.name} {what}", node=seen.name)
+                self._record(Kind.MEMBER, level, f"{seen.name} {what}", node=seen.name)
 
     # -- shards ----------------------------------------------------------------------------------------------------
 
-    def _look_at_ranges(self, changed: Sequence[Route]) -> None:
+    def _diff_ranges(self, changed: Sequence[Route]) -> None:
         for route in changed:
             old = self._routes.get(route.id)
             if old is None or (old.start, old.end) == (route.start, route.end):
                 continue
             if _covers(old, route):
-                self._tell_split(old, route, changed)
+                self._record_split(old, route, changed)
             elif _covers(route, old):
-                self._tell_merge(old, route)
+                self._record_merge(old, route)
 
-    def _tell_split(self, old: Route, route: Route, changed: Sequence[Route]) -> None:
+    def _record_split(self, old: Route, route: Route, changed: Sequence[Route]) -> None:
         cut = route.end if route.end != old.end else route.start
         others = [one.id for one in changed if one.id != route.id and _covers(old, one)]
         other = f", the other half is shard {others[0]}" if others else ""
         text = f"shard {route.id} was split at {key_text(cut)}{other}"
-        self._tell(Kind.SPLIT, Level.INFO, text, node=route.leader or "", shards=[route.id, *others])
+        self._record(Kind.SPLIT, Level.INFO, text, node=route.leader or "", shards=[route.id, *others])
 
-    def _tell_merge(self, old: Route, route: Route) -> None:
+    def _record_merge(self, old: Route, route: Route) -> None:
         absorbed = [one.id for one in self._routes.values() if one.id != route.id and _covers(route, one)]
         for shard in absorbed:
             del self._routes[shard]
             self._leaders.pop(shard, None)
         what = f"shard {absorbed[0]}" if len(absorbed) == 1 else f"{len(absorbed)} shards"
         text = f"shard {route.id} absorbed {what} in a merge"
-        self._tell(Kind.MERGE, Level.INFO, text, node=route.leader or "", shards=[route.id, *absorbed])
+        self._record(Kind.MERGE, Level.INFO, text, node=route.leader or "", shards=[route.id, *absorbed])
 
-    def _look_at_leaders(self, changed: Sequence[Route]) -> None:
+    def _diff_leaders(self, changed: Sequence[Route]) -> None:
         lost: dict[str, list[int]] = {}  # by previous leader
         won: dict[tuple[str, str], list[int]] = {}  # by (new leader, previous leader)
         for route in changed:
@@ -151,13 +151,13 @@ class EventLog:
         for last, shards in lost.items():
             has = "has" if len(shards) == 1 else "have"
             text = f"{_shards_text(shards)} {has} no leader; the previous leader was {last}"
-            self._tell(Kind.LEADERLESS, Level.BAD, text, node=last, shards=shards)
+            self._record(Kind.LEADERLESS, Level.BAD, text, node=last, shards=shards)
         for (leader, last), shards in won.items():
             after = f", replacing {last}" if leader != last else " again"
             text = f"{leader} leads {_shards_text(shards)}{after}"
-            self._tell(Kind.LEADER, Level.INFO, text, node=leader, shards=shards)
+            self._record(Kind.LEADER, Level.INFO, text, node=leader, shards=shards)
 
-    def _look_at_replicas(self, changed: Sequence[Route]) -> None:
+    def _diff_replicas(self, changed: Sequence[Route]) -> None:
         moves: dict[tuple[tuple[str, ...], tuple[str, ...]], list[int]] = {}  # by (gained, lost)
         for route in changed:
             old = self._routes.get(route.id)
@@ -176,9 +176,9 @@ class EventLog:
                 what += f"a replica was added on {', '.join(gained)}"
             else:
                 what += f"a replica was removed from {', '.join(lost)}"
-            self._tell(Kind.REPLICAS, Level.INFO, what, node=(gained or lost)[0], shards=shards)
+            self._record(Kind.REPLICAS, Level.INFO, what, node=(gained or lost)[0], shards=shards)
 
-    def _tell(self, kind: Kind, level: Level, text: str, *, node: str, shards: Sequence[int] = ()) -> None:
+    def _record(self, kind: Kind, level: Level, text: str, *, node: str, shards: Sequence[int] = ()) -> None:
         self._number += 1
         self._events.append(
             Event(

@@ -34,7 +34,7 @@ from kvstore.meta.keyspaces import (
     take_next_number,
 )
 from kvstore.meta.shard_ids import take_next
-from kvstore.placement.driver import JUST_BEGUN
+from kvstore.placement.driver import WARMING_UP
 from kvstore.placement.model.founders import choose_founders
 from kvstore.placement.service import PlacementService
 from kvstore.state.shard import ShardState
@@ -42,8 +42,8 @@ from kvstore.state.shard import ShardState
 logger = logging.getLogger(__name__)
 
 FOUND_SECONDS_MAX = 5.0
-TELL_SECONDS_MAX = 1.0
-ASK_SECONDS = 1.0  # minimum interval between meta group lookups of unknown names
+BROADCAST_SECONDS_MAX = 1.0
+LOOKUP_SECONDS = 1.0  # minimum interval between meta group lookups of unknown names
 
 
 class KeyspaceAdmin:
@@ -64,7 +64,7 @@ class KeyspaceAdmin:
         self._peers = peers
         self._placement_service = placement_service
         self._founding = LateFounding(host)
-        self._ask_at = 0.0
+        self._next_lookup = 0.0
         self.operations: Mapping[str, Callable[..., Awaitable[dict[str, Any]]]] = {
             "keyspaces": self._list_here,
             "create_keyspace": self._create_here,
@@ -94,8 +94,8 @@ class KeyspaceAdmin:
         Raises NotFound, or Unavailable if this node's list may be incomplete.
         """
         now = asyncio.get_running_loop().time()
-        if now >= self._ask_at:
-            self._ask_at = now + ASK_SECONDS
+        if now >= self._next_lookup:
+            self._next_lookup = now + LOOKUP_SECONDS
             try:
                 await self.all()
             except KVError as error:
@@ -142,15 +142,15 @@ class KeyspaceAdmin:
             text = f"to change it, run kvctl settings set {FACTOR_PREFIX}{name}={factor}"
             raise Conflict(f"keyspace {name} already has a replication factor of {row['replication_factor']}; {text}")
         if known is not None:
-            await self._see_founded(known)
-            await self._tell_name(known)
+            await self._ensure_bootstrapped(known)
+            await self._broadcast_name(known)
         done: dict[str, Any] = {**row, "created": created}
         return done
 
     async def _write(self, state: ShardState, name: str, factor: int | None) -> KeyspaceRecord:
         placement_service = self._placement_service()
         if not placement_service.driver.ready:
-            raise Unavailable(JUST_BEGUN)
+            raise Unavailable(WARMING_UP)
         wanted = placement_service.desired().thresholds.replication_factor if factor is None else factor
         number, next_number = take_next_number(state)
         shard, next_shard = take_next(state)
@@ -167,7 +167,7 @@ class KeyspaceAdmin:
         logger.info("created keyspace %s (number %d) with shard %d", name, number, shard)
         return record
 
-    async def _see_founded(self, record: KeyspaceRecord) -> None:
+    async def _ensure_bootstrapped(self, record: KeyspaceRecord) -> None:
         """Bootstrap the first shard unless the driver already knows it.
 
         Raises Unavailable if no majority of the founders responds; the driver then keeps retrying.
@@ -184,10 +184,10 @@ class KeyspaceAdmin:
         """Bootstrap every founder, and return how many have a replica. The first founder goes last, because it
         campaigns immediately."""
         first, *others = record.founders
-        done = sum(await asyncio.gather(*(self._tell(node, record) for node in others)))
-        return done + await self._tell(first, record)
+        done = sum(await asyncio.gather(*(self._bootstrap_on(node, record) for node in others)))
+        return done + await self._bootstrap_on(first, record)
 
-    async def _tell(self, node: str, record: KeyspaceRecord) -> bool:
+    async def _bootstrap_on(self, node: str, record: KeyspaceRecord) -> bool:
         arguments = {"record": encode_keyspace(record).hex()}
         try:
             if node == self._host.environment.node:
@@ -202,13 +202,16 @@ class KeyspaceAdmin:
             return False
         return True
 
-    async def _tell_name(self, record: KeyspaceRecord) -> None:
+    async def _broadcast_name(self, record: KeyspaceRecord) -> None:
         """Send the name to all nodes so that it is usable at once. A node that misses it learns it from the reply to
         its next report."""
         own = self._host.environment.node
         addresses = [place.address for node, place in self._host.environment.addresses.items() if node != own]
-        told = {"numbers": {record.name: record.number}}
-        calls = [self._peers.admin(address, "learn_keyspaces", told, seconds=TELL_SECONDS_MAX) for address in addresses]
+        arguments = {"numbers": {record.name: record.number}}
+        calls = [
+            self._peers.admin(address, "learn_keyspaces", arguments, seconds=BROADCAST_SECONDS_MAX)
+            for address in addresses
+        ]
         for error in await asyncio.gather(*calls, return_exceptions=True):
             if isinstance(error, Exception) and not isinstance(error, KVError):
                 raise error

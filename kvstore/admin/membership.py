@@ -68,7 +68,7 @@ class MembershipAdmin:
         self._founders = founders
         self._quiet = QuietLog(logger)
         self._removing = asyncio.Lock()  # two concurrent removals could each rely on the other's node for quorum
-        self._told: Records | None = None  # last copy fetched from a node with a meta replica
+        self._fetched: Records | None = None  # last copy fetched from a node with a meta replica
         self.operations: Mapping[str, Callable[..., Awaitable[dict[str, Any]]]] = {
             "admit": self.join,  # sent by a joining node to any member
             "join": self._join_here,
@@ -81,16 +81,16 @@ class MembershipAdmin:
         """List the members. A node without the records fetches them, and falls back to its last copy."""
         records = self._node.local_records()
         if records is None:
-            records = await self._ask_records()
-        return [asdict(row) for row in self._census(records)]
+            records = await self._fetch_records()
+        return [asdict(row) for row in self._member_rows(records)]
 
     def member_counts(self) -> dict[str, float]:
         """Count members by state for metrics, using only local information."""
-        return count_states(self._census(self._node.local_records() or self._told))
+        return count_states(self._member_rows(self._node.local_records() or self._fetched))
 
     def node_id(self, node: str) -> str:
         """Resolve a member's name or id. Also accepts the id of a former member that a shard still lists."""
-        rows = [row for row in self._census(self._node.local_records()) if node in (row.name, row.node_id)]
+        rows = [row for row in self._member_rows(self._node.local_records()) if node in (row.name, row.node_id)]
         if rows:  # without the records, a removed node of the same name may match too
             return min(rows, key=lambda row: row.state in ("dead", "left")).node_id
         for node_id, place in self._environment.addresses.items():  # founders that gossip has not seen yet
@@ -111,15 +111,15 @@ class MembershipAdmin:
         arguments = {"name": name} if node_id is None else {"name": name, "node_id": node_id}
         return await self._node.at_leader(META_SHARD, "remove_node", arguments, seconds=META_SECONDS_MAX)
 
-    def _census(self, records: Records | None) -> list[MemberStatus]:
+    def _member_rows(self, records: Records | None) -> list[MemberStatus]:
         return census(records, self._gossip.members(), self._gossip.now())
 
-    async def _ask_records(self) -> Records | None:
+    async def _fetch_records(self) -> Records | None:
         address = self._node.leader_address(META_SHARD)
         if address is not None:
             with contextlib.suppress(KVError):
-                self._told = await self._peers.records(address)
-        return self._told
+                self._fetched = await self._peers.records(address)
+        return self._fetched
 
     # -- on the meta leader ------------------------------------------------------------------------------------------
 
@@ -144,8 +144,8 @@ class MembershipAdmin:
             logger.warning("node %s takes over the name %s from lost node %s", node_id, name, known.record.node)
             await self._remove_node_here(name=name, node_id=known.record.node)
             known = None
-        told = known.record.version if known is not None else ""  # set from its reports: meta/cluster_version
-        version = __version__ if node_id == self._environment.node else told
+        reported = known.record.version if known is not None else ""  # set from its reports: meta/cluster_version
+        version = __version__ if node_id == self._environment.node else reported
         record = MemberRecord(name=name, node=node_id, address=address, labels=labels, version=version)
         if known is None or known.record != record:
             revision = known.revision if known else 0

@@ -29,7 +29,7 @@ logger = logging.getLogger(__name__)
 MERGE_SECONDS_MAX = 20.0
 TARGET_SECONDS_MAX = 3.0
 TAKE_IN_SECONDS_MAX = 3.0
-LOOK_SECONDS = 0.1
+POLL_SECONDS = 0.1
 REMEMBERED_MAX = 16_000
 """Limit on the sessions plus stored results of a shard that is to be merged. Combining two tables of this size
 blocks the event loop for about 50 ms, and a table can be ten times as large."""
@@ -46,7 +46,7 @@ class MergeAdmin:
         self._node = node
         self._tasks: dict[int, asyncio.Task[bool | None]] = {}  # by source
         self._freezing: set[int] = set()  # sources whose task starts once they are frozen
-        host.on_frozen = self._look
+        host.on_frozen = self._resume_frozen
         self.operations: Mapping[str, Callable[..., Awaitable[dict[str, Any]]]] = {
             "merge": self._merge_here,
             "merge_target": self._target_here,
@@ -67,18 +67,18 @@ class MergeAdmin:
             "target": target.id,
             "target_version": target.version,
         }
-        asked = asyncio.ensure_future(self._node.at_leader(source.id, "merge", arguments, seconds=MERGE_SECONDS_MAX))
+        request = asyncio.ensure_future(self._node.at_leader(source.id, "merge", arguments, seconds=MERGE_SECONDS_MAX))
         try:
-            while not asked.done() and not self._are_one(target, source):
-                await asyncio.wait((asked,), timeout=LOOK_SECONDS)
-            if self._are_one(target, source):
+            while not request.done() and not self._is_merged(target, source):
+                await asyncio.wait((request,), timeout=POLL_SECONDS)
+            if self._is_merged(target, source):
                 return {"shard": target.id, "absorbed": source.id}
-            return await asked
+            return await request
         finally:
-            asked.cancel()
-            del asked  # break the reference cycle through its exception's traceback
+            request.cancel()
+            del request  # break the reference cycle through its exception's traceback
 
-    def _are_one(self, target: Route, source: Route) -> bool:
+    def _is_merged(self, target: Route, source: Route) -> bool:
         (found, *_) = self._host.environment.find_routes(source.keyspace, [source.start]) or (source,)
         return found.id == target.id and found.version > max(target.version, source.version)
 
@@ -89,7 +89,7 @@ class MergeAdmin:
             raise Conflict(f"shard {shard} is already being merged")
         state = self._node.led(shard).state
         if state is not None and state.merging is not None and state.merging.target == target:
-            return await self._end_of(self._start(shard), shard, target)
+            return await self._await_result(self._start(shard), shard, target)
         self._freezing.add(shard)
         try:
             found = await self._node.at_leader(target, "merge_target", {"shard": target}, seconds=TARGET_SECONDS_MAX)
@@ -102,17 +102,17 @@ class MergeAdmin:
             task = self._start(shard)
         finally:
             self._freezing.discard(shard)
-        return await self._end_of(task, shard, target)
+        return await self._await_result(task, shard, target)
 
-    async def _end_of(self, task: asyncio.Task[bool | None], shard: int, target: int) -> dict[str, Any]:
-        taken_in = await asyncio.shield(task)
-        if taken_in is None:
+    async def _await_result(self, task: asyncio.Task[bool | None], shard: int, target: int) -> dict[str, Any]:
+        merged = await asyncio.shield(task)
+        if merged is None:
             raise Unavailable(f"the leader of shard {shard} changed; the new leader will continue the merge")
-        if not taken_in:
+        if not merged:
             raise Conflict(f"the merge of shard {shard} into shard {target} was rolled back; try again")
         return {"shard": target, "absorbed": shard}
 
-    def _look(self) -> None:
+    def _resume_frozen(self) -> None:
         """Start a task for each frozen shard that is led here and has none."""
         for group, replica in self._host.core.frozen.items():
             if group not in self._tasks and group not in self._freezing and replica.leads is not None:
@@ -180,8 +180,8 @@ class MergeAdmin:
 
     async def _bar_here(self, *, shard: int, merging: str, source: str) -> dict[str, Any]:
         replica = self._node.led(shard)
-        told = await shard_merge.bar(self._host, replica, _decode(merging, Merging), _decode(source, ShardDescriptor))
-        return {"taken_in": told}
+        merged = await shard_merge.bar(self._host, replica, _decode(merging, Merging), _decode(source, ShardDescriptor))
+        return {"taken_in": merged}
 
     async def close(self) -> None:
         """Cancel the running merges; the next leaders resume them."""

@@ -29,8 +29,8 @@ from kvstore.router.router import ShardRouter
 
 LOOK_SECONDS = 1.0
 PULSES_MAX = 128  # nodes queried at once
-ENDED_TOLD_MAX = 30  # finished operators or faulty shards per reply; GET /v1/operators lists more
-SLOWEST_MAX = 0.5  # how long to wait for a peer
+LISTED_MAX = 30  # finished operators or faulty shards per reply; GET /v1/operators lists more
+REPLY_SECONDS_MAX = 0.5  # how long to wait for a peer
 
 
 class Tally:
@@ -116,23 +116,23 @@ class Observation:
         return self._event_log.since(after)
 
     async def census(self) -> dict[str, Any]:
-        return await self._node.at_leader(META_SHARD, "census", {}, seconds=SLOWEST_MAX)
+        return await self._node.at_leader(META_SHARD, "census", {}, seconds=REPLY_SECONDS_MAX)
 
     async def pulses(self) -> dict[str, dict[str, Any] | None]:
         own = self._environment.node
         others = [
             view.member for view in self._gossip.members() if not view.member.is_gone and view.member.node != own
         ][:PULSES_MAX]
-        answers = await asyncio.gather(*(self._ask(member.address) for member in others))
+        answers = await asyncio.gather(*(self._fetch_stats(member.address) for member in others))
         return {own: await self._pulse_here()} | {
             member.node: answer for member, answer in zip(others, answers, strict=True)
         }
 
-    async def _ask(self, address: str) -> dict[str, Any] | None:
+    async def _fetch_stats(self, address: str) -> dict[str, Any] | None:
         clock = self._environment.clock
         began_ms = clock.wall_ms()
         try:
-            pulse = await self._peers.admin(address, "pulse", {}, seconds=SLOWEST_MAX)
+            pulse = await self._peers.admin(address, "pulse", {}, seconds=REPLY_SECONDS_MAX)
         except KVError as error:
             # Any other error shows that the node is alive: older versions do not know this operation.
             return None if error.code == Code.UNAVAILABLE else {}
@@ -160,8 +160,8 @@ class Observation:
             "fsync": list(metrics.fsync_seconds.counts),
             "stall": list(metrics.loop_stall_seconds.counts),
             "bounds": list(metrics.commit_seconds.bounds),
-            "failed": [one.group for one in self._host.core.replicas.values() if one.failed][:ENDED_TOLD_MAX],
-            "damaged": [one.group for one in self._host.core.replicas.values() if one.healing.damaged][:ENDED_TOLD_MAX],
+            "failed": [one.group for one in self._host.core.replicas.values() if one.failed][:LISTED_MAX],
+            "damaged": [one.group for one in self._host.core.replicas.values() if one.healing.damaged][:LISTED_MAX],
             "disk_full": environment.disk_full,
             "disk_slow": environment.disk_slow,
         }
@@ -171,7 +171,7 @@ class Observation:
         driver = self._placement_service().driver
         view = driver.view
         shards = list(view.shards.values())
-        operators = driver.describe(ended_max=ENDED_TOLD_MAX)
+        operators = driver.describe(ended_max=LISTED_MAX)
         running = [one for one in operators if one["state"] == "running"]
         ended = [one for one in operators if one["state"] != "running"]
         return {

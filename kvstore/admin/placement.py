@@ -32,11 +32,11 @@ from kvstore.meta.keyspace_names import Keyspaces
 from kvstore.meta.keyspaces import KeyspaceRecord
 from kvstore.meta.members import MemberRecord
 from kvstore.meta.settings import DEFAULTS, NAMES
-from kvstore.placement.driver import JUST_BEGUN
+from kvstore.placement.driver import WARMING_UP
 from kvstore.placement.execution.replica_change import ReplicaChange
 from kvstore.placement.large_groups import LargeGroups
 from kvstore.placement.model.safety import relies_on
-from kvstore.placement.reports import Answer, ShardReport, look_at, pack, unpack_node, unpack_shard
+from kvstore.placement.reports import Answer, ShardReport, pack, report_shard, unpack_node, unpack_shard
 from kvstore.placement.service import PlacementService
 
 CATCH_UP_SECONDS_MAX = 5.0  # per request: the operator may be cancelled while a snapshot is still being sent
@@ -105,7 +105,7 @@ class PlacementAdmin:
         known, is the membership epoch on which that decision was based.
         """
         try:
-            answer = await self._follow("take_off", shard=shard, node=node)
+            answer = await self._await_operator("take_off", shard=shard, node=node)
         except Invalid:
             if self._host.environment.cluster_version.at_least("0.2.0"):
                 raise
@@ -114,9 +114,9 @@ class PlacementAdmin:
 
     async def merge_apart(self, source: int, target: int) -> None:
         """Move the source's replicas to the target's nodes, then merge the shards. Raises Unavailable."""
-        await self._follow("merge_apart", shard=source, target=target)
+        await self._await_operator("merge_apart", shard=source, target=target)
 
-    async def _follow(self, request: str, **arguments: Any) -> dict[str, Any]:
+    async def _await_operator(self, request: str, **arguments: Any) -> dict[str, Any]:
         """Request an operator and poll until it finishes. Raises Unavailable.
 
         Returns the last reply, plus `begun`: whether an operator was started.
@@ -218,8 +218,8 @@ class PlacementAdmin:
 
     async def _progress_here(self, *, name: str) -> dict[str, Any]:
         node = self._member(name)
-        wished = node in self.placement_service.desired().draining.values()
-        return self.placement_service.driver.drain_progress(node) | {"node": name, "draining": wished}
+        draining = node in self.placement_service.desired().draining.values()
+        return self.placement_service.driver.drain_progress(node) | {"node": name, "draining": draining}
 
     def check_removal(self, member: MemberRecord, removed: Collection[str]) -> None:
         """Raise Invalid if removing this live node, which makes it exit, would cost a shard its majority.
@@ -228,7 +228,7 @@ class PlacementAdmin:
         """
         driver = self.placement_service.driver
         if not driver.ready and not self._is_cut_off(member.node):
-            raise Unavailable(JUST_BEGUN)
+            raise Unavailable(WARMING_UP)
         shard = relies_on(driver.view, member.node, removed)
         if shard is not None:
             raise Invalid(
@@ -334,27 +334,27 @@ class PlacementAdmin:
 
     async def _add_learner_here(self, *, shard: int, node: str, conf: int) -> dict[str, Any]:
         await self._change(shard, conf, CHANGE_SECONDS_MAX).add_learner(node)
-        return self._seen(shard)
+        return self._shard_report(shard)
 
     async def _promote_here(self, *, shard: int, node: str, conf: int, other: str) -> dict[str, Any]:
         """Try for a short time only; the driver retries while its operator runs. This keeps the request of a
         cancelled operator from changing the membership much later."""
         with contextlib.suppress(TimeoutError):
             await self._change(shard, conf, CATCH_UP_SECONDS_MAX).promote(node, other=other or None)
-        return self._seen(shard)
+        return self._shard_report(shard)
 
     async def _remove_here(self, *, shard: int, node: str, conf: int) -> dict[str, Any]:
         await self._change(shard, conf, CHANGE_SECONDS_MAX).remove(node)
-        return self._seen(shard)
+        return self._shard_report(shard)
 
     def _change(self, shard: int, conf: int, seconds: float) -> ReplicaChange:
         return ReplicaChange(self._host, shard, timeout_seconds=seconds, conf=conf)
 
-    def _seen(self, shard: int) -> dict[str, Any]:
+    def _shard_report(self, shard: int) -> dict[str, Any]:
         """Report the shard with its load. If it appeared idle, the driver would move more load to its leader."""
         reads, writes = self.placement_service.load(shard)
         try:
-            report = look_at(self._node.led(shard), reads=reads, writes=writes)
+            report = report_shard(self._node.led(shard), reads=reads, writes=writes)
         except NotLeader:
             report = None
         return {"seen": pack(report) if report is not None else ""}

@@ -30,7 +30,7 @@ from kvstore.replica.environment import Environment
 from kvstore.router.router import ShardRouter
 from raft import RaftError
 
-NEWS_SECONDS_MAX = 1.0  # time allowed for a change made on another node to propagate
+PROPAGATION_SECONDS_MAX = 1.0  # time allowed for a change made on another node to propagate
 REMOVAL_ATTEMPTS_MAX = 5
 
 
@@ -87,7 +87,7 @@ class ShardAdmin:
                 attempts += 1
                 if conf is None or attempts == REMOVAL_ATTEMPTS_MAX:
                     raise
-            await asyncio.sleep(NEWS_SECONDS_MAX)
+            await asyncio.sleep(PROPAGATION_SECONDS_MAX)
 
     async def transfer(self, shard: int, node: str) -> dict[str, Any]:
         return await self._node.at_leader(shard, "transfer", {"shard": shard, "node": node}, seconds=META_SECONDS_MAX)
@@ -115,7 +115,7 @@ class ShardAdmin:
         target = await self._route_of(shard)
         if target.end or absorb is not None:
             # A split or merge just made through another node may not have reached this one yet.
-            await self._router.known(lambda: self._neighbour_of(shard, absorb), NEWS_SECONDS_MAX)
+            await self._router.known(lambda: self._neighbour_of(shard, absorb), PROPAGATION_SECONDS_MAX)
             target = await self._route_of(shard)
         source = self._neighbour_of(shard)
         if not target.end:
@@ -147,7 +147,7 @@ class ShardAdmin:
 
     async def _route_of(self, shard: int) -> Route:
         """Return the route, waiting briefly in case the shard was just created. Raises NotFound."""
-        route = await self._router.known(lambda: self._router.route_of(shard), NEWS_SECONDS_MAX)
+        route = await self._router.known(lambda: self._router.route_of(shard), PROPAGATION_SECONDS_MAX)
         if route is None:
             raise NotFound(f"this node knows no shard {shard}")
         return route

@@ -132,30 +132,30 @@ class Founding:
         answers = await asyncio.gather(
             *(self._api.founding(address) for address in others.values()), return_exceptions=True
         )
-        heard: dict[str, FoundingState] = {}
-        silent: dict[str, str] = {}  # reason, by name
+        states: dict[str, FoundingState] = {}
+        unreachable: dict[str, str] = {}  # reason, by name
         for name, answer in zip(others, answers, strict=True):
             if isinstance(answer, FoundingState):
                 if answer.name != name:
                     raise StartRefused(
                         f"the node at {others[name]} is named {answer.name!r}, not {name!r}: check --initial-cluster"
                     )
-                heard[name] = answer
+                states[name] = answer
             elif isinstance(answer, KVError):
-                silent[name] = answer.message if isinstance(answer, Unauthenticated) else ""
+                unreachable[name] = answer.message if isinstance(answer, Unauthenticated) else ""
             else:
                 raise answer
-        for name, state in sorted(heard.items()):
+        for name, state in sorted(states.items()):
             if state.cluster:
                 return await self._follow(others[name], state)
-        if silent:
-            names = [f"{name} ({why})" if why else name for name, why in sorted(silent.items())]
+        if unreachable:
+            names = [f"{name} ({why})" if why else name for name, why in sorted(unreachable.items())]
             raise Unavailable(f"waiting for {', '.join(names)}")
         if config.name != min(config.initial_cluster):
             return None  # the lowest name makes the list; read it in the next round
-        nodes = {name: state.node for name, state in heard.items()} | {config.name: self._identity.node}
+        nodes = {name: state.node for name, state in states.items()} | {config.name: self._identity.node}
         founders = tuple((name, nodes[name], config.initial_cluster[name]) for name in sorted(config.initial_cluster))
-        version = min([__version__, *(state.version for state in heard.values())], key=order)
+        version = min([__version__, *(state.version for state in states.values())], key=order)
         return self._founded(founders, random_id(self._rng), version)
 
     async def _follow(self, address: str, state: FoundingState) -> NodeIdentity:

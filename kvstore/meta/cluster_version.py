@@ -35,26 +35,26 @@ class Upgrades:
     """The member versions reported to the current placement driver."""
 
     def __init__(self) -> None:
-        self._heard: dict[str, str] = {}  # node id -> version; empty if its report has none
+        self._reported: dict[str, str] = {}  # node id -> version; empty if its report has none
 
     @property
     def heard(self) -> Mapping[str, str]:
-        return self._heard
+        return self._reported
 
     def hear(self, node: str, version: str) -> None:
-        self._heard[node] = version
+        self._reported[node] = version
 
     def lowest(self, records: Records) -> str | None:
         """Return the lowest member version, or None until every member has reported."""
-        told = [self._heard.get(member.record.node) for member in records.members]
-        known = [version or OLDEST for version in told if version is not None]
-        return min(known, key=order) if known and len(known) == len(told) else None
+        reported = [self._reported.get(member.record.node) for member in records.members]
+        known = [version or OLDEST for version in reported if version is not None]
+        return min(known, key=order) if known and len(known) == len(reported) else None
 
     def writes(self, records: Records, meta: ShardState) -> list[Cas]:
         """Return updates of outdated member records, followed by the new cluster version if it rises."""
         writes: list[Cas] = []
         for member in records.members:
-            version = self._heard.get(member.record.node)
+            version = self._reported.get(member.record.node)
             if version and version != member.record.version and len(writes) < CORRECTED_MAX:
                 record = encode_member(replace(member.record, version=version))
                 writes.append(Cas(0, member_key(member.record.name), record, member.revision))

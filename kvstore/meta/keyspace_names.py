@@ -46,10 +46,10 @@ class Keyspaces:
             self.certain = True
         return self._numbers
 
-    def learn(self, told: Mapping[str, int], *, certain: bool = False) -> None:
+    def learn(self, numbers: Mapping[str, int], *, certain: bool = False) -> None:
         """Add names. `certain`: with these, this node knows every keyspace that the meta leader knows."""
         self.certain = self.certain or certain
-        more = {name: number for name, number in told.items() if name not in self._numbers}
+        more = {name: number for name, number in numbers.items() if name not in self._numbers}
         if more:
             self._numbers = self._numbers | more
             self.on_change()

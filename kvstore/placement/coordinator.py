@@ -63,20 +63,20 @@ class Coordinator:
         self._reader = RecordReader()
         self._records: Records | None = None  # as of the last round
         self._peers: dict[str, str] | None = None  # as last set
-        self._announced = -1  # gossip incarnation at the last registration
-        self._announce_at = 0.0
+        self._registered = -1  # gossip incarnation at the last registration
+        self._register_at = 0.0
 
     async def run(self) -> None:
         """Run until cancelled, or until the cluster rejects this node."""
         while True:
             try:
-                self._learn()
+                self._load_records()
                 self.connect()
                 if self._host.leads(META_SHARD):
-                    self._tell_removals()
+                    self._gossip_removals()
                 await self._placement_service.round(self._records)
-                await self._announce()
-                self._see_version()
+                await self._register()
+                self._check_version()
             except StartRefused as error:
                 self._on_refused(error)
                 return
@@ -107,7 +107,7 @@ class Coordinator:
             self._host.on_damage(error)
             return None
 
-    def _learn(self) -> None:
+    def _load_records(self) -> None:
         """Reload the records, and use their addresses for nodes that gossip does not know yet."""
         meta = self._host.core.replicas.get(META_SHARD)
         self._records = None if meta is None else self._read(meta)
@@ -125,7 +125,7 @@ class Coordinator:
             self._peers = peers
             self._set_peers(peers)
 
-    async def _announce(self) -> None:
+    async def _register(self) -> None:
         """Register with the meta leader, periodically and whenever the gossip incarnation changes.
 
         A new incarnation means that this node refuted a report of its failure or departure, so it may have been
@@ -135,7 +135,7 @@ class Coordinator:
         environment = self._environment
         own = self._gossip.member(environment.node)
         incarnation = -1 if own is None else own.incarnation
-        if self._announced == incarnation and loop.time() < self._announce_at:
+        if self._registered == incarnation and loop.time() < self._register_at:
             return
         config = environment.config
         await self._actions.join(
@@ -144,10 +144,10 @@ class Coordinator:
             address=config.advertise_address,
             labels=dict(config.labels),
         )
-        self._announced = incarnation
-        self._announce_at = loop.time() + ANNOUNCE_SECONDS * environment.rng.uniform(0.8, 1.2)
+        self._registered = incarnation
+        self._register_at = loop.time() + ANNOUNCE_SECONDS * environment.rng.uniform(0.8, 1.2)
 
-    def _see_version(self) -> None:
+    def _check_version(self) -> None:
         """Raise StartRefused if this program is older than the cluster version."""
         version = self._environment.cluster_version
         if version.is_beyond:
@@ -156,8 +156,8 @@ class Coordinator:
             )
             raise StartRefused(f"{text}: downgrades are not supported, install {version.text}")
 
-    def _tell_removals(self) -> None:
-        """Stop gossip from probing removed nodes. One that is still running finds out through `_announce`."""
+    def _gossip_removals(self) -> None:
+        """Stop gossip from probing removed nodes. One that is still running finds out through `_register`."""
         for node in self._records.removed if self._records else ():
             member = self._gossip.member(node)
             if member is not None and member.state != MemberState.LEFT:

@@ -49,7 +49,7 @@ FOUND_SECONDS = 2.0  # interval between bootstrap requests to a keyspace's found
 TURN_SECONDS = 0.05  # delay of the extra iteration after a step may have completed
 DECIDING_MAX = 0.25  # fraction of event loop time; scheduling thousands of shards takes tens of milliseconds
 
-JUST_BEGUN = "the placement driver has just started and is waiting for node reports; try again"
+WARMING_UP = "the placement driver has just started and is waiting for node reports; try again"
 UNKNOWN = "it has had no leader since the placement driver started: too few of its nodes are up"
 
 Down = Callable[[str], float | None]
@@ -97,7 +97,7 @@ class PlacementDriver:
         self.controller = OperatorController(self.view, first_id=first_id)
         self._history = history or History()
         self.controller.on_change = self._history.note
-        self._told: dict[int, bytes] = {}  # cached JSON of finished operators, by id
+        self._finished_rows: dict[int, bytes] = {}  # cached JSON of finished operators, by id
         self._save_at = now + SAVE_SECONDS
         self._saving: asyncio.Task[None] | None = None
         self._found_at = now
@@ -106,20 +106,20 @@ class PlacementDriver:
         self._began = now
         self._clock = clock
         self._decide_at = 0.0  # on `clock`
-        self._heard: dict[str, float] = {}  # time of the last report, for nodes that have sent a full one
+        self._reported_at: dict[str, float] = {}  # time of the last report, for nodes that have sent a full one
         self._leaderless: dict[str, tuple[int, ...]] = {}  # node -> shards whose replica there has no leader
         self._disks: dict[str, dict[str, Any]] = {}  # node -> fields of NodeView, as it reported
         self._ranks: dict[int, tuple[int, int, int]] = {}  # shard -> (version, term, conf) as observed
-        self._whole: dict[int, int] = {}  # unsplittable shard -> size at which to retry
+        self._split_retry_bytes: dict[int, int] = {}  # unsplittable shard -> size at which to retry
         self._drains: dict[str, DrainPace] = {}  # by node
         self._tasks: dict[int, asyncio.Task[None]] = {}  # operator id -> task of its current step
-        self._turn_handle: asyncio.TimerHandle | None = None
-        self._broken: BaseException | None = None  # from a callback or task; raised by the next round
+        self._iteration_timer: asyncio.TimerHandle | None = None
+        self._fatal_error: BaseException | None = None  # from a callback or task; raised by the next round
 
     async def close(self) -> None:
         """Cancel all tasks, on loss of the meta leadership or at shutdown."""
-        if self._turn_handle is not None:
-            self._turn_handle.cancel()
+        if self._iteration_timer is not None:
+            self._iteration_timer.cancel()
         tasks = [*self._tasks.values(), *self._founding.values(), *([self._saving] if self._saving is not None else [])]
         for task in tasks:
             task.cancel()
@@ -129,9 +129,9 @@ class PlacementDriver:
 
     def hear(self, report: NodeReport) -> bool:
         """Apply a node's report to the view. Returns True if the node must send a full report."""
-        if not report.full and report.node not in self._heard:
+        if not report.full and report.node not in self._reported_at:
             return True
-        self._heard[report.node] = self.view.now
+        self._reported_at[report.node] = self.view.now
         self._leaderless[report.node] = report.leaderless
         self.view.stopped[report.node] = frozenset(report.stopped)
         self._disks[report.node] = {
@@ -141,28 +141,28 @@ class PlacementDriver:
             "disk_slow": report.disk_slow,
         }
         for shard, term in report.given_up:
-            self._given_up(shard, term, report.node)
+            self._on_leader_lost(shard, term, report.node)
         if report.full:
             led = {one.descriptor.id for one in report.led}
             for known_shard in list(self.view.shards.values()):
                 if known_shard.leader == report.node and known_shard.id not in led:
                     self.view.put_shard(replace(known_shard, leader=None))
         for one in report.led:
-            self._see(one)
+            self._observe_shard(one)
         if any(one.descriptor.id in self.view.running for one in report.led):
-            self._hurry()
+            self._schedule_iteration()
         return False
 
     def gone(self, report: NodeReport) -> tuple[tuple[int, int], ...]:
         """Return (shard, replica id) for the report's orphans that are no longer members of their shard."""
         return tuple(gone(report.node, report.orphans, self.view.shards, self.view.ranges))
 
-    def _given_up(self, shard: int, term: int, node: str) -> None:
+    def _on_leader_lost(self, shard: int, term: int, node: str) -> None:
         known = self.view.shards.get(shard)
         if known is not None and known.leader == node and self._ranks[shard][1] <= term:
             self.view.put_shard(replace(known, leader=None))
 
-    def _see(self, report: ShardReport) -> None:
+    def _observe_shard(self, report: ShardReport) -> None:
         descriptor = report.descriptor
         rank = (descriptor.version, report.term, descriptor.conf)
         if rank < self._ranks.get(descriptor.id, (0, 0, 0)):
@@ -181,21 +181,21 @@ class PlacementDriver:
                 writes=report.writes,
                 silent=report.silent,
                 behind=report.behind,
-                splittable=report.data_bytes >= self._whole.get(descriptor.id, 0),
+                splittable=report.data_bytes >= self._split_retry_bytes.get(descriptor.id, 0),
             )
         )
         for other in list(self.view.ranges.within(self.view.shards[descriptor.id])):
             if other.version < descriptor.version:
-                self._on_over(other.id, descriptor.id)
+                self._on_merged(other.id, descriptor.id)
 
-    def _on_over(self, shard: int, target: int) -> None:
+    def _on_merged(self, shard: int, target: int) -> None:
         logger.info("shard %d: merged into shard %d", shard, target)
         self.controller.on_over(shard, target)
         self.view.drop_shard(shard)
         self._ranks.pop(shard, None)
-        self._whole.pop(shard, None)
+        self._split_retry_bytes.pop(shard, None)
 
-    def _look_at_nodes(
+    def _observe_nodes(
         self, members: Collection[MemberRecord], removed: Collection[str], desired: DesiredState, down: Down
     ) -> None:
         view = self.view
@@ -204,17 +204,17 @@ class PlacementDriver:
         seen = []
         for record in members:
             before = view.nodes.get(record.node)
-            silence = down(record.node)
+            downtime = down(record.node)
             seen.append(
                 NodeView(
                     id=record.node,
                     name=record.name,
                     zone=record.labels.get("zone", ""),
                     host=record.labels.get("host", ""),
-                    health=Health.UP if silence is None else Health.DOWN,
-                    down_since=_since(before, view.now, silence),
+                    health=Health.UP if downtime is None else Health.DOWN,
+                    down_since=_since(before, view.now, downtime),
                     draining=record.node in draining,
-                    silent=view.now - self._heard.get(record.node, float("-inf")) > SILENT_SECONDS,
+                    silent=view.now - self._reported_at.get(record.node, float("-inf")) > SILENT_SECONDS,
                     **self._disks.get(record.node, {}),
                 )
             )
@@ -236,9 +236,9 @@ class PlacementDriver:
     def ready(self) -> bool:
         """Whether enough nodes have reported to start scheduling."""
         if self.view.now - self._began >= WARM_UP_SECONDS:
-            return bool(self._heard)
+            return bool(self._reported_at)
         up = [node.id for node in self.view.nodes.values() if node.health == Health.UP]
-        return bool(up) and self._heard.keys() >= set(up)
+        return bool(up) and self._reported_at.keys() >= set(up)
 
     # -- scheduling and execution ------------------------------------------------------------------------------------
 
@@ -254,27 +254,27 @@ class PlacementDriver:
     ) -> None:
         """Update the view, schedule and execute. `down` maps a node id to its downtime in seconds, or None if it is
         up."""
-        if self._broken is not None:
-            raise self._broken
+        if self._fatal_error is not None:
+            raise self._fatal_error
         self.view.now = now
-        self._look_at_nodes(members, removed, desired, down)
-        self._turn()
+        self._observe_nodes(members, removed, desired, down)
+        self._iterate()
         if now >= self._save_at and (self._saving is None or self._saving.done()):
             self._save_at = now + SAVE_SECONDS
             self._save()
         if self.ready and now >= self._found_at:
             self._found_at = now + FOUND_SECONDS
-            self._found([record for record in keyspaces if record.shard not in self.view.shards])
+            self._bootstrap_missing([record for record in keyspaces if record.shard not in self.view.shards])
 
-    def _found(self, records: Collection[KeyspaceRecord]) -> None:
+    def _bootstrap_missing(self, records: Collection[KeyspaceRecord]) -> None:
         """Retry the bootstrap of keyspaces whose first shard has no leader yet."""
         for record in records:
             if record.shard not in self._founding:
-                task = asyncio.get_running_loop().create_task(self._tell_founders(record), name="keyspace")
+                task = asyncio.get_running_loop().create_task(self._bootstrap_keyspace(record), name="keyspace")
                 task.add_done_callback(self._on_task_done)
                 self._founding[record.shard] = task
 
-    async def _tell_founders(self, record: KeyspaceRecord) -> None:
+    async def _bootstrap_keyspace(self, record: KeyspaceRecord) -> None:
         try:
             await self._actions.found(record)
         except KVError as error:
@@ -283,7 +283,7 @@ class PlacementDriver:
             del self._founding[record.shard]
 
     def _save(self) -> None:
-        writes, states = self._history.news(self._row)
+        writes, states = self._history.pending_writes(self._row)
         if not writes:
             return
 
@@ -298,37 +298,37 @@ class PlacementDriver:
         self._saving = asyncio.get_running_loop().create_task(save(), name="operators-history")
         self._saving.add_done_callback(self._on_task_done)
 
-    def _hurry(self) -> None:
+    def _schedule_iteration(self) -> None:
         """Schedule an iteration before the next round, because a step may have completed."""
-        if self._turn_handle is None:
-            self._turn_handle = asyncio.get_running_loop().call_later(TURN_SECONDS, self._early_turn)
+        if self._iteration_timer is None:
+            self._iteration_timer = asyncio.get_running_loop().call_later(TURN_SECONDS, self._early_iteration)
 
-    def _early_turn(self) -> None:
-        self._turn_handle = None
+    def _early_iteration(self) -> None:
+        self._iteration_timer = None
         try:
-            self._turn()
+            self._iterate()
         except Exception as error:
-            self._broken = error  # the event loop would only log it
+            self._fatal_error = error  # the event loop would only log it
 
-    def _turn(self) -> None:
+    def _iterate(self) -> None:
         if not self.ready:
             return
-        self._go_on()
+        self._advance_operators()
         began = self._clock()
         if began < self._decide_at:
             return  # the scheduling budget is used up; running operators continue
         for operator in self.controller.decide():
             plan = operator.plan
             logger.info("shard %d: %s: %s", plan.shard, plan.kind, plan.reason)
-            self._act(operator)
+            self._start_step(operator)
         ended = self._clock()
         self._decide_at = ended + (ended - began) * (1 / DECIDING_MAX - 1)
 
-    def _go_on(self) -> None:
+    def _advance_operators(self) -> None:
         """Start the next step of operators that have advanced, and cancel the tasks of finished ones."""
         for operator in self.controller.observe():
             self._drop_task(operator.id)
-            self._act(operator)
+            self._start_step(operator)
         for number in [one for one in self._tasks if one not in self.controller.running]:
             self._drop_task(number)
 
@@ -337,24 +337,24 @@ class PlacementDriver:
         if task is not None:
             task.cancel()
 
-    def _act(self, operator: Operator) -> None:
-        task = asyncio.get_running_loop().create_task(self._carry_out(operator), name=f"operator-{operator.id}")
+    def _start_step(self, operator: Operator) -> None:
+        task = asyncio.get_running_loop().create_task(self._run_step(operator), name=f"operator-{operator.id}")
         task.add_done_callback(self._on_task_done)
         self._tasks[operator.id] = task
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:
-            self._broken = error
+            self._fatal_error = error
 
-    async def _carry_out(self, operator: Operator) -> None:
+    async def _run_step(self, operator: Operator) -> None:
         """Retry the current step until it is observed or the operator ends, which normally cancels this task."""
         step = operator.step
         while operator.state == State.RUNNING and operator.step == step:
             try:
-                seen = await self._ask(operator)
+                seen = await self._request_step(operator)
                 if seen is not None:
-                    self._see(seen)
-                    self._hurry()
+                    self._observe_shard(seen)
+                    self._schedule_iteration()
             except KVError as error:
                 final = isinstance(error, Invalid)
                 if final and operator.state == State.RUNNING:  # otherwise the shard may no longer exist
@@ -370,10 +370,10 @@ class PlacementDriver:
         if operator.plan.kind == Kind.SPLIT_LOAD:
             self.view.note_uneven(shard.id)
         elif operator.plan.steps[0].kind == StepKind.SPLIT:
-            self._whole[shard.id] = shard.data_bytes + max(1 << 20, shard.data_bytes // 4)
+            self._split_retry_bytes[shard.id] = shard.data_bytes + max(1 << 20, shard.data_bytes // 4)
             self.view.put_shard(replace(shard, splittable=False))
 
-    async def _ask(self, operator: Operator) -> ShardReport | None:
+    async def _request_step(self, operator: Operator) -> ShardReport | None:
         step, shard = operator.step, self.view.shards[operator.plan.shard]
         assert step is not None
         if operator.is_overtaken(shard):  # the step could succeed with the new `conf` before the controller notices
@@ -408,7 +408,7 @@ class PlacementDriver:
         Raises NotFound, Unavailable or Overloaded.
         """
         if not self.ready:
-            raise Unavailable(JUST_BEGUN)
+            raise Unavailable(WARMING_UP)
         view = self.view
         unknown = [shard for shard in shards if shard not in view.shards]
         if unknown:
@@ -419,7 +419,7 @@ class PlacementDriver:
             raise Overloaded(f"{SCATTERS_MAX} sets of shards are already being scattered; try again later")
         view.scatter(tuple(sorted(group)))
         self._decide_at = 0.0  # schedule now, so that the reply lists the new operators
-        self._turn()
+        self._iterate()
         mine = [
             one for one in self.controller.running.values() if one.plan.shard in group and one.plan.kind == Kind.SCATTER
         ]
@@ -432,8 +432,8 @@ class PlacementDriver:
         and (0, conf) if no replacement is needed or possible at that membership epoch; see `schedulers.drain.take_off`.
         """
         if not self.ready:
-            raise Unavailable(JUST_BEGUN)
-        self._has_done(operator)
+            raise Unavailable(WARMING_UP)
+        self._has_completed(operator)
         running = self._running_at(shard, lambda plan: node not in plan.placement.nodes)
         known = self.view.shards.get(shard)
         # Every operator ends without a replica on a node that never had one; that does not count as removing it.
@@ -447,7 +447,7 @@ class PlacementDriver:
         if plan is None:
             return 0, known.conf
         begun = self.controller.begin(plan)
-        self._act(begun)
+        self._start_step(begun)
         return begun.id, None
 
     def merge(self, source: int, target: int, operator: int) -> int:
@@ -456,29 +456,29 @@ class PlacementDriver:
         Returns its id, or 0 once it has completed. `operator` is as in `take_off`. Raises Unavailable.
         """
         if not self.ready:
-            raise Unavailable(JUST_BEGUN)
-        if self._has_done(operator):
+            raise Unavailable(WARMING_UP)
+        if self._has_completed(operator):
             return 0
         running = self._running_at(source, lambda plan: plan.target == target)
         if running:
             return running
         begun = self.controller.begin(merge_into(self.view, source, target))
-        self._act(begun)
+        self._start_step(begun)
         return begun.id
 
-    def _has_done(self, operator: int) -> bool:
+    def _has_completed(self, operator: int) -> bool:
         """Whether the operator has completed. Raises Unavailable if it failed or was cancelled."""
         ended = next((one for one in self.controller.ended if one.id == operator), None)
         if ended is not None and ended.state != State.DONE:
             raise Unavailable(f"operator {operator} did not complete: {ended.error}")
         return ended is not None
 
-    def _running_at(self, shard: int, does_it: Callable[[Plan], bool]) -> int:
+    def _running_at(self, shard: int, matches: Callable[[Plan], bool]) -> int:
         """Return the id of the shard's running operator, or 0. Raises Unavailable if its plan does not match."""
         running = next((one for one in self.controller.running.values() if one.plan.shard == shard), None)
         if running is None:
             return 0
-        if not does_it(running.plan):
+        if not matches(running.plan):
             raise Unavailable(f"operator {running.id} ({running.plan.kind}) is running on shard {shard}; try again")
         return running.id
 
@@ -490,11 +490,13 @@ class PlacementDriver:
 
     def describe(self, *, ended_max: int = HISTORY_MAX) -> list[dict[str, Any]]:
         """List running and recently finished operators, newest first, including those of earlier drivers."""
-        told, view = self._told, self.view
-        self._told = {one.id: told.get(one.id) or json.encode(self._row(one)) for one in self.controller.ended}
+        cached, view = self._finished_rows, self.view
+        self._finished_rows = {
+            one.id: cached.get(one.id) or json.encode(self._row(one)) for one in self.controller.ended
+        }
         rows = [self._row(operator) for operator in self.controller.running.values()]
         rows += [
-            json.decode(self._told[one.id]) | {"age_seconds": round(view.now - one.began, 1)}
+            json.decode(self._finished_rows[one.id]) | {"age_seconds": round(view.now - one.began, 1)}
             for one in islice(reversed(self.controller.ended), ended_max)
         ]
         rows += self._history.rows(max(0, ended_max - len(self.controller.ended)))
@@ -550,16 +552,16 @@ class PlacementDriver:
     def shard_counts(self) -> Mapping[str, float]:
         """Count known and under-replicated shards, for metrics."""
         view = self.view
-        found = [shard for number in view.unwell if (shard := view.shards.get(number)) is not None]
+        found = [shard for number in view.unhealthy if (shard := view.shards.get(number)) is not None]
         lacking = sum(sum(view.serves(one, node) for node in one.voters) < view.wanted(one) for one in found)
         return {"known": len(view.shards), "under_replicated": lacking}
 
 
-def _since(before: NodeView | None, now: float, silence: float | None) -> float:
+def _since(before: NodeView | None, now: float, downtime: float | None) -> float:
     """Return when the node went down. Keeps the first estimate, because later gossip may restart the count."""
-    if silence is None:
+    if downtime is None:
         return 0.0
-    return before.down_since if before is not None and before.down_since else now - silence
+    return before.down_since if before is not None and before.down_since else now - downtime
 
 
 def _rounded(used_bytes: int) -> int:

@@ -82,7 +82,7 @@ class History:
             oldest = next(iter(self._pending))
             del self._pending[oldest]
 
-    def news(self, describe: Callable[[Operator], dict[str, Any]]) -> tuple[list[Put], dict[int, State]]:
+    def pending_writes(self, describe: Callable[[Operator], dict[str, Any]]) -> tuple[list[Put], dict[int, State]]:
         """Return the next batch of writes, and the operator states to pass to `confirmed`."""
         writes: list[Put] = []
         states: dict[int, State] = {}
@@ -90,7 +90,7 @@ class History:
             row, sequence = describe(operator), self._sequences[operator.id]
             began_ms = self.wall_ms() - round(row["age_seconds"] * 1_000)
             writes.append(
-                Put(0, PREFIX + b"%03d" % (sequence % SLOTS), _encode(_Record(sequence, began_ms, _cut(row))))
+                Put(0, PREFIX + b"%03d" % (sequence % SLOTS), _encode(_Record(sequence, began_ms, _truncate(row))))
             )
             states[operator.id] = operator.state
         return writes, states
@@ -113,7 +113,7 @@ def _inherited(record: _Record, now_ms: int) -> dict[str, Any]:
     return row
 
 
-def _cut(row: dict[str, Any]) -> dict[str, Any]:
+def _truncate(row: dict[str, Any]) -> dict[str, Any]:
     """Truncate the texts and events. Steps need no limit, as plans have few."""
     events = [event | {"event": event["event"][:TEXT_MAX]} for event in row["history"][-EVENTS_MAX:]]
     return row | {"reason": row["reason"][:TEXT_MAX], "error": row["error"][:TEXT_MAX], "history": events}

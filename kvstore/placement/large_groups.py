@@ -38,7 +38,7 @@ class LargeGroup:
 
 
 @dataclass(frozen=True, slots=True)
-class _Walk:
+class _Scan:
     """A scan result, with the state of the shard at that time."""
 
     largest: LargeGroup | None
@@ -47,7 +47,7 @@ class _Walk:
     revision: int
     ended: float  # loop time
 
-    def holds_for(self, state: ShardState) -> bool:
+    def is_valid_for(self, state: ShardState) -> bool:
         changed = abs(state.data_bytes - self.data_bytes) * CHANGED_PART > self.data_bytes
         written = state.revision != self.revision
         late = asyncio.get_running_loop().time() - self.ended > WRITTEN_SECONDS
@@ -60,7 +60,7 @@ class LargeGroups:
     def __init__(self, replicas: Mapping[int, Replica]) -> None:
         """`replicas`: the host's replicas by group id."""
         self._replicas = replicas
-        self._walks: dict[int, _Walk] = {}
+        self._scans: dict[int, _Scan] = {}
 
     def find(self, replica: Replica) -> LargeGroup | None:
         """Return the shard's largest group, if this node is the leader and the group reaches the reporting
@@ -74,8 +74,8 @@ class LargeGroups:
             return None  # other readers handle the corruption
         if name is not None:
             return LargeGroup(name, state.data_bytes)
-        walk = self._walks.get(replica.group)
-        return walk.largest if walk is not None and walk.version == state.descriptor.version else None
+        scan = self._scans.get(replica.group)
+        return scan.largest if scan is not None and scan.version == state.descriptor.version else None
 
     def sizes(self) -> dict[str, float]:
         """For metrics: the size of the largest oversized group (0 if none) and the reporting threshold."""
@@ -86,15 +86,15 @@ class LargeGroups:
         """Scan periodically until cancelled."""
         while True:
             await asyncio.sleep(LOOK_SECONDS)
-            able = [replica for replica in self._replicas.values() if _may_hold_one(replica)]
-            self._walks = {one.group: self._walks[one.group] for one in able if one.group in self._walks}
-            for replica in able:
-                await self._look(replica)
+            candidates = [replica for replica in self._replicas.values() if _may_hold_one(replica)]
+            self._scans = {one.group: self._scans[one.group] for one in candidates if one.group in self._scans}
+            for replica in candidates:
+                await self._scan_if_stale(replica)
 
-    async def _look(self, replica: Replica) -> None:
+    async def _scan_if_stale(self, replica: Replica) -> None:
         state, store = replica.state, replica.environment.state_store
-        walk = self._walks.get(replica.group)
-        if state is None or (walk is not None and walk.holds_for(state)):
+        scan = self._scans.get(replica.group)
+        if state is None or (scan is not None and scan.is_valid_for(state)):
             return
         descriptor, data_bytes, revision = state.descriptor, state.data_bytes, state.revision
         try:
@@ -104,7 +104,7 @@ class LargeGroups:
             return
         if not alone:
             now = asyncio.get_running_loop().time()
-            self._walks[replica.group] = _Walk(largest, descriptor.version, data_bytes, revision, now)
+            self._scans[replica.group] = _Scan(largest, descriptor.version, data_bytes, revision, now)
 
 
 def _may_hold_one(replica: Replica) -> bool:

@@ -54,10 +54,10 @@ class Orphan(msgspec.Struct, array_like=True, frozen=True):
     start: bytes  # full key
 
 
-def is_deaf(replica: Replica) -> bool:
+def is_leaderless(replica: Replica) -> bool:
     """Whether the replica has no contact with a leader and is not installing a snapshot."""
-    deaf = bool(replica.failed) or not (replica.raw.asleep or replica.raw.hears_leader)
-    return deaf and not replica.installing
+    leaderless = bool(replica.failed) or not (replica.raw.asleep or replica.raw.hears_leader)
+    return leaderless and not replica.installing
 
 
 class ReplicaCollector:
@@ -68,7 +68,7 @@ class ReplicaCollector:
         self._replicas = replicas
         self._silent: dict[int, tuple[int, float]] = {}  # group -> (replica id, since when)
         self._look_at = 0.0
-        self._name_at: dict[int, float] = {}  # group -> earliest time to report it again
+        self._report_at: dict[int, float] = {}  # group -> earliest time to report it again
 
     def look(self, now: float) -> tuple[Orphan, ...]:
         """Return the replicas to report at `now` (monotonic seconds); usually none."""
@@ -77,10 +77,10 @@ class ReplicaCollector:
         self._look_at = now + LOOK_SECONDS
         before, self._silent = self._silent, {}
         for group, replica in self._replicas.items():
-            if is_deaf(replica):
+            if is_leaderless(replica):
                 number, since = before.get(group, (0, now))
                 self._silent[group] = (replica.replica_id, since if number == replica.replica_id else now)
-        self._name_at = {group: at for group, at in self._name_at.items() if group in self._silent}
+        self._report_at = {group: at for group, at in self._report_at.items() if group in self._silent}
         return tuple(self._due(now))
 
     def _due(self, now: float) -> Iterable[Orphan]:
@@ -88,10 +88,10 @@ class ReplicaCollector:
         for group, (replica_id, since) in self._silent.items():
             replica = self._replicas[group]
             suspect = (replica.raw.barred or replica.peers_gone) and replica.state is not None
-            patience = SUSPECT_SECONDS if suspect else LEADERLESS_SECONDS
-            due = now - since >= patience and self._name_at.get(group, 0.0) <= now
+            delay = SUSPECT_SECONDS if suspect else LEADERLESS_SECONDS
+            due = now - since >= delay and self._report_at.get(group, 0.0) <= now
             if due and not replica.removed and named < NAMED_MAX:
-                self._name_at[group] = now + AGAIN_SECONDS
+                self._report_at[group] = now + AGAIN_SECONDS
                 named += 1
                 if replica.state is None:
                     yield Orphan(group, replica_id, 0, 0, b"")

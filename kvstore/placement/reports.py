@@ -19,7 +19,7 @@ import msgspec
 
 from kvstore.base.errors import Invalid
 from kvstore.base.shards import ShardDescriptor
-from kvstore.placement.replica_gc import NAMED_MAX, Orphan, is_deaf
+from kvstore.placement.replica_gc import NAMED_MAX, Orphan, is_leaderless
 from kvstore.replica.replica import Replica
 from kvstore.state.shard import ShardState
 from raft import ProgressState
@@ -93,18 +93,18 @@ def unpack_shard(text: Any) -> ShardReport:
         raise Invalid(f"malformed report: {error}") from None
 
 
-def look_at(replica: Replica, *, reads: int = 0, writes: int = 0) -> ShardReport | None:
+def report_shard(replica: Replica, *, reads: int = 0, writes: int = 0) -> ShardReport | None:
     """Report a shard. Returns None unless this node leads it and has applied all entries of earlier terms."""
     descriptor, state = replica.leads, replica.state
     if descriptor is None or state is None:
         return None
     joint = bool(replica.raw.conf_state.voters_outgoing)
-    silent, behind = _ailing(replica)
+    silent, behind = _unhealthy_peers(replica)
     leader, term = replica.environment.node, replica.raw.term
     return ShardReport(descriptor, leader, term, joint, state.data_bytes, reads, writes, silent, behind)
 
 
-def _ailing(replica: Replica) -> tuple[tuple[str, ...], tuple[str, ...]]:
+def _unhealthy_peers(replica: Replica) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Return the nodes of (unresponsive peers, peers that need a snapshot). A peer that is installing a snapshot
     does not respond either, but must not be treated as lost."""
     silent: list[str] = []
@@ -121,28 +121,28 @@ class _Meter:
     seconds: float
     read: int
     revision: int
-    told: ShardReport | None = None
+    reported: ShardReport | None = None
     reads: float = 0.0
     writes: float = 0.0
 
     def is_idle(self, replica: Replica, state: ShardState, descriptor: ShardDescriptor) -> bool:
         """Whether the shard has no load and is unchanged since its last report: the fast path for most shards."""
-        told = self.told
+        reported = self.reported
         return (
-            told is not None
-            and told.descriptor is descriptor
-            and told.term == replica.raw.term
+            reported is not None
+            and reported.descriptor is descriptor
+            and reported.term == replica.raw.term
             and state.revision == self.revision
             and replica.operations_read == self.read
-            and not (told.reads or told.writes or told.joint)
-            and self._is_as_told(replica, told.silent, told.behind)
+            and not (reported.reads or reported.writes or reported.joint)
+            and self._peers_unchanged(replica, reported.silent, reported.behind)
         )
 
-    def _is_as_told(self, replica: Replica, silent: tuple[str, ...], behind: tuple[str, ...]) -> bool:
+    def _peers_unchanged(self, replica: Replica, silent: tuple[str, ...], behind: tuple[str, ...]) -> bool:
         """Whether peer health is as last reported. A hibernating group sends nothing, so no peer can stop
         responding."""
-        was_well = not (silent or behind)
-        return (was_well and replica.raw.asleep) or (silent, behind) == _ailing(replica)
+        was_healthy = not (silent or behind)
+        return (was_healthy and replica.raw.asleep) or (silent, behind) == _unhealthy_peers(replica)
 
     def look(self, replica: Replica, state: ShardState, now: float) -> None:
         passed = now - self.seconds
@@ -188,13 +188,13 @@ class Reporter:
         """Build the report at `now` (monotonic seconds): only changes, or everything after `forget`."""
         full, self._full = self._full, False
         before, self._meters = self._meters, {}
-        news = []
+        changed = []
         leaderless = []
         stopped = []
         for group, replica in self._replicas.items():
             descriptor, state = replica.leads, replica.state
             if descriptor is None or state is None:
-                if is_deaf(replica) and not replica.removed:
+                if is_leaderless(replica) and not replica.removed:
                     leaderless.append(group)
                     if replica.failed:
                         stopped.append(group)
@@ -206,18 +206,18 @@ class Reporter:
                 continue
             meter.look(replica, state, now)
             replica.splits.key_sample.set_pace(round(meter.reads + meter.writes))
-            report = look_at(replica, reads=round(meter.reads), writes=round(meter.writes))
-            if report is not None and (full or meter.told is None or _differs(meter.told, report)):
-                meter.told = report
-                news.append(report)
-        given_up = tuple((group, meter.told.term) for group, meter in before.items() if meter.told is not None)
+            report = report_shard(replica, reads=round(meter.reads), writes=round(meter.writes))
+            if report is not None and (full or meter.reported is None or _differs(meter.reported, report)):
+                meter.reported = report
+                changed.append(report)
+        given_up = tuple((group, meter.reported.term) for group, meter in before.items() if meter.reported is not None)
         free, total = self._space()
         return NodeReport(
             self._node,
             full,
             total,
             total - free,
-            tuple(news),
+            tuple(changed),
             given_up,
             disk_full=self._disk_full(),
             disk_slow=self._disk_slow(),

@@ -39,7 +39,7 @@ logger = logging.getLogger(__name__)
 REPORT_SECONDS = 1.0
 UNHEARD_SECONDS = 30.0  # interval between warnings while no report is delivered
 PAUSE_SECONDS = 0.1  # minimum interval between reports
-IDS_A_TERM = 1_000_000  # keeps operator ids increasing across drivers
+IDS_PER_TERM = 1_000_000  # keeps operator ids increasing across drivers
 
 
 class PlacementService:
@@ -71,8 +71,8 @@ class PlacementService:
             disk_full=lambda: environment.disk_full,
             disk_slow=lambda: environment.disk_slow,
         )
-        self._left_behind = ReplicaCollector(host.core.replicas)
-        self._news = asyncio.Event()
+        self._replica_gc = ReplicaCollector(host.core.replicas)
+        self._changed = asyncio.Event()
         self._desired = DesiredStateReader()
         self._records: list[KeyspaceRecord] = []  # cached for the state and revision in `_read`
         self._read: tuple[object, int] = (None, -1)
@@ -131,7 +131,7 @@ class PlacementService:
                 assert replica is not None
                 assert replica.state is not None
                 history = History.read(replica.state, self._environment.clock.wall_ms)
-                first_id = term * IDS_A_TERM + 1
+                first_id = term * IDS_PER_TERM + 1
                 self._driver = PlacementDriver(
                     self._actions, now=self._now(), first_id=first_id, history=history, clock=self._now
                 )
@@ -144,14 +144,14 @@ class PlacementService:
         assert replica is not None
         assert replica.state is not None
         self._upgrade(records, replica.state)
-        silences = {view.member.node: self._gossip.now() - view.since for view in self._gossip.members()}
+        downtimes = {view.member.node: self._gossip.now() - view.since for view in self._gossip.members()}
         self._driver.round(
             self._now(),
             members=[member.record for member in records.members],
             removed=records.removed,
-            desired=self._possible(self.desired()),
+            desired=self._supported(self.desired()),
             keyspaces=self._keyspaces(),
-            down=lambda node: None if self._gossip.alive(node) else silences.get(node, 0.0),
+            down=lambda node: None if self._gossip.alive(node) else downtimes.get(node, 0.0),
         )
 
     def _upgrade(self, records: Records, meta: ShardState) -> None:
@@ -169,7 +169,7 @@ class PlacementService:
         else:
             self.wake()
 
-    def _possible(self, desired: DesiredState) -> DesiredState:
+    def _supported(self, desired: DesiredState) -> DesiredState:
         """Disable merges if the cluster version does not support them."""
         if self._environment.cluster_version.allows(Feature.MERGE):
             return desired
@@ -196,31 +196,31 @@ class PlacementService:
 
     def wake(self) -> None:
         """Send the next report early, after a change of leader or membership."""
-        self._news.set()
+        self._changed.set()
 
     async def report(self) -> None:
         """Send reports until cancelled."""
         rng = self._environment.rng
-        heard_at = self._now()
+        delivered_at = self._now()
         while True:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(REPORT_SECONDS * rng.uniform(0.8, 1.2)):
-                    await self._news.wait()
-            self._news.clear()
+                    await self._changed.wait()
+            self._changed.clear()
             try:
                 now = self._now()
                 report = self._reporter.collect(now)
-                await self._tell(replace(report, orphans=self._left_behind.look(now), version=__version__))
-                heard_at = now
+                await self._deliver(replace(report, orphans=self._replica_gc.look(now), version=__version__))
+                delivered_at = now
             except KVError as error:
                 logger.debug("cannot send the node report: %s", error.message)
                 self._reporter.forget()
-                if now - heard_at >= UNHEARD_SECONDS:
-                    heard_at = now
+                if now - delivered_at >= UNHEARD_SECONDS:
+                    delivered_at = now
                     logger.warning("this node's reports are not reaching the placement driver: %s", error.message)
             await asyncio.sleep(PAUSE_SECONDS)
 
-    async def _tell(self, report: NodeReport) -> None:
+    async def _deliver(self, report: NodeReport) -> None:
         answer = self.on_report(report) if self._host.leads(META_SHARD) else await self._send(pack(report))
         for shard, replica_id in answer.gone:
             self._host.on_removed("the placement driver", shard, replica_id)

@@ -59,11 +59,11 @@ async def carry_out(node: StoppedNode, plan: Plan) -> list[ShardPlan]:
         if fate is Fate.KEEP:
             await _keep(node, replica)
             if shard.group == META_SHARD:
-                await _begin_ids_at(node, replica, plan.next_id)
+                await _raise_id_counters(node, replica, plan.next_id)
         else:
-            buried = ReplicaIdentity(replica_id=replica.replica_id, tombstone=True)
-            write = LogWrite(group=shard.group, identity=buried, destroy=True)
-            await _done(node, lambda done, write=write: node.log.submit([write], done))  # type: ignore[misc]
+            tombstone = ReplicaIdentity(replica_id=replica.replica_id, tombstone=True)
+            write = LogWrite(group=shard.group, identity=tombstone, destroy=True)
+            await _write_durably(node, lambda done, write=write: node.log.submit([write], done))  # type: ignore[misc]
         changed.append(shard)
     return changed
 
@@ -95,16 +95,16 @@ async def _keep(node: StoppedNode, replica: ReplicaSurvey) -> None:
         empty = Entry(log.term(reshaped), reshaped, EntryKind.NORMAL, b"")
         writes.append(LogWrite(group=group, entries=[empty]))
     if log.identity.damaged_at:
-        sound = msgspec.structs.replace(log.identity, damaged_at=0)
-        writes.append(LogWrite(group=group, identity=sound))
+        intact = msgspec.structs.replace(log.identity, damaged_at=0)
+        writes.append(LogWrite(group=group, identity=intact))
     if writes:
-        await _done(node, lambda done: node.log.submit(writes, done))
+        await _write_durably(node, lambda done: node.log.submit(writes, done))
     if not _is_alone(replica):
         image = alone(node.state.shards()[group], replica.replica_id, node.identity.node)
-        await _done(node, lambda done: node.state.create_shard(group, image, done))
+        await _write_durably(node, lambda done: node.state.create_shard(group, image, done))
 
 
-async def _begin_ids_at(node: StoppedNode, records: ReplicaSurvey, next_id: int) -> None:
+async def _raise_id_counters(node: StoppedNode, records: ReplicaSurvey, next_id: int) -> None:
     """Raise the id counters in a final log entry, since earlier entries may also set them. Idempotent."""
     assert records.descriptor is not None
     puts = [Put(0, key, b"%d" % next_id) for key in (shard_ids.KEY, keyspaces.NEXT_NUMBER)]
@@ -112,7 +112,7 @@ async def _begin_ids_at(node: StoppedNode, records: ReplicaSurvey, next_id: int)
     log = node.log.open_group(META_SHARD, verify_from=records.applied)
     last = log.last_index()
     entry = Entry(log.term(last), last + 1, EntryKind.NORMAL, encode_payload(records.stamp, [write]))
-    await _done(node, lambda done: node.log.submit([LogWrite(group=META_SHARD, entries=[entry])], done))
+    await _write_durably(node, lambda done: node.log.submit([LogWrite(group=META_SHARD, entries=[entry])], done))
 
 
 def alone(image: ShardImage, replica_id: int, node: str) -> ShardImage:
@@ -128,7 +128,7 @@ def alone(image: ShardImage, replica_id: int, node: str) -> ShardImage:
     )
 
 
-async def _done(node: StoppedNode, submit: Callable[[Callable[[], None]], None]) -> None:
+async def _write_durably(node: StoppedNode, submit: Callable[[Callable[[], None]], None]) -> None:
     """Submit a write and wait until it is durable. Raises NotUsable if the disk fails."""
     done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
     submit(lambda: done.set_result(None))

@@ -91,8 +91,8 @@ def _plan_shard(group: int, surveys: Sequence[NodeSurvey], reasons: list[str]) -
     if not usable:
         return None  # the coverage check decides whether keys are missing
     newest = max(usable.values(), key=lambda one: (one.applied, one.last_term, one.last_index))
-    sound = {replica.replica_id for replica in usable.values() if not replica.damaged}
-    if all(_has_majority(voters, sound) for voters in newest.voters if voters):
+    intact = {replica.replica_id for replica in usable.values() if not replica.damaged}
+    if all(_has_majority(voters, intact) for voters in newest.voters if voters):
         for node, one in usable.items():
             if newest.applied < one.reshaped_at <= one.commit:  # the membership may have changed since the flush
                 reasons.append(_unflushed(one, _name(surveys, node)))
@@ -137,8 +137,8 @@ def _most_advanced(replicas: dict[str, ReplicaSurvey]) -> str:
     return max(replicas, key=rank)
 
 
-def _has_majority(voters: tuple[int, ...], sound: Iterable[int]) -> bool:
-    return 2 * len(set(voters) & set(sound)) > len(voters)
+def _has_majority(voters: tuple[int, ...], intact: Iterable[int]) -> bool:
+    return 2 * len(set(voters) & set(intact)) > len(voters)
 
 
 def _name(surveys: Sequence[NodeSurvey], node: str) -> str:

@@ -40,16 +40,16 @@ def told(*looks: tuple[list[Route], list[MemberSeen]]) -> list[Event]:
     return chronicle.since(number)
 
 
-NO_LEADER = "shard 2 has no leader; the last one was n1"
+NO_LEADER = "shard 2 has no leader; the previous leader was n1"
 ROUTES = [
     pytest.param([route(2)], [route(2)], [], id="nothing"),
     pytest.param([], [route(2)], [], id="first seen"),
-    pytest.param([route(2)], [route(2, leader="n2")], [(Kind.LEADER, "n2 leads shard 2 after n1")], id="leader"),
+    pytest.param([route(2)], [route(2, leader="n2")], [(Kind.LEADER, "n2 leads shard 2, replacing n1")], id="leader"),
     pytest.param([route(2)], [route(2, leader=None)], [(Kind.LEADERLESS, NO_LEADER)], id="none"),
     pytest.param(
         [route(2, b"", b"m"), route(3, b"m")],
         [route(2, b"", b"m", leader="n2"), route(3, b"m", leader="n2")],
-        [(Kind.LEADER, "n2 leads 2 shards after n1")],
+        [(Kind.LEADER, "n2 leads 2 shards, replacing n1")],
         id="many leaders",
     ),
     pytest.param(
@@ -64,7 +64,7 @@ ROUTES = [
     pytest.param(
         [route(2, b"", b"m"), route(9, b"m"), route(4, b"x")],
         [route(2)],
-        [(Kind.MERGE, "shard 2 has taken in 2 shards")],
+        [(Kind.MERGE, "shard 2 absorbed 2 shards in a merge")],
         id="merge",
     ),
     pytest.param(
@@ -76,13 +76,13 @@ ROUTES = [
     pytest.param(
         [route(2, on="n1")],
         [route(2, on="n1 n2", conf=2)],
-        [(Kind.REPLICAS, "shard 2: a replica came to n2")],
+        [(Kind.REPLICAS, "shard 2: a replica was added on n2")],
         id="replica came",
     ),
     pytest.param(
         [route(2)],
         [route(2, on="n1 n2", conf=2)],
-        [(Kind.REPLICAS, "shard 2: a replica left n3")],
+        [(Kind.REPLICAS, "shard 2: a replica was removed from n3")],
         id="replica left",
     ),
     pytest.param([route(2)], [route(2, on="", conf=2)], [], id="a hint without replicas"),
@@ -98,14 +98,14 @@ def test_a_leader_is_known_over_the_time_without_one() -> None:
     again = told(([route(2)], []), ([route(2, leader=None)], []), ([route(2)], []))
     assert [one.text for one in again] == ["n1 leads shard 2 again"]
     other = told(([route(2)], []), ([route(2, leader=None)], []), ([], []), ([route(2, leader="n3")], []))
-    assert [one.text for one in other] == ["n3 leads shard 2 after n1"]
+    assert [one.text for one in other] == ["n3 leads shard 2, replacing n1"]
 
 
 MEMBERS = [
     (member("n2"), member("n2"), None),
-    (member("n2"), member("n2", "suspect"), (Level.WARNING, "n2 is suspected: it does not answer probes")),
+    (member("n2"), member("n2", "suspect"), (Level.WARNING, "n2 is suspect: it does not answer probes")),
     (member("n2", "suspect"), member("n2", "dead"), (Level.BAD, "n2 is dead")),
-    (member("n2", "dead"), member("n2", boots=2), (Level.INFO, "n2 was started again")),
+    (member("n2", "dead"), member("n2", boots=2), (Level.INFO, "n2 restarted")),
     (member("n2", "dead"), member("n2"), (Level.GOOD, "n2 is alive again")),
     (member("n2"), member("n2", "left"), (Level.INFO, "n2 has left")),
     (None, member("n2"), (Level.GOOD, "n2 has joined")),

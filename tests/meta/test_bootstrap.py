@@ -166,7 +166,7 @@ async def test_other_name_at_an_address_is_said() -> None:
     world = World()
     world.disks["x"] = NodeIdentity(format_version=1, node="f" * 32, name="x")
     world.listening[ADDRESSES["n2"]] = "x"
-    with pytest.raises(StartRefused, match=r"answers 'x', not 'n2'"):
+    with pytest.raises(StartRefused, match=r"is named 'x', not 'n2'"):
         await world.start("n1")
 
 

@@ -170,4 +170,4 @@ def test_a_shard_that_was_moved_for_its_load_rests() -> None:
     with_shards(view, first=50, *["bca", "bca"], reads=9_000)  # noqa: B026
     assert plan.shard not in {one.shard for one in plans(view, balance_load)}
     view.now += 31.0
-    assert view.is_calm(plan.shard)
+    assert view.is_stable(plan.shard)

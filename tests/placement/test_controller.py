@@ -47,7 +47,7 @@ def test_steps_are_done_when_the_view_shows_it() -> None:
     assert list(controller.ended) == [operator]
     assert not view.running
     assert [text for _, text in operator.history] == [
-        "begun: a test",
+        "started: a test",
         "add learner done",
         "transfer leader done",
         "swap done",
@@ -65,7 +65,7 @@ def test_a_removal_that_was_decided_about_other_replicas_is_given_up() -> None:
     view.put_shard(replace(view.shards[2], voters=("a", "b", "c"), conf=view.shards[2].conf + 2))
     assert controller.observe() == []
     assert operator.state == State.FAILED
-    assert "decided about" in operator.error
+    assert "since this operator was planned" in operator.error
     assert not view.running
 
 
@@ -80,10 +80,10 @@ def test_time_outs_and_rest() -> None:
     assert operator.state == State.FAILED
     assert "no leader" in operator.error
     assert [text for _, text in operator.history].count("refused: no leader") == 1
-    assert not view.is_calm(2)
+    assert not view.is_stable(2)
     assert not view.rests(2), "repair need not wait for what balance failed at"
     view.now += 3_600
-    assert view.is_calm(2)
+    assert view.is_stable(2)
 
 
 def test_a_repair_that_failed_is_not_tried_again_at_once() -> None:
@@ -127,7 +127,7 @@ def test_a_target_that_goes_out_of_service_ends_it_at_once() -> None:
     operator = controller.begin(move(view))
     view.put_node(replace(view.nodes["d"], draining=True))
     controller.observe()
-    assert (operator.state, operator.error) == (State.FAILED, "d is not in service any more")
+    assert (operator.state, operator.error) == (State.FAILED, "d is no longer in service")
 
 
 def test_what_a_cancelled_operator_has_begun_is_taken_back() -> None:
@@ -153,7 +153,7 @@ def test_a_shard_that_fails_again_and_again_rests_longer() -> None:
     for _ in range(12):
         controller.refused(controller.begin(move(view)), "no", final=True)
         began = view.now
-        while not view.is_calm(2):
+        while not view.is_stable(2):
             view.now += 1
         rests.append(view.now - began)
     assert rests == sorted(rests)
@@ -173,7 +173,10 @@ def test_important_ones_first() -> None:
     [
         (lambda v, s: add(v, s, to="b", kind=Kind.REPAIR, reason=""), "a second replica on b"),
         (lambda v, s: transfer(v, s, to="d", kind=Kind.LEADERS, reason=""), "d cannot lead"),
-        (lambda v, s: make_plan(v, s, Kind.LOAD, [Step(StepKind.REMOVE, "a")], ("b", "c"), "b", ""), "leader is remov"),
+        (
+            lambda v, s: make_plan(v, s, Kind.LOAD, [Step(StepKind.REMOVE, "a")], ("b", "c"), "b", ""),
+            "remove the leader",
+        ),
         (lambda v, s: make_plan(v, s, Kind.LOAD, [Step(StepKind.PROMOTE, "d")], ("a",), "a", ""), "no learner"),
         (lambda v, s: make_plan(v, s, Kind.LOAD, [Step(StepKind.REMOVE, "c")], ("a", "c"), "a", ""), "do not lead"),
     ],

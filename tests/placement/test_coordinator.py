@@ -120,7 +120,7 @@ class World:
             raw = SimpleNamespace(leader_id=1)
             replicas[META_SHARD] = SimpleNamespace(group=META_SHARD, state=self.state, raw=raw, failed="")
             self.neighbours.settle(META_SHARD, self.state, 0)
-        core = SimpleNamespace(replicas=replicas, neighbours=self.neighbours)
+        core = SimpleNamespace(replicas=replicas, peer_set=self.neighbours)
         host = SimpleNamespace(core=core, leads=lambda _: self.leads)
         self.addresses: dict[str, NodeAddress] = {}
         self.version = ClusterVersion()

@@ -204,7 +204,7 @@ async def test_a_lost_node_is_replaced(offices: list[Office], silent: bool) -> N
         assert all(place.role == ReplicaRole.VOTER for place in shard.descriptor.replicas)
     assert sorted(placement_service.leaders.asked) == ["+d", "+d", "^d-c", "^d-c"]
     assert {row["state"] for row in placement_service.driver.describe()} == {"done"}
-    assert placement_service.driver.describe()[0]["reason"] == "c is down for too long"
+    assert placement_service.driver.describe()[0]["reason"] == "c has been down for too long"
 
 
 async def test_a_lost_node_may_be_given_up_unless_a_shard_needs_it_back(offices: list[Office]) -> None:
@@ -472,13 +472,13 @@ async def test_a_replica_is_taken_off_on_request(offices: list[Office]) -> None:
     placement_service = office_of(offices, ["abc", "abcd", "ab"], "abcde")
     placement_service.desired = DesiredState(thresholds=Thresholds(rebalance=False))
     driver = placement_service.driver
-    with pytest.raises(Unavailable, match="has just begun"):
+    with pytest.raises(Unavailable, match="has just started"):
         driver.take_off(2, "a", 0)
     await placement_service.second()
     operator, _ = driver.take_off(2, "b", 0)
     assert operator > 0
     assert driver.take_off(2, "b", operator) == (operator, None)  # asked again, whoever asks
-    with pytest.raises(Unavailable, match=f"operator {operator} .* is at shard 2"):
+    with pytest.raises(Unavailable, match=f"operator {operator} .* is running on shard 2"):
         driver.take_off(2, "c", 0)
     await placement_service.seconds(4)
     descriptor = placement_service.leaders.shards[2].descriptor
@@ -510,5 +510,5 @@ async def test_who_wants_a_replica_gone_hears_that_the_operator_failed(offices: 
     placement_service.leaders.refuse = Invalid("no")
     operator, _ = placement_service.driver.take_off(2, "a", 0)
     await placement_service.second()
-    with pytest.raises(Unavailable, match=f"operator {operator} has not done it: no"):
+    with pytest.raises(Unavailable, match=f"operator {operator} did not complete: no"):
         placement_service.driver.take_off(2, "a", operator)

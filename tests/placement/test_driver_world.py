@@ -22,7 +22,7 @@ from kvstore.meta.members import MemberRecord
 from kvstore.meta.settings import Thresholds
 from kvstore.placement.driver import PlacementDriver
 from kvstore.placement.execution.replica_change import ReplicaChange
-from kvstore.placement.reports import Reporter, ShardReport, look_at
+from kvstore.placement.reports import Reporter, ShardReport, report_shard
 from kvstore.replica.replica import Replica
 from tests.replica.world import FIRST_MORE, SHARD, SimNode, World, simulated
 
@@ -62,19 +62,19 @@ class Cluster:
         change, replica = self._change(shard, conf)
         with self._timeouts():
             await change.add_learner(node)
-        return look_at(replica)
+        return report_shard(replica)
 
     async def promote(self, shard: int, node: str, conf: int, *, other: str) -> ShardReport | None:
         change, replica = self._change(shard, conf)
         with self._timeouts():
             await change.promote(node, other=other or None)
-        return look_at(replica)
+        return report_shard(replica)
 
     async def remove(self, shard: int, node: str, conf: int) -> ShardReport | None:
         change, replica = self._change(shard, conf)
         with self._timeouts():
             await change.remove(node)
-        return look_at(replica)
+        return report_shard(replica)
 
     async def transfer(self, shard: int, node: str) -> ShardReport | None:
         at, replica = self.led(shard)

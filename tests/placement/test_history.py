@@ -37,7 +37,7 @@ def read(records: dict[bytes, bytes], wall_ms: int = 0) -> History:
 def operator(number: int, text: str = "why") -> Operator:
     view = with_shards(picture("abcd"), "abc")
     one = Operator(number, add(view, view.shards[2], to="d", kind=Kind.REPAIR, reason=text), began=5.0)
-    one.history.append((5.0, f"begun: {text}"))
+    one.history.append((5.0, f"started: {text}"))
     return one
 
 
@@ -72,7 +72,7 @@ async def test_the_next_driver_tells_of_its_predecessors_operators() -> None:
 def test_what_was_under_way_is_told_as_abandoned() -> None:
     book = read({})
     book.note(operator(7))
-    writes, states = book.news(describe)
+    writes, states = book.pending_writes(describe)
     assert states == {7: State.RUNNING}
     (row,) = read({write.key: write.value for write in writes}, 9_000).rows()
     assert (row["id"], row["state"], row["error"], row["age_seconds"]) == (7, ABANDONED, ABANDONED_WHY, 10.5)
@@ -82,18 +82,18 @@ def test_it_is_written_until_it_is_confirmed_and_then_only_when_it_has_ended() -
     book = read({})
     one = operator(7)
     book.note(one)
-    writes, states = book.news(describe)
-    assert book.news(describe) == (writes, states)
+    writes, states = book.pending_writes(describe)
+    assert book.pending_writes(describe) == (writes, states)
     book.confirmed(states)
-    assert book.news(describe) == ([], {})
+    assert book.pending_writes(describe) == ([], {})
     one.end(State.DONE, 9.0)
     book.note(one)
-    again, ended = book.news(describe)
+    again, ended = book.pending_writes(describe)
     assert [write.key for write in again] == [write.key for write in writes]  # in place
     book.confirmed({7: State.RUNNING})  # of before
-    assert book.news(describe)[1] == ended
+    assert book.pending_writes(describe)[1] == ended
     book.confirmed(ended)
-    assert book.news(describe) == ([], {})
+    assert book.pending_writes(describe) == ([], {})
 
 
 def test_the_records_are_a_ring_of_bounded_size() -> None:
@@ -105,7 +105,7 @@ def test_the_records_are_a_ring_of_bounded_size() -> None:
             one.history += [(6.0, "event " * 1_000)] * 100
             one.end(State.FAILED, 9.0, "because " * 1_000)
             book.note(one)
-            writes, states = book.news(describe)
+            writes, states = book.pending_writes(describe)
             records |= {write.key: write.value for write in writes}
             book.confirmed(states)
             assert len(book.found) + number + 1 <= SLOTS or not number
@@ -121,7 +121,7 @@ def test_a_meta_group_that_takes_nothing_bounds_what_waits() -> None:
     book = read({})
     for number in range(3 * SLOTS):
         book.note(operator(number))
-    writes, _ = book.news(describe)
+    writes, _ = book.pending_writes(describe)
     assert len(writes) == history.SAVED_MAX
     assert len(book._pending) == SLOTS
 

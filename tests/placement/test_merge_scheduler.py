@@ -46,13 +46,13 @@ def test_the_right_one_goes_into_the_left_one() -> None:
     view = neighbours(picture("abc", rules=RULES), "abc", "bca")
     (plan,) = plans(view, merge)
     assert (plan.shard, plan.target, told(plan)) == (3, 2, "&2")
-    assert plan.reason == "together with shard 2 it has 2.0 MiB and 0 operations a second"
-    assert view.taking_in == {2: 3}
-    assert not view.is_calm(2)
-    assert not view.is_calm(3)
+    assert plan.reason == "together with shard 2 it has 2.0 MiB and 0 operations per second"
+    assert view.merge_targets == {2: 3}
+    assert not view.is_stable(2)
+    assert not view.is_stable(3)
     view.end(3)
-    assert view.is_calm(2)
-    assert not view.taking_in
+    assert view.is_stable(2)
+    assert not view.merge_targets
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from kvstore.base.errors import Conflict, Invalid, Unavailable
 from kvstore.base.ids import META_SHARD
 from kvstore.base.stream import Results
 from kvstore.placement.execution.replica_change import ReplicaChange
-from kvstore.placement.reports import Reporter, look_at, pack, unpack_node, unpack_shard
+from kvstore.placement.reports import Reporter, pack, report_shard, unpack_node, unpack_shard
 from tests.replica.world import SHARD, SimNode, World, simulated
 
 
@@ -48,7 +48,7 @@ async def test_a_leadership_that_is_gone_is_told() -> None:
         leader.host.mark(leader.replica)
         await world.until(lambda: not leader.replica.is_leader)
         assert told.collect(2.0).given_up == ((SHARD, term),)
-        assert look_at(leader.replica) is None
+        assert report_shard(leader.replica) is None
 
 
 @simulated

@@ -18,7 +18,7 @@ from kvstore.gossip.member import MemberState
 from kvstore.meta.members import Member, MemberRecord, Records
 from kvstore.placement.model.observed import Health
 from kvstore.placement.reports import Answer, NodeReport, unpack_node
-from kvstore.placement.service import IDS_A_TERM, PlacementService
+from kvstore.placement.service import IDS_PER_TERM, PlacementService
 from tests.placement.test_driver import Leaders
 from tests.replica.world import SimNode, World, simulated
 
@@ -100,7 +100,7 @@ async def test_it_is_open_where_the_meta_group_is_led_and_closes_with_the_term()
         await placement_service.round(None)
         driver = placement_service.driver
         replica = leader.host.core.replicas[META_SHARD]
-        assert driver.controller._next_id == replica.raw.term * IDS_A_TERM + 1
+        assert driver.controller._next_id == replica.raw.term * IDS_PER_TERM + 1
         replica.transfer_away()
         leader.host.mark(replica)
         await world.until(lambda: not replica.is_leader)

@@ -118,7 +118,7 @@ def test_no_cut_parts_a_busy_group(seed: int) -> None:
     ("busy", "named"), [([b"k500"], "'k500'"), ([b"k000"], "'k000'"), ([b"{g}/%d" % one for one in range(99)], "'{g}'")]
 )
 def test_one_hot_key_or_group_is_no_reason_to_split(busy: list[bytes], named: str) -> None:
-    with pytest.raises(Invalid, match=f"{named}, one key or key group, has 9"):
+    with pytest.raises(Invalid, match=f"key group {named} receives 9"):
         find_balance(asked(random.Random(1), busy, 0.95), descriptor())
 
 
@@ -129,7 +129,7 @@ def test_a_hot_key_that_leaves_enough_is_set_apart() -> None:
 
 def test_keys_written_in_ascending_order_are_no_reason_to_split() -> None:
     """The left half would never be asked for again."""
-    with pytest.raises(Invalid, match="moves on"):
+    with pytest.raises(Invalid, match="moves through"):
         find_balance([b"k%06d" % number for number in range(256)], descriptor())
 
 

@@ -36,12 +36,12 @@ def naive(view: View) -> dict[str, object]:
         if placement.leader:
             leaders.setdefault(placement.leader, set()).add(shard.id)
             load[placement.leader] += shard.load
-    unwell = {
+    unhealthy = {
         shard.id
         for shard in view.shards.values()
         if shard.learners or len(shard.voters) != view.wanted(shard) or not all(map(view.in_service, shard.voters))
     }
-    return {"replicas": replicas, "leaders": leaders, "bytes": +data, "load": +load, "unwell": unwell}
+    return {"replicas": replicas, "leaders": leaders, "bytes": +data, "load": +load, "unwell": unhealthy}
 
 
 def indexed(view: View) -> dict[str, object]:
@@ -50,7 +50,7 @@ def indexed(view: View) -> dict[str, object]:
         "leaders": {node: set(shards) for node, shards in view.leaders.items() if shards},
         "bytes": +view.data_bytes,
         "load": +view.load,
-        "unwell": set(view.unwell),
+        "unwell": set(view.unhealthy),
     }
 
 
@@ -193,4 +193,4 @@ def test_a_zone_that_goes_at_once_is_looked_at_once(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(view, "_check", lambda shard: (looks.append(shard.id), check(shard)))
     view.put_nodes([replace(view.nodes[node], health=Health.DOWN) for node in "abc"])
     assert looks == [2, 3]
-    assert list(view.unwell) == [2, 3]
+    assert list(view.unhealthy) == [2, 3]

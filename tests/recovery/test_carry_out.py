@@ -204,7 +204,7 @@ async def test_what_has_changed_since_the_survey_is_refused(tmp_path: Path) -> N
 
 
 async def test_no_directory_of_a_node(tmp_path: Path) -> None:
-    with pytest.raises(NotUsable, match="no data directory"):
+    with pytest.raises(NotUsable, match="not a kvstore data directory"):
         async with stopped_node(tmp_path / "new"):
             pass
     assert os.listdir(tmp_path) == []

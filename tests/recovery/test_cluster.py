@@ -218,9 +218,9 @@ async def test_a_node_that_ran_after_the_survey_is_refused(tmp_path: Path) -> No
         await cluster.stop("n1")
         before = await look_at(tmp_path / "n1")
         async with stopped_node(tmp_path / "n1") as node:
-            with pytest.raises(NotUsable, match="the plan does not know"):
+            with pytest.raises(NotUsable, match="not part of the plan"):
                 await carry_out(node, msgspec.structs.replace(plan, nodes={}))
-            with pytest.raises(NotUsable, match="the plan of other"):
+            with pytest.raises(NotUsable, match="the plan is for cluster other"):
                 await carry_out(node, msgspec.structs.replace(plan, cluster="other"))
         assert await look_at(tmp_path / "n1") == before
 

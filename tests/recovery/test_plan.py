@@ -79,7 +79,7 @@ def test_a_majority_of_members_that_may_have_changed_since() -> None:
     """Of the members that it has now, most may be lost."""
     changed = replica(2, 1, applied=39, reshaped_at=40)
     text = reasons(node(1, replica(1, 1), changed), node(2, replica(1, 2), replica(2, 2, applied=39)))
-    assert "shard 2 on n1: a change of the shard at 40 is committed and not flushed" in text
+    assert "shard 2 on n1: a membership change, split or merge at index 40 is committed but not flushed" in text
     found = fates(node(1, replica(1, 1), changed), node(2, replica(1, 2), replica(2, 2, applied=40)))
     assert found[2] == {"id1": Fate.LEAVE, "id2": Fate.LEAVE}, "another one has flushed it"
 
@@ -127,7 +127,7 @@ def test_the_most_advanced_goes_on(first: dict[str, Any], second: dict[str, Any]
 def test_what_stands_behind_a_change_that_may_not_have_been_committed_is_cut() -> None:
     (_, shard) = make_plan([node(1, replica(1, 1), replica(2, 1, reshaped_at=45))], new_cluster="new").shards
     assert (shard.unsure, shard.cut) == (4, 6)
-    assert "a change of the shard at 40 is committed and not flushed" in reasons(
+    assert "a membership change, split or merge at index 40 is committed but not flushed" in reasons(
         node(1, replica(1, 1), replica(2, 1, reshaped_at=40, applied=39))
     )
 
@@ -155,9 +155,9 @@ def test_a_keyspace_of_which_nobody_has_anything() -> None:
 
 def test_a_copy_of_before_a_split_that_others_know_of() -> None:
     old, child = replica(2, 2), replica(7, 1, range=("m", ""))
-    assert "before a split or a merge" in reasons(node(1, replica(1, 1), child), node(2, replica(1, 2), old))
+    assert "predates a split or a merge" in reasons(node(1, replica(1, 1), child), node(2, replica(1, 2), old))
 
 
 def test_surveys_that_do_not_belong_together() -> None:
     assert "different clusters" in reasons(node(1, replica(1, 1)), node(2, cluster="other"))
-    assert "of one node twice" in reasons(node(1, replica(1, 1)), node(1, replica(1, 1)))
+    assert "one node twice" in reasons(node(1, replica(1, 1)), node(1, replica(1, 1)))

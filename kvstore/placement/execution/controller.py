@@ -26,7 +26,7 @@ receiving a snapshot does not count as unreachable."""
 GIVES_VOTE = (StepKind.PROMOTE, StepKind.SWAP)
 NEEDS_TARGET = (StepKind.ADD_LEARNER, StepKind.PROMOTE, StepKind.SWAP, StepKind.TRANSFER)
 
-RESTING = (Kind.LOAD, Kind.SPLIT_LOAD)
+NEEDS_COOLDOWN = (Kind.LOAD, Kind.SPLIT_LOAD)
 """These need a cooldown even after success, because the smoothed load reflects a change only gradually."""
 
 
@@ -145,5 +145,5 @@ class OperatorController:
             rest *= 2.0 ** (min(failures, FAILURES_MAX) - FAILURES_MAX // 2)
         else:
             self._failures.pop(shard, None)
-        rests = operator.state != State.DONE or operator.plan.kind in RESTING
+        rests = operator.state != State.DONE or operator.plan.kind in NEEDS_COOLDOWN
         self.view.end(shard, rest_seconds=rest if rests else 0.0)

@@ -111,8 +111,8 @@ class ReplicaChange:
         except RaftError as error:
             raise Unavailable(f"shard {self._group} cannot accept a membership change now: {error}") from None
         self._host.mark(replica)
-        told = ", ".join(f"{one.kind.name} replica {one.replica_id}" for one in changes)
-        logger.info("group %d: %s proposed at index %d", self._group, told, index)
+        summary = ", ".join(f"{one.kind.name} replica {one.replica_id}" for one in changes)
+        logger.info("group %d: %s proposed at index %d", self._group, summary, index)
         await self._host.until(lambda: self._leader().raw.applied >= index)
         await self._settled()
         return index

@@ -60,7 +60,7 @@ class ShardSplit:
         cut = await self._cut(descriptor, key)
         child = await new_id()
         await self._command(Split(descriptor.version, descriptor.conf, cut.key, child, cut.left_bytes))
-        await self._led(child)
+        await self._await_leader(child)
         return Done(child, cut.key[KEYSPACE_PREFIX_BYTES:])
 
     async def _cut(self, descriptor: ShardDescriptor, key: bytes | None) -> Cut:
@@ -97,7 +97,7 @@ class ShardSplit:
             )
         raise ERRORS[Code(answer.code)](answer.message)
 
-    async def _led(self, child: int) -> None:
+    async def _await_leader(self, child: int) -> None:
         """Wait briefly for the child's leader, so that the caller can use both halves. The split stands either way."""
 
         def led() -> bool:

@@ -75,7 +75,7 @@ def can_send(view: View, shard: ShardView) -> bool:
 def keeps_spread(view: View, shard: ShardView, *, away: str, to: str) -> bool:
     """Whether a move leaves the replicas no more crowded in zones and on hosts than they are."""
     others = _others(view, shard, away)
-    return _met(view.nodes[to], others) <= _met(view.nodes[away], others)
+    return _added_crowding(view.nodes[to], others) <= _added_crowding(view.nodes[away], others)
 
 
 def crowding_after(view: View, shard: ShardView, *, away: str | None, to: str) -> Crowding:
@@ -87,7 +87,7 @@ def _others(view: View, shard: ShardView, away: str | None) -> list[NodeView]:
     return [view.nodes.get(node) or NodeView(id=node, name="") for node in shard.voters if node != away]
 
 
-def _met(node: NodeView, others: list[NodeView]) -> Crowding:
+def _added_crowding(node: NodeView, others: list[NodeView]) -> Crowding:
     """Count the `others` in the node's zone and on its host, which is the crowding that the node would add.
 
     This runs repeatedly for every waiting shard, and is about ten times faster than counting all pairs.
@@ -104,14 +104,16 @@ def targets(view: View, shard: ShardView, *, away: str | None) -> Iterator[NodeV
 
     Nodes in a zone that already has a replica come last, but are not excluded.
     """
-    able = [node for node in view.nodes.values() if not busy(view, shard, node) and veto(view, shard, node) is None]
+    candidates = [
+        node for node in view.nodes.values() if not busy(view, shard, node) and veto(view, shard, node) is None
+    ]
     shares, others = view.shares(), _others(view, shard, away)
 
-    def worth(node: NodeView) -> tuple[Crowding, float, str]:
+    def rank(node: NodeView) -> tuple[Crowding, float, str]:
         fullness = len(view.replicas[node.id]) / max(shares.get(node.id, 0.0), 1e-9)
-        return _met(node, others), fullness, node.id
+        return _added_crowding(node, others), fullness, node.id
 
-    return iter(sorted(able, key=worth))
+    return iter(sorted(candidates, key=rank))
 
 
 def best_target(view: View, shard: ShardView, *, away: str | None) -> NodeView | None:
@@ -123,9 +125,9 @@ def best_target(view: View, shard: ShardView, *, away: str | None) -> NodeView |
     if best is None:
         return None
     others = _others(view, shard, away)
-    reached = _met(best, others)
+    reached = _added_crowding(best, others)
     for node in view.nodes.values():
-        if busy(view, shard, node) and _met(node, others) < reached and veto(view, shard, node) == BUSY:
+        if busy(view, shard, node) and _added_crowding(node, others) < reached and veto(view, shard, node) == BUSY:
             return None
     return best
 

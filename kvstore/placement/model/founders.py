@@ -12,17 +12,17 @@ from kvstore.placement.model.view import View
 
 def choose_founders(view: View, count: int) -> list[str]:
     """Choose up to `count` nodes in service, spread over zones and hosts, emptiest first. Raises Unavailable."""
-    able = [node for node in view.serving() if not (node.disk_full or node.silent)]
-    if not able:
+    candidates = [node for node in view.serving() if not (node.disk_full or node.silent)]
+    if not candidates:
         raise Unavailable("no node in service has room for a new keyspace")
     shares = view.shares()
     chosen: list[str] = []
 
-    def worth(node: NodeView) -> tuple[object, ...]:
+    def rank(node: NodeView) -> tuple[object, ...]:
         fullness = len(view.replicas[node.id]) / max(shares.get(node.id, 0.0), 1e-9)
         return view.crowding((*chosen, node.id)), fullness, len(view.leaders[node.id]), node.id
 
-    while len(chosen) < count and len(chosen) < len(able):
-        chosen.append(min((node for node in able if node.id not in chosen), key=worth).id)
+    while len(chosen) < count and len(chosen) < len(candidates):
+        chosen.append(min((node for node in candidates if node.id not in chosen), key=rank).id)
     # The first founder campaigns first, so put the node with the fewest leaders there.
     return sorted(chosen, key=lambda node: (len(view.leaders[node]), node))

@@ -26,12 +26,14 @@ def make_plan(
     )
 
 
-def heir(view: View, shard: ShardView, *, but: str) -> str | None:
+def successor(view: View, shard: ShardView, *, but: str) -> str | None:
     """Choose a leader other than `but`: the serving voter with the fewest leaders, avoiding full or slow disks if
     possible."""
-    able = [node for node in shard.voters if node != but and view.in_service(node) and view.serves(shard, node)]
+    candidates = [node for node in shard.voters if node != but and view.in_service(node) and view.serves(shard, node)]
     return min(
-        able, key=lambda node: (not view.may_lead(node), len(view.leaders[node]), view.load[node], node), default=None
+        candidates,
+        key=lambda node: (not view.may_lead(node), len(view.leaders[node]), view.load[node], node),
+        default=None,
     )
 
 
@@ -53,7 +55,7 @@ def swap(view: View, shard: ShardView, *, node: str, away: str, kind: Kind, reas
     nodes = tuple(one for one in shard.nodes if one != away)
     if shard.leader != away:
         return make_plan(view, shard, kind, [Step(StepKind.SWAP, node, away)], nodes, shard.leader, reason)
-    to = heir(view, shard, but=away)
+    to = successor(view, shard, but=away)
     if to is None:
         return None
     steps = [Step(StepKind.TRANSFER, to), Step(StepKind.SWAP, node, away)]
@@ -65,7 +67,7 @@ def remove(view: View, shard: ShardView, *, node: str, kind: Kind, reason: str) 
     nodes = tuple(one for one in shard.nodes if one != node)
     if shard.leader != node:
         return make_plan(view, shard, kind, [Step(StepKind.REMOVE, node)], nodes, shard.leader, reason)
-    to = heir(view, shard, but=node)
+    to = successor(view, shard, but=node)
     if to is None:
         return None
     steps = [Step(StepKind.TRANSFER, to), Step(StepKind.REMOVE, node)]
@@ -79,7 +81,7 @@ def replace(view: View, shard: ShardView, *, away: str, to: str, kind: Kind, rea
     leader = shard.leader
     if leader != away:
         steps.append(Step(StepKind.SWAP, to, away))
-    elif (next_leader := heir(view, shard, but=away)) is not None:
+    elif (next_leader := successor(view, shard, but=away)) is not None:
         leader = next_leader
         steps += [Step(StepKind.TRANSFER, leader), Step(StepKind.SWAP, to, away)]
     else:

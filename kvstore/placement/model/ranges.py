@@ -34,8 +34,8 @@ class Ranges:
 
     def holder(self, key: bytes) -> ShardView | None:
         """Return the shard with the highest version among those reported to contain the full key."""
-        able = [shard for shard in self._before(key + b"\0") if key < shard.end]
-        return max(able, key=lambda one: one.version, default=None)
+        candidates = [shard for shard in self._before(key + b"\0") if key < shard.end]
+        return max(candidates, key=lambda one: one.version, default=None)
 
     def left_of(self, shard: ShardView) -> ShardView | None:
         """The neighbour that ends where this one begins."""

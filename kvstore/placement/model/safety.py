@@ -42,12 +42,12 @@ def danger(view: View, shard: ShardView, plan: Plan) -> str | None:
     serving = {node for node in shard.voters if view.serves(shard, node)}
     if not _is_majority(serving, shard.voters):
         return "the shard has no quorum"
-    sketch = _Sketch(set(shard.voters), set(shard.learners), serving, shard.leader)
+    simulated = _SimulatedShard(set(shard.voters), set(shard.learners), serving, shard.leader)
     for step in plan.steps:
-        objection = sketch.do(view, step)
+        objection = simulated.do(view, step)
         if objection is not None:
             return objection
-    if sketch.voters | sketch.learners != set(plan.placement.nodes):
+    if simulated.voters | simulated.learners != set(plan.placement.nodes):
         return "the steps do not lead to the placement"
     return None
 
@@ -60,7 +60,7 @@ def costs_quorum(view: View, shard: ShardView, step: Step) -> bool:
 
 
 @dataclass(slots=True)
-class _Sketch:
+class _SimulatedShard:
     """A shard's simulated membership partway through a plan."""
 
     voters: set[str]

@@ -6,8 +6,8 @@ never correct the same imbalance twice.
 
 Invariant: each node's `replicas`, `leaders`, `data_bytes` and `load` agree with the placements of all shards.
 Invariant: a shard has at most one running plan.
-Invariant: a merge source is in `running` and its target in `taking_in`; balancing skips both.
-Invariant: `unwell` holds exactly the shards with missing, surplus or out-of-service replicas; `crowded` those that
+Invariant: a merge source is in `running` and its target in `merge_targets`; balancing skips both.
+Invariant: `unhealthy` holds exactly the shards with missing, surplus or out-of-service replicas; `crowded` those that
            could be spread better if every node had room; `oversize` those to split; `small` the merge candidates.
 Called by: driver and execution/controller (write); schedulers and filters (read).
 """
@@ -51,25 +51,25 @@ class View:
         self.receiving: Counter[str] = Counter()  # incoming replicas, by node
         self.sending: Counter[str] = Counter()
         self.transfers = 0  # running plans that only transfer a leadership
-        self.unwell: dict[int, None] = {}
+        self.unhealthy: dict[int, None] = {}
         self.crowded: dict[int, None] = {}
         self.oversize: dict[int, None] = {}
         self.small: dict[int, None] = {}
         self.stopped: dict[str, frozenset[int]] = {}  # node -> shards whose replica there has failed
         self.ranges = Ranges(self.shards)
-        self.taking_in: dict[int, int] = {}  # target -> source of each running merge plan
-        self._reshaped: dict[int, float] = {}  # shard -> when its current version was first seen
+        self.merge_targets: dict[int, int] = {}  # target -> source of each running merge plan
+        self._version_since: dict[int, float] = {}  # shard -> when its current version was first seen
         self.sizes: Counter[int] = Counter()  # target voter count -> number of shards
         self._placed: dict[int, Placement] = {}  # shard -> the placement included in the counts
         self._wanted: dict[int, int] = {}
-        self._rest: dict[int, float] = {}  # shard -> end of its balancing cooldown
-        self._stuck: dict[int, float] = {}  # shard -> end of its repair and drain backoff
+        self._cooldown_until: dict[int, float] = {}  # shard -> end of its balancing cooldown
+        self._backoff_until: dict[int, float] = {}  # shard -> end of its repair and drain backoff
         self._silent: dict[int, dict[str, float]] = {}  # shard -> node -> when its replica stopped responding
         self._avoided: dict[tuple[int, str], float] = {}  # (shard, node) -> when the node is eligible again
         self._uneven: dict[int, float] = {}  # shard -> when a load split may be retried
         self._learning: dict[int, float] = {}  # shard -> when a learner was first seen
         self.scattering: dict[tuple[int, ...], float] = {}  # set of shards -> time of its last activity
-        self._kept: dict[int, float] = {}  # scattered shard -> when balancing may move it again
+        self._pinned_until: dict[int, float] = {}  # scattered shard -> when balancing may move it again
         self._least: dict[int, Crowding] = {}  # cache of least_crowding, by replica count
         self._shares: dict[str, float] | None = None  # cache; reset when the nodes or the shard count change
         self._shares_until = 0.0  # the cache also expires when a down node becomes lost
@@ -162,13 +162,13 @@ class View:
         """The shard's placement once its running plan, if any, has completed."""
         return self._placed[shard]
 
-    def is_calm(self, shard: int) -> bool:
+    def is_stable(self, shard: int) -> bool:
         """Whether the shard is healthy, is not part of a running plan and is not in a cooldown."""
         if (
             shard in self.running
-            or shard in self.taking_in
-            or shard in self.unwell
-            or self._rest.get(shard, 0.0) > self.now
+            or shard in self.merge_targets
+            or shard in self.unhealthy
+            or self._cooldown_until.get(shard, 0.0) > self.now
         ):
             return False
         known = self.shards[shard]
@@ -176,11 +176,11 @@ class View:
 
     def may_balance(self, shard: int) -> bool:
         """Whether balancing by count or size may move the shard. Recently scattered shards stay in place."""
-        return self.is_calm(shard) and self._kept.get(shard, 0.0) <= self.now
+        return self.is_stable(shard) and self._pinned_until.get(shard, 0.0) <= self.now
 
     def rests(self, shard: int) -> bool:
         """Whether repair and drain are backing off after a failure."""
-        return self._stuck.get(shard, 0.0) > self.now
+        return self._backoff_until.get(shard, 0.0) > self.now
 
     def is_uneven(self, shard: int) -> bool:
         """Whether the leader recently found no key that divides the shard's load."""
@@ -192,7 +192,7 @@ class View:
 
     def shape_seconds(self, shard: int) -> float:
         """How long this driver has observed the shard without a split or merge."""
-        return self.now - self._reshaped[shard]
+        return self.now - self._version_since[shard]
 
     def has_room(self) -> bool:
         return len(self.running) < self.thresholds.operators_max
@@ -219,7 +219,7 @@ class View:
 
     def put_nodes(self, nodes: Iterable[NodeView]) -> None:
         """Update several nodes with a single recheck of the shards, since a whole zone can fail or return at once."""
-        stands_anew = False
+        topology_changed = False
         for node in nodes:
             before = self.nodes.get(node.id)
             if before == node:
@@ -228,8 +228,8 @@ class View:
             self.replicas.setdefault(node.id, {})
             self.leaders.setdefault(node.id, {})
             self._shares = None
-            stands_anew |= before is None or _standing(before) != _standing(node)
-        if stands_anew:
+            topology_changed |= before is None or _topology(before) != _topology(node)
+        if topology_changed:
             # A node joined, left, started draining or was relabelled. This is rare, and can affect any shard.
             self._recheck()
 
@@ -248,7 +248,7 @@ class View:
         self.shards[shard.id] = shard
         self.ranges.add(shard)
         if before is None or before.version != shard.version:
-            self._reshaped[shard.id] = self.now
+            self._version_since[shard.id] = self.now
             self._uneven.pop(shard.id, None)
         if shard.learners:
             self._learning.setdefault(shard.id, self.now)
@@ -277,13 +277,13 @@ class View:
         self._count(shard, -1)
         known = self.shards[shard]
         self.ranges.drop(known)
-        del self.shards[shard], self._placed[shard], self._reshaped[shard]
+        del self.shards[shard], self._placed[shard], self._version_since[shard]
         self._uneven.pop(shard, None)
         self.sizes[self._wanted.pop(shard)] -= 1
         self._shares = None
-        for index in (self.unwell, self.crowded, self.oversize, self.small):
+        for index in (self.unhealthy, self.crowded, self.oversize, self.small):
             index.pop(shard, None)
-        for times in (self._rest, self._stuck, self._learning, self._silent, self._kept):
+        for times in (self._cooldown_until, self._backoff_until, self._learning, self._silent, self._pinned_until):
             times.pop(shard, None)
 
     def begin(self, plan: Plan) -> None:
@@ -293,21 +293,21 @@ class View:
         self.running[plan.shard] = plan
         self._placed[plan.shard] = plan.placement
         self._count(plan.shard, +1)
-        self._weigh(plan, +1)
+        self._count_in_flight(plan, +1)
         if plan.target:
-            self.taking_in[plan.target] = plan.shard
+            self.merge_targets[plan.target] = plan.shard
 
     def end(self, shard: int, *, rest_seconds: float = 0.0) -> None:
         """Count the shard as observed again. `rest_seconds` is a cooldown for balancing, and also for repair and
         drain if the plan was theirs."""
         plan = self.running.pop(shard)
-        self._weigh(plan, -1)
-        self.taking_in.pop(plan.target, None)
+        self._count_in_flight(plan, -1)
+        self.merge_targets.pop(plan.target, None)
         known = self.shards[shard]
         self._count(shard, -1)
         self._placed[shard] = Placement(known.nodes, known.leader)
         self._count(shard, +1)
-        for rests, concerned in ((self._rest, True), (self._stuck, plan.kind in URGENT)):
+        for rests, concerned in ((self._cooldown_until, True), (self._backoff_until, plan.kind in URGENT)):
             if rest_seconds > 0 and concerned:
                 rests[shard] = self.now + rest_seconds
             else:
@@ -316,18 +316,18 @@ class View:
     def scatter(self, group: tuple[int, ...]) -> None:
         """Scatter these shards until no operator has run for SCATTER_SECONDS."""
         self.scattering[group] = self.now
-        self._kept |= dict.fromkeys(group, self.now + KEPT_SECONDS)
+        self._pinned_until |= dict.fromkeys(group, self.now + KEPT_SECONDS)
 
     def end_scatters(self) -> None:
         """Expire the scatters that are complete or blocked."""
-        self._kept = {shard: until for shard, until in self._kept.items() if until > self.now}
+        self._pinned_until = {shard: until for shard, until in self._pinned_until.items() if until > self.now}
         for group, since in list(self.scattering.items()):
             if any(shard in self.running and self.running[shard].kind == Kind.SCATTER for shard in group):
                 self.scatter(group)
             elif self.now - since > SCATTER_SECONDS:
                 del self.scattering[group]
 
-    def _weigh(self, plan: Plan, sign: int) -> None:
+    def _count_in_flight(self, plan: Plan, sign: int) -> None:
         for node in plan.receivers:
             self.receiving[node] += sign
         if plan.receivers and plan.sender is not None:
@@ -370,9 +370,9 @@ class View:
             self.sizes[wanted] += 1
             self._wanted[shard.id] = wanted
         whole = not (shard.learners or shard.silent or shard.behind) and len(shard.voters) == wanted
-        well = whole and all(map(self.in_service, shard.voters))
-        _keep(self.unwell, shard.id, not well)
-        crowded = well and self.crowding(shard.voters) > self.least_crowding(wanted)
+        healthy = whole and all(map(self.in_service, shard.voters))
+        _keep(self.unhealthy, shard.id, not healthy)
+        crowded = healthy and self.crowding(shard.voters) > self.least_crowding(wanted)
         _keep(self.crowded, shard.id, crowded)
         thresholds = self.thresholds
         large = shard.data_bytes >= thresholds.split_bytes or shard.load >= thresholds.split_load
@@ -396,7 +396,7 @@ def meta_voters_wanted(nodes: Collection[NodeView]) -> int:
     return min(meta_voters(homes(nodes)), max(3, meta_voters(staying)))
 
 
-def _standing(node: NodeView) -> tuple[object, ...]:
+def _topology(node: NodeView) -> tuple[object, ...]:
     return node.zone, node.host, node.health, node.draining
 
 

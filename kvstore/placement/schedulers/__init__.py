@@ -34,11 +34,11 @@ from kvstore.placement.schedulers.spread import spread
 
 Scheduler = Callable[[View], Iterator[Plan]]
 
-KEEPING: tuple[Scheduler, ...] = (repair, drain, spread, split, scatter)
+ESSENTIAL: tuple[Scheduler, ...] = (repair, drain, spread, split, scatter)
 """Always enabled."""
 BALANCING: tuple[Scheduler, ...] = (merge, balance_replicas, balance_bytes, balance_leaders, balance_load)
 """Enabled by the `rebalance` setting."""
 
 
 def schedulers_of(view: View) -> tuple[Scheduler, ...]:
-    return (*KEEPING, *BALANCING) if view.thresholds.rebalance else KEEPING
+    return (*ESSENTIAL, *BALANCING) if view.thresholds.rebalance else ESSENTIAL

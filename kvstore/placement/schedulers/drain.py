@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from kvstore.base.errors import Unavailable
 from kvstore.placement.model.filters import BUSY, best_target, blocked_by, can_send, veto
-from kvstore.placement.model.moves import heir, replace, transfer
+from kvstore.placement.model.moves import replace, successor, transfer
 from kvstore.placement.model.observed import Health, ShardView
 from kvstore.placement.model.operators import Kind, Plan
 from kvstore.placement.model.safety import danger, has_quorum
@@ -25,7 +25,7 @@ REPLICA_BYTES = 8 << 20  # fixed cost of moving a replica, expressed in bytes
 def drain(view: View) -> Iterator[Plan]:
     for node in [one for one in view.nodes.values() if one.draining and one.health != Health.REMOVED]:
         for shard in _idle(view, tuple(view.leaders[node.id])):
-            to = heir(view, shard, but=node.id)
+            to = successor(view, shard, but=node.id)
             if not view.has_room() or view.transfers >= view.thresholds.transfers_max:
                 break
             if to is not None and shard.leader == node.id and has_quorum(view, shard):
@@ -48,7 +48,7 @@ def _idle(view: View, shards: tuple[int, ...]) -> Iterator[ShardView]:
 def _move(view: View, shard: ShardView, node: str) -> Plan | None:
     if node not in shard.voters or shard.leader is None or len(shard.voters) > view.wanted(shard):
         return None  # repair removes surplus voters
-    if shard.leader == node and heir(view, shard, but=node) is not None:
+    if shard.leader == node and successor(view, shard, but=node) is not None:
         return None  # transfer the leadership first
     if not can_send(view, shard):
         return None
@@ -67,8 +67,8 @@ def take_off(view: View, shard: ShardView, node: str) -> Plan | None:
         return None
     if all(veto(view, shard, one) not in (None, BUSY) for one in view.nodes.values()):
         return None
-    able = can_send(view, shard) and view.has_room() and not shard.joint
-    target = best_target(view, shard, away=node) if able else None
+    candidates = can_send(view, shard) and view.has_room() and not shard.joint
+    target = best_target(view, shard, away=node) if candidates else None
     if target is None:
         raise Unavailable(
             f"shard {shard.id} cannot be copied now: other moves are in progress, or it has no leader; try again"

@@ -60,13 +60,15 @@ def _transfer(view: View, source: str, target: str, reason: str) -> Plan | None:
     """The busiest shard that does not leave the target busier than the source; else the least busy one."""
     gap = view.load[source] - view.load[target]
     held = view.replicas[target]
-    able = [view.shards[shard] for shard in view.leaders[source] if shard in held and view.may_balance(shard)]
-    able = [shard for shard in able if target in shard.voters and shard.leader == source and shard.id != META_SHARD]
-    if not able:
+    candidates = [view.shards[shard] for shard in view.leaders[source] if shard in held and view.may_balance(shard)]
+    candidates = [
+        shard for shard in candidates if target in shard.voters and shard.leader == source and shard.id != META_SHARD
+    ]
+    if not candidates:
         return None
-    fitting = [shard for shard in able if shard.load <= gap / 2]
+    fitting = [shard for shard in candidates if shard.load <= gap / 2]
     if fitting:
         shard = max(fitting, key=lambda one: (one.load, -one.id))
     else:
-        shard = min(able, key=lambda one: (one.load, one.id))
+        shard = min(candidates, key=lambda one: (one.load, one.id))
     return transfer(view, shard, to=target, kind=Kind.LEADERS, reason=reason)

@@ -50,7 +50,7 @@ def _next(view: View) -> Plan | None:
     hottest = sorted((view.shards[one] for one in view.leaders[source]), key=lambda one: (-one.load, one.id))
     least = (view.load[source] - mean) / MOVES_MAX
     hottest = [
-        one for one in hottest[:SHARDS_MAX] if one.load > least and one.id != META_SHARD and view.is_calm(one.id)
+        one for one in hottest[:SHARDS_MAX] if one.load > least and one.id != META_SHARD and view.is_stable(one.id)
     ]
     reason = f"{view.name(source)} serves {view.load[source]} operations per second; the mean is {mean:.0f}"
     return _transfer(view, hottest, source, margin, reason) or _move(view, hottest, source, margin, reason)
@@ -100,14 +100,14 @@ def _move(view: View, hottest: list[ShardView], source: str, margin: float, reas
 
 def _least_needed(view: View, shard: ShardView, source: str, to: str, numbers: dict[str, Distance]) -> str | None:
     """Choose the follower that the new replica replaces."""
-    able = [
+    candidates = [
         one
         for one in shard.voters
         if one != source
         and in_bounds(numbers, away=one, to=to, slack=1.0)
         and keeps_spread(view, shard, away=one, to=to)
     ]
-    return min(able, key=lambda one: (crowding_after(view, shard, away=one, to=to), one), default=None)
+    return min(candidates, key=lambda one: (crowding_after(view, shard, away=one, to=to), one), default=None)
 
 
 def _with_room(view: View, plan: Plan, shard: ShardView, source: str, target: str) -> Plan | None:
@@ -125,12 +125,12 @@ def _with_room(view: View, plan: Plan, shard: ShardView, source: str, target: st
     else:
         return plan
     for giver in sorted(givers, key=lambda node: (node != target, -counts[node], node))[:GIVERS_MAX]:
-        able = [
+        candidates = [
             view.shards[one]
             for one in view.leaders[giver]
-            if one != META_SHARD and not receivers.isdisjoint(view.shards[one].voters) and view.is_calm(one)
+            if one != META_SHARD and not receivers.isdisjoint(view.shards[one].voters) and view.is_stable(one)
         ]
-        for one in nsmallest(IDLE_MAX, able, key=_load_of):
+        for one in nsmallest(IDLE_MAX, candidates, key=_load_of):
             for to in sorted(receivers.intersection(one.voters)):
                 if one.load * (view.load[to] - view.load[giver] + one.load) < cost_max and one.leader == giver:
                     reason = f"in exchange for a busier shard: {plan.reason}"

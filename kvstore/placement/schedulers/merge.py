@@ -26,13 +26,13 @@ MERGES_MAX = 8
 
 def merge(view: View) -> Iterator[Plan]:
     for number in list(view.small):
-        if not view.has_room() or len(view.taking_in) >= MERGES_MAX:
+        if not view.has_room() or len(view.merge_targets) >= MERGES_MAX:
             return
         if view.shape_seconds(number) < view.thresholds.merge_after_seconds:
             continue  # checked first: it is cheap and rules out most shards
         source = view.shards[number]
         target = view.ranges.left_of(source)
-        if target is None or META_SHARD in (source.id, target.id) or not _may_become_one(view, target, source):
+        if target is None or META_SHARD in (source.id, target.id) or not _may_merge(view, target, source):
             continue
         plan = plan_merge(view, target, source, reason=_reason(target, source))
         if plan is not None:
@@ -42,7 +42,7 @@ def merge(view: View) -> Iterator[Plan]:
 def merge_into(view: View, source: int, target: int) -> Plan:
     """Plan a requested merge, regardless of size. Raises Unavailable."""
     right, left = view.shards.get(source), view.shards.get(target)
-    if right is None or left is None or target in view.running or target in view.taking_in:
+    if right is None or left is None or target in view.running or target in view.merge_targets:
         raise Unavailable(f"shard {source} or {target} is being changed or has not been reported yet; try again")
     plan = plan_merge(view, left, right, reason="on request")
     if plan is None:
@@ -54,7 +54,7 @@ def merge_into(view: View, source: int, target: int) -> Plan:
     return plan
 
 
-def _may_become_one(view: View, target: ShardView, source: ShardView) -> bool:
+def _may_merge(view: View, target: ShardView, source: ShardView) -> bool:
     thresholds = view.thresholds
     if source.data_bytes + target.data_bytes >= thresholds.merged_bytes_max:
         return False
@@ -62,7 +62,7 @@ def _may_become_one(view: View, target: ShardView, source: ShardView) -> bool:
         return False
     if view.shape_seconds(target.id) < thresholds.merge_after_seconds:
         return False
-    return view.is_calm(source.id) and view.is_calm(target.id)
+    return view.is_stable(source.id) and view.is_stable(target.id)
 
 
 def _reason(target: ShardView, source: ShardView) -> str:
@@ -73,16 +73,16 @@ def _reason(target: ShardView, source: ShardView) -> str:
 def plan_merge(view: View, target: ShardView, source: ShardView, *, reason: str) -> Plan | None:
     """Plan to move the source's replicas to the target's nodes and merge. None if a replica cannot move now."""
     steps: list[Step] = []
-    sketch = source
+    simulated = source
     for away in [node for node in source.voters if node not in target.voters]:
-        to = next((node for node in target.voters if node not in sketch.voters), None)
+        to = next((node for node in target.voters if node not in simulated.voters), None)
         if to is None or veto(view, source, view.nodes[to]) is not None or not can_send(view, source):
             return None
-        plan = replace(view, sketch, away=away, to=to, kind=Kind.MERGE, reason="")
+        plan = replace(view, simulated, away=away, to=to, kind=Kind.MERGE, reason="")
         steps += plan.steps
-        voters = (*(node for node in sketch.voters if node != away), to)
-        sketch = changed(sketch, voters=voters, leader=plan.placement.leader)
-    if set(sketch.voters) != set(target.voters) or target.learners or source.learners:
+        voters = (*(node for node in simulated.voters if node != away), to)
+        simulated = changed(simulated, voters=voters, leader=plan.placement.leader)
+    if set(simulated.voters) != set(target.voters) or target.learners or source.learners:
         return None
     steps.append(Step(StepKind.MERGE, target=target.id))
     return make_plan(view, source, Kind.MERGE, steps, (), None, reason)

@@ -24,8 +24,8 @@ LEARNER_SECONDS_MAX = 30.0  # grace period for a manual addition before an unnee
 def repair(view: View) -> Iterator[Plan]:
     """Repair the shards with the fewest serving voters first."""
     lost = {node for node in view.nodes if view.is_lost(node)}
-    unwell = [view.shards[shard] for shard in view.unwell if shard not in view.running]
-    waiting = [shard for shard in unwell if _lacks_something(view, shard, lost)]
+    unhealthy = [view.shards[shard] for shard in view.unhealthy if shard not in view.running]
+    waiting = [shard for shard in unhealthy if _needs_repair(view, shard, lost)]
     for shard in sorted(waiting, key=lambda one: (sum(view.serves(one, node) for node in one.voters), one.id)):
         if not view.has_room():
             return
@@ -36,7 +36,7 @@ def repair(view: View) -> Iterator[Plan]:
             yield plan
 
 
-def _lacks_something(view: View, shard: ShardView, lost: set[str]) -> bool:
+def _needs_repair(view: View, shard: ShardView, lost: set[str]) -> bool:
     """A cheap prefilter: thousands of unhealthy shards may just be waiting for a down node to return."""
     return (
         len(shard.voters) != view.wanted(shard)
@@ -50,7 +50,7 @@ def _repair_one(view: View, shard: ShardView) -> Plan | None:
     wanted = view.wanted(shard)
     lost = [node for node in shard.voters if view.has_lost(shard, node)]
     if shard.learners:
-        return _finish(view, shard, missing=wanted - (len(shard.voters) - len(lost)))
+        return _resolve_learner(view, shard, missing=wanted - (len(shard.voters) - len(lost)))
     if len(shard.voters) > wanted:
         return _shrink(view, shard, wanted)
     if not lost and len(shard.voters) == wanted:
@@ -58,22 +58,22 @@ def _repair_one(view: View, shard: ShardView) -> Plan | None:
     target = best_target(view, shard, away=lost[0] if lost else None) if can_send(view, shard) else None
     if lost:
         if target is not None:
-            why = _what_is_lost(view, lost[0])
+            why = _loss_reason(view, lost[0])
             return replace(view, shard, away=lost[0], to=target.id, kind=Kind.REPAIR, reason=why)
         others = [one for one in view.nodes if one not in shard.nodes and not view.is_removed(one)]
         if view.is_removed(lost[0]) and not others:
             why = f"{view.name(lost[0])} was removed from the cluster, and no other node is left"
             return remove(view, shard, node=lost[0], kind=Kind.REPAIR, reason=why)
         if shard.id in view.stopped.get(lost[0], ()) and view.in_service(lost[0]) and not others:
-            why = f"{_what_is_lost(view, lost[0])}; rebuilding it in place because no other node is left"
+            why = f"{_loss_reason(view, lost[0])}; rebuilding it in place because no other node is left"
             return remove(view, shard, node=lost[0], kind=Kind.REPAIR, reason=why)
-        return _do_without(view, shard, lost)
+        return _drop_lost_voter(view, shard, lost)
     if target is None:
         return None
     return add(view, shard, to=target.id, kind=Kind.REPAIR, reason=f"{len(shard.voters)} of {wanted} replicas")
 
 
-def _what_is_lost(view: View, node: str) -> str:
+def _loss_reason(view: View, node: str) -> str:
     if view.is_removed(node):
         return f"{view.name(node)} was removed from the cluster"
     if view.is_lost(node):
@@ -81,7 +81,7 @@ def _what_is_lost(view: View, node: str) -> str:
     return f"the replica on {view.name(node)} has not answered the shard's leader for too long"
 
 
-def _do_without(view: View, shard: ShardView, lost: list[str]) -> Plan | None:
+def _drop_lost_voter(view: View, shard: ShardView, lost: list[str]) -> Plan | None:
     """Drop an irreplaceable voter if that lowers the quorum. For example, four voters with one lost tolerate no
     further failure, whereas three tolerate one."""
     voters = len(shard.voters)
@@ -94,21 +94,21 @@ def _do_without(view: View, shard: ShardView, lost: list[str]) -> Plan | None:
     return remove(view, shard, node=lost[0], kind=Kind.REPAIR, reason=why)
 
 
-def _finish(view: View, shard: ShardView, *, missing: int) -> Plan | None:
+def _resolve_learner(view: View, shard: ShardView, *, missing: int) -> Plan | None:
     """Handle a learner that has no running plan. Promote it if needed, preferably in place of a lost or draining
     voter. An unneeded one comes from an interrupted or a manual addition, and is removed after a grace period."""
     for node in sorted(shard.learners):
         going = sorted(shard.voters, key=lambda one: (not view.has_lost(shard, one), one))
         going = [one for one in going if view.has_lost(shard, one) or view.is_draining(one)]
-        can_go_on = view.in_service(node) and not view.avoids(shard.id, node)
-        if going and can_go_on and (plan := _take_over(view, shard, node, going[0])) is not None:
+        eligible = view.in_service(node) and not view.avoids(shard.id, node)
+        if going and eligible and (plan := _take_over(view, shard, node, going[0])) is not None:
             return plan
-        if can_go_on and missing <= 0 and view.learning_seconds(shard.id) < LEARNER_SECONDS_MAX:
+        if eligible and missing <= 0 and view.learning_seconds(shard.id) < LEARNER_SECONDS_MAX:
             return None
-        if not can_go_on or missing <= 0:
+        if not eligible or missing <= 0:
             why = (
                 "an interrupted addition left an unneeded learner"
-                if can_go_on
+                if eligible
                 else "the learner's node is out of service or could not be reached"
             )
             return remove(view, shard, node=node, kind=Kind.REPAIR, reason=why)
@@ -118,7 +118,7 @@ def _finish(view: View, shard: ShardView, *, missing: int) -> Plan | None:
 
 
 def _take_over(view: View, shard: ShardView, node: str, away: str) -> Plan | None:
-    why = f"{view.name(away)} is being drained" if view.is_draining(away) else _what_is_lost(view, away)
+    why = f"{view.name(away)} is being drained" if view.is_draining(away) else _loss_reason(view, away)
     reason = f"{why}, and {view.name(node)} already has a learner to replace it"
     return swap(view, shard, node=node, away=away, kind=Kind.REPAIR, reason=reason)
 

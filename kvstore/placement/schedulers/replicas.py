@@ -109,8 +109,8 @@ def balance_bytes(view: View) -> Iterator[Plan]:
 
 def _pairs(view: View, found: dict[str, Distance], *, gap: float) -> Iterator[tuple[Distance, Distance]]:
     """Yield (fuller, emptier) nodes in service that differ by more than `gap`, with at least one out of bounds."""
-    able = [one for one in found.values() if view.in_service(one.node)]
-    ranked = sorted(able, key=lambda one: (-one.excess, one.node))
+    candidates = [one for one in found.values() if view.in_service(one.node)]
+    ranked = sorted(candidates, key=lambda one: (-one.excess, one.node))
     tried = 0
     for source in ranked:
         for target in reversed(ranked):
@@ -138,17 +138,17 @@ def _move(
         return None
     there = view.replicas[to]
 
-    def worth(shard: ShardView) -> tuple[int, bool, int]:
+    def rank(shard: ShardView) -> tuple[int, bool, int]:
         return int(abs(shard.data_bytes - best_bytes) / SIZE_STEP), shard.leader == away, shard.id
 
-    able = [
+    candidates = [
         known
         for shard in view.replicas[away]
         if shard not in there and bytes_min <= (known := view.shards[shard]).data_bytes < bytes_max
     ]
-    able.sort(key=worth)
+    candidates.sort(key=rank)
     tried = 0
-    for shard in able:
+    for shard in candidates:
         if not view.may_balance(shard.id) or not can_send(view, shard):
             continue
         if shard.id == META_SHARD and shard.leader == away:

@@ -52,9 +52,9 @@ def _next_move(view: View, held: Held, size: int) -> Plan | None:
     for source, target in _pairs(excess, gap=1.0):
         if view.receiving[target] >= view.thresholds.receiving_max:
             continue
-        able = [shard for shard in held[source] if shard not in held[target]]
-        able.sort(key=lambda shard: (view.shards[shard].leader == source, shard))
-        for shard in able[:SHARDS_MAX]:
+        candidates = [shard for shard in held[source] if shard not in held[target]]
+        candidates.sort(key=lambda shard: (view.shards[shard].leader == source, shard))
+        for shard in candidates[:SHARDS_MAX]:
             counts = f"{len(held[source])} and {len(held[target])} of {size} shards"
             reason = f"scatter: {view.name(source)} and {view.name(target)} have {counts}"
             plan = _move(view, view.shards[shard], source, target, reason)
@@ -64,7 +64,7 @@ def _next_move(view: View, held: Held, size: int) -> Plan | None:
 
 
 def _move(view: View, shard: ShardView, away: str, to: str, reason: str) -> Plan | None:
-    if not view.is_calm(shard.id) or away not in shard.voters or not can_send(view, shard):
+    if not view.is_stable(shard.id) or away not in shard.voters or not can_send(view, shard):
         return None
     if not keeps_spread(view, shard, away=away, to=to) or veto(view, shard, view.nodes[to]) is not None:
         return None
@@ -73,8 +73,10 @@ def _move(view: View, shard: ShardView, away: str, to: str, reason: str) -> Plan
 
 
 def _leaders(view: View, group: Sequence[int]) -> Iterator[Plan]:
-    able = set(view.leading())
-    led = _held(view, ((shard, leader) for shard in group if (leader := view.placed(shard).leader) is not None), able)
+    candidates = set(view.leading())
+    led = _held(
+        view, ((shard, leader) for shard in group if (leader := view.placed(shard).leader) is not None), candidates
+    )
     while view.has_room() and view.transfers < view.thresholds.transfers_max:
         plan = _next_transfer(view, led, len(group))
         if plan is None:
@@ -87,16 +89,16 @@ def _leaders(view: View, group: Sequence[int]) -> Iterator[Plan]:
 def _next_transfer(view: View, led: Held, size: int) -> Plan | None:
     for source, target in _pairs({node: float(len(shards)) for node, shards in led.items()}, gap=1.0):
         for shard in [view.shards[one] for one in list(led[source])[:SHARDS_MAX]]:
-            if view.is_calm(shard.id) and shard.leader == source and target in shard.voters:
+            if view.is_stable(shard.id) and shard.leader == source and target in shard.voters:
                 counts = f"{len(led[source])} and {len(led[target])} of {size} shards"
                 reason = f"scatter: {view.name(source)} and {view.name(target)} lead {counts}"
                 return transfer(view, shard, to=target, kind=Kind.SCATTER, reason=reason)
     return None
 
 
-def _held(view: View, places: Iterable[tuple[int, str]], able: set[str] | None = None) -> Held:
-    """Group the shards by node, for nodes that have a share and, if given, are in `able`."""
-    held: Held = {node: {} for node in view.shares() if able is None or node in able}
+def _held(view: View, places: Iterable[tuple[int, str]], candidates: set[str] | None = None) -> Held:
+    """Group the shards by node, for nodes that have a share and, if given, are in `candidates`."""
+    held: Held = {node: {} for node in view.shares() if candidates is None or node in candidates}
     for shard, node in places:
         if node in held:
             held[node][shard] = None

@@ -19,7 +19,7 @@ def split(view: View) -> Iterator[Plan]:
     for shard in [view.shards[one] for one in view.oversize]:
         if not view.has_room():
             return
-        if shard.id == META_SHARD or not view.is_calm(shard.id):
+        if shard.id == META_SHARD or not view.is_stable(shard.id):
             continue
         size = shard.data_bytes >= view.thresholds.split_bytes
         if not size and view.is_uneven(shard.id):

@@ -19,7 +19,7 @@ def spread(view: View) -> Iterator[Plan]:
     for shard in [view.shards[one] for one in view.crowded]:
         if not view.has_room():
             return
-        if view.is_calm(shard.id) and can_send(view, shard):
+        if view.is_stable(shard.id) and can_send(view, shard):
             plan = _spread_one(view, shard)
             if plan is not None:
                 yield plan
