@@ -115,7 +115,10 @@ class NodeAdmin:
             merges=self.merges,
             consistency=self.consistency,
         )
-        self._operations: Mapping[str, Callable[..., Awaitable[dict[str, Any]]]] = {
+        self._operations = self._peer_operations()
+
+    def _peer_operations(self) -> Mapping[str, Callable[..., Awaitable[dict[str, Any]]]]:
+        return {
             **self._membership.operations,
             **self._shards.operations,
             **self.placement.operations,
