@@ -20,9 +20,10 @@ from kvstore.base.ids import META_SHARD
 from kvstore.base.limits import GIB, MIB
 from kvstore.meta.settings import Thresholds
 from kvstore.placement.execution.controller import NEEDS_TARGET, OperatorController
+from kvstore.placement.model.observed import Health, NodeView, ShardView
 from kvstore.placement.model.operators import Operator, Step, StepKind
 from kvstore.placement.model.safety import has_quorum
-from kvstore.placement.model.view import Health, NodeView, ShardView, View
+from kvstore.placement.model.view import View
 from kvstore.placement.schedulers.leaders import leader_bounds
 from kvstore.placement.schedulers.replicas import replica_distances
 

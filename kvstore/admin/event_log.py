@@ -1,13 +1,13 @@
-"""What has happened lately, as this node saw it: leaders, splits, merges, replicas, members. For people.
+"""A bounded log of the cluster changes that this node has seen: leaders, splits, merges, replicas and members.
 
-It compares what the routes and the members are with what they were at the last look. What happens and is undone between
-two looks is not seen; many changes of one kind (a node dies that led thousands of shards) are told as one event.
+Events are derived by comparing routes and members with the previous sample, so a change that is reverted between two
+samples is missed. Similar changes, such as thousands of shards losing the same leader, become one event.
 
-Pure: time, routes and members come in as arguments.
+Pure: time, routes and members are arguments.
 
-Invariant: events are numbered from 1 without a gap, and at most EVENTS_MAX are kept, the newest.
-Invariant: what is seen for the first time is no event: a node that has just started knows nothing of before.
-Called by: admin/observation, once a second.
+Invariant: events are numbered consecutively from 1, and only the newest EVENTS_MAX are kept.
+Invariant: the first sample produces no events, because there is nothing to compare it with.
+Called by: admin/observation, once per second.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ import msgspec
 from kvstore.base.shards import ReplicaRole, Route
 
 EVENTS_MAX = 500
-SHARDS_NAMED_MAX = 8  # in one event; `count` has how many there are
+SHARDS_NAMED_MAX = 8  # shard ids listed per event; `count` has the total
 
 
 class Kind(StrEnum):
-    LEADER = "leader"  # another one than before
+    LEADER = "leader"  # the leader changed
     LEADERLESS = "leaderless"
     SPLIT = "split"
     MERGE = "merge"
@@ -42,102 +42,102 @@ class Level(StrEnum):
 
 class Event(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     number: int
-    at_ms: int  # wall clock of the node that tells
+    at_ms: int  # wall clock of the recording node
     kind: Kind
     level: Level
     text: str
-    node: str = ""  # name of the node that it is mostly about
+    node: str = ""  # name of the node mainly concerned
     shards: tuple[int, ...] = ()
-    count: int = 0  # of shards
+    count: int = 0  # number of shards affected
 
 
 class MemberSeen(msgspec.Struct, frozen=True):
     node: str  # id
     name: str
     state: str  # alive, suspect, dead, left
-    boots: int  # another number: it has been started again
+    boots: int  # changes when the node restarts
 
 
 _STATES = {
     "alive": (Level.GOOD, "is alive again"),
-    "suspect": (Level.WARNING, "is suspected: it does not answer probes"),
+    "suspect": (Level.WARNING, "is suspect: it does not answer probes"),
     "dead": (Level.BAD, "is dead"),
     "left": (Level.INFO, "has left"),
 }
 
 
 class EventLog:
-    """See the module."""
+    """Turns successive samples of routes and members into events."""
 
     def __init__(self) -> None:
         self._events: deque[Event] = deque(maxlen=EVENTS_MAX)
         self._number = 0
         self._now_ms = 0
         self._routes: dict[int, Route] = {}  # by shard, as last seen
-        self._leaders: dict[int, str] = {}  # by shard: the last leader that was known
-        self._members: dict[str, MemberSeen] | None = None  # by id; None = there was no look yet
+        self._leaders: dict[int, str] = {}  # last known leader, by shard
+        self._members: dict[str, MemberSeen] | None = None  # by id; None before the first sample
 
     def since(self, number: int) -> list[Event]:
-        """The events after that one, oldest first; 0 = all that are kept."""
+        """Return the events after `number`, oldest first; 0 returns all retained events."""
         return [event for event in self._events if event.number > number]
 
     def look(self, now_ms: int, changed: Sequence[Route], members: Iterable[MemberSeen]) -> None:
-        """`changed`: at least the routes that are other ones than at the last look."""
+        """Process a sample. `changed` must include every route that changed since the previous one."""
         self._now_ms = now_ms
-        self._look_at_members({one.node: one for one in members})
+        self._diff_members({one.node: one for one in members})
         if changed:
-            self._look_at_ranges(changed)
-            self._look_at_leaders(changed)
-            self._look_at_replicas(changed)
+            self._diff_ranges(changed)
+            self._diff_leaders(changed)
+            self._diff_replicas(changed)
             self._routes |= {route.id: route for route in changed}
 
     # -- members ---------------------------------------------------------------------------------------------------
 
-    def _look_at_members(self, members: dict[str, MemberSeen]) -> None:
+    def _diff_members(self, members: dict[str, MemberSeen]) -> None:
         before, self._members = self._members, members
         if before is None:
             return
         for node, seen in members.items():
             old = before.get(node)
             if old is None and seen.state in ("alive", "suspect"):
-                self._tell(Kind.MEMBER, Level.GOOD, f"{seen.name} has joined", node=seen.name)
+                self._record(Kind.MEMBER, Level.GOOD, f"{seen.name} has joined", node=seen.name)
             elif old is not None and old.boots != seen.boots and seen.state == "alive":
-                self._tell(Kind.MEMBER, Level.INFO, f"{seen.name} was started again", node=seen.name)
+                self._record(Kind.MEMBER, Level.INFO, f"{seen.name} restarted", node=seen.name)
             elif old is not None and old.state != seen.state:
                 level, what = _STATES[seen.state]
-                self._tell(Kind.MEMBER, level, f"{seen.name} {what}", node=seen.name)
+                self._record(Kind.MEMBER, level, f"{seen.name} {what}", node=seen.name)
 
     # -- shards ----------------------------------------------------------------------------------------------------
 
-    def _look_at_ranges(self, changed: Sequence[Route]) -> None:
+    def _diff_ranges(self, changed: Sequence[Route]) -> None:
         for route in changed:
             old = self._routes.get(route.id)
             if old is None or (old.start, old.end) == (route.start, route.end):
                 continue
             if _covers(old, route):
-                self._tell_split(old, route, changed)
+                self._record_split(old, route, changed)
             elif _covers(route, old):
-                self._tell_merge(old, route)
+                self._record_merge(old, route)
 
-    def _tell_split(self, old: Route, route: Route, changed: Sequence[Route]) -> None:
+    def _record_split(self, old: Route, route: Route, changed: Sequence[Route]) -> None:
         cut = route.end if route.end != old.end else route.start
         others = [one.id for one in changed if one.id != route.id and _covers(old, one)]
         other = f", the other half is shard {others[0]}" if others else ""
         text = f"shard {route.id} was split at {key_text(cut)}{other}"
-        self._tell(Kind.SPLIT, Level.INFO, text, node=route.leader or "", shards=[route.id, *others])
+        self._record(Kind.SPLIT, Level.INFO, text, node=route.leader or "", shards=[route.id, *others])
 
-    def _tell_merge(self, old: Route, route: Route) -> None:
+    def _record_merge(self, old: Route, route: Route) -> None:
         absorbed = [one.id for one in self._routes.values() if one.id != route.id and _covers(route, one)]
         for shard in absorbed:
             del self._routes[shard]
             self._leaders.pop(shard, None)
         what = f"shard {absorbed[0]}" if len(absorbed) == 1 else f"{len(absorbed)} shards"
-        text = f"shard {route.id} has taken in {what}"
-        self._tell(Kind.MERGE, Level.INFO, text, node=route.leader or "", shards=[route.id, *absorbed])
+        text = f"shard {route.id} absorbed {what} in a merge"
+        self._record(Kind.MERGE, Level.INFO, text, node=route.leader or "", shards=[route.id, *absorbed])
 
-    def _look_at_leaders(self, changed: Sequence[Route]) -> None:
-        lost: dict[str, list[int]] = {}  # by the last leader
-        won: dict[tuple[str, str], list[int]] = {}  # by (leader now, the last one)
+    def _diff_leaders(self, changed: Sequence[Route]) -> None:
+        lost: dict[str, list[int]] = {}  # by previous leader
+        won: dict[tuple[str, str], list[int]] = {}  # by (new leader, previous leader)
         for route in changed:
             last = self._leaders.get(route.id)
             old = self._routes.get(route.id)
@@ -150,14 +150,14 @@ class EventLog:
                 won.setdefault((route.leader, last), []).append(route.id)
         for last, shards in lost.items():
             has = "has" if len(shards) == 1 else "have"
-            text = f"{_shards_text(shards)} {has} no leader; the last one was {last}"
-            self._tell(Kind.LEADERLESS, Level.BAD, text, node=last, shards=shards)
+            text = f"{_shards_text(shards)} {has} no leader; the previous leader was {last}"
+            self._record(Kind.LEADERLESS, Level.BAD, text, node=last, shards=shards)
         for (leader, last), shards in won.items():
-            after = f" after {last}" if leader != last else " again"
+            after = f", replacing {last}" if leader != last else " again"
             text = f"{leader} leads {_shards_text(shards)}{after}"
-            self._tell(Kind.LEADER, Level.INFO, text, node=leader, shards=shards)
+            self._record(Kind.LEADER, Level.INFO, text, node=leader, shards=shards)
 
-    def _look_at_replicas(self, changed: Sequence[Route]) -> None:
+    def _diff_replicas(self, changed: Sequence[Route]) -> None:
         moves: dict[tuple[tuple[str, ...], tuple[str, ...]], list[int]] = {}  # by (gained, lost)
         for route in changed:
             old = self._routes.get(route.id)
@@ -173,12 +173,12 @@ class EventLog:
             if gained and lost:
                 what += f"a replica moved from {', '.join(lost)} to {', '.join(gained)}"
             elif gained:
-                what += f"a replica came to {', '.join(gained)}"
+                what += f"a replica was added on {', '.join(gained)}"
             else:
-                what += f"a replica left {', '.join(lost)}"
-            self._tell(Kind.REPLICAS, Level.INFO, what, node=(gained or lost)[0], shards=shards)
+                what += f"a replica was removed from {', '.join(lost)}"
+            self._record(Kind.REPLICAS, Level.INFO, what, node=(gained or lost)[0], shards=shards)
 
-    def _tell(self, kind: Kind, level: Level, text: str, *, node: str, shards: Sequence[int] = ()) -> None:
+    def _record(self, kind: Kind, level: Level, text: str, *, node: str, shards: Sequence[int] = ()) -> None:
         self._number += 1
         self._events.append(
             Event(
@@ -195,7 +195,7 @@ class EventLog:
 
 
 def key_text(key: bytes) -> str:
-    """A key for people, cut."""
+    """Format a key for display, truncating it if it is long."""
     try:
         text = repr(key.decode())
     except UnicodeDecodeError:
@@ -212,7 +212,7 @@ def _voters(route: Route) -> list[str]:
 
 
 def _covers(outer: Route, inner: Route) -> bool:
-    """Whether the whole range of `inner` lies in that of `outer`; an end of b"" is the keyspace's."""
+    """Whether the range of `outer` contains that of `inner`. An empty end means the end of the keyspace."""
     if outer.keyspace != inner.keyspace or inner.start < outer.start:
         return False
     return not outer.end or (bool(inner.end) and inner.end <= outer.end)

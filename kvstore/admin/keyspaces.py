@@ -1,8 +1,8 @@
-"""Keyspaces on request: created and listed through any node, founded on the nodes that their records name.
+"""Creates and lists keyspaces through any node, and bootstraps a new keyspace's first shard on its founders.
 
-Invariant: a keyspace that was answered for is there, and a majority of its founders has its first shard durably.
-Invariant: created twice, by somebody who got no answer, it is one keyspace, and the answer says the same.
-Called by: admin/node_admin; the driver (found), router (find).
+Invariant: once creation is acknowledged, a majority of the founders has durably stored the first shard.
+Invariant: creation is idempotent: a retry returns the same keyspace.
+Called by: admin/node_admin, placement/driver (found), the router (find).
 """
 
 from __future__ import annotations
@@ -10,14 +10,15 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, Protocol
+from typing import Any
 
 import msgspec
 
+from kvstore.admin.access import META_SECONDS_MAX, NodeAccess
 from kvstore.admin.peer_api import PeerClient
 from kvstore.base.errors import Conflict, Invalid, KVError, NotFound, Unavailable
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME, META_SHARD
-from kvstore.base.operations import Batch, Cas, Delete, Get, Mutation, Put, Result
+from kvstore.base.operations import Batch, Cas, Delete, Get, Put
 from kvstore.base.versions import Feature
 from kvstore.host.driver import HostDriver
 from kvstore.meta.desired_state import FACTOR_PREFIX, checked_setting, encode_setting, setting_key
@@ -26,7 +27,6 @@ from kvstore.meta.keyspaces import (
     KEYSPACES_MAX,
     KeyspaceRecord,
     LateFounding,
-    choose_founders,
     encode_keyspace,
     keyspace_key,
     numbers_of,
@@ -34,31 +34,20 @@ from kvstore.meta.keyspaces import (
     take_next_number,
 )
 from kvstore.meta.shard_ids import take_next
+from kvstore.placement.driver import WARMING_UP
+from kvstore.placement.model.founders import choose_founders
 from kvstore.placement.service import PlacementService
-from kvstore.replica.replica import Replica
 from kvstore.state.shard import ShardState
 
 logger = logging.getLogger(__name__)
 
-META_SECONDS_MAX = 6.0
 FOUND_SECONDS_MAX = 5.0
-TELL_SECONDS_MAX = 1.0
-ASK_SECONDS = 1.0  # between two times that the meta group is asked for a name that is not known here
-
-
-class NodeAccess(Protocol):
-    """What `admin.node_admin.NodeAdmin` lends."""
-
-    async def at_leader(
-        self, shard: int, operation: str, arguments: dict[str, Any], *, seconds: float
-    ) -> dict[str, Any]: ...
-    async def bind_founders(self) -> None: ...
-    async def write_meta(self, operation: Mutation) -> Result: ...
-    def led(self, shard: int) -> Replica: ...
+BROADCAST_SECONDS_MAX = 1.0
+LOOKUP_SECONDS = 1.0  # minimum interval between meta group lookups of unknown names
 
 
 class KeyspaceAdmin:
-    """See the module."""
+    """Keyspace operations and their peer API handlers."""
 
     def __init__(
         self,
@@ -75,7 +64,7 @@ class KeyspaceAdmin:
         self._peers = peers
         self._placement_service = placement_service
         self._founding = LateFounding(host)
-        self._ask_at = 0.0
+        self._next_lookup = 0.0
         self.operations: Mapping[str, Callable[..., Awaitable[dict[str, Any]]]] = {
             "keyspaces": self._list_here,
             "create_keyspace": self._create_here,
@@ -83,42 +72,42 @@ class KeyspaceAdmin:
             "learn_keyspaces": self._learn_here,
         }
 
-    # -- for people, on any node -----------------------------------------------------------------------------------
+    # -- on any node -------------------------------------------------------------------------------------------------
 
     async def all(self) -> list[dict[str, Any]]:
-        """name, number, replication_factor of each."""
+        """Return the name, number and replication_factor of every keyspace."""
         answer = await self._node.at_leader(META_SHARD, "keyspaces", {}, seconds=META_SECONDS_MAX)
         rows: list[dict[str, Any]] = answer["keyspaces"]
         self._keyspaces.learn({row["name"]: row["number"] for row in rows}, certain=True)
         return rows
 
     async def create(self, name: str, factor: int | None) -> dict[str, Any]:
-        """name, number, replication_factor, created (False: it was there)."""
+        """Return name, number, replication_factor and created (False if the keyspace already existed)."""
         arguments = {"name": name, "factor": factor}
         answer = await self._node.at_leader(META_SHARD, "create_keyspace", arguments, seconds=2 * META_SECONDS_MAX)
         self._keyspaces.learn({name: answer["number"]})
         return answer
 
     async def find(self, name: str) -> int:
-        """The number of a keyspace that is not known here: the meta group is asked, not more often than each second.
-        Raises NotFound; Unavailable where that is not certain."""
+        """Resolve a name that is not cached here, querying the meta group at most once per second.
+
+        Raises NotFound, or Unavailable if this node's list may be incomplete.
+        """
         now = asyncio.get_running_loop().time()
-        if now >= self._ask_at:
-            self._ask_at = now + ASK_SECONDS
+        if now >= self._next_lookup:
+            self._next_lookup = now + LOOKUP_SECONDS
             try:
                 await self.all()
             except KVError as error:
-                logger.debug("keyspaces: %s", error.message)
+                logger.debug("cannot list keyspaces: %s", error.message)
         number = self._keyspaces.numbers().get(name)
         if number is None and not self._keyspaces.certain:
-            raise Unavailable(
-                f"this node does not know all keyspaces yet, and none is named {name!r} of those it knows"
-            )
+            raise Unavailable(f"cannot resolve keyspace {name!r}: this node does not know all keyspaces yet; try again")
         if number is None:
             raise NotFound(f"there is no keyspace {name!r}")
         return number
 
-    # -- where the meta group is led -------------------------------------------------------------------------------
+    # -- on the meta leader ------------------------------------------------------------------------------------------
 
     def _meta(self) -> ShardState:
         state = self._node.led(META_SHARD).state
@@ -143,25 +132,25 @@ class KeyspaceAdmin:
         created = known is None and name != DEFAULT_KEYSPACE_NAME
         if created:
             if len(records) >= KEYSPACES_MAX:
-                raise Invalid(f"there are {KEYSPACES_MAX} keyspaces already")
+                raise Invalid(f"the limit of {KEYSPACES_MAX} keyspaces has been reached")
             version = self._host.environment.cluster_version
             if not version.allows(Feature.KEYSPACES):
                 raise Unavailable(version.refusal(Feature.KEYSPACES))
             known = await self._write(state, name, factor)
         (row,) = [row for row in (await self._list_here())["keyspaces"] if row["name"] == name]
         if factor not in (None, row["replication_factor"]):
-            text = f"kvctl settings set {FACTOR_PREFIX}{name}={factor} changes that"
-            raise Conflict(f"keyspace {name} has a replication factor of {row['replication_factor']}; {text}")
+            text = f"to change it, run kvctl settings set {FACTOR_PREFIX}{name}={factor}"
+            raise Conflict(f"keyspace {name} already has a replication factor of {row['replication_factor']}; {text}")
         if known is not None:
-            await self._see_founded(known)
-            await self._tell_name(known)
+            await self._ensure_bootstrapped(known)
+            await self._broadcast_name(known)
         done: dict[str, Any] = {**row, "created": created}
         return done
 
     async def _write(self, state: ShardState, name: str, factor: int | None) -> KeyspaceRecord:
         placement_service = self._placement_service()
         if not placement_service.driver.ready:
-            raise Unavailable("the placement driver has just begun and hears the nodes first; try again")
+            raise Unavailable(WARMING_UP)
         wanted = placement_service.desired().thresholds.replication_factor if factor is None else factor
         number, next_number = take_next_number(state)
         shard, next_shard = take_next(state)
@@ -175,26 +164,30 @@ class KeyspaceAdmin:
             setting = f"{FACTOR_PREFIX}{number}"
             writes.append(Cas(0, setting_key(setting), encode_setting(checked_setting(setting, factor)), 0))
         await self._node.write_meta(Batch(0, writes))
-        logger.info("keyspace %s is number %d, and begins with shard %d", name, number, shard)
+        logger.info("created keyspace %s (number %d) with shard %d", name, number, shard)
         return record
 
-    async def _see_founded(self, record: KeyspaceRecord) -> None:
-        """Unless it was founded long ago. Raises Unavailable where a majority does not answer; the driver goes on."""
+    async def _ensure_bootstrapped(self, record: KeyspaceRecord) -> None:
+        """Bootstrap the first shard unless the driver already knows it.
+
+        Raises Unavailable if no majority of the founders responds; the driver then keeps retrying.
+        """
         placement_service = self._placement_service()
         if record.shard in placement_service.driver.view.shards:
             return
         done = await self.found(record)
         if done <= len(record.founders) // 2:
-            text = "its first shard begins as soon as more of the nodes that are to hold it are up"
-            raise Unavailable(f"keyspace {record.name} is there, and {text}")
+            text = "it is unavailable until a majority of its first shard's nodes is up"
+            raise Unavailable(f"keyspace {record.name} was created, but {text}")
 
     async def found(self, record: KeyspaceRecord) -> int:
-        """Tell all founders, the first one last, which then campaigns; how many have their replica."""
+        """Bootstrap every founder, and return how many have a replica. The first founder goes last, because it
+        campaigns immediately."""
         first, *others = record.founders
-        done = sum(await asyncio.gather(*(self._tell(node, record) for node in others)))
-        return done + await self._tell(first, record)
+        done = sum(await asyncio.gather(*(self._bootstrap_on(node, record) for node in others)))
+        return done + await self._bootstrap_on(first, record)
 
-    async def _tell(self, node: str, record: KeyspaceRecord) -> bool:
+    async def _bootstrap_on(self, node: str, record: KeyspaceRecord) -> bool:
         arguments = {"record": encode_keyspace(record).hex()}
         try:
             if node == self._host.environment.node:
@@ -205,18 +198,20 @@ class KeyspaceAdmin:
                 return False
             await self._peers.admin(place.address, "found_shard", arguments, seconds=FOUND_SECONDS_MAX)
         except KVError as error:
-            logger.info("keyspace %s: %s: %s", record.name, node[:8], error.message)
+            logger.info("keyspace %s: cannot bootstrap the replica on %s: %s", record.name, node[:8], error.message)
             return False
         return True
 
-    async def _tell_name(self, record: KeyspaceRecord) -> None:
-        """To the other nodes, so that it can be used through any of them at once. Whom this does not reach hears
-        of it with the answer to a report.
-        """
+    async def _broadcast_name(self, record: KeyspaceRecord) -> None:
+        """Send the name to all nodes so that it is usable at once. A node that misses it learns it from the reply to
+        its next report."""
         own = self._host.environment.node
         addresses = [place.address for node, place in self._host.environment.addresses.items() if node != own]
-        told = {"numbers": {record.name: record.number}}
-        calls = [self._peers.admin(address, "learn_keyspaces", told, seconds=TELL_SECONDS_MAX) for address in addresses]
+        arguments = {"numbers": {record.name: record.number}}
+        calls = [
+            self._peers.admin(address, "learn_keyspaces", arguments, seconds=BROADCAST_SECONDS_MAX)
+            for address in addresses
+        ]
         for error in await asyncio.gather(*calls, return_exceptions=True):
             if isinstance(error, Exception) and not isinstance(error, KVError):
                 raise error
@@ -225,13 +220,13 @@ class KeyspaceAdmin:
         self._keyspaces.learn(numbers)
         return {}
 
-    # -- at a founder ----------------------------------------------------------------------------------------------
+    # -- on a founder ------------------------------------------------------------------------------------------------
 
     async def _found_here(self, *, record: str) -> dict[str, Any]:
         try:
             known = msgspec.msgpack.decode(bytes.fromhex(record), type=KeyspaceRecord)
         except (ValueError, msgspec.MsgspecError) as error:
-            raise Invalid(f"a malformed record of a keyspace: {error}") from None
+            raise Invalid(f"malformed keyspace record: {error}") from None
         self._keyspaces.learn({known.name: known.number})
         await self._founding.found(known)
         self._founding.campaign(known)

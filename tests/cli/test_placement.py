@@ -55,7 +55,7 @@ def test_a_node_is_drained_and_takes_part_again() -> None:
         assert all(name not in str(row["replicas"]) for row in ctl.json("shards"))
         assert ctl.json("node", "drain", name, "--wait")["done"] is True
         shown = ctl("operators").stdout
-        assert f"{name} is drained" in shown
+        assert f"{name} is being drained" in shown
         assert f"swap n4 for {name}" in shown
         assert ctl.json("node", "undrain", name) == {"draining": None, "node": name}
 

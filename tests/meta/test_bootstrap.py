@@ -19,7 +19,8 @@ from kvstore.base.errors import DuplicateName, StartRefused, Unauthenticated, Un
 from kvstore.base.ids import META_SHARD, random_id
 from kvstore.meta import bootstrap as founding
 from kvstore.meta.bootstrap import Founding, FoundingState, founding_shards
-from kvstore.placement.model.view import NodeView, View, shard_view
+from kvstore.placement.model.observed import NodeView, shard_view
+from kvstore.placement.model.view import View
 from kvstore.placement.schedulers.spread import spread
 from kvstore.replica.membership import FOUNDERS_IDS_MAX
 from kvstore.storage.protocol import NodeIdentity
@@ -165,7 +166,7 @@ async def test_other_name_at_an_address_is_said() -> None:
     world = World()
     world.disks["x"] = NodeIdentity(format_version=1, node="f" * 32, name="x")
     world.listening[ADDRESSES["n2"]] = "x"
-    with pytest.raises(StartRefused, match=r"answers 'x', not 'n2'"):
+    with pytest.raises(StartRefused, match=r"is named 'x', not 'n2'"):
         await world.start("n1")
 
 

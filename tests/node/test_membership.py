@@ -90,7 +90,7 @@ async def test_a_replica_that_is_taken_off_is_copied_first(cluster: LocalCluster
     watching.cancel()
     assert {len(names) for names in seen} <= {0, 3}, seen
     assert {"n4" in names for names in seen if names} == {False, True}, "it was not watched all the time"
-    with pytest.raises(NotFound, match="no replica there"):
+    with pytest.raises(NotFound, match="no replica on that node"):
         await cluster.nodes["n1"].admin.remove_replica(2, "n4")
 
 
@@ -146,7 +146,7 @@ async def test_removed_node_does_not_come_back(cluster: LocalCluster) -> None:
     node = await cluster.start("n2")
     error = await asyncio.wait_for(node.fatal, 10)
     assert isinstance(error, StartRefused)
-    assert "was removed from the cluster for good" in str(error)
+    assert "was removed from the cluster permanently" in str(error)
 
 
 async def test_taken_name_is_refused(cluster: LocalCluster, caplog: pytest.LogCaptureFixture) -> None:
@@ -164,7 +164,7 @@ async def test_the_name_of_a_lost_node_is_free(cluster: LocalCluster) -> None:
     await _all_known(cluster)
     old = cluster.nodes["n3"].admin.status()["node_id"]
     await cluster.kill("n3")
-    with pytest.raises(StartRefused, match="once it has been down for --dead-after"):
+    with pytest.raises(StartRefused, match="until it has been down for --dead-after"):
         await cluster.add("n3", folder="new disk")
     await cluster.nodes["n1"].admin.placement.set_settings({"dead_after_seconds": 1})
 
@@ -318,7 +318,7 @@ async def test_a_removed_node_that_still_runs_ends_with_an_error() -> None:
         await cluster.nodes[min(leaders)].admin.remove_node(gone)
         error = await asyncio.wait_for(cluster.nodes[gone].fatal, 10)
         assert isinstance(error, StartRefused)
-        assert "was removed from the cluster for good" in str(error)
+        assert "was removed from the cluster permanently" in str(error)
         left = {name: "alive" for name in cluster.nodes if name != gone}
         await cluster.kill(gone)
         assert await _states(cluster, min(leaders)) == left

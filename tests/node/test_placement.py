@@ -128,7 +128,7 @@ async def test_a_drained_node_is_empty_and_no_request_fails(cluster: LocalCluste
         for shard in (1, 2):
             assert voters(cluster, shard) == set(cluster.nodes) - {victim}
         rows = await admin_of(cluster).operators()
-        assert {row["reason"] for row in rows if row["kind"] == "drain"} == {f"{victim} is drained"}
+        assert {row["reason"] for row in rows if row["kind"] == "drain"} == {f"{victim} is being drained"}
         assert await admin_of(cluster).undrain(victim) == {"draining": None, "node": victim}
         assert not (await admin_of(cluster).drain_progress(victim))["draining"]
 

@@ -75,5 +75,5 @@ async def test_one_hot_key_is_told_and_not_split() -> None:
         async with load(client, lambda: 150):
             operator = await decided(cluster)
         assert operator["state"] == "failed", operator
-        assert "'k0150', one key or key group, has" in operator["error"]
+        assert "key group 'k0150' receives" in operator["error"]
         assert len(await client.routes()) == 1

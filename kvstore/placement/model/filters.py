@@ -1,7 +1,8 @@
-"""Which node may receive a replica of a shard, and why another may not: each filter vetoes with a reason.
+"""Filters that decide whether a node may receive a replica. Each returns the reason for a veto, or None.
 
-The reasons are for people: a drain that cannot go on shows them.
-Invariant: whatever has no veto here is safe to try; that it is also the best is the scheduler's business.
+Users see these reasons when a drain is blocked.
+
+Invariant: a node that passes all filters is safe to try; choosing the best one is up to the scheduler.
 """
 
 from __future__ import annotations
@@ -9,8 +10,9 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator
 
+from kvstore.placement.model.observed import Health, NodeView, ShardView
 from kvstore.placement.model.shares import Crowding
-from kvstore.placement.model.view import Health, NodeView, ShardView, View
+from kvstore.placement.model.view import View
 
 Filter = Callable[[View, ShardView, NodeView], str | None]
 BUSY = "it is receiving other replicas"
@@ -32,15 +34,15 @@ def has_a_replica(view: View, shard: ShardView, node: NodeView) -> str | None:
 
 
 def avoided(view: View, shard: ShardView, node: NodeView) -> str | None:
-    return "a replica could not be brought there a while ago" if view.avoids(shard.id, node.id) else None
+    return "a recent attempt to add a replica there failed" if view.avoids(shard.id, node.id) else None
 
 
 def silent(view: View, shard: ShardView, node: NodeView) -> str | None:
-    return "it does not report to the placement driver; its log says why" if node.silent else None
+    return "it does not report to the placement driver; check its log" if node.silent else None
 
 
 def disk_full(view: View, shard: ShardView, node: NodeView) -> str | None:
-    """With what is to come counted too: the room must be there when the snapshot arrives."""
+    """Includes the incoming shard's size, since the snapshot must fit."""
     if node.disk_full:
         return "its disk is nearly full"
     if node.capacity_bytes <= 0:
@@ -57,7 +59,7 @@ FILTERS: tuple[Filter, ...] = (not_up, drains, has_a_replica, silent, avoided, d
 
 
 def veto(view: View, shard: ShardView, node: NodeView) -> str | None:
-    """The first reason why this node cannot receive a replica of the shard; None = it can."""
+    """Return the first reason why the node cannot receive a replica of the shard, or None if it can."""
     for one in FILTERS:
         reason = one(view, shard, node)
         if reason is not None:
@@ -66,14 +68,14 @@ def veto(view: View, shard: ShardView, node: NodeView) -> str | None:
 
 
 def can_send(view: View, shard: ShardView) -> bool:
-    """Whether its leader may send one snapshot more."""
+    """Whether the shard's leader may send another snapshot."""
     return shard.leader is not None and view.sending[shard.leader] < view.thresholds.sending_max
 
 
 def keeps_spread(view: View, shard: ShardView, *, away: str, to: str) -> bool:
     """Whether a move leaves the replicas no more crowded in zones and on hosts than they are."""
     others = _others(view, shard, away)
-    return _met(view.nodes[to], others) <= _met(view.nodes[away], others)
+    return _added_crowding(view.nodes[to], others) <= _added_crowding(view.nodes[away], others)
 
 
 def crowding_after(view: View, shard: ShardView, *, away: str | None, to: str) -> Crowding:
@@ -81,13 +83,15 @@ def crowding_after(view: View, shard: ShardView, *, away: str | None, to: str) -
 
 
 def _others(view: View, shard: ShardView, away: str | None) -> list[NodeView]:
-    """Where the voters are that stay; a node that nobody knows has no zone, and is a host of its own."""
+    """Return the nodes of the remaining voters. An unknown node has no zone and counts as its own host."""
     return [view.nodes.get(node) or NodeView(id=node, name="") for node in shard.voters if node != away]
 
 
-def _met(node: NodeView, others: list[NodeView]) -> Crowding:
-    """How many of them are in the node's zone, and on its host: by so many pairs more it would crowd them. To count all
-    pairs takes ten times as long, and where thousands of shards wait, that is done for each of them again and again."""
+def _added_crowding(node: NodeView, others: list[NodeView]) -> Crowding:
+    """Count the `others` in the node's zone and on its host, which is the crowding that the node would add.
+
+    This runs repeatedly for every waiting shard, and is about ten times faster than counting all pairs.
+    """
     zone = host = 0
     for other in others:
         zone += other.zone == node.zone
@@ -96,40 +100,42 @@ def _met(node: NodeView, others: list[NodeView]) -> Crowding:
 
 
 def targets(view: View, shard: ShardView, *, away: str | None) -> Iterator[NodeView]:
-    """Nodes that may receive a replica, `away` being its replica that goes: the best spread first, then the emptiest.
+    """Return the eligible nodes, best spread first and then emptiest. `away`: the replica being replaced.
 
-    A node in a zone that has a replica comes only after all others: "while there is a choice".
+    Nodes in a zone that already has a replica come last, but are not excluded.
     """
-    able = [node for node in view.nodes.values() if not busy(view, shard, node) and veto(view, shard, node) is None]
+    candidates = [
+        node for node in view.nodes.values() if not busy(view, shard, node) and veto(view, shard, node) is None
+    ]
     shares, others = view.shares(), _others(view, shard, away)
 
-    def worth(node: NodeView) -> tuple[Crowding, float, str]:
+    def rank(node: NodeView) -> tuple[Crowding, float, str]:
         fullness = len(view.replicas[node.id]) / max(shares.get(node.id, 0.0), 1e-9)
-        return _met(node, others), fullness, node.id
+        return _added_crowding(node, others), fullness, node.id
 
-    return iter(sorted(able, key=worth))
+    return iter(sorted(candidates, key=rank))
 
 
 def best_target(view: View, shard: ShardView, *, away: str | None) -> NodeView | None:
-    """The first of `targets`; None too where a better spread has only to wait for a node that is busy.
+    """Return the first of `targets`, or None if there is none or a temporarily busy node would give a better spread.
 
-    Taking the second zone because the first one's nodes are receiving just now would be undone later by spread.
+    Settling for a worse zone now would only make the spread scheduler move the replica again.
     """
     best = next(targets(view, shard, away=away), None)
     if best is None:
         return None
     others = _others(view, shard, away)
-    reached = _met(best, others)
+    reached = _added_crowding(best, others)
     for node in view.nodes.values():
-        if busy(view, shard, node) and _met(node, others) < reached and veto(view, shard, node) == BUSY:
+        if busy(view, shard, node) and _added_crowding(node, others) < reached and veto(view, shard, node) == BUSY:
             return None
     return best
 
 
 def blocked_by(view: View, shard: ShardView) -> str:
-    """Why no node can receive a replica, in a sentence's part: "n4 is down; n5 ..."; nodes with a replica left out."""
+    """Explain why no node can receive a replica, as in "n4: it is down; n5: ...". Omits nodes that have one."""
     reasons: Counter[str] = Counter()
     for node in view.nodes.values():
         if node.health != Health.REMOVED and has_a_replica(view, shard, node) is None:
-            reasons[f"{node.name}: {veto(view, shard, node) or 'it could'}"] += 1
+            reasons[f"{node.name}: {veto(view, shard, node) or 'it is eligible'}"] += 1
     return "; ".join(sorted(reasons)) or "every node has a replica already"

@@ -1,9 +1,8 @@
-"""Everything off a node that is drained: its leaderships first, so that no client waits, then its replicas.
+"""Empties a draining node: leaders first, so that clients do not wait, then replicas. Also moves single replicas on
+request.
 
-Also a single replica that somebody wants to be gone.
-
-Invariant: a replica goes only when another has taken over; a drain that nobody can take over waits and says so. The one
-           exception, of two nodes, is repair's: one replica is wanted then (view.homes).
+Invariant: a replica is removed only after it has been replaced; otherwise the drain waits and reports why. The
+           exception is a two-node cluster, where repair shrinks each shard to one replica (view.homes).
 """
 
 from __future__ import annotations
@@ -13,23 +12,24 @@ from dataclasses import dataclass
 
 from kvstore.base.errors import Unavailable
 from kvstore.placement.model.filters import BUSY, best_target, blocked_by, can_send, veto
-from kvstore.placement.model.moves import heir, replace, transfer
+from kvstore.placement.model.moves import replace, successor, transfer
+from kvstore.placement.model.observed import Health, ShardView
 from kvstore.placement.model.operators import Kind, Plan
 from kvstore.placement.model.safety import danger, has_quorum
-from kvstore.placement.model.view import Health, ShardView, View
+from kvstore.placement.model.view import View
 
-BLOCKED_MAX = 10  # shards that a report names
-REPLICA_BYTES = 8 << 20  # an empty replica takes as long to replace as so many bytes more in a full one
+BLOCKED_MAX = 10  # blocked shards listed in the progress report
+REPLICA_BYTES = 8 << 20  # fixed cost of moving a replica, expressed in bytes
 
 
 def drain(view: View) -> Iterator[Plan]:
     for node in [one for one in view.nodes.values() if one.draining and one.health != Health.REMOVED]:
         for shard in _idle(view, tuple(view.leaders[node.id])):
-            to = heir(view, shard, but=node.id)
+            to = successor(view, shard, but=node.id)
             if not view.has_room() or view.transfers >= view.thresholds.transfers_max:
                 break
             if to is not None and shard.leader == node.id and has_quorum(view, shard):
-                yield transfer(view, shard, to=to, kind=Kind.DRAIN, reason=f"{node.name} is drained")
+                yield transfer(view, shard, to=to, kind=Kind.DRAIN, reason=f"{node.name} is being drained")
         for shard in _idle(view, tuple(view.replicas[node.id])):
             if not view.has_room():
                 return
@@ -47,31 +47,33 @@ def _idle(view: View, shards: tuple[int, ...]) -> Iterator[ShardView]:
 
 def _move(view: View, shard: ShardView, node: str) -> Plan | None:
     if node not in shard.voters or shard.leader is None or len(shard.voters) > view.wanted(shard):
-        return None  # too many voters: repair takes this one away
-    if shard.leader == node and heir(view, shard, but=node) is not None:
-        return None  # its leadership goes first
+        return None  # repair removes surplus voters
+    if shard.leader == node and successor(view, shard, but=node) is not None:
+        return None  # transfer the leadership first
     if not can_send(view, shard):
         return None
     target = best_target(view, shard, away=node)
     if target is None:
         return None
-    reason = f"{view.name(node)} is drained"
+    reason = f"{view.name(node)} is being drained"
     plan = replace(view, shard, away=node, to=target.id, kind=Kind.DRAIN, reason=reason)
     return plan if danger(view, shard, plan) is None else None
 
 
 def take_off(view: View, shard: ShardView, node: str) -> Plan | None:
-    """One replica, on request. None: it can just go, since there are more than are wanted, or has to, since no other
-    node could take it. Raises Unavailable where one could, and not now."""
+    """Plan the replacement of one replica. Returns None if it is surplus or no node can take it, so that it should
+    simply be removed. Raises Unavailable if a replacement is only temporarily impossible."""
     if node not in shard.voters or len(shard.voters) > view.wanted(shard):
         return None
     if all(veto(view, shard, one) not in (None, BUSY) for one in view.nodes.values()):
         return None
-    able = can_send(view, shard) and view.has_room() and not shard.joint
-    target = best_target(view, shard, away=node) if able else None
+    candidates = can_send(view, shard) and view.has_room() and not shard.joint
+    target = best_target(view, shard, away=node) if candidates else None
     if target is None:
-        raise Unavailable(f"shard {shard.id} can't be copied just now: others are, or it has no leader; try again")
-    reason = f"its replica on {view.name(node)} is to go, on request"
+        raise Unavailable(
+            f"shard {shard.id} cannot be copied now: other moves are in progress, or it has no leader; try again"
+        )
+    reason = f"removal of the replica on {view.name(node)} was requested"
     plan = replace(view, shard, away=node, to=target.id, kind=Kind.DRAIN, reason=reason)
     objection = danger(view, shard, plan)
     if objection is not None:
@@ -81,8 +83,11 @@ def take_off(view: View, shard: ShardView, node: str) -> Plan | None:
 
 @dataclass(frozen=True, slots=True)
 class DrainState:
-    """How far a drain is. `blocked`: (shard, why), at most BLOCKED_MAX of them. `work`: as `work_left`; `movable`: what
-    of it is not blocked, 0 where more may be than is named."""
+    """The progress of a drain.
+
+    `blocked`: up to BLOCKED_MAX (shard, reason) pairs. `work`: see `work_left`. `movable`: the unblocked part of
+    `work`, or 0 if `blocked` may be truncated.
+    """
 
     leaders: int
     replicas: int
@@ -98,7 +103,7 @@ class DrainState:
 
 
 def work_left(view: View, node: str) -> int:
-    """What there is to move off the node, in bytes, each replica counting for some."""
+    """Return the bytes to move off the node, plus a fixed cost per replica."""
     return sum(map(_work, _shards_on(view, node)))
 
 
@@ -111,7 +116,7 @@ def _work(shard: ShardView) -> int:
 
 
 def drain_state(view: View, node: str) -> DrainState:
-    """As observed, not as planned: what is still there."""
+    """Summarize what is observed on the node, without counting running plans as completed."""
     shards = _shards_on(view, node)
     blocked: list[tuple[int, str]] = []
     for shard in shards:
@@ -138,9 +143,9 @@ def _obstacle(view: View, shard: ShardView, node: str) -> str | None:
     if shard.leader is None:
         return "it has no leader"
     if view.rests(shard.id):
-        return "its last move failed, and is tried again in a while; `kvctl operators` says why"
+        return "its last move failed and will be retried; see `kvctl operators`"
     if len(shard.voters) > view.wanted(shard) or not view.has_room() or not can_send(view, shard):
-        return None  # it only waits for its turn
+        return None  # queued, not blocked
     if best_target(view, shard, away=node) is not None:
         return None
     busy = any(view.receiving[one.id] >= view.thresholds.receiving_max for one in view.serving())

@@ -1,7 +1,7 @@
-"""The same number of leaderships on every node: each costs work, and a node that dies takes them all with it.
+"""Balances leader counts, which spreads the work and limits the elections caused by one node's failure.
 
-Invariant: a transfer brings both nodes nearer to the mean.
-Invariant: the meta group's leader stays: the driver would lose its view for nothing.
+Invariant: a transfer brings both nodes closer to the mean.
+Invariant: the meta leader is never moved, because the driver would have to rebuild its view.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ from kvstore.placement.model.operators import Kind, Plan
 from kvstore.placement.model.view import View
 
 STEP = 0.99
-STEP_UNDER_LOAD = 1.5  # lets hot shards be parted even where each node leads but a few
+STEP_UNDER_LOAD = 1.5  # leaves room to separate hot shards even if each node leads only a few
 PAIRS_MAX = 100
 
 
 def leader_bounds(view: View) -> tuple[float, float]:
-    """(least, most) leaderships that a node in service should have."""
+    """Return the (minimum, maximum) leader count for a node in service."""
     nodes = view.leading()
     if not nodes:
         return 0.0, 0.0
@@ -48,7 +48,7 @@ def _next(view: View) -> Plan | None:
             outside = counts[source] > most or counts[target] < least
             if not outside or counts[source] - counts[target] < 2:
                 break
-            reason = f"{view.name(source)} leads {counts[source]} shards, {view.name(target)} {counts[target]}"
+            reason = f"{view.name(source)} leads {counts[source]} shards, {view.name(target)} leads {counts[target]}"
             plan = _transfer(view, source, target, reason)
             tried += 1
             if plan is not None or tried == PAIRS_MAX:
@@ -60,13 +60,15 @@ def _transfer(view: View, source: str, target: str, reason: str) -> Plan | None:
     """The busiest shard that does not leave the target busier than the source; else the least busy one."""
     gap = view.load[source] - view.load[target]
     held = view.replicas[target]
-    able = [view.shards[shard] for shard in view.leaders[source] if shard in held and view.may_balance(shard)]
-    able = [shard for shard in able if target in shard.voters and shard.leader == source and shard.id != META_SHARD]
-    if not able:
+    candidates = [view.shards[shard] for shard in view.leaders[source] if shard in held and view.may_balance(shard)]
+    candidates = [
+        shard for shard in candidates if target in shard.voters and shard.leader == source and shard.id != META_SHARD
+    ]
+    if not candidates:
         return None
-    fitting = [shard for shard in able if shard.load <= gap / 2]
+    fitting = [shard for shard in candidates if shard.load <= gap / 2]
     if fitting:
         shard = max(fitting, key=lambda one: (one.load, -one.id))
     else:
-        shard = min(able, key=lambda one: (one.load, one.id))
+        shard = min(candidates, key=lambda one: (one.load, one.id))
     return transfer(view, shard, to=target, kind=Kind.LEADERS, reason=reason)

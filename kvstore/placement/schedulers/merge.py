@@ -1,9 +1,8 @@
-"""Neighbours that are small and idle become one: each shard costs memory, heartbeats and a fragment of every batch.
+"""Merges small, idle neighbours, because every shard costs memory and heartbeats and fragments batches.
 
-The right one goes to where the left one's replicas are, and then into it. What was split or merged lately is left
-alone.
+The right shard's replicas first move to the left shard's nodes. Recently split or merged shards are skipped.
 
-Invariant: what comes of a merge is not to be split for its size or its load.
+Invariant: the merged shard is below the split thresholds for both size and load.
 """
 
 from __future__ import annotations
@@ -16,23 +15,24 @@ from kvstore.base.ids import META_SHARD
 from kvstore.base.limits import MIB
 from kvstore.placement.model.filters import can_send, veto
 from kvstore.placement.model.moves import make_plan, replace
+from kvstore.placement.model.observed import ShardView
 from kvstore.placement.model.operators import Kind, Plan, Step, StepKind
 from kvstore.placement.model.safety import danger
-from kvstore.placement.model.view import ShardView, View
+from kvstore.placement.model.view import View
 
 MERGES_MAX = 8
-"""At once. Each holds up the callers of a shard for some milliseconds."""
+"""Concurrent merges. Each blocks a shard's requests for a few milliseconds."""
 
 
 def merge(view: View) -> Iterator[Plan]:
     for number in list(view.small):
-        if not view.has_room() or len(view.taking_in) >= MERGES_MAX:
+        if not view.has_room() or len(view.merge_targets) >= MERGES_MAX:
             return
         if view.shape_seconds(number) < view.thresholds.merge_after_seconds:
-            continue  # looked at first: it costs least, and holds for most where there are thousands
+            continue  # checked first: it is cheap and rules out most shards
         source = view.shards[number]
         target = view.ranges.left_of(source)
-        if target is None or META_SHARD in (source.id, target.id) or not _may_become_one(view, target, source):
+        if target is None or META_SHARD in (source.id, target.id) or not _may_merge(view, target, source):
             continue
         plan = plan_merge(view, target, source, reason=_reason(target, source))
         if plan is not None:
@@ -40,21 +40,21 @@ def merge(view: View) -> Iterator[Plan]:
 
 
 def merge_into(view: View, source: int, target: int) -> Plan:
-    """On request, whatever their sizes. Raises Unavailable."""
+    """Plan a requested merge, regardless of size. Raises Unavailable."""
     right, left = view.shards.get(source), view.shards.get(target)
-    if right is None or left is None or target in view.running or target in view.taking_in:
-        raise Unavailable(f"shard {source} or {target} is being changed, or not known yet; try again")
+    if right is None or left is None or target in view.running or target in view.merge_targets:
+        raise Unavailable(f"shard {source} or {target} is being changed or has not been reported yet; try again")
     plan = plan_merge(view, left, right, reason="on request")
     if plan is None:
-        reasons = "a node of these is down, full or drained, or receives other replicas"
-        raise Unavailable(f"the replicas of shard {source} can't go to where shard {target} has its own now: {reasons}")
+        reasons = "one of them is down, full, being drained or receiving other replicas"
+        raise Unavailable(f"cannot move the replicas of shard {source} to the nodes of shard {target} now: {reasons}")
     objection = danger(view, right, plan)
     if objection is not None:
         raise Unavailable(f"shard {source}: {objection}")
     return plan
 
 
-def _may_become_one(view: View, target: ShardView, source: ShardView) -> bool:
+def _may_merge(view: View, target: ShardView, source: ShardView) -> bool:
     thresholds = view.thresholds
     if source.data_bytes + target.data_bytes >= thresholds.merged_bytes_max:
         return False
@@ -62,27 +62,27 @@ def _may_become_one(view: View, target: ShardView, source: ShardView) -> bool:
         return False
     if view.shape_seconds(target.id) < thresholds.merge_after_seconds:
         return False
-    return view.is_calm(source.id) and view.is_calm(target.id)
+    return view.is_stable(source.id) and view.is_stable(target.id)
 
 
 def _reason(target: ShardView, source: ShardView) -> str:
     size, load = (source.data_bytes + target.data_bytes) / MIB, source.load + target.load
-    return f"together with shard {target.id} it has {size:.1f} MiB and {load} operations a second"
+    return f"together with shard {target.id} it has {size:.1f} MiB and {load} operations per second"
 
 
 def plan_merge(view: View, target: ShardView, source: ShardView, *, reason: str) -> Plan | None:
-    """Move the source's replicas beside the target's, then merge. None where a replica can't be moved now."""
+    """Plan to move the source's replicas to the target's nodes and merge. None if a replica cannot move now."""
     steps: list[Step] = []
-    sketch = source
+    simulated = source
     for away in [node for node in source.voters if node not in target.voters]:
-        to = next((node for node in target.voters if node not in sketch.voters), None)
+        to = next((node for node in target.voters if node not in simulated.voters), None)
         if to is None or veto(view, source, view.nodes[to]) is not None or not can_send(view, source):
             return None
-        plan = replace(view, sketch, away=away, to=to, kind=Kind.MERGE, reason="")
+        plan = replace(view, simulated, away=away, to=to, kind=Kind.MERGE, reason="")
         steps += plan.steps
-        voters = (*(node for node in sketch.voters if node != away), to)
-        sketch = changed(sketch, voters=voters, leader=plan.placement.leader)
-    if set(sketch.voters) != set(target.voters) or target.learners or source.learners:
+        voters = (*(node for node in simulated.voters if node != away), to)
+        simulated = changed(simulated, voters=voters, leader=plan.placement.leader)
+    if set(simulated.voters) != set(target.voters) or target.learners or source.learners:
         return None
     steps.append(Step(StepKind.MERGE, target=target.id))
     return make_plan(view, source, Kind.MERGE, steps, (), None, reason)

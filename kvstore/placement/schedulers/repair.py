@@ -1,11 +1,10 @@
-"""As many replicas as are wanted, none on a node that is lost. Also keeps up the meta group: only its number differs.
+"""Keeps every shard, including the meta group, at its target replica count with no replica on a lost node.
 
-Invariant: a node that is merely down keeps its replicas; so does one that is lost while no other node can take over,
-           unless it was removed for good, or the shard can lose more of the others without it.
-Invariant: a replica that was lost alone, on a node that goes on, is replaced like one on a lost node. Where there is no
-           other node it is taken off and made anew there, if it was stopped: one that is only cut off from its leader
-           may still vote for another one.
-Invariant: applied again and again to its own results it ends: each plan lessens what is missing, surplus or unfinished.
+Invariant: a down node keeps its replicas. So does a lost node while no other can take over, unless it was removed or
+           dropping its replica lets the shard tolerate more failures.
+Invariant: a lost replica on a live node is replaced too. If there is no other node, it is rebuilt in place, but only if
+           it has stopped: one that is merely partitioned from its leader may still vote for another.
+Invariant: repair terminates, because each plan reduces the number of missing, surplus or unfinished replicas.
 """
 
 from __future__ import annotations
@@ -14,18 +13,19 @@ from collections.abc import Iterator
 
 from kvstore.placement.model.filters import best_target, can_send
 from kvstore.placement.model.moves import add, promote, remove, replace, swap
+from kvstore.placement.model.observed import ShardView
 from kvstore.placement.model.operators import Kind, Plan
 from kvstore.placement.model.safety import danger, has_quorum
-from kvstore.placement.model.view import ShardView, View
+from kvstore.placement.model.view import View
 
-LEARNER_SECONDS_MAX = 30.0  # for an addition by hand; then a learner that nobody needs is taken back
+LEARNER_SECONDS_MAX = 30.0  # grace period for a manual addition before an unneeded learner is removed
 
 
 def repair(view: View) -> Iterator[Plan]:
-    """The shards with the fewest voters alive first."""
+    """Repair the shards with the fewest serving voters first."""
     lost = {node for node in view.nodes if view.is_lost(node)}
-    unwell = [view.shards[shard] for shard in view.unwell if shard not in view.running]
-    waiting = [shard for shard in unwell if _lacks_something(view, shard, lost)]
+    unhealthy = [view.shards[shard] for shard in view.unhealthy if shard not in view.running]
+    waiting = [shard for shard in unhealthy if _needs_repair(view, shard, lost)]
     for shard in sorted(waiting, key=lambda one: (sum(view.serves(one, node) for node in one.voters), one.id)):
         if not view.has_room():
             return
@@ -36,9 +36,8 @@ def repair(view: View) -> Iterator[Plan]:
             yield plan
 
 
-def _lacks_something(view: View, shard: ShardView, lost: set[str]) -> bool:
-    """Most that are unwell only wait for a node that is down. There may be thousands, and this is asked all the
-    time."""
+def _needs_repair(view: View, shard: ShardView, lost: set[str]) -> bool:
+    """A cheap prefilter: thousands of unhealthy shards may just be waiting for a down node to return."""
     return (
         len(shard.voters) != view.wanted(shard)
         or bool(shard.learners)
@@ -51,7 +50,7 @@ def _repair_one(view: View, shard: ShardView) -> Plan | None:
     wanted = view.wanted(shard)
     lost = [node for node in shard.voters if view.has_lost(shard, node)]
     if shard.learners:
-        return _finish(view, shard, missing=wanted - (len(shard.voters) - len(lost)))
+        return _resolve_learner(view, shard, missing=wanted - (len(shard.voters) - len(lost)))
     if len(shard.voters) > wanted:
         return _shrink(view, shard, wanted)
     if not lost and len(shard.voters) == wanted:
@@ -59,64 +58,74 @@ def _repair_one(view: View, shard: ShardView) -> Plan | None:
     target = best_target(view, shard, away=lost[0] if lost else None) if can_send(view, shard) else None
     if lost:
         if target is not None:
-            why = _what_is_lost(view, lost[0])
+            why = _loss_reason(view, lost[0])
             return replace(view, shard, away=lost[0], to=target.id, kind=Kind.REPAIR, reason=why)
         others = [one for one in view.nodes if one not in shard.nodes and not view.is_removed(one)]
         if view.is_removed(lost[0]) and not others:
             why = f"{view.name(lost[0])} was removed from the cluster, and no other node is left"
             return remove(view, shard, node=lost[0], kind=Kind.REPAIR, reason=why)
         if shard.id in view.stopped.get(lost[0], ()) and view.in_service(lost[0]) and not others:
-            why = f"{_what_is_lost(view, lost[0])}; it is to be made anew there, since no other node is left"
+            why = f"{_loss_reason(view, lost[0])}; rebuilding it in place because no other node is left"
             return remove(view, shard, node=lost[0], kind=Kind.REPAIR, reason=why)
-        return _do_without(view, shard, lost)
+        return _drop_lost_voter(view, shard, lost)
     if target is None:
         return None
     return add(view, shard, to=target.id, kind=Kind.REPAIR, reason=f"{len(shard.voters)} of {wanted} replicas")
 
 
-def _what_is_lost(view: View, node: str) -> str:
+def _loss_reason(view: View, node: str) -> str:
     if view.is_removed(node):
         return f"{view.name(node)} was removed from the cluster"
     if view.is_lost(node):
-        return f"{view.name(node)} is down for too long"
+        return f"{view.name(node)} has been down for too long"
     return f"the replica on {view.name(node)} has not answered the shard's leader for too long"
 
 
-def _do_without(view: View, shard: ShardView, lost: list[str]) -> Plan | None:
-    """No other node can take over: of four voters, one of them lost, no other may go down; of three, one may."""
+def _drop_lost_voter(view: View, shard: ShardView, lost: list[str]) -> Plan | None:
+    """Drop an irreplaceable voter if that lowers the quorum. For example, four voters with one lost tolerate no
+    further failure, whereas three tolerate one."""
     voters = len(shard.voters)
     if (voters - len(lost)) // 2 >= voters // 2:
         return None
-    why = f"{view.name(lost[0])} is down for too long, no other node can take over, and without it more can be lost"
+    why = (
+        f"{view.name(lost[0])} has been down for too long and no other node can take over; removing it lets the shard "
+        "tolerate more failures"
+    )
     return remove(view, shard, node=lost[0], kind=Kind.REPAIR, reason=why)
 
 
-def _finish(view: View, shard: ShardView, *, missing: int) -> Plan | None:
-    """A learner without a running plan: take it in where it is needed, in place of a voter that is to go if there is
-    one. Where it is not, its addition broke off, or somebody adds it by hand just now."""
+def _resolve_learner(view: View, shard: ShardView, *, missing: int) -> Plan | None:
+    """Handle a learner that has no running plan. Promote it if needed, preferably in place of a lost or draining
+    voter. An unneeded one comes from an interrupted or a manual addition, and is removed after a grace period."""
     for node in sorted(shard.learners):
         going = sorted(shard.voters, key=lambda one: (not view.has_lost(shard, one), one))
         going = [one for one in going if view.has_lost(shard, one) or view.is_draining(one)]
-        can_go_on = view.in_service(node) and not view.avoids(shard.id, node)
-        if going and can_go_on and (plan := _take_over(view, shard, node, going[0])) is not None:
+        eligible = view.in_service(node) and not view.avoids(shard.id, node)
+        if going and eligible and (plan := _take_over(view, shard, node, going[0])) is not None:
             return plan
-        if can_go_on and missing <= 0 and view.learning_seconds(shard.id) < LEARNER_SECONDS_MAX:
+        if eligible and missing <= 0 and view.learning_seconds(shard.id) < LEARNER_SECONDS_MAX:
             return None
-        if not can_go_on or missing <= 0:
-            why = "its addition broke off" if can_go_on else "it was being added, and could not be brought there"
+        if not eligible or missing <= 0:
+            why = (
+                "an interrupted addition left an unneeded learner"
+                if eligible
+                else "the learner's node is out of service or could not be reached"
+            )
             return remove(view, shard, node=node, kind=Kind.REPAIR, reason=why)
-    return promote(view, shard, node=min(shard.learners), kind=Kind.REPAIR, reason="it has no vote yet")
+    return promote(
+        view, shard, node=min(shard.learners), kind=Kind.REPAIR, reason="the shard needs this learner as a voter"
+    )
 
 
 def _take_over(view: View, shard: ShardView, node: str, away: str) -> Plan | None:
-    why = f"{view.name(away)} is drained" if view.is_draining(away) else _what_is_lost(view, away)
-    reason = f"{why}, and {view.name(node)} has begun to take over"
+    why = f"{view.name(away)} is being drained" if view.is_draining(away) else _loss_reason(view, away)
+    reason = f"{why}, and {view.name(node)} already has a learner to replace it"
     return swap(view, shard, node=node, away=away, kind=Kind.REPAIR, reason=reason)
 
 
 def _shrink(view: View, shard: ShardView, wanted: int) -> Plan | None:
-    """One voter less: a lost one, one that is drained, one that crowds a zone, the one on the fullest node, the latest;
-    rather a follower than the leader."""
+    """Remove one voter. In order of preference: lost, out of service, crowding a zone, a follower, on the fullest
+    node, most recently added."""
     shares = view.shares()
 
     def unwanted(node: str) -> tuple[object, ...]:
@@ -132,7 +141,7 @@ def _shrink(view: View, shard: ShardView, wanted: int) -> Plan | None:
             -shard.voters.index(node),
         )
 
-    reason = f"{len(shard.voters)} replicas where {wanted} are wanted"
+    reason = f"{len(shard.voters)} replicas, but the target is {wanted}"
     for node in sorted(shard.voters, key=unwanted):
         plan = remove(view, shard, node=node, kind=Kind.REPAIR, reason=reason)
         if plan is not None and danger(view, shard, plan) is None:

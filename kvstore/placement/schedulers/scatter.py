@@ -1,11 +1,10 @@
-"""The replicas and leaderships of some shards over all nodes, on request.
+"""Spreads the replicas and leaders of selected shards over all nodes, on request.
 
-Balance counts all shards of a node. Those that have come of one shard by splits sit on its three nodes, and stay there
-while the totals are even: then these nodes alone do the work of what they hold. Here only the shards of a *group* are
-counted, each group that was asked for by itself.
+Shards split from one parent stay on its nodes as long as the cluster-wide counts are balanced, so those nodes serve all
+of their load. This scheduler balances each requested set of shards (a `group`) on its own.
 
-Invariant: a move brings both nodes nearer to their share of the group, and crowds no zone or host, so it comes to rest.
-Invariant: the meta group is no part of it.
+Invariant: a move brings both nodes closer to their share of the set and never worsens the spread, so it converges.
+Invariant: the meta group is never scattered.
 """
 
 from __future__ import annotations
@@ -15,15 +14,16 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from kvstore.base.ids import META_SHARD
 from kvstore.placement.model.filters import can_send, keeps_spread, veto
 from kvstore.placement.model.moves import replace, transfer
+from kvstore.placement.model.observed import ShardView
 from kvstore.placement.model.operators import Kind, Plan
 from kvstore.placement.model.safety import danger
-from kvstore.placement.model.view import ShardView, View
+from kvstore.placement.model.view import View
 
-PAIRS_MAX = 40  # pairs of nodes that are tried for one move, and shards for one pair: bounds a round's work
+PAIRS_MAX = 40  # node pairs tried per move; with SHARDS_MAX per pair, this bounds a round's work
 SHARDS_MAX = 200
 
 Held = dict[str, dict[int, None]]
-"""Shards by node, ordered for the sake of determinism."""
+"""Shards by node; a dict keeps the order deterministic."""
 
 
 def scatter(view: View) -> Iterator[Plan]:
@@ -52,9 +52,9 @@ def _next_move(view: View, held: Held, size: int) -> Plan | None:
     for source, target in _pairs(excess, gap=1.0):
         if view.receiving[target] >= view.thresholds.receiving_max:
             continue
-        able = [shard for shard in held[source] if shard not in held[target]]
-        able.sort(key=lambda shard: (view.shards[shard].leader == source, shard))
-        for shard in able[:SHARDS_MAX]:
+        candidates = [shard for shard in held[source] if shard not in held[target]]
+        candidates.sort(key=lambda shard: (view.shards[shard].leader == source, shard))
+        for shard in candidates[:SHARDS_MAX]:
             counts = f"{len(held[source])} and {len(held[target])} of {size} shards"
             reason = f"scatter: {view.name(source)} and {view.name(target)} have {counts}"
             plan = _move(view, view.shards[shard], source, target, reason)
@@ -64,7 +64,7 @@ def _next_move(view: View, held: Held, size: int) -> Plan | None:
 
 
 def _move(view: View, shard: ShardView, away: str, to: str, reason: str) -> Plan | None:
-    if not view.is_calm(shard.id) or away not in shard.voters or not can_send(view, shard):
+    if not view.is_stable(shard.id) or away not in shard.voters or not can_send(view, shard):
         return None
     if not keeps_spread(view, shard, away=away, to=to) or veto(view, shard, view.nodes[to]) is not None:
         return None
@@ -73,8 +73,10 @@ def _move(view: View, shard: ShardView, away: str, to: str, reason: str) -> Plan
 
 
 def _leaders(view: View, group: Sequence[int]) -> Iterator[Plan]:
-    able = set(view.leading())
-    led = _held(view, ((shard, leader) for shard in group if (leader := view.placed(shard).leader) is not None), able)
+    candidates = set(view.leading())
+    led = _held(
+        view, ((shard, leader) for shard in group if (leader := view.placed(shard).leader) is not None), candidates
+    )
     while view.has_room() and view.transfers < view.thresholds.transfers_max:
         plan = _next_transfer(view, led, len(group))
         if plan is None:
@@ -87,16 +89,16 @@ def _leaders(view: View, group: Sequence[int]) -> Iterator[Plan]:
 def _next_transfer(view: View, led: Held, size: int) -> Plan | None:
     for source, target in _pairs({node: float(len(shards)) for node, shards in led.items()}, gap=1.0):
         for shard in [view.shards[one] for one in list(led[source])[:SHARDS_MAX]]:
-            if view.is_calm(shard.id) and shard.leader == source and target in shard.voters:
+            if view.is_stable(shard.id) and shard.leader == source and target in shard.voters:
                 counts = f"{len(led[source])} and {len(led[target])} of {size} shards"
                 reason = f"scatter: {view.name(source)} and {view.name(target)} lead {counts}"
                 return transfer(view, shard, to=target, kind=Kind.SCATTER, reason=reason)
     return None
 
 
-def _held(view: View, places: Iterable[tuple[int, str]], able: set[str] | None = None) -> Held:
-    """Of the nodes that have a share, or of `able`."""
-    held: Held = {node: {} for node in view.shares() if able is None or node in able}
+def _held(view: View, places: Iterable[tuple[int, str]], candidates: set[str] | None = None) -> Held:
+    """Group the shards by node, for nodes that have a share and, if given, are in `candidates`."""
+    held: Held = {node: {} for node in view.shares() if candidates is None or node in candidates}
     for shard, node in places:
         if node in held:
             held[node][shard] = None

@@ -1,6 +1,6 @@
-"""Replicas of a shard in as many zones, and on as many hosts, as there are.
+"""Spreads each shard's replicas over as many zones and hosts as possible.
 
-Invariant: each plan makes its shard less crowded.
+Invariant: each plan reduces its shard's crowding.
 """
 
 from __future__ import annotations
@@ -9,16 +9,17 @@ from collections.abc import Iterator
 
 from kvstore.placement.model.filters import can_send, crowding_after, targets
 from kvstore.placement.model.moves import replace
+from kvstore.placement.model.observed import ShardView
 from kvstore.placement.model.operators import Kind, Plan
 from kvstore.placement.model.safety import danger
-from kvstore.placement.model.view import ShardView, View
+from kvstore.placement.model.view import View
 
 
 def spread(view: View) -> Iterator[Plan]:
     for shard in [view.shards[one] for one in view.crowded]:
         if not view.has_room():
             return
-        if view.is_calm(shard.id) and can_send(view, shard):
+        if view.is_stable(shard.id) and can_send(view, shard):
             plan = _spread_one(view, shard)
             if plan is not None:
                 yield plan
