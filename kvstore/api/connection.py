@@ -199,7 +199,7 @@ class Connection(asyncio.Protocol):
         if self._in_handler or self._in_fast_path:
             self._check_idle_in(self.state.keepalive_seconds)
         elif self._answered == 0:
-            self._cut("no whole request head in time")
+            self._cut("timed out waiting for request headers")
         elif (left := self._answered_at + self.state.keepalive_seconds - self._loop.time()) > 0.001:
             self._check_idle_in(left)
         else:
@@ -222,7 +222,7 @@ class Connection(asyncio.Protocol):
     def _check_stall(self, waiting_before: int) -> None:
         """Disconnect a client that has read nothing since the last check. A slow one may continue."""
         if waiting_bytes(self.transport) >= waiting_before:
-            self._cut("the client does not read")
+            self._cut("the client stopped reading")
         else:
             self._watch_stall()
 

@@ -56,8 +56,8 @@ def edge(
             error.__traceback__ = None  # which holds the request, and that holds the error: a cycle for each
         except Exception as error:
             if _went_away(request, error):
-                logger.debug("client of %s %s went away: %s", request.method, request.path, error)
-                raise ConnectionResetError("the client went away") from error
+                logger.debug("client of %s %s disconnected: %s", request.method, request.path, error)
+                raise ConnectionResetError("the client disconnected") from error
             response = problem_for(error, f"{request.method} {request.path}", fatal)
         if not request.content.is_eof() and response.status != 101:
             response.force_close()  # the rest of the body is not worth reading
@@ -106,7 +106,7 @@ def _http_problem(error: web.HTTPException) -> web.StreamResponse:
     """HTTP's own refusals: no such path, no such method, a body over the limit."""
     status = error.status
     if status == 404:
-        return problem(CODES[Code.NOT_FOUND], "there is no such path; GET /openapi.json lists them")
+        return problem(CODES[Code.NOT_FOUND], "no such path; see GET /openapi.json")
     if status == 405:
         allowed = error.headers.get("Allow", "")
         return problem(

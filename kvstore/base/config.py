@@ -59,7 +59,7 @@ class NodeConfig:
     def __post_init__(self) -> None:
         if not _NAME.fullmatch(self.name):
             raise StartRefused(
-                f"--name {self.name!r}: use 1 to 63 letters, digits, dots, dashes, and begin with a letter or digit"
+                f"--name {self.name!r}: use 1 to 63 letters, digits, dots or dashes, starting with a letter or digit"
             )
         for name in ("join", "cluster_secrets"):
             if (value := getattr(self, name)) and isinstance(value, str | bytes):
@@ -67,13 +67,13 @@ class NodeConfig:
         for address in (self.listen, self.advertise_address, *self.initial_cluster.values(), *self.join):
             split_address(address)
         if self.initial_cluster and self.join:
-            raise StartRefused("--initial-cluster and --join exclude each other: found a cluster, or join one")
+            raise StartRefused("--initial-cluster and --join are mutually exclusive: create a cluster or join one")
         if self.initial_cluster and self.name not in self.initial_cluster:  # the address only matters at bootstrap
             raise StartRefused(
                 f"--initial-cluster must contain {self.name}={self.advertise_address}, this node's own name and address"
             )
         if len(set(self.initial_cluster.values())) != len(self.initial_cluster):
-            raise StartRefused("--initial-cluster names one address twice")
+            raise StartRefused("--initial-cluster lists the same address twice")
         if not 0 < self.tick_ms <= self.heartbeat_ms <= self.election_ms // 4:
             raise StartRefused("times must satisfy 0 < tick <= heartbeat <= election / 4")
         if len(self.cluster_secrets) > _SECRETS_MAX:

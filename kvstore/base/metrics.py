@@ -70,118 +70,114 @@ class Histogram:
 
 # (attribute of Metrics, name without _total, help)
 _COUNTERS: tuple[tuple[str, str, str], ...] = (
-    ("proposals", "kvstore_raft_proposals", "Commands that a leader here has proposed to its Raft group."),
+    ("proposals", "kvstore_raft_proposals", "Commands proposed by leaders on this node."),
     ("proposals_dropped", "kvstore_raft_proposals_dropped",
-     "Commands that were refused before the proposal because too much was waiting (OVERLOADED)."),
+     "Commands rejected with OVERLOADED before being proposed."),
     ("proposals_expired", "kvstore_raft_proposals_expired",
-     "Commands whose deadline passed after the proposal; their outcome was told as unknown."),
-    ("commits", "kvstore_raft_commits", "Log entries that became committed on replicas here."),
-    ("applies", "kvstore_raft_applies", "Commands that replicas here have applied to the state machine."),
-    ("reads_linearizable", "kvstore_reads_linearizable", "Reads answered after a ReadIndex round or under a lease."),
-    ("reads_stale", "kvstore_reads_stale", "Reads answered from a replica's own state within the caller's staleness."),
-    ("leader_changes", "kvstore_raft_leader_changes", "Times that a replica here saw another leader than before."),
+     "Proposed commands that timed out with an unknown outcome."),
+    ("commits", "kvstore_raft_commits", "Log entries committed."),
+    ("applies", "kvstore_raft_applies", "Commands applied to the state machine."),
+    ("reads_linearizable", "kvstore_reads_linearizable", "Reads served through ReadIndex or a leader lease."),
+    ("reads_stale", "kvstore_reads_stale", "Stale reads served."),
+    ("leader_changes", "kvstore_raft_leader_changes", "Leader changes seen by local replicas."),
     ("leaderships", "kvstore_raft_leaderships",
-     "Times that a replica here became leader; the sum over all nodes counts each change of a leader once."),
-    ("elections", "kvstore_raft_elections", "Elections that replicas here have started (after PreVote)."),
-    ("raft_messages_sent", "kvstore_raft_messages_sent", "Raft messages handed to the transport."),
-    ("raft_messages_received", "kvstore_raft_messages_received", "Raft messages taken from the transport."),
+     "Times a local replica became leader. The cluster-wide sum counts each change once."),
+    ("elections", "kvstore_raft_elections", "Elections started, excluding PreVote."),
+    ("raft_messages_sent", "kvstore_raft_messages_sent", "Raft messages sent."),
+    ("raft_messages_received", "kvstore_raft_messages_received", "Raft messages received."),
     ("raft_messages_dropped", "kvstore_raft_messages_dropped",
-     "Raft messages that were dropped because a peer's queue was full or its link was down; Raft repeats them."),
-    ("snapshots_sent", "kvstore_snapshots_sent", "Snapshots that were sent whole to another node."),
-    ("snapshots_installed", "kvstore_snapshots_installed", "Snapshots that were installed here."),
-    ("splits", "kvstore_shard_splits", "Splits that were applied here, by every replica of the shard."),
-    ("merges", "kvstore_shard_merges", "Merges that were applied here, by every replica of the shard."),
-    ("sessions_expired", "kvstore_sessions_expired", "Mutations refused with SESSION_EXPIRED while applying."),
+     "Raft messages dropped on a full queue or broken connection. Raft resends them."),
+    ("snapshots_sent", "kvstore_snapshots_sent", "Snapshots sent completely."),
+    ("snapshots_installed", "kvstore_snapshots_installed", "Snapshots installed."),
+    ("splits", "kvstore_shard_splits", "Splits applied, counted by every replica."),
+    ("merges", "kvstore_shard_merges", "Merges applied, counted by every replica."),
+    ("sessions_expired", "kvstore_sessions_expired", "Mutations rejected with SESSION_EXPIRED."),
     ("clock_jumps", "kvstore_clock_jumps",
-     "Times that the wall clock moved by more than the real time that had passed allows; stamps absorb it."),
+     "Wall clock jumps detected. Entry timestamps smooth them out."),
     ("consistency_checks", "kvstore_consistency_checks",
-     "Consistency checks that this node ran as a shard's leader."),
+     "Consistency checks run as leader."),
     ("consistency_checks_incomplete", "kvstore_consistency_checks_incomplete",
-     "Consistency checks that found no difference but could not compare every replica."),
+     "Checks that found no difference but missed a replica."),
     ("consistency_mismatches", "kvstore_consistency_mismatches",
-     "Consistency checks in which replicas had different hashes at the same log index, or conflicting logs."),
+     "Checks that found different hashes or conflicting logs."),
     ("consistency_rebuilds", "kvstore_consistency_rebuilds",
-     "Replicas on this node that a consistency check stopped for rebuilding."),
-    ("damaged_records", "kvstore_storage_damaged_records", "Stored records that did not match their checksum."),
+     "Local replicas that a check stopped for rebuilding."),
+    ("damaged_records", "kvstore_storage_damaged_records", "Stored records that failed their checksum."),
     ("slow_requests", "kvstore_slow_requests",
-     "Frames of reads or writes that took longer than --slow-request-ms on their leader, told in the log or not."),
-    ("stream_operations", "kvstore_stream_operations", "Operations that were answered over client streams."),
-    ("stream_bytes_received", "kvstore_stream_received_bytes", "Bytes of client stream messages received."),
-    ("stream_bytes_sent", "kvstore_stream_sent_bytes", "Bytes of client stream messages sent."),
-    ("stream_forwarded", "kvstore_stream_forwarded", "Frames forwarded for clients that could not reach the leader."),
+     "Frames that exceeded --slow-request-ms on the leader, logged or not."),
+    ("stream_operations", "kvstore_stream_operations", "Operations served over client streams."),
+    ("stream_bytes_received", "kvstore_stream_received_bytes", "Bytes received on client streams."),
+    ("stream_bytes_sent", "kvstore_stream_sent_bytes", "Bytes sent on client streams."),
+    ("stream_forwarded", "kvstore_stream_forwarded", "Client frames forwarded to the leader."),
     ("stream_malformed", "kvstore_stream_malformed",
-     "Client streams that were closed because of what they sent (not MessagePack, no Hello, over a limit)."),
+     "Client streams closed for protocol violations."),
     ("connections_refused", "kvstore_http_connections_refused",
-     "Connections refused because the client connection limit was reached."),
+     "Connections refused at the client connection limit."),
     ("connections_cut", "kvstore_http_connections_cut",
-     "Connections closed because the peer sent no whole request head, or read none of its answer, in time."),
+     "Connections that timed out sending headers or reading a response."),
 )  # fmt: skip
 
 # (attribute of Metrics, name, help)
 _HISTOGRAMS: tuple[tuple[str, str, str], ...] = (
-    ("commit_seconds", "kvstore_raft_commit_seconds", "From the proposal of a command to its result, on the leader."),
-    ("fsync_seconds", "kvstore_log_fsync_seconds", "One fsynced commit of the log, for all groups together."),
-    ("flush_seconds", "kvstore_state_flush_seconds", "One flush of applied state to disk."),
-    ("apply_seconds", "kvstore_apply_seconds", "Applying one batch of committed entries, on the loop."),
-    ("loop_stall_seconds", "kvstore_loop_stall_seconds", "How late the event loop ran a timer that is due each tick."),
-    ("gc_seconds", "kvstore_gc_seconds", "One look of Python's cyclic garbage collector, during which the loop waits."),
+    ("commit_seconds", "kvstore_raft_commit_seconds", "Latency from proposal to result, on the leader."),
+    ("fsync_seconds", "kvstore_log_fsync_seconds", "Log commit duration, including fsync."),
+    ("flush_seconds", "kvstore_state_flush_seconds", "Time to flush applied state to disk."),
+    ("apply_seconds", "kvstore_apply_seconds", "Time to apply one batch of entries."),
+    ("loop_stall_seconds", "kvstore_loop_stall_seconds", "Event loop lag, sampled every tick."),
+    ("gc_seconds", "kvstore_gc_seconds", "Garbage collection pauses."),
     (
         "log_batch_entries",
         "kvstore_log_batch_entries",
-        "Jobs of groups (mostly an entry each) in one commit of the log.",
+        "Write jobs (usually one entry each) per log commit.",
     ),
-    ("entry_commands", "kvstore_raft_entry_commands", "Commands in one proposed entry."),
+    ("entry_commands", "kvstore_raft_entry_commands", "Commands per proposed entry."),
 )
 
 # (name, label, help); a source gives {label value: number}. Without a label: one number, {"": number}
 _GAUGES: Mapping[str, tuple[str, str]] = {
-    "kvstore_queue_depth": ("queue", "Frames that wait in a bounded queue: staged, proposed (entries), reads."),
-    "kvstore_queue_bytes": ("queue", "Bytes that wait in a bounded queue: log, table (to be flushed), peers."),
-    "kvstore_peer_bytes": ("direction", "Bytes of frames sent to and received from other nodes since the start."),
-    "kvstore_raft_groups": ("role", "Raft groups with a replica here by its role; `hibernating` counts sleeping ones."),
+    "kvstore_queue_depth": ("queue", "Queue length: staged and reads (frames), proposed (entries)."),
+    "kvstore_queue_bytes": ("queue", "Queued bytes: log, table (unflushed state), peers."),
+    "kvstore_peer_bytes": ("direction", "Bytes exchanged with other nodes."),
+    "kvstore_raft_groups": ("role", "Local replicas by role. `hibernating` overlaps the other roles."),
     "kvstore_raft_apply_lag_entries": (
         "kind",
-        "Committed entries that replicas here have not applied yet: of the worst one (max), and of all (sum).",
+        "Committed but unapplied entries: max and sum over local replicas.",
     ),
-    "kvstore_storage_reclaimable_bytes": ("", "Free pages in the log and state files, which kvctl defrag releases."),
+    "kvstore_storage_reclaimable_bytes": ("", "Disk space that kvctl defrag can release."),
     "kvstore_storage_bytes": ("kind", "Sizes on disk: log_file, log_used, state_file, state_used, ..."),
-    "kvstore_disk_bytes": ("kind", "The file system of the data directory: free (for this user), size."),
-    "kvstore_disk_full": ("", "1 while this node refuses writes because its disk is nearly full, else 0."),
+    "kvstore_disk_bytes": ("kind", "The data directory's file system: free, size."),
+    "kvstore_disk_full": ("", "1 while low disk space blocks writes."),
     "kvstore_log_wait_seconds": (
         "",
-        "How long the oldest write that is not durable here waits for the log's disk, 0 if there is none. Past 2 this "
-        "node hands its leaderships over.",
+        "Age of the oldest unsynced log write. Above 2, the node transfers its leaderships.",
     ),
-    "kvstore_clock_seconds": ("", "This node's wall clock, Unix time; to be compared with the time of the scrape."),
-    "kvstore_memory_bytes": ("kind", "Bytes held by parts of the node: tables, records, session_answers, staged."),
-    "kvstore_members": ("state", "Members of the cluster by state: alive, suspect, dead, left."),
-    "kvstore_operators": ("state", "Operators of the placement driver, running and lately ended; only where it is."),
+    "kvstore_clock_seconds": ("", "Wall clock, as Unix time."),
+    "kvstore_memory_bytes": ("kind", "Memory use: tables, records, session_answers, staged."),
+    "kvstore_members": ("state", "Cluster members: alive, suspect, dead, left."),
+    "kvstore_operators": ("state", "Running and recent operators. Placement driver only."),
     "kvstore_placement_shards": (
         "kind",
-        "Shards as the placement driver sees them, only where it is: known, and under_replicated, which have less "
-        "voters on nodes that are up than are wanted.",
+        "Shards: known, under_replicated (too few live voters). Placement driver only.",
     ),
     "kvstore_shards": (
         "kind",
-        "Shards with a replica here, those led here, those led here that can't be split (indivisible), those whose "
-        "requests wait because their left neighbour takes them in (frozen, for some milliseconds), and those whose "
-        "replica here knows no leader (leaderless).",
+        "Local shards, including led, indivisible (cannot be split), frozen (being merged) and leaderless.",
     ),
-    "kvstore_inconsistent_shards": ("", "Shards here that failed a consistency check and have not passed one since."),
+    "kvstore_inconsistent_shards": ("", "Local shards with an unresolved consistency check failure."),
     "kvstore_key_group_bytes": (
         "kind",
-        "largest: of the key groups led here that have outgrown a shard, or 0; reported_from: the size that counts.",
+        "largest: the largest oversized key group led here, or 0. reported_from: the threshold.",
     ),
-    "kvstore_gossip_members": ("state", "Nodes that gossip knows, by what it believes of them; this one included."),
-    "kvstore_gossip_health": ("kind", "score: 0 while this node keeps up with gossip; each step lengthens its probes."),
-    "kvstore_gossip_packets": ("direction", "Datagrams of gossip sent, and received from members."),
-    "kvstore_gossip_bytes": ("direction", "Payload bytes of gossip's datagrams sent, and received from members."),
-    "kvstore_gossip_hints": ("kind", "Leader hints: held, led here, waiting to be told, malformed, ..."),
-    "kvstore_gossip_refused": ("reason", "Datagrams and records of gossip that were dropped: forged, replayed, ..."),
-    "kvstore_gossip_send_errors": ("error", "Datagrams that could not be sent, by the system's error."),
-    "kvstore_gossip_events": ("kind", "What happened in gossip: probes, probes_failed, suspicions, refutations, ..."),
-    "kvstore_http_connections": ("kind", "Open connections: all, and those that are client streams."),
-    "kvstore_http_connections_limit": ("", "Client connections accepted at most; depends on the open-file limit."),
+    "kvstore_gossip_members": ("state", "Nodes known to gossip, including this one."),
+    "kvstore_gossip_health": ("kind", "Local health score. 0 is healthy; higher values slow probing."),
+    "kvstore_gossip_packets": ("direction", "Gossip datagrams sent and received."),
+    "kvstore_gossip_bytes": ("direction", "Gossip payload bytes sent and received."),
+    "kvstore_gossip_hints": ("kind", "Leader hints, by status."),
+    "kvstore_gossip_refused": ("reason", "Gossip datagrams and records dropped."),
+    "kvstore_gossip_send_errors": ("error", "Failed gossip sends, by OS error."),
+    "kvstore_gossip_events": ("kind", "Gossip events, such as probes, suspicions and refutations."),
+    "kvstore_http_connections": ("kind", "Connections: open (all), stream (client streams)."),
+    "kvstore_http_connections_limit": ("", "Maximum client connections, given the open-file limit."),
 }
 
 _CUMULATIVE = frozenset(  # read from a source like a gauge, but only ever rising: counters
@@ -297,7 +293,7 @@ class _NodeCollector(Collector):
 
     def collect(self) -> Iterator[Metric]:
         metrics = self._metrics
-        build = GaugeMetricFamily("kvstore_build_info", "Always 1; what runs here.", labels=("version", "node"))
+        build = GaugeMetricFamily("kvstore_build_info", "Always 1.", labels=("version", "node"))
         build.add_metric((__version__, metrics.node), 1)
         yield build
         for attribute, name, text in _COUNTERS:
@@ -317,7 +313,7 @@ class _NodeCollector(Collector):
         metrics = self._metrics
         stream = CounterMetricFamily(
             "kvstore_stream_requests",
-            "Frames that were answered over client streams, by type and code (OK: see each operation's result).",
+            "Stream frames answered. An OK frame may contain failed operations.",
             labels=("type", "code"),
         )
         for (kind, code), count in sorted(metrics.stream_requests.items()):
@@ -325,7 +321,7 @@ class _NodeCollector(Collector):
         yield stream
         http = CounterMetricFamily(
             "kvstore_http_requests",
-            "HTTP requests that were answered, by method, route, status and error code.",
+            "HTTP requests completed.",
             labels=("method", "route", "status", "code"),
         )
         for (method, route, status, code), count in sorted(metrics.http_requests.items()):
@@ -333,7 +329,7 @@ class _NodeCollector(Collector):
         yield http
         seconds = HistogramMetricFamily(
             "kvstore_http_request_seconds",
-            "From a whole request head to the answer's bytes, by route.",
+            "Latency from request headers to response.",
             labels=("route",),
         )
         for route, histogram in sorted(metrics.http_seconds.items()):

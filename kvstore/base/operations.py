@@ -188,7 +188,7 @@ def decode_mutations(data: bytes | msgspec.Raw, limits: Limits) -> list[Mutation
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise Invalid(f"malformed operations: {error}") from None
     if not 0 < len(operations) <= FRAME_OPERATIONS_MAX:
-        raise Invalid(f"a frame carries 1 to {FRAME_OPERATIONS_MAX} operations, not {len(operations)}")
+        raise Invalid(f"a frame must contain 1 to {FRAME_OPERATIONS_MAX} operations, not {len(operations)}")
     value_bytes_max = limits.value_bytes_max
     for operation in operations:
         if type(operation) is Put:
@@ -208,7 +208,7 @@ def decode_reads(data: bytes | msgspec.Raw, limits: Limits) -> list[ReadOperatio
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise Invalid(f"malformed operations: {error}") from None
     if not 0 < len(operations) <= FRAME_OPERATIONS_MAX:
-        raise Invalid(f"a frame carries 1 to {FRAME_OPERATIONS_MAX} operations, not {len(operations)}")
+        raise Invalid(f"a frame must contain 1 to {FRAME_OPERATIONS_MAX} operations, not {len(operations)}")
     for operation in operations:
         if type(operation) is Get:
             if not 0 < len(operation.key) <= KEY_BYTES_MAX:
@@ -235,7 +235,7 @@ def array_length(data: bytes | msgspec.Raw) -> int:
 
 def check_key(key: bytes) -> None:
     if not key:
-        raise Invalid("the key is empty; a key has 1 to 480 bytes")
+        raise Invalid("the key is empty; a key must have 1 to 480 bytes")
     if len(key) > KEY_BYTES_MAX:
         raise TooLarge(f"the key has {len(key)} bytes; at most {KEY_BYTES_MAX} are allowed")
 
@@ -247,9 +247,9 @@ def check_value(value: bytes, limits: Limits) -> None:
 
 def _check_range(start: bytes, end: bytes) -> None:
     if len(start) > KEY_BYTES_MAX or len(end) > KEY_BYTES_MAX:
-        raise TooLarge(f"a bound of the range has more than {KEY_BYTES_MAX} bytes")
+        raise TooLarge(f"a range bound exceeds {KEY_BYTES_MAX} bytes")
     if end and start > end:
-        raise Invalid("the range's start lies behind its end")
+        raise Invalid("the range start must not be greater than its end")
 
 
 def _check_count(what: str, count: int, maximum: int) -> None:
@@ -259,14 +259,14 @@ def _check_count(what: str, count: int, maximum: int) -> None:
 
 def _check_seq(seq: int) -> None:
     if not 0 <= seq < 1 << 63:
-        raise Invalid("a sequence number is 0 to 2^63 - 1")
+        raise Invalid("a sequence number must be 0 to 2^63 - 1")
 
 
 def _check_cas(operation: Cas, limits: Limits) -> None:
     if (operation.revision is None) == (operation.expected is None):
-        raise Invalid("a compare-and-set names exactly one of revision and expected value")
+        raise Invalid("a compare-and-set needs exactly one of revision and expected value")
     if operation.revision is not None and not 0 <= operation.revision < 1 << 63:
-        raise Invalid("a revision is 0 to 2^63 - 1")
+        raise Invalid("a revision must be 0 to 2^63 - 1")
     if operation.value is not None:
         check_value(operation.value, limits)
     if operation.expected is not None:
@@ -278,19 +278,19 @@ def check_restore(operation: Restore, limits: Limits) -> None:
     if len(operation.key) > KEY_BYTES_MAX:
         raise TooLarge(f"the key has {len(operation.key)} bytes; at most {KEY_BYTES_MAX} are allowed")
     if not 0 <= operation.revision <= REVISION_RESTORED_MAX:
-        raise Invalid(f"a restored revision is 0 to {REVISION_RESTORED_MAX}")
+        raise Invalid(f"a restored revision must be 0 to {REVISION_RESTORED_MAX}")
     if len(operation.records) > RESTORE_RECORDS_MAX:
-        raise Invalid(f"a restore has at most {RESTORE_RECORDS_MAX} records, not {len(operation.records)}")
+        raise Invalid(f"a restore may contain at most {RESTORE_RECORDS_MAX} records, not {len(operation.records)}")
     for item in operation.records:
         check_key(item.key)
         check_value(item.value, limits)
         if not 0 < item.create_revision <= item.mod_revision <= operation.revision:
             raise Invalid(
-                f"the revisions of the record {item.key!r} are not 1 <= create <= mod <= {operation.revision}"
+                f"the revisions of the record {item.key!r} must satisfy 1 <= create <= mod <= {operation.revision}"
             )
         # Each later change counts on from it, and a record on the disk has 8 bytes for it.
         if not 0 < item.version <= REVISION_RESTORED_MAX:
-            raise Invalid(f"the version of the record {item.key!r} is not 1 to {REVISION_RESTORED_MAX}")
+            raise Invalid(f"the version of the record {item.key!r} must be 1 to {REVISION_RESTORED_MAX}")
 
 
 def _check_mutation(operation: Mutation | Get, limits: Limits) -> None:
@@ -298,7 +298,7 @@ def _check_mutation(operation: Mutation | Get, limits: Limits) -> None:
     match operation:
         case Batch(operations=inner):
             if not 0 < len(inner) <= BATCH_OPERATIONS_MAX:
-                raise Invalid(f"a batch has 1 to {BATCH_OPERATIONS_MAX} operations, not {len(inner)}")
+                raise Invalid(f"a batch must contain 1 to {BATCH_OPERATIONS_MAX} operations, not {len(inner)}")
             for one in inner:
                 _check_mutation(one, limits)
         case Restore():

@@ -140,7 +140,7 @@ def decode_requests(data: bytes) -> list[Request]:
         raise Invalid(f"malformed message: {error}") from None
     for frame in frames:
         if type(frame) is Mutate and len(frame.session) not in (0, SESSION_BYTES):
-            raise Invalid(f"a session has {SESSION_BYTES} bytes, or none")
+            raise Invalid(f"a session id must be empty or {SESSION_BYTES} bytes long")
     return frames
 
 

@@ -91,6 +91,7 @@ class ClusterVersion:
     def refusal(self, feature: Feature) -> str:
         """For people."""
         return (
-            f"{feature} begins when every member runs {SINCE[feature]} or later, and this node knows that only of "
-            f"{self.text}: upgrade the others (kvctl members shows them), or, right after a start, try again"
+            f"{feature} requires {SINCE[feature]} or later on every member, but the cluster version known to this "
+            f"node is {self.text}: upgrade the remaining nodes (see `kvctl members`), or retry if the node has just "
+            "started"
         )

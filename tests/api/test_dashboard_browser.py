@@ -151,24 +151,24 @@ async def says(page: Any, selector: str, text: str) -> None:
 async def test_it_loads_and_shows_the_cluster(look: Looker, serve: Sites) -> None:
     site: Site = await serve(nodes=5, shards=40)
     page = await look.open(site.url)
-    await says(page, "#verdict", "All is well: 5 nodes alive, each of 40 shards has its leader")
+    await says(page, "#verdict", "Healthy: 5 nodes alive, all 40 shards have a leader")
     await says(page, "#link", "live")
     assert await page.locator("#nodes tbody tr").count() == 5
     assert await page.locator("#operators li").count() == 5
     await says(page, "#operators", "n5 has 11 replicas of its share of 38")
     await says(page, "#events", "shard 12 was split at 'order/0770'")
     await says(page, "#rate-now", "/s")
-    await says(page, "#latency-now", "99 of 100 within")
-    await says(page, "#nodes", "this page")
+    await says(page, "#latency-now", "p99")
+    await says(page, "#nodes", "this node")
 
 
 async def test_a_dead_leader_is_shown_within_two_seconds(look: Looker, serve: Sites) -> None:
     site: Site = await serve(nodes=5, shards=40)
     page = await look.open(site.url)
-    await says(page, "#verdict", "All is well")
+    await says(page, "#verdict", "Healthy")
     began = time.monotonic()
     site.cluster.kill("n3")
-    await says(page, "#verdict .pill.bad", "n3: no answer")
+    await says(page, "#verdict .pill.bad", "n3: unreachable")
     await says(page, "#nodes tr.gone", "n3")
     await says(page, "#events", "after n3")
     await says(page, "#verdict", "shards with a replica down")
@@ -182,7 +182,7 @@ async def test_a_killed_node_of_a_real_cluster_is_shown_within_two_seconds(look:
         leader = await cluster.leader()
         watcher = next(name for name in cluster.nodes if name != leader)
         page = await look.open(f"http://{cluster.address(watcher)}")
-        await says(page, "#verdict", "All is well: 3 nodes alive")
+        await says(page, "#verdict", "Healthy: 3 nodes alive")
         began = time.monotonic()
         await cluster.kill(leader)
         await says(page, "#verdict", f"{leader}: ")
@@ -194,9 +194,9 @@ async def test_a_killed_node_of_a_real_cluster_is_shown_within_two_seconds(look:
 async def test_a_shard_without_a_leader_is_the_first_thing_said(look: Looker, serve: Sites) -> None:
     site: Site = await serve(nodes=5, shards=40)
     page = await look.open(site.url)
-    await says(page, "#verdict", "All is well")
+    await says(page, "#verdict", "Healthy")
     site.cluster.kill("n3", heal=False)
-    await says(page, "#verdict", "A part of the store does not serve")
+    await says(page, "#verdict", "Part of the store is unavailable")
     await says(page, "#said", "have no leader")
     await page.locator("#verdict .pill", has_text="without a leader").click()
     await says(page, "#list .pill.bad", "no leader")
@@ -208,7 +208,7 @@ async def test_the_one_clock_that_is_off_is_named_even_if_it_is_that_of_the_node
 ) -> None:
     site: Site = await serve(nodes=5, shards=12)
     page = await look.open(site.url)
-    await says(page, "#verdict", "All is well")
+    await says(page, "#verdict", "Healthy")
     site.cluster.clocks.update(dict.fromkeys(("n2", "n3", "n4", "n5"), -WARN.clock_ms - 50))
     await says(page, "#verdict .pill", "n1: clock ahead by 1s")
     assert await page.locator("#verdict .pill").count() == 1
@@ -255,7 +255,7 @@ async def test_a_phone_scrolls_one_way_only(look: Looker, serve: Sites, shards: 
     site: Site = await serve(nodes=5, shards=shards, writes=True)
     site.put(b"a" * 400, b"v" * 5_000)
     page = await look.open(site.url, size=PHONE)
-    await says(page, "#verdict", "All is well")
+    await says(page, "#verdict", "Healthy")
     site.cluster.kill("n2")
     await says(page, "#verdict", "n2")
     for view, ready in (("overview", "#nodes tr"), ("shards", "#list tr"), ("keys", "#found button")):
@@ -276,7 +276,7 @@ async def test_a_phone_scrolls_one_way_only(look: Looker, serve: Sites, shards: 
 async def test_it_is_used_by_keys_alone(look: Looker, serve: Sites) -> None:
     site: Site = await serve(nodes=3, shards=12)
     page = await look.open(site.url)
-    await says(page, "#verdict", "All is well")
+    await says(page, "#verdict", "Healthy")
     seen: list[list[str]] = []
     while not seen or (seen[-1][0] != "operators" and len(seen) < 80):
         await page.keyboard.press("Tab")
@@ -323,7 +323,7 @@ async def test_light_and_dark_are_readable(look: Looker, serve: Sites, theme: st
     site: Site = await serve(nodes=5, shards=40)
     site.put(b"k", b"v")
     page = await look.open(site.url, theme=theme)
-    await says(page, "#verdict", "All is well")
+    await says(page, "#verdict", "Healthy")
     site.cluster.draining.add("n4")
     site.cluster.kill("n2", heal=False)
     await says(page, "#verdict", "n4: draining")
@@ -343,14 +343,14 @@ async def test_light_and_dark_are_readable(look: Looker, serve: Sites, theme: st
 async def test_a_lost_connection_is_said_and_mended(look: Looker, serve: Sites) -> None:
     site: Site = await serve(nodes=3, shards=12)
     page = await look.open(site.url)
-    await says(page, "#verdict", "All is well")
+    await says(page, "#verdict", "Healthy")
     await site.stop()
     await says(page, "#lost", "No connection to n1 since")
-    await says(page, "#lost a", "look from n2")
-    await says(page, "#verdict", "can't be told")
+    await says(page, "#lost a", "open n2")
+    await says(page, "#verdict", "status unknown")
     await site.start()
     await page.locator("#lost").wait_for(state="hidden")
-    await says(page, "#verdict", "All is well")
+    await says(page, "#verdict", "Healthy")
     # The browser itself notes each attempt that failed; nothing else may have been said.
     assert all("ERR_CONNECTION_REFUSED" in one or "ERR_" in one for one in look.complaints), look.complaints
     look.complaints.clear()
@@ -371,7 +371,7 @@ async def test_keys_are_browsed_and_not_changed_unless_allowed(look: Looker, ser
     await playwright.expect(page.locator("#found li")).to_have_count(10)
     await page.locator("#found button", has_text="user/072").click()
     await says(page, "#value pre", '"n": 72')
-    await says(page, "#value", "led by")
+    await says(page, "#value", ", leader n")
     assert await page.locator("#value button, #new:visible").count() == 0
     await says(page, "#mode", "read-only")
 
@@ -389,7 +389,7 @@ async def test_keys_are_changed_where_allowed_and_never_blindly(look: Looker, se
     site.put(b"a", b"by another")
     await page.click("#value button:has-text('Delete')")
     await page.click("#value button:has-text('Really delete?')")
-    await says(page, "#value button", "It was changed meanwhile")
+    await says(page, "#value button", "The key has changed")
     assert site.router.state.data[b"a"].value == b"by another"
     # What the browser says of a refused request (412) is its own remark.
     assert all("412" in one for one in look.complaints), look.complaints
@@ -401,7 +401,7 @@ async def test_keys_are_changed_where_allowed_and_never_blindly(look: Looker, se
     await says(page, "#found", "b")
     await page.click("#value button:has-text('Delete')")
     await page.click("#value button:has-text('Really delete?')")
-    await says(page, "#value", "b is deleted")
+    await says(page, "#value", "b was deleted")
     assert b"b" not in site.router.state.data
 
 

@@ -115,11 +115,11 @@ CONFIG = SchemathesisConfig.from_dict(
 # What OpenAPI can't say of a request, because it is about several parameters or about bytes. Nothing else may make
 # the server refuse what the document allows.
 CROSS_RULES = re.compile(
-    "max_staleness_ms needs consistency=stale|wait_ms needs the version|there is no keyspace "
-    "|give one condition|give a prefix, or start and end|name what to delete"
-    "|the range's start lies behind its end|the cursor |.*_base64 is not base64|malformed batch: Invalid base64"
-    "|name either shards or a keyspace"
-    "|give the key as at or as at_base64|operation [0-9]+: give (key|value|expected) or |If-None-Match: [*] asks"
+    "max_staleness_ms needs consistency=stale|wait_ms requires the version|there is no keyspace "
+    "|specify only one condition|give a prefix, or start and end|specify either a range"
+    "|the range start must|(the|invalid) cursor|.*_base64 is not base64|malformed batch: Invalid base64"
+    "|specify either shards or a keyspace"
+    "|specify at or at_base64|operation [0-9]+: give (key|value|expected) or |If-None-Match: [*] requires"
 )
 
 

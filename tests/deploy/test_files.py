@@ -171,10 +171,9 @@ def test_promtool_finds_nothing_in_a_scrape() -> None:
 
 PAGE_HEAD = """# Metrics
 
-What `GET /metrics` of every node shows, made from `kvstore/base/metrics.py` (`pytest tests/deploy --rewrite`). Counters
-end in `_total`; a histogram has `_bucket`, `_sum` and `_count`; times are seconds. What to watch is in the alert rules,
-`deploy/prometheus/alerts.yml`, and in [operations](operations.md#alerts); `deploy/grafana` has dashboards. Labels have
-few values: no number of series grows with keys, clients or shards.
+Every node serves these metrics at `GET /metrics`. The number of series does not grow with keys, clients or shards.
+`deploy/` has Grafana dashboards and [alert rules](operations.md#alerts).
+`pytest tests/deploy --rewrite` generates this page from `kvstore/base/metrics.py`.
 
 | name | type | labels | meaning |
 |---|---|---|---|"""

@@ -81,7 +81,7 @@ function showEvents() {
   const none = { number: 0, level: "info", none: true };
   keyed(byId("events"), shown.length ? shown : [none], (event) => `${event.number} ${event.at_ms}`, (event) => (event.none
     ? el("li", { class: "empty" }, el("p", { class: "dim" })) : makeEvent(event)), (row, event) => {
-    if (event.none) row.firstChild.textContent = "Nothing has happened since this node was started.";
+    if (event.none) row.firstChild.textContent = "No events since this node started.";
     else fill(row.lastChild, ago(event.at_ms), () => [ago(event.at_ms)]);
   });
 }
@@ -90,10 +90,10 @@ const STATE_LEVEL = { running: "", done: "good", failed: "bad", timeout: "bad", 
 function showOperators() {
   const operators = cluster.beat.operators.slice(0, 60);
   const running = operators.filter((one) => one.state === "running").length;
-  byId("moves-count").textContent = running ? `${running} under way` : "none under way";
+  byId("moves-count").textContent = running ? `${running} running` : "none running";
   const none = { id: 0, none: true };
   keyed(byId("operators"), operators.length ? operators : [none], (one) => one.id, (one) => el("li", { class: one.none ? "empty" : undefined }), (row, one) => {
-    if (one.none) return fill(row, "none", () => [el("p", { class: "dim" }, cluster.beat.driver ? "Nothing was moved lately: the shards are where they should be." : "The placement driver is not known now.")]);
+    if (one.none) return fill(row, "none", () => [el("p", { class: "dim" }, cluster.beat.driver ? "No recent operators." : "The placement driver is unavailable.")]);
     const when = one.state === "running" ? `for ${duration(one.age_seconds * 1_000)}` : `${duration(Math.floor(Math.max(0, one.age_seconds - one.seconds) / 10) * 10_000)} ago`;
     return fill(row, JSON.stringify([one.state, when, one.error, one.steps]), () => [
       el("span", { class: "what" }, el("span", {}, one.kind), el("button", { type: "button", click: () => showPicked(one.shard) }, `shard ${one.shard}`), el("span", { class: `pill ${STATE_LEVEL[one.state] ?? "warning"}` }, one.state)),

@@ -40,7 +40,7 @@ function showFound(problem) {
   byId("found").replaceChildren(...browser.items.map((item) => el("li", {}, el("button", {
     type: "button", "aria-current": item.key === browser.chosen?.key ? "true" : undefined, click: () => choose(item),
   }, el("span", { class: "key" }, keyText(item.key)), el("span", { class: "dim" }, bytes(item.value.length))))));
-  byId("found-none").textContent = problem || (browser.items.length ? "" : browser.cursor ? "No such keys up to here; More looks on." : "There are no such keys.");
+  byId("found-none").textContent = problem || (browser.items.length ? "" : browser.cursor ? "No matching keys so far. Select More to continue." : "No matching keys.");
   byId("found-none").hidden = !problem && browser.items.length > 0;
   byId("more").hidden = !browser.cursor;
 }
@@ -51,8 +51,8 @@ function choose(item) {
   byId("found").children[browser.items.indexOf(item)]?.firstChild.setAttribute("aria-current", "true");
   const shard = shardOfKey(item.key);
   const facts = [
-    `revision ${item.mod_revision}`, `created at ${item.create_revision}`, `version ${item.version}`, bytes(item.value.length),
-    shard ? `shard ${shard.id}, led by ${shard.leader ?? "nobody"}` : "",
+    `revision ${item.mod_revision}`, `create revision ${item.create_revision}`, `version ${item.version}`, bytes(item.value.length),
+    shard ? `shard ${shard.id}, leader ${shard.leader ?? "none"}` : "",
   ];
   const [text, form] = pretty(item.value);
   byId("value").replaceChildren(
@@ -75,7 +75,7 @@ function pretty(value) {
     return [rows.join("\n") + (value.length > 4_096 ? "\n…" : ""), "binary"];
   }
   const text = utf8.decode(bytesOf(value));
-  if (text.length > PRETTY_MAX) return [`${text.slice(0, PRETTY_MAX)}…`, "text, cut"];
+  if (text.length > PRETTY_MAX) return [`${text.slice(0, PRETTY_MAX)}…`, "text, truncated"];
   try {
     const parsed = JSON.parse(text);
     // A number that JavaScript would round is not shown as another one.
@@ -109,7 +109,7 @@ function edit(item) {
       showFound("");
       choose(saved);
     } catch (error) {
-      told.textContent = error.code === "CONFLICT" ? (item ? "Somebody has changed it meanwhile: scan again." : "There is such a key already.") : error.message;
+      told.textContent = error.code === "CONFLICT" ? (item ? "The key changed after you loaded it. Scan again." : "This key already exists.") : error.message;
     }
   };
   byId("value").replaceChildren(el("h3", {}, item ? keyText(item.key) : "New key"), keyField, area, el("div", { class: "row" },
@@ -125,10 +125,10 @@ async function remove(item, button) {
   try {
     await change({ key_base64: toBase64(item.key), revision: item.mod_revision });
     browser.items.splice(browser.items.indexOf(item), 1);
-    byId("value").replaceChildren(el("p", { class: "empty" }, `${keyText(item.key)} is deleted.`));
+    byId("value").replaceChildren(el("p", { class: "empty" }, `${keyText(item.key)} was deleted.`));
     showFound("");
   } catch (error) {
-    button.textContent = error.code === "CONFLICT" ? "It was changed meanwhile: scan again" : error.message;
+    button.textContent = error.code === "CONFLICT" ? "The key has changed. Scan again" : error.message;
   }
 }
 
@@ -145,7 +145,7 @@ function showBrowser() {
   const names = Object.values(cluster.keyspaces);
   fill(byId("keyspace"), names.join("\n"), () => names.map((name) => el("option", {}, name)));
   byId("new").hidden = !cluster.hello?.writes;
-  byId("mode").textContent = cluster.hello?.writes ? "" : "read-only; kvstore serve --dashboard-writes lets this page change keys";
+  byId("mode").textContent = cluster.hello?.writes ? "" : "read-only; start the node with --dashboard-writes to edit keys";
   if (!browser.opened && names.length) {
     browser.opened = true;
     scan(browser.wanted ?? { keyspace: names[0], prefix: "" });

@@ -2,7 +2,7 @@
 const SPANS = [1, 2, 5], LEFT = 52, BOTTOM = 18; // minutes; the shortest that holds all points, so that a page that was just opened has a picture
 const CHARTS = [
   { canvas: "rate", figures: "rate-now", lines: [["reads", "reads", "--reads"], ["writes", "writes", "--writes"]], text: count, unit: "/s", area: true },
-  { canvas: "latency", figures: "latency-now", lines: [["p99_ms", "99 of 100 within", "--p99"], ["p50_ms", "half within", "--p50"]], text: millis, unit: "", area: false },
+  { canvas: "latency", figures: "latency-now", lines: [["p99_ms", "p99", "--p99"], ["p50_ms", "p50", "--p50"]], text: millis, unit: "", area: false },
 ];
 let pointed = null; // { canvas, x } where the pointer is
 
@@ -109,7 +109,7 @@ function showFigures({ canvas, figures, lines, text, unit }) {
     const [number, suffix] = value.includes(" ") ? value.split(" ") : [value, value === NONE ? "" : unit];
     return el("div", { class: "figure" }, el("b", {}, number, suffix && el("small", {}, suffix)), el("span", {}, mark, label));
   }));
-  byId(canvas).setAttribute("aria-label", `Of the last minutes; now ${shown.map(([value, label]) => `${label} ${value}`).join(", ")}`);
+  byId(canvas).setAttribute("aria-label", `Recent history. Current values: ${shown.map(([value, label]) => `${label} ${value}`).join(", ")}`);
 }
 
 function drawCharts() {

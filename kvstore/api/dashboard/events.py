@@ -67,7 +67,7 @@ class Source(Generic[T]):
         except KVError as error:
             self.error = error.message
         except TimeoutError:
-            self.error = "no answer in time"
+            self.error = "timed out"
 
 
 class Subscriber:
@@ -130,7 +130,7 @@ class EventFeed:
     def subscribe(self, on_slow: Callable[[], None]) -> Subscriber:
         """Raises Overloaded."""
         if self._closed or len(self._subscribers) >= SUBSCRIBERS_MAX:
-            raise Overloaded(f"{SUBSCRIBERS_MAX} pages look at this node already", retry_after_ms=5_000)
+            raise Overloaded(f"this node serves at most {SUBSCRIBERS_MAX} dashboard connections", retry_after_ms=5_000)
         if self._task is None:
             self._begin()
         elif self._last:

@@ -96,11 +96,11 @@ function derive() {
 
 function stateOf(node) {
   if (node.state === "dead" || node.state === "left") return { text: node.state, level: "bad", up: false };
-  if (node.answers === false) return { text: node.state === "suspect" ? "suspect" : "no answer", level: "bad", up: false };
+  if (node.answers === false) return { text: node.state === "suspect" ? "suspect" : "unreachable", level: "bad", up: false };
   if (node.state === "suspect") return { text: "suspect", level: "warning", up: true };
   if (node.disk_full) return { text: "disk full", level: "bad", up: true };
   if (node.disk_slow) return { text: "disk slow", level: "warning", up: true };
-  if (node.failed.length || node.damaged.length) return { text: node.failed.length ? "replica failed" : "healing", level: "warning", up: true };
+  if (node.failed.length || node.damaged.length) return { text: node.failed.length ? "replica failed" : "recovering", level: "warning", up: true };
   if (node.draining) return { text: "draining", level: "warning", up: true };
   return { text: "alive", level: "good", up: true };
 }

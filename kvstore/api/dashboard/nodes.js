@@ -15,23 +15,23 @@ function issues() {
     const show = () => pickNode(node.name);
     if (node.state.level !== "good") add(node.state.level, `${node.name}: ${node.state.text}`, show);
     const used = node.capacity_bytes ? node.used_bytes / node.capacity_bytes : 0;
-    if (used > WARN.disk_used && !node.disk_full) add("warning", `${node.name}: disk ${Math.round(used * 100)} % full`, show);
+    if (used > WARN.disk_used && !node.disk_full) add("warning", `${node.name}: disk ${Math.round(used * 100)}% full`, show);
     const off = (node.clock_ms ?? middle) - middle;
     if (Math.abs(off) > WARN.clock_ms) add("warning", `${node.name}: clock ${off > 0 ? "ahead" : "behind"} by ${duration(Math.abs(off))}`, show);
-    if (node.stall_p99_ms > WARN.stall_ms) add("warning", `${node.name}: its loop stalls for ${millis(node.stall_p99_ms)}`, show);
-    if (node.fsync_p99_ms > WARN.fsync_ms) add("warning", `${node.name}: its disk takes ${millis(node.fsync_p99_ms)} for a commit`, show);
+    if (node.stall_p99_ms > WARN.stall_ms) add("warning", `${node.name}: event loop lag p99 ${millis(node.stall_p99_ms)}`, show);
+    if (node.fsync_p99_ms > WARN.fsync_ms) add("warning", `${node.name}: fsync p99 ${millis(node.fsync_p99_ms)}`, show);
   }
   if (missing.length) add("warning", `${plural(missing.length, "shard")} with a replica down`, open);
   const versions = new Set(cluster.nodes.filter((node) => node.state.up && node.version).map((node) => node.version));
-  if (versions.size > 1) add("warning", `versions ${[...versions].sort().join(" and ")} are mixed`);
+  if (versions.size > 1) add("warning", `mixed versions: ${[...versions].sort().join(", ")}`);
   if (!cluster.beat.driver) add("warning", "no placement driver");
   return found;
 }
 
 function showVerdict() {
   if (cluster.status === "gone") {
-    document.title = "○ lost · kvstore";
-    fill(byId("verdict"), "gone", () => [el("strong", {}, el("i", { class: "dot" }), "How the cluster is can't be told from here now")]);
+    document.title = "○ disconnected · kvstore";
+    fill(byId("verdict"), "gone", () => [el("strong", {}, el("i", { class: "dot" }), "Cluster status unknown: disconnected from this node")]);
     return;
   }
   const found = issues();
@@ -39,8 +39,8 @@ function showVerdict() {
   const worst = isBroken ? "bad" : found.length ? "warning" : "good";
   const alive = cluster.nodes.filter((node) => node.state.up).length;
   const text = {
-    good: `All is well: ${plural(alive, "node")} alive, ${cluster.shards.length === 1 ? "the shard has its leader" : `each of ${plural(cluster.shards.length, "shard")} has its leader`}`,
-    warning: "Every shard serves, and something needs a look", bad: "A part of the store does not serve",
+    good: `Healthy: ${plural(alive, "node")} alive, ${cluster.shards.length === 1 ? "the shard has a leader" : `all ${plural(cluster.shards.length, "shard")} have a leader`}`,
+    warning: "All shards are available, with warnings", bad: "Part of the store is unavailable",
   }[worst];
   fill(byId("verdict"), JSON.stringify([text, found]), () => [
     el("strong", {}, el("i", { class: `dot ${worst}` }), text),
@@ -49,7 +49,7 @@ function showVerdict() {
       : el("span", { class: `pill ${one.level}` }, one.text))),
     found.length > 12 && el("span", { class: "pill" }, `and ${found.length - 12} more`),
   ]);
-  document.title = worst === "good" ? "kvstore" : worst === "bad" ? "● broken · kvstore" : "○ look · kvstore";
+  document.title = worst === "good" ? "kvstore" : worst === "bad" ? "● unavailable · kvstore" : "○ warning · kvstore";
 }
 
 function showSums() {
@@ -59,12 +59,12 @@ function showSums() {
   const zones = new Set(cluster.nodes.map((node) => node.labels.zone).filter(Boolean));
   const rows = [
     ["Nodes alive", `${alive} of ${cluster.nodes.length}`], ["Zones", zones.size ? String(zones.size) : NONE], ["Shards", cluster.shards.length.toLocaleString("en")],
-    ["Data", bytes(data)], ["Disks", capacity ? `${Math.round((used / capacity) * 100)} % of ${bytes(capacity)}` : NONE],
-    ["Placement", cluster.beat.driver ?? "nobody"],
+    ["Data", bytes(data)], ["Disks", capacity ? `${Math.round((used / capacity) * 100)}% of ${bytes(capacity)}` : NONE],
+    ["Placement driver", cluster.beat.driver ?? "none"],
   ];
   fill(byId("sums"), rows.join(), () => rows.map(([term, value]) => el("div", {}, el("dt", {}, term), el("dd", {}, value))));
   const { driver, driver_ready, driver_error } = cluster.beat;
-  byId("driver").textContent = !driver ? `no placement driver: ${driver_error}` : driver_ready ? "" : `${driver} is the placement driver and hears the nodes first`;
+  byId("driver").textContent = !driver ? `no placement driver: ${driver_error}` : driver_ready ? "" : `placement driver ${driver} is waiting for node reports`;
 }
 
 function meter(share, text, { level = "meter", tint } = {}) {
@@ -74,7 +74,7 @@ function meter(share, text, { level = "meter", tint } = {}) {
 
 const isSelf = (node) => node.name === cluster.hello?.node;
 const NODE_CELLS = [
-  ["Node", (node) => [el("span", { class: "name" }, el("i", { tint: tintOf(node.place) }), node.name, isSelf(node) && el("span", { class: "self" }, "this page")), el("span", { class: "where" }, node.address)], (node) => [node.name, node.address, isSelf(node)]],
+  ["Node", (node) => [el("span", { class: "name" }, el("i", { tint: tintOf(node.place) }), node.name, isSelf(node) && el("span", { class: "self" }, "this node")), el("span", { class: "where" }, node.address)], (node) => [node.name, node.address, isSelf(node)]],
   ["State", (node) => [el("span", { class: `pill ${node.state.level}`, title: node.state_age_ms === null ? "" : `for ${duration(node.state_age_ms)}` }, node.state.text)], (node) => [node.state.text]],
   ["Zone", (node) => [node.labels.zone ?? NONE], (node) => [node.labels.zone]],
   ["Leaders", (node, most) => [meter(node.leaders / most.leaders, count(node.leaders), { tint: tintOf(node.place) })], (node, most) => [node.leaders, most.leaders]],
@@ -85,19 +85,19 @@ const NODE_CELLS = [
   ["Fsync p99", (node) => [millis(node.fsync_p99_ms)], (node) => [node.fsync_p99_ms]],
   ["Disk", (node) => diskCell(node), (node) => [node.used_bytes, node.capacity_bytes, node.disk_full]],
   ["Round trip", (node) => [millis(node.round_trip_ms)], (node) => [millis(node.round_trip_ms)]],
-  ["Up for", (node) => [duration(node.uptime_ms)], (node) => [duration(node.uptime_ms)]],
+  ["Uptime", (node) => [duration(node.uptime_ms)], (node) => [duration(node.uptime_ms)]],
 ];
 
 function diskCell(node) {
   if (!node.capacity_bytes) return [NONE];
   const share = node.used_bytes / node.capacity_bytes;
   const level = node.disk_full ? "meter full" : share > WARN.disk_used ? "meter hot" : "meter";
-  const cell = meter(share, `${Math.round(share * 100)} %`, { level });
+  const cell = meter(share, `${Math.round(share * 100)}%`, { level });
   cell.title = `${bytes(node.used_bytes)} of ${bytes(node.capacity_bytes)}`;
   return [cell];
 }
 
-const NUMERIC = new Set(["Reads/s", "Writes/s", "Write p99", "Fsync p99", "Round trip", "Up for"]);
+const NUMERIC = new Set(["Reads/s", "Writes/s", "Write p99", "Fsync p99", "Round trip", "Uptime"]);
 function makeNode() {
   return el("tr", {}, ...NODE_CELLS.map(([label], index) => el(index ? "td" : "th", index ? { "data-label": label, class: NUMERIC.has(label) ? "n" : undefined } : { scope: "row" })));
 }

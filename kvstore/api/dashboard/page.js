@@ -36,8 +36,8 @@ function showLost() {
   if (lost.hidden) return;
   const others = cluster.nodes.filter((node) => node.state.up && node.name !== cluster.hello?.node);
   fill(lost, `${cluster.since} ${others.map((node) => node.address)}`, () => [
-    `No connection to ${cluster.hello?.node ?? location.host} since ${clockTime(cluster.since)}; trying again. What is below is from before.`,
-    ...others.slice(0, 5).map((node) => el("a", { href: `${location.protocol}//${node.address}/`, rel: "noreferrer" }, `look from ${node.name}`)),
+    `No connection to ${cluster.hello?.node ?? location.host} since ${clockTime(cluster.since)}. Reconnecting; the data below is out of date.`,
+    ...others.slice(0, 5).map((node) => el("a", { href: `${location.protocol}//${node.address}/`, rel: "noreferrer" }, `open ${node.name}`)),
   ]);
 }
 

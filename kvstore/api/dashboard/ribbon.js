@@ -125,11 +125,11 @@ function describeRibbon({ canvas, shards }) {
   canvas.setAttribute("aria-valuemin", "0");
   canvas.setAttribute("aria-valuemax", String(shards.length));
   canvas.setAttribute("aria-valuenow", String(index + 1));
-  canvas.setAttribute("aria-valuetext", index < 0 ? `${plural(shards.length, "shard")}, none is picked` : shardText(shards[index]).replaceAll("\n", ", "));
+  canvas.setAttribute("aria-valuetext", index < 0 ? `${plural(shards.length, "shard")}, none selected` : shardText(shards[index]).replaceAll("\n", ", "));
 }
 
 function makeSpace(keyspace) {
-  const canvas = el("canvas", { tabindex: "0", role: "slider", "aria-label": `Shards of keyspace ${keyspaceName(keyspace)}, in the order of keys` });
+  const canvas = el("canvas", { tabindex: "0", role: "slider", "aria-label": `Shards of keyspace ${keyspaceName(keyspace)}, in key order` });
   const ribbon = { canvas, shards: [], rows: 1, across: 1, tall: 44, places: new Float64Array(1), width: 1 };
   ribbons.set(keyspace, ribbon);
   canvas.addEventListener("pointermove", (event) => {
@@ -182,7 +182,7 @@ function showLegend() {
   const signature = JSON.stringify([cluster.nodes.map((node) => node.name), picked.node, document.documentElement.dataset.theme]);
   fill(byId("legend"), signature, () => [
     ...cluster.nodes.map((node) => el("button", {
-      type: "button", "aria-pressed": String(picked.node === node.name), title: `Show where ${node.name} leads and has replicas`,
+      type: "button", "aria-pressed": String(picked.node === node.name), title: `Highlight the leaders and replicas on ${node.name}`,
       click: () => pickNode(picked.node === node.name ? null : node.name),
     }, el("i", { tint: tintOf(node.place) }), node.name)),
     el("span", { class: "key-of" }, el("i", { class: "heat" }), "load"),
@@ -204,7 +204,7 @@ function showShard() {
   if (!shard) {
     const hot = cluster.shards.filter((one) => one.load > 0).sort((a, b) => b.load - a.load).slice(0, 5);
     return fill(byId("shard"), `hint ${hot.map((one) => `${one.id} ${count(one.load)}`)} ${cluster.shards.length}`, () => [el("div", { class: "hint" },
-      hot.length ? "Busiest:" : "Point at a shard, or pick one, to see where it is.",
+      hot.length ? "Busiest:" : "Hover over or select a shard for details.",
       ...hot.map((one) => el("button", { type: "button", class: "pill", click: () => pick(shardById(one.id)) }, `shard ${one.id}`, el("span", { class: "dim" }, `${count(one.load)}/s`))))]);
   }
   const signature = JSON.stringify([shard.id, shard.start, shard.end, shard.leader, shard.voters, shard.learners, shard.term, shard.version, shard.conf, shard.trouble, shard.bytes, shard.reads, shard.writes, document.documentElement.dataset.theme]);
@@ -212,13 +212,13 @@ function showShard() {
     const fact = (term, ...value) => el("div", {}, el("dt", {}, term), el("dd", {}, ...value));
     const range = fact("Keys", el("span", { class: "key", title: rangeText(shard) }, rangeText(shard)));
     range.className = "span";
-    const places = fact("Replicas", el("span", { class: "chips" }, ...shard.voters.map(nodeName), ...shard.learners.map((name) => el("span", {}, nodeName(name), " learns"))));
+    const places = fact("Replicas", el("span", { class: "chips" }, ...shard.voters.map(nodeName), ...shard.learners.map((name) => el("span", {}, nodeName(name), " (learner)"))));
     places.className = "span";
     return [el("dl", {},
       fact("Shard", el("b", {}, String(shard.id)), " ", shard.trouble ? el("span", { class: shard.trouble >= TROUBLE.quorum ? "pill bad" : "pill warning" }, TROUBLE_TEXT[shard.trouble]) : ""),
       range, fact("Leader", shard.leader ? nodeName(shard.leader) : "none"), places, fact("Size", bytes(shard.bytes)),
       fact("Reads, writes", `${count(shard.reads)} /s, ${count(shard.writes)} /s`), fact("Epoch, term", `${shard.version}.${shard.conf}, ${shard.term}`),
-      fact("Look", el("a", { href: `#/keys?${new URLSearchParams({ keyspace: keyspaceName(shard.keyspace), start: toBase64(shard.start) })}` }, "its keys")))];
+      fact("Data", el("a", { href: `#/keys?${new URLSearchParams({ keyspace: keyspaceName(shard.keyspace), start: toBase64(shard.start) })}` }, "browse keys")))];
   });
 }
 

@@ -34,7 +34,7 @@ function showList() {
   byId("after").disabled = list.page >= pages - 1;
   byId("list").hidden = !shards.length;
   byId("none").hidden = shards.length > 0;
-  byId("none").textContent = list.unwell && !list.find ? "No shard is in trouble." : `Nothing is found by “${list.find}”: give a shard's id, a key or a node's name.`;
+  byId("none").textContent = list.unwell && !list.find ? "All shards are healthy." : `No match for “${list.find}”. Enter a shard id, key or node name.`;
   showHeadings();
   keyed(byId("list").tBodies[0], shown, (shard) => shard.id, makeShard, renewShard);
 }
@@ -72,10 +72,10 @@ function renewShard(row, shard) {
     [[shard.start, many], () => [many && el("span", { class: "dim" }, `${keyspaceName(shard.keyspace)} / `), shard.start ? key(keyText(shard.start)) : el("span", { class: "dim" }, "first key")]],
     [shard.end, () => [shard.end ? key(keyText(shard.end)) : el("span", { class: "dim" }, "last key")]],
     [shard.leader, () => [shard.leader ? nodeName(shard.leader) : el("span", { class: "pill bad" }, "none")]],
-    [[shard.voters, shard.learners], () => [el("span", { class: "chips" }, ...shard.voters.filter((name) => name !== shard.leader).map(nodeName), ...shard.learners.map((name) => el("span", { class: "dim" }, `${name} learns`)))]],
+    [[shard.voters, shard.learners], () => [el("span", { class: "chips" }, ...shard.voters.filter((name) => name !== shard.leader).map(nodeName), ...shard.learners.map((name) => el("span", { class: "dim" }, `${name} (learner)`)))]],
     [shard.bytes, () => [bytes(shard.bytes)]], [shard.reads, () => [count(shard.reads)]], [shard.writes, () => [count(shard.writes)]],
     [[shard.version, shard.conf], () => [`${shard.version}.${shard.conf}`]],
-    [shard.trouble, () => [shard.trouble ? el("span", { class: shard.trouble >= TROUBLE.quorum ? "pill bad" : "pill warning" }, TROUBLE_TEXT[shard.trouble]) : el("span", { class: "dim" }, "well")]],
+    [shard.trouble, () => [shard.trouble ? el("span", { class: shard.trouble >= TROUBLE.quorum ? "pill bad" : "pill warning" }, TROUBLE_TEXT[shard.trouble]) : el("span", { class: "dim" }, "healthy")]],
   ];
   row.setAttribute("aria-selected", String(picked.shard?.id === shard.id));
   const down = cluster.nodes.map((node) => (node.state.up ? 1 : 0)).join("");

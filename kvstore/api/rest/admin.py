@@ -86,7 +86,7 @@ class AdminEndpoint:
             version = integer_in(query, "version", 0, low=0, high=_VERSION_MAX)
             await self._router.wait_routes(version, wait_ms / 1_000)
         elif wait_ms:
-            raise Invalid("wait_ms needs the version that is known already")
+            raise Invalid("wait_ms requires the version parameter")
         routing = self._router.routing()
         names = {number: name for name, number in routing.keyspaces.items()}
         shards = [
@@ -149,7 +149,7 @@ class AdminEndpoint:
         if "node_id" in query:
             node_id = query["node_id"].decode("ascii", "replace")
             if not _NODE_ID.fullmatch(node_id):
-                raise Invalid("node_id is not 32 hexadecimal digits")
+                raise Invalid("node_id must be 32 hexadecimal digits")
         return document(request, await self._admin.remove_node(name, node_id))
 
     async def transfer(self, request: web.Request) -> web.Response:
@@ -161,7 +161,7 @@ class AdminEndpoint:
         shard = shard_of(request)
         body = await self._body(request, SplitBody)
         if body.at is not None and body.at_base64 is not None:
-            raise Invalid("give the key as at or as at_base64, not as both")
+            raise Invalid("specify at or at_base64, not both")
         key = None if body.at is None else body.at.encode()
         if body.at_base64 is not None:
             try:

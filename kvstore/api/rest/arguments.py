@@ -58,11 +58,11 @@ NO_SESSION = Session(b"", 0, 0, 0)
 def decode_percent(text: str, what: str) -> bytes:
     """The bytes that a percent-encoded text stands for. Raises Invalid."""
     if not text.isascii():
-        raise Invalid(f"the {what} has characters that are not ASCII; percent-encode them")
+        raise Invalid(f"the {what} contains non-ASCII characters; percent-encode them")
     if "%" not in text:
         return text.encode("ascii")
     if _BAD_ESCAPE.search(text):
-        raise Invalid(f"the {what} has a % that two hexadecimal digits do not follow; write %25 for a percent sign")
+        raise Invalid(f"the {what} has invalid percent-encoding; write %25 for a percent sign")
     return unquote_to_bytes(text)
 
 
@@ -100,7 +100,7 @@ def query_of(request: web.Request, allowed: frozenset[str]) -> dict[str, bytes]:
         name = decode_percent(name_text, "query").decode("utf-8", "replace")
         if name not in allowed:
             known = ", ".join(sorted(allowed)) or "none"
-            raise Invalid(f"unknown query parameter {name[:64]!r}; this request knows {known}")
+            raise Invalid(f"unknown query parameter {name[:64]!r}; supported: {known}")
         if name in parameters:
             raise Invalid(f"the query parameter {name} is given twice")
         parameters[name] = decode_percent(value_text.replace("+", " "), f"query parameter {name}")
@@ -109,7 +109,7 @@ def query_of(request: web.Request, allowed: frozenset[str]) -> dict[str, bytes]:
 
 def integer(text: str, what: str, *, low: int, high: int) -> int:
     if not _DIGITS.fullmatch(text) or not low <= int(text) <= high:
-        raise Invalid(f"{what} must be a whole number from {low} to {high}, not {text[:40]!r}")
+        raise Invalid(f"{what} must be an integer from {low} to {high}, not {text[:40]!r}")
     return int(text)
 
 
@@ -121,7 +121,7 @@ def integer_in(query: Mapping[str, bytes], name: str, default: int, *, low: int,
 def flag_in(query: Mapping[str, bytes], name: str) -> bool:
     value = query.get(name, b"false")
     if value not in (b"true", b"false"):
-        raise Invalid(f"{name} is true or false")
+        raise Invalid(f"{name} must be true or false")
     return value == b"true"
 
 
@@ -152,7 +152,7 @@ def staleness_of(query: Mapping[str, bytes]) -> int:
             raise Invalid("max_staleness_ms needs consistency=stale")
         return LINEARIZABLE
     if consistency != b"stale":
-        raise Invalid("consistency is linearizable or stale")
+        raise Invalid("consistency must be linearizable or stale")
     return integer_in(query, "max_staleness_ms", STALENESS_MS_DEFAULT, low=0, high=STALENESS_MS_MAX)
 
 
@@ -167,7 +167,7 @@ def session_of(request: Headed, keyspace: str) -> Session:
     if header is None:
         return NO_SESSION
     if not header or len(header) > IDEMPOTENCY_KEY_CHARS_MAX:
-        raise Invalid(f"{IDEMPOTENCY_HEADER} has 1 to {IDEMPOTENCY_KEY_CHARS_MAX} characters")
+        raise Invalid(f"{IDEMPOTENCY_HEADER} must have 1 to {IDEMPOTENCY_KEY_CHARS_MAX} characters")
     text = f"{keyspace}\0{header}".encode("utf-8", "surrogateescape")  # neither part can hold a NUL
     issued = request.headers.get(ISSUED_AT_HEADER)
     return Session(

@@ -74,9 +74,9 @@ class BackupEndpoint:
         query = query_of(request, frozenset({"start", "end"}))
         start, end = query.get("start", b""), query.get("end", b"")
         if len(start) > KEY_BYTES_MAX or len(end) > KEY_BYTES_MAX:
-            raise TooLarge(f"a bound of the range has more than {KEY_BYTES_MAX} bytes")
+            raise TooLarge(f"a range bound exceeds {KEY_BYTES_MAX} bytes")
         if end and start >= end:
-            raise Invalid("the range's start lies behind its end, or at it")
+            raise Invalid("the range start must be less than its end")
         try:
             source = await self._backups.open(shard, start, end)
         except NotFound:
@@ -92,8 +92,8 @@ class BackupEndpoint:
                 async with asyncio.timeout(SNAPSHOT_SECONDS_MAX):
                     await self._stream(source, response)
             except (DamagedRecord, SnapshotLost, TimeoutError) as error:
-                reason = str(error) or f"not done within {SNAPSHOT_SECONDS_MAX} s"
-                logger.warning("group %d: a backup of it ends early: %s", shard, reason)
+                reason = str(error) or f"timed out after {SNAPSHOT_SECONDS_MAX} s"
+                logger.warning("group %d: backup aborted: %s", shard, reason)
                 await response.write(encode_frame(Kind.FAILED, reason.encode()))
             await response.write_eof()
         finally:

@@ -124,7 +124,7 @@ def decode_batch(body: bytes, content_type: str, limits: Limits) -> list[Operati
     elif content_type in ("application/json", "application/octet-stream"):  # the latter: no Content-Type
         given = list(decode_json(_decode_json, body, "batch").operations)
     else:
-        raise Invalid(f"a batch is application/json or application/msgpack, not {content_type[:64]!r}")
+        raise Invalid(f"Content-Type must be application/json or application/msgpack, not {content_type[:64]!r}")
     if not given:
         raise Invalid("the batch is empty")
     if len(given) > limits.batch_operations_max:
@@ -169,9 +169,9 @@ def _bytes(name: str, text: str | None, decoded: bytes | None) -> bytes | None:
 def _operation(one: PackedOperation, limits: Limits) -> Operation:
     """Check one operation's fields against its `op`."""
     if one.op not in ("put", "delete", "cas", "get"):
-        raise Invalid(f"unknown op {one.op[:16]!r}: op is put, delete, cas or get")
+        raise Invalid(f"unknown op {one.op[:16]!r}: expected put, delete, cas or get")
     if one.key is None:
-        raise Invalid("it has no key")
+        raise Invalid("the key is missing")
     check_key(one.key)
     for value in (one.value, one.expected):
         if value is not None:
@@ -180,7 +180,7 @@ def _operation(one: PackedOperation, limits: Limits) -> Operation:
     if one.op == "cas":
         return _cas(one, one.key)
     if any(condition is not None for condition in conditions):
-        raise Invalid(f"{one.op[:16]!r} takes no condition; cas does")
+        raise Invalid(f"{one.op[:16]!r} takes no condition; use cas")
     if one.op == "put":
         if one.value is None:
             raise Invalid("put needs a value")
@@ -192,11 +192,11 @@ def _operation(one: PackedOperation, limits: Limits) -> Operation:
 
 def _cas(one: PackedOperation, key: bytes) -> Cas:
     if one.absent is False:
-        raise Invalid("absent is true, or left out")
+        raise Invalid("absent must be true or omitted")
     if sum(condition is not None for condition in (one.revision, one.expected, one.absent)) != 1:
-        raise Invalid("cas needs one of revision, expected and absent")
+        raise Invalid("cas needs exactly one of revision, expected and absent")
     if one.absent:
         return Cas(0, key, one.value, 0, None)
     if one.revision is not None and not 0 <= one.revision <= _REVISION_MAX:
-        raise Invalid(f"a revision is 0 to {_REVISION_MAX}")
+        raise Invalid(f"a revision must be 0 to {_REVISION_MAX}")
     return Cas(0, key, one.value, one.revision, one.expected)

@@ -56,7 +56,7 @@ def permission(bytes_max: int) -> Callable[[web.Request], Awaitable[web.StreamRe
         wish = request.headers.get("Expect", "")
         response: web.StreamResponse
         if wish.lower() != "100-continue":
-            response = problem(CODES[Code.INVALID], f"Expect: {wish[:40]!r} is not known here", status=417)
+            response = problem(CODES[Code.INVALID], f"Expect: {wish[:40]!r} is not supported", status=417)
         elif (request.content_length or 0) > bytes_max:
             response = problem(
                 CODES[Code.TOO_LARGE], f"the body has {request.content_length} bytes; at most {bytes_max} are allowed"
@@ -102,7 +102,7 @@ class BodyReader:
 
     async def _read_slowly(self, request: web.Request, reserve: int, bytes_max: int, what: str) -> bytes:
         if self._reserved + reserve > self._bytes_total_max:
-            raise Overloaded("too many large request bodies are under way")
+            raise Overloaded("too many large request bodies are being uploaded")
         self._reserved += reserve
         body = bytearray()
         try:

@@ -41,7 +41,7 @@ def etags(header: str, name: str) -> list[tuple[bool, str]]:
     for part in header.split(","):
         match = _ETAG.fullmatch(part.strip())
         if match is None:
-            raise Invalid(f'{name} is a revision in quotes as the ETag gives it, like "42", not {part.strip()[:40]!r}')
+            raise Invalid(f'{name} must be an ETag (a quoted revision), like "42", not {part.strip()[:40]!r}')
         tags.append((match[1] is not None, match[2]))
     return tags
 
@@ -54,10 +54,10 @@ def expected_of(request: web.Request, query: Mapping[str, bytes]) -> tuple[int |
     if given == 0:
         return None, None
     if given > 1:
-        raise Invalid("give one condition: If-Match, If-None-Match, expect or expect_base64")
+        raise Invalid("specify only one condition: If-Match, If-None-Match, expect or expect_base64")
     if if_none_match:
         if ", ".join(if_none_match).strip() != "*":
-            raise Invalid("a write knows only If-None-Match: * (the key must be absent)")
+            raise Invalid("on a write, If-None-Match must be * (the key must not exist)")
         return 0, None
     if "expect" in query:
         return None, query["expect"]
@@ -68,7 +68,7 @@ def expected_of(request: web.Request, query: Mapping[str, bytes]) -> tuple[int |
         raise Invalid("If-Match takes one revision on a write")
     weak, tag = tags[0]
     if weak or not _REVISION.fullmatch(tag):
-        raise Invalid('If-Match is a revision in quotes as the ETag gives it, like "42"; 0 and * can not be asked for')
+        raise Invalid('If-Match must be a quoted revision, like "42"; writes do not support 0, * or weak ETags')
     return int(tag), None
 
 
@@ -76,7 +76,7 @@ def refuse_conditions(request: web.Request) -> None:
     """Of a write that is not of one key, which alone has a revision. Raises Invalid."""
     for name in ("If-Match", "If-None-Match"):
         if name in request.headers:
-            raise Invalid(f"{name} is for a write of one key; in a batch, cas takes a condition")
+            raise Invalid(f"{name} applies only to single-key writes; in a batch, use a cas operation")
 
 
 def conditional_put(seq: int, key: bytes, value: bytes, expected: tuple[int | None, bytes | None]) -> Put | Cas:
@@ -91,7 +91,7 @@ def conditional_delete(seq: int, key: bytes, expected: tuple[int | None, bytes |
     if revision is None and old is None:
         return Delete(seq, key)
     if revision == 0:
-        raise Invalid("If-None-Match: * asks that the key be absent; there would be nothing to delete")
+        raise Invalid("If-None-Match: * requires that the key does not exist, so there would be nothing to delete")
     return Cas(seq, key, None, revision, old)
 
 

@@ -106,9 +106,9 @@ def resume(span: Span, token: bytes, *, reverse: bool) -> Span:
         data = b""
     position = data[2:]
     if not position or len(position) > KEY_BYTES_MAX + 1 or data[:2] != bytes((_TOKEN_VERSION, reverse)):
-        raise Invalid("the cursor is not one that this request's pages have given")
+        raise Invalid("invalid cursor; pass the cursor from the previous page unchanged")
     if position < span.start or (span.end and position > span.end):
-        raise Invalid("the cursor lies outside of the range; repeat the same prefix, start, end and reverse")
+        raise Invalid("the cursor is outside the range; repeat the same prefix, start, end and reverse")
     if reverse:
         return Span(start=span.start, end=position)
     return Span(start=position, end=span.end)

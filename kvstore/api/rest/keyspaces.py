@@ -39,9 +39,9 @@ class KeyspaceEndpoint:
         try:
             name = decode_name(segment_of(request, 3), "keyspace")
         except NotFound:
-            raise Invalid("a keyspace's name has up to 63 letters, digits, and . _ - behind the first one") from None
+            raise Invalid("a keyspace name must be a letter or digit, then up to 62 letters, digits or . _ -") from None
         data = await self._bodies.read(request, _BODY_BYTES_MAX, "body")
         factor = decode_json(_decode, data or b"{}", "body").replication_factor
         if factor is not None and (factor != int(factor) or not 1 <= factor <= FACTOR_MAX):
-            raise Invalid(f"malformed body: replication_factor is a whole number from 1 to {FACTOR_MAX}")
+            raise Invalid(f"malformed body: replication_factor must be an integer from 1 to {FACTOR_MAX}")
         return document(request, await self._keyspaces.create(name, None if factor is None else int(factor)))

@@ -134,7 +134,7 @@ def single(results: list[Result]) -> Result:
 def mismatch(result: Mismatch) -> Conflict:
     if result.current is None:
         return Conflict("the key does not exist", detail=result)
-    return Conflict(f"the key has another value; its revision is {result.current.mod_revision}", detail=result)
+    return Conflict(f"the condition failed; the key's revision is {result.current.mod_revision}", detail=result)
 
 
 def _value_response(request: web.Request, key: bytes, found: Found, headers: dict[str, str]) -> web.Response:

@@ -41,11 +41,11 @@ def openapi_document(limits: Limits) -> Json:
             "version": __version__,
             "license": {"name": "Apache-2.0", "identifier": "Apache-2.0"},
             "description": (
-                "A strongly consistent, replicated key-value store. Any node answers for any key. Bytes are "
-                "percent-encoded in paths and queries; in JSON they are a string where they are UTF-8, else base64 "
-                "under the name with `_base64`; `Accept: application/msgpack` gives the same documents with binary "
-                "strings. Errors are problem details (RFC 9457) with a stable `code`; their `outcome` says whether "
-                "the operation certainly failed or may have happened."
+                "A strongly consistent, replicated key-value store. Any node serves any key. Bytes are "
+                "percent-encoded in paths and queries. In JSON, valid UTF-8 is a string, and other bytes use a "
+                "field with the suffix `_base64`. `Accept: application/msgpack` returns the same documents with "
+                "binary strings. Errors are problem details (RFC 9457) with a stable `code`; `outcome` says "
+                "whether the operation definitely failed or may have taken effect."
             ),
         },
         "servers": [{"url": "/"}],
@@ -68,14 +68,14 @@ def _parameters(limits: Limits) -> Json:
 
 def _path_parameters() -> Json:
     return {
-        "keyspace": _path("keyspace", {"type": "string", "pattern": NAME_PATTERN}, "`default` exists."),
+        "keyspace": _path("keyspace", {"type": "string", "pattern": NAME_PATTERN}, "Keyspace name, such as `default`."),
         "key": _path(
             "key",
             {"type": "string", "minLength": 1, "maxLength": KEY_BYTES_MAX},
-            f"1 to {KEY_BYTES_MAX} bytes, percent-encoded; any byte, also %2F and %00. Slashes may stand as they are.",
+            f"1 to {KEY_BYTES_MAX} arbitrary bytes, percent-encoded. Slashes need no encoding.",
         ),
-        "shard": _path("id", {**_WHOLE, "maximum": _REVISION_MAX}, "The shard's number."),
-        "operator": _path("id", {**_WHOLE, "maximum": _REVISION_MAX}, "The operator's number."),
+        "shard": _path("id", {**_WHOLE, "maximum": _REVISION_MAX}, "Shard id."),
+        "operator": _path("id", {**_WHOLE, "maximum": _REVISION_MAX}, "Operator id."),
         "keyspaceName": _path("name", {"type": "string", "pattern": NAME_PATTERN}, "The keyspace's name."),
         "member": _path("name", {"type": "string", "pattern": NAME_PATTERN}, "A node's name."),
         "node": _path("node", {"type": "string", "pattern": NAME_PATTERN}, "A node's name."),
@@ -87,66 +87,66 @@ def _query_parameters(limits: Limits) -> Json:
         "timeout": _query(
             "timeout_ms",
             {**_WHOLE, "maximum": limits.deadline_ms_max, "default": DEADLINE_MS_DEFAULT},
-            "The request is answered within this time. Header Kv-Timeout-Ms means the same.",
+            "Request deadline. Can also be set with the Kv-Timeout-Ms header.",
         ),
         "consistency": _query(
             "consistency",
             {"type": "string", "enum": ["linearizable", "stale"], "default": "linearizable"},
-            "`stale` may be answered by any replica; Kv-Applied-Index and Kv-Age-Ms tell from how far back.",
+            "Any replica may serve a `stale` read. Kv-Applied-Index and Kv-Age-Ms report its staleness.",
         ),
         "staleness": _query(
             "max_staleness_ms",
             {"type": "integer", "minimum": 0, "maximum": STALENESS_MS_MAX, "default": STALENESS_MS_DEFAULT},
-            "Only with consistency=stale: the oldest answer that is good enough.",
+            "Maximum acceptable age of the data. Requires consistency=stale.",
         ),
-        "expect": _query("expect", {"type": "string"}, "The write happens only if this is the current value."),
+        "expect": _query("expect", {"type": "string"}, "Write only if this is the current value."),
         "expectBase64": _query(
             "expect_base64",
             {"type": "string", "contentEncoding": "base64", "pattern": "^([A-Za-z0-9+/]{4})*$"},
-            "As expect, for a value that is awkward to percent-encode.",
+            "Like expect, but base64-encoded.",
         ),
-        "prefix": _query("prefix", {"type": "string", "maxLength": KEY_BYTES_MAX}, "Keys that begin so."),
-        "start": _query("start", {"type": "string", "maxLength": KEY_BYTES_MAX}, "The first key of the range."),
-        "end": _query("end", {"type": "string", "maxLength": KEY_BYTES_MAX}, "Where the range ends, exclusive."),
-        "cursor": _query("cursor", {"type": "string"}, "From the page before; repeat the rest of the query with it."),
-        "reverse": _query("reverse", {"type": "boolean", "default": False}, "From the end of the range backwards."),
-        "all": _query("all", {"type": "boolean", "default": False}, "Delete the whole keyspace."),
-        "scanLimit": _query("limit", {**_WHOLE, "maximum": limits.scan_keys_max}, "Keys a page has at most."),
+        "prefix": _query("prefix", {"type": "string", "maxLength": KEY_BYTES_MAX}, "Select keys with this prefix."),
+        "start": _query("start", {"type": "string", "maxLength": KEY_BYTES_MAX}, "Start of the range, inclusive."),
+        "end": _query("end", {"type": "string", "maxLength": KEY_BYTES_MAX}, "End of the range, exclusive."),
+        "cursor": _query(
+            "cursor", {"type": "string"}, "The previous page's cursor. Keep the other parameters the same."
+        ),
+        "reverse": _query("reverse", {"type": "boolean", "default": False}, "Return keys in descending order."),
+        "all": _query("all", {"type": "boolean", "default": False}, "Delete every key in the keyspace."),
+        "scanLimit": _query("limit", {**_WHOLE, "maximum": limits.scan_keys_max}, "Maximum keys per page."),
         "deleteLimit": _query(
-            "limit", {**_WHOLE, "maximum": limits.delete_range_keys_max}, "Keys that one request deletes at most."
+            "limit", {**_WHOLE, "maximum": limits.delete_range_keys_max}, "Maximum keys to delete in this request."
         ),
         "nodeId": _query(
             "node_id",
             {"type": "string", "pattern": "^[0-9a-f]{32}$"},
-            "Only if the name is this node's: a request that comes late does no harm to another one of that name.",
+            "Remove the member only if it has this id, so a delayed request cannot remove its replacement.",
         ),
         "routesKeyspace": _query("keyspace", {"type": "string"}, "Only the shards of this keyspace."),
         "routesVersion": _query(
-            "version", {"type": "integer", "minimum": 0, "maximum": (1 << 63) - 1}, "The version that is known already."
+            "version", {"type": "integer", "minimum": 0, "maximum": (1 << 63) - 1}, "The last routes version seen."
         ),
         "routesWait": _query(
             "wait_ms",
             {"type": "integer", "minimum": 0, "maximum": ROUTES_WAIT_MS_MAX},
-            "How long to wait for another version than the one that is known.",
+            "How long to wait for the routes to change from `version`.",
         ),
     }
 
 
 def _header_parameters(limits: Limits) -> Json:
     return {
-        "ifMatch": _header(
-            "If-Match", "The write happens only if this is the key's ETag.", pattern='^"[1-9][0-9]{0,18}"$'
-        ),
-        "ifNoneMatch": _header("If-None-Match", "The write happens only if the key is absent.", pattern="^[*]$"),
-        "ifMatchRead": _header("If-Match", "ETags; 412 when the key's is none of them.", pattern=_ETAGS),
-        "ifNoneMatchRead": _header("If-None-Match", "ETags; 304 when the key's is one of them.", pattern=_ETAGS),
+        "ifMatch": _header("If-Match", "Write only if this is the key's ETag.", pattern='^"[1-9][0-9]{0,18}"$'),
+        "ifNoneMatch": _header("If-None-Match", "Write only if the key does not exist.", pattern="^[*]$"),
+        "ifMatchRead": _header("If-Match", "Return 412 unless the key's ETag is listed.", pattern=_ETAGS),
+        "ifNoneMatchRead": _header("If-None-Match", "Return 304 if the key's ETag is listed.", pattern=_ETAGS),
         "idempotencyKey": {
             "name": "Idempotency-Key",
             "in": "header",
             "schema": {"type": "string", "minLength": 1, "maxLength": IDEMPOTENCY_KEY_CHARS_MAX},
             "description": (
-                f"Unique for each mutation; a retry with the same key within {limits.session_window_ms // 60_000} "
-                "minutes takes effect once and gets the first answer."
+                f"Unique per write. Retries with the same key within {limits.session_window_ms // 60_000} minutes "
+                "are applied once and return the original result."
             ),
         },
         "issuedAt": {
@@ -154,8 +154,8 @@ def _header_parameters(limits: Limits) -> Json:
             "in": "header",
             "schema": {"type": "integer", "minimum": 1, "maximum": _REVISION_MAX},
             "description": (
-                "With Idempotency-Key: Unix milliseconds of the first attempt, the same on every retry. A retry that "
-                "comes too late is then refused (SESSION_EXPIRED) instead of executed again."
+                "With Idempotency-Key: the time of the first attempt in Unix milliseconds, unchanged on retries. A "
+                "late retry then fails with SESSION_EXPIRED instead of being applied again."
             ),
         },
     }
@@ -178,10 +178,10 @@ def _headers() -> Json:
     return {
         "ETag": {"schema": {"type": "string", "pattern": '^"[0-9]+"$'}, "description": "The key's mod_revision."},
         "Kv-Mod-Revision": {"schema": integer, "description": "Revision of the last change."},
-        "Kv-Create-Revision": {"schema": integer, "description": "Revision at which the key came to be."},
-        "Kv-Version": {"schema": integer, "description": "Changes since the key came to be, from 1."},
-        "Kv-Applied-Index": {"schema": integer, "description": "On stale reads: the log index of the answer."},
-        "Kv-Age-Ms": {"schema": integer, "description": "On stale reads: how old the answer may be."},
+        "Kv-Create-Revision": {"schema": integer, "description": "Revision at which the key was created."},
+        "Kv-Version": {"schema": integer, "description": "Writes since the key was created, starting at 1."},
+        "Kv-Applied-Index": {"schema": integer, "description": "Stale reads only: the replica's applied index."},
+        "Kv-Age-Ms": {"schema": integer, "description": "Stale reads only: an upper bound on the data's age."},
         "Retry-After": {"schema": integer, "description": "Seconds to wait before a retry."},
         "Allow": {"schema": {"type": "string"}, "description": "The methods that are allowed."},
     }
@@ -197,7 +197,7 @@ def _responses() -> Json:
         for status, codes in by_status.items()
     }
     responses["Problem405"] = _problem_response("The method is not allowed on this path.")
-    responses["Problem500"] = _problem_response("A bug of the node; the outcome is unknown.")
+    responses["Problem500"] = _problem_response("Internal error. The outcome is unknown.")
     return responses
 
 
@@ -251,10 +251,10 @@ def _paths(limits: Limits) -> Json:
         "/v1/kv/{keyspace}": _range_operations(),
         "/v1/batch/{keyspace}": {
             "post": _operation(
-                "batch", "data", "Several operations, all or nothing.",
+                "batch", "data", "Run several operations atomically within one shard.",
                 parameters=("keyspace", "timeout", "idempotencyKey", "issuedAt"),
                 body={JSON: {"schema": reference("Batch")}, MSGPACK: {"schema": {}}},
-                success={"200": _document("All were done, with one revision.", "BatchDone", "ETag")},
+                success={"200": _document("All operations were applied at one revision.", "BatchDone", "ETag")},
                 codes=_WRITE_CODES,
             )
         },
@@ -269,14 +269,14 @@ def _key_operations(limits: Limits) -> Json:
     revisions = ("ETag", "Kv-Mod-Revision", "Kv-Create-Revision", "Kv-Version", "Kv-Applied-Index", "Kv-Age-Ms")
     headers = {name: {"$ref": f"#/components/headers/{name}"} for name in revisions}
     found = {
-        "description": "The value: as it is, or in a document.",
+        "description": "The value, as raw bytes or as a document.",
         "headers": headers,
         "content": {RAW: {"schema": {}}, JSON: {"schema": reference("KeyValue")}, MSGPACK: {"schema": {}}},
     }
     read = ("keyspace", "key", "consistency", "staleness", "timeout", "ifMatchRead", "ifNoneMatchRead")
     write = ("keyspace", "key", "expect", "expectBase64", "timeout", "ifMatch", "ifNoneMatch", "idempotencyKey",
              "issuedAt")  # fmt: skip
-    not_modified = {"description": "The key's revision is one of If-None-Match.", "headers": headers}
+    not_modified = {"description": "The key's ETag matches If-None-Match.", "headers": headers}
     return {
         "get": _operation(
             "get", "data", "Read a key.",
@@ -292,11 +292,11 @@ def _key_operations(limits: Limits) -> Json:
             "put", "data", f"Set a key; the body is the value, up to {limits.value_bytes_max} bytes.",
             parameters=write,
             body={RAW: {"schema": {"maxLength": limits.value_bytes_max}}},
-            success={"200": _document("Done, on a majority's disks.", "PutDone", "ETag")},
+            success={"200": _document("The write is durable on a majority of replicas.", "PutDone", "ETag")},
             codes=_WRITE_CODES,
         ),
         "delete": _operation(
-            "delete", "data", "Delete a key. Deleting what is not there succeeds and changes nothing.",
+            "delete", "data", "Delete a key. Deleting a missing key succeeds and changes nothing.",
             parameters=write,
             success={"200": _document("Done.", "DeleteDone")},
             codes=_WRITE_CODES,
@@ -307,14 +307,14 @@ def _key_operations(limits: Limits) -> Json:
 def _range_operations() -> Json:
     return {
         "get": _operation(
-            "scan", "data", "A page of keys and values in key order. A page is one moment; pages are not.",
+            "scan", "data", "List one page of a range in key order. Each page is a separate snapshot.",
             parameters=("keyspace", "prefix", "start", "end", "scanLimit", "cursor", "reverse", "consistency",
                         "staleness", "timeout"),
             success={"200": _document("A page.", "Page", "Kv-Applied-Index", "Kv-Age-Ms")},
             codes=_DATA_CODES,
         ),
         "delete": _operation(
-            "deleteRange", "data", "Delete the first keys of a range or prefix; go on with the cursor.",
+            "deleteRange", "data", "Delete one page of a range or prefix. Repeat with the cursor to continue.",
             parameters=("keyspace", "prefix", "start", "end", "all", "deleteLimit", "cursor", "timeout",
                         "idempotencyKey", "issuedAt"),
             success={"200": _document("Done.", "RangeDeleted")},
@@ -327,16 +327,16 @@ def _backup_operations() -> Json:
     return {
         "/v1/restore/{keyspace}": {
             "post": _operation(
-                "restore", "data", "Records of a backup, with their revisions, where their keys are absent or older.",
+                "restore", "data", "Restore backup records with their revisions, where keys are missing or older.",
                 parameters=("keyspace", "timeout"),
                 body={MSGPACK: {"schema": {}}},
-                success={"200": _document("The shard's revision, and where it ends.", "Restored")},
+                success={"200": _document("The shard's revision and end key.", "Restored")},
                 codes=_WRITE_CODES,
             )
         },
         "/v1/shards/{id}/backup": {
             "get": _operation(
-                "backupShard", "cluster", "A shard, or a part of it, as it is at one moment: frames of docs/backup.md.",
+                "backupShard", "cluster", "Stream a snapshot of a shard or part of it. See docs/backup.md.",
                 parameters=("shard", "start", "end"),
                 success={"200": {"description": "A stream of frames.", "content": {BACKUP: {"schema": {}}}}},
                 codes=(*_ADMIN_CODES, Code.STALE_ROUTE),
@@ -349,9 +349,9 @@ def _shape_operations() -> Json:
     return {
         "/v1/shards/{id}/split": {
             "post": _operation(
-                "splitShard", "cluster", "Cut a shard in two, at a key or in the middle of its data.",
+                "splitShard", "cluster", "Split a shard at a key, or in the middle of its data.",
                 parameters=("shard",), body={JSON: {"schema": reference("SplitBody")}},
-                success={"200": _document("Both halves are there; `child` is null if the cut was already.", "Split")},
+                success={"200": _document("The shard is split. `child` is null if it already was.", "Split")},
                 codes=(*_ADMIN_CODES, Code.CONFLICT),
             )
         },
@@ -364,9 +364,9 @@ def _shape_operations() -> Json:
         },
         "/v1/shards/{id}/merge": {
             "post": _operation(
-                "mergeShard", "cluster", "Let a shard take its right neighbour in.",
+                "mergeShard", "cluster", "Merge a shard's right neighbour into it.",
                 parameters=("shard",), body={JSON: {"schema": reference("MergeBody")}},
-                success={"200": _document("The two are one.", "Merge")},
+                success={"200": _document("The shards were merged.", "Merge")},
                 codes=(*_ADMIN_CODES, Code.CONFLICT),
             )
         },
@@ -375,10 +375,10 @@ def _shape_operations() -> Json:
 
 def _admin_operations() -> Json:
     node_body = {JSON: {"schema": reference("NodeBody")}}
-    done = {"200": _document("Accepted; what was done.", "Object")}
+    done = {"200": _document("The change was accepted.", "Object")}
 
     def listing(identifier: str, summary: str, schema: str, *parameters: str, codes: tuple[Code, ...]) -> Json:
-        success = {"200": _document("As this node knows it.", schema)}
+        success = {"200": _document("This node's view.", schema)}
         return {"get": _operation(identifier, "cluster", summary, parameters=parameters, success=success, codes=codes)}
 
     def change(identifier: str, summary: str, *parameters: str, body: Json | None = None) -> Json:
@@ -396,49 +396,49 @@ def _admin_operations() -> Json:
     ) -> Json:
         return _operation(
             identifier, "cluster", summary, parameters=parameters, body=body, body_required=body_required,
-            success={"200": _document("As the placement driver has it.", schema)}, codes=_ADMIN_CODES,
+            success={"200": _document("The placement driver's view.", schema)}, codes=_ADMIN_CODES,
         )  # fmt: skip
 
     return {
         "/v1/routes": listing(
-            "listRoutes", "Which shard a key is in, and who leads it.", "Routes", "routesKeyspace",
+            "listRoutes", "List each shard's key range and leader.", "Routes", "routesKeyspace",
             "routesVersion", "routesWait", codes=(*_LIST_CODES, Code.NOT_FOUND, Code.OVERLOADED),
         ),
-        "/v1/keyspaces": {"get": placement("listKeyspaces", "The keyspaces.", "Keyspaces")},
+        "/v1/keyspaces": {"get": placement("listKeyspaces", "List keyspaces.", "Keyspaces")},
         "/v1/keyspaces/{name}": {
             "put": placement(
-                "createKeyspace", "Create a keyspace, for ever; done again, it says that it is there.", "KeyspaceDone",
+                "createKeyspace", "Create a keyspace if it does not exist. It cannot be removed.", "KeyspaceDone",
                 "keyspaceName", body={JSON: {"schema": reference("KeyspaceBody")}}, body_required=False,
             )
         },
         "/v1/members": {
-            **listing("listMembers", "The nodes, and how each is, as this one knows.", "Members", codes=_LIST_CODES),
-            "post": change("joinMember", "Take a node into the cluster.", body={JSON: {"schema": reference("Join")}}),
+            **listing("listMembers", "List members and their states.", "Members", codes=_LIST_CODES),
+            "post": change("joinMember", "Add a node to the cluster.", body={JSON: {"schema": reference("Join")}}),
         },
-        "/v1/members/{name}": {"delete": change("removeMember", "Remove a node for good.", "member", "nodeId")},
-        "/v1/shards": listing("listShards", "The shards with their replicas.", "Shards", codes=_LIST_CODES),
+        "/v1/members/{name}": {"delete": change("removeMember", "Remove a node permanently.", "member", "nodeId")},
+        "/v1/shards": listing("listShards", "List the shards on this node.", "Shards", codes=_LIST_CODES),
         "/v1/shards/{id}/transfer": {
-            "post": change("transferLeadership", "Hand leadership to a replica.", "shard", body=node_body)
+            "post": change("transferLeadership", "Transfer leadership to a replica.", "shard", body=node_body)
         },
         "/v1/shards/{id}/replicas": {"post": change("addReplica", "Add a replica.", "shard", body=node_body)},
         "/v1/shards/{id}/replicas/{node}": {"delete": change("removeReplica", "Remove a replica.", "shard", "node")},
         "/v1/shards/scatter": {
             "post": placement(
-                "scatterShards", "Spread some shards, or those of a keyspace, over all nodes.", "Scatter",
+                "scatterShards", "Spread the given shards, or a keyspace's shards, over all nodes.", "Scatter",
                 body={JSON: {"schema": reference("ScatterBody")}},
             )
         },
-        "/v1/operators": listing("listOperators", "What is moved, and why.", "Operators", codes=_LIST_CODES),
-        "/v1/operators/{id}": {"delete": placement("cancelOperator", "End an operator.", "Operator", "operator")},
+        "/v1/operators": listing("listOperators", "List running and recent operators.", "Operators", codes=_LIST_CODES),
+        "/v1/operators/{id}": {"delete": placement("cancelOperator", "Cancel an operator.", "Operator", "operator")},
         "/v1/members/{name}/drain": {
-            "get": placement("drainProgress", "How far a drain is, and what is in the way.", "Drain", "member"),
-            "post": placement("drainMember", "Move everything off a node.", "Drain", "member"),
-            "delete": placement("undrainMember", "Let the node take part again.", "Object", "member"),
+            "get": placement("drainProgress", "Get a drain's progress and what blocks it.", "Drain", "member"),
+            "post": placement("drainMember", "Move all leaders and replicas off a node.", "Drain", "member"),
+            "delete": placement("undrainMember", "Stop draining a node.", "Object", "member"),
         },
         "/v1/settings": {
-            "get": placement("listSettings", "What placement goes by.", "Settings"),
+            "get": placement("listSettings", "List cluster settings.", "Settings"),
             "patch": placement(
-                "changeSettings", "Change settings, all or none; null goes back to the default.", "Settings",
+                "changeSettings", "Change settings atomically. Null restores the default.", "Settings",
                 body={JSON: {"schema": reference("SettingChanges")}},
             ),
         },
@@ -451,8 +451,8 @@ def _node_operations() -> Json:
 
     text = {media: {"schema": {"type": "string"}} for media in ("text/plain", "application/openmetrics-text")}
     stream = _operation(
-        "stream", "data", "The WebSocket of the client library: MessagePack frames, see docs/protocol.md.",
-        success={"101": {"description": "The connection is a WebSocket now."}}, codes=(Code.INVALID,),
+        "stream", "data", "Open a client stream: MessagePack frames over a WebSocket. See docs/protocol.md.",
+        success={"101": {"description": "Upgraded to a WebSocket."}}, codes=(Code.INVALID,),
     )  # fmt: skip
     defrag = _operation(
         "defragmentMember", "node", "Return a node's unused disk space to the file system.", parameters=("member",),
@@ -460,20 +460,23 @@ def _node_operations() -> Json:
     )  # fmt: skip
     return {
         "/v1/members/{name}/defrag": {"post": defrag},
-        "/v1/status": plain("status", "This node.", _document("Name, ids, replicas, disk, ...", "Object"), _LIST_CODES),
-        "/v1/limits": plain("limits", "The limits of requests.", _document("The limits.", "Limits"), (Code.INVALID,)),
+        "/v1/status": plain("status", "Get this node's status.", _document("The status.", "Object"), _LIST_CODES),
+        "/v1/limits": plain("limits", "Get request limits.", _document("The limits.", "Limits"), (Code.INVALID,)),
         "/v1/stream": {"get": stream},
         "/v1/events": plain(
             "events",
-            "What the page at / shows, live: server-sent events hello, map, beat; see docs/dashboard.md.",
-            {"description": "It goes on.", "content": {"text/event-stream": {}}},
+            "Stream the dashboard's server-sent events: hello, map and beat. See docs/dashboard.md.",
+            {"description": "An open-ended event stream.", "content": {"text/event-stream": {}}},
             (Code.INVALID, Code.OVERLOADED),
         ),
         "/metrics": plain("metrics", "Prometheus metrics.", {"description": "Metrics.", "content": text}),
-        "/healthz": plain("healthz", "The process is alive.", _document("Alive.", "Health")),
+        "/healthz": plain("healthz", "Check that the process is alive.", _document("Alive.", "Health")),
         "/readyz": plain(
-            "readyz", "The node can commit and read.", _document("Ready.", "Object"), (Code.UNAVAILABLE, Code.TIMEOUT)
+            "readyz",
+            "Check that the node can commit and read.",
+            _document("Ready.", "Object"),
+            (Code.UNAVAILABLE, Code.TIMEOUT),
         ),
         "/openapi.json": plain("openapi", "This document.", {"description": "OpenAPI.", "content": {JSON: {}}}),
-        "/": plain("index", "The page for people.", {"description": "HTML.", "content": {"text/html": {}}}),
+        "/": plain("index", "The dashboard.", {"description": "HTML.", "content": {"text/html": {}}}),
     }

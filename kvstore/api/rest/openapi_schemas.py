@@ -25,7 +25,7 @@ _TEXT: Json = {"type": "string"}
 _UNHEARD: Json = {
     "type": "array",
     "items": _TEXT,
-    "description": "Nodes that are alive and do not report: what they lead is not known.",
+    "description": "Live nodes that are not reporting, so the shards they lead are unknown.",
 }
 _BASE64: Json = {"type": "string", "contentEncoding": "base64"}
 _REVISION_MAX = (1 << 63) - 1
@@ -70,7 +70,7 @@ def _data_schemas() -> Json:
         **_object(revisions, {**key, **value}),
         "allOf": [_one_of("key", "key_base64"), _one_of("value", "value_base64")],
     }
-    cursor = {"type": ["string", "null"], "description": "Give it with the same query to go on; null = done."}
+    cursor = {"type": ["string", "null"], "description": "Pass it with the same query to continue. Null at the end."}
     return {
         "Found": found,
         "KeyValue": item,
@@ -118,14 +118,14 @@ def _batch_schemas(limits: Limits) -> Json:
         "GetOp": operation("get", key, one_key),
         "CasOp": {
             **operation("cas", {**key, **value, **condition}, one_key, _one_of(*condition), set_or_delete),
-            "description": "Sets the value (without one: deletes the key) if the condition holds; else nothing.",
+            "description": "If the condition holds, sets the value, or deletes the key when no value is given.",
         },
         "BatchDone": _object(
             {
                 "revision": _COUNT,
                 "results": {
                     "type": "array",
-                    "description": "In the operations' order: a write's revision, a get's value, null = absent.",
+                    "description": "One per operation: a write's revision, a get's value, or null for a missing key.",
                     "items": {
                         "oneOf": [{"type": "null"}, _object({"revision": _COUNT}), reference("Found")],
                     },
@@ -196,8 +196,8 @@ def _cluster_schemas(limits: Limits) -> Json:
 
 def _shard_schema() -> Json:
     """A replica here, with what it knows of its shard."""
-    led = "Where the shard is led here"
-    match = {"type": ["integer", "null"], "minimum": 0, "description": f"{led}: its log agrees up to this index; null."}
+    led = "Leader only"
+    match = {"type": ["integer", "null"], "minimum": 0, "description": f"{led}: the highest replicated log index."}
     group = _object({"name": _TEXT, "name_base64": _BASE64, "bytes": _COUNT})
     return _object(
         {
@@ -208,23 +208,23 @@ def _shard_schema() -> Json:
             "end": {**_TEXT, "description": 'Exclusive; "" = no upper bound.'},
             "end_base64": _BASE64,
             "epoch": _object({"version": _COUNT, "conf": _COUNT}),
-            "leader": {"type": ["string", "null"], "description": "A member's name, as far as this node knows."},
+            "leader": {"type": ["string", "null"], "description": "The leader's name, if this node knows it."},
             "term": _COUNT,
-            "joint": {"type": "boolean", "description": "A change of the replicas is under way."},
+            "joint": {"type": "boolean", "description": "A membership change is in progress."},
             "replicas": {
                 "type": "array",
                 "items": _object({"node": _TEXT, "replica_id": _COUNT, "role": _TEXT, "match": match}),
             },
             "revision": _COUNT,
-            "applied": {**_COUNT, "description": "The log is applied here up to this index."},
+            "applied": {**_COUNT, "description": "This replica's applied index."},
             "approximate_bytes": _COUNT,
             "large_group": {
                 **group,
                 "type": ["object", "null"],
-                "description": f"{led}: its largest key group, if that is too large for a shard; null.",
+                "description": f"{led}: the largest key group if it is too large for a shard, otherwise null.",
             },
             "taken_in_by": {"type": ["integer", "null"], "description": "The shard that it is being merged into."},
-            "indivisible": {"type": "boolean", "description": f"{led}: no key was found to split it at."},
+            "indivisible": {"type": "boolean", "description": f"{led}: no valid split key was found."},
             "reads_per_second": {**_COUNT, "description": f"{led}, smoothed; 0 elsewhere."},
             "writes_per_second": {**_COUNT, "description": f"{led}, smoothed; 0 elsewhere."},
             "log_bytes": _COUNT,
@@ -234,7 +234,7 @@ def _shard_schema() -> Json:
 
 def _member_schema() -> Json:
     def or_null(kind: str, description: str) -> Json:
-        return {"type": [kind, "null"], "minimum": 0, "description": f"{description}; null = not known."}
+        return {"type": [kind, "null"], "minimum": 0, "description": f"{description}; null if unknown."}
 
     return _object(
         {
@@ -243,14 +243,14 @@ def _member_schema() -> Json:
             "address": {"type": "string", "description": "HOST:PORT"},
             "state": {
                 "enum": ["alive", "suspect", "dead", "left"],
-                "description": "As gossip has it. A member that gossip has never heard of counts as dead.",
+                "description": "The state according to gossip. A member that gossip has never seen is dead.",
             },
-            "incarnation": or_null("integer", "Rises with each start of the node, and each time it denies its death"),
+            "incarnation": or_null("integer", "Increases when the node starts or refutes a failure report"),
             "labels": {"type": "object", "additionalProperties": _TEXT},
             "version": _TEXT,
-            "round_trip_ms": or_null("number", "Of this node's probes, smoothed"),
+            "round_trip_ms": or_null("number", "Smoothed round-trip time of this node's probes"),
             "state_age_ms": or_null("integer", "How long the member has been in this state"),
-            "heard_age_ms": or_null("integer", "How long ago the member answered a probe of this node"),
+            "heard_age_ms": or_null("integer", "Time since the member last answered this node's probe"),
         },
         closed=False,
     )
@@ -269,9 +269,9 @@ def _placement_schemas() -> Json:
                 "shard": _COUNT,
                 "reason": _TEXT,
                 "state": {"enum": ["running", "done", "failed", "cancelled", "abandoned"]},
-                "error": {"type": "string", "description": "Why it failed, or what its step was refused with last."},
-                "age_seconds": {**seconds, "description": "Since it began."},
-                "seconds": {**seconds, "description": "How long it took, or takes."},
+                "error": {"type": "string", "description": "Why it failed, or the current step's last error."},
+                "age_seconds": {**seconds, "description": "Time since it started."},
+                "seconds": {**seconds, "description": "Total duration, or the duration so far."},
                 "steps": {"type": "array", "items": step},
                 "history": {"type": "array", "items": _object({"seconds": seconds, "event": _TEXT})},
             },
@@ -294,7 +294,7 @@ def _placement_schemas() -> Json:
                 "operators": {
                     "type": "array",
                     "items": reference("Operator"),
-                    "description": "Under way for it; as limits allow, others follow.",
+                    "description": "Operators started so far. More follow as limits allow.",
                 },
             }
         ),
@@ -302,7 +302,7 @@ def _placement_schemas() -> Json:
             {
                 "node": _TEXT,
                 "draining": flag,
-                "ready": {**flag, "description": "False: the placement driver has just begun."},
+                "ready": {**flag, "description": "False while a new placement driver collects node reports."},
                 "done": flag,
                 "leaders": _COUNT,
                 "replicas": _COUNT,
@@ -312,7 +312,7 @@ def _placement_schemas() -> Json:
                 "unheard": _UNHEARD,
                 "seconds_left": {
                     "type": ["number", "null"],
-                    "description": "For what is not blocked, at the pace of the last five minutes; null = none yet.",
+                    "description": "Estimate for unblocked shards, from the last five minutes. Null if unknown.",
                 },
             },
         ),
@@ -331,7 +331,7 @@ def _placement_schemas() -> Json:
 def _keyspace_schemas() -> Json:
     factor: Json = {"type": "integer", "minimum": 1, "maximum": 7}
     row = {"name": _TEXT, "number": _COUNT, "replication_factor": factor}
-    created = {"type": "boolean", "description": "False: it was there already."}
+    created = {"type": "boolean", "description": "False if the keyspace already existed."}
     return {
         "Keyspaces": {"type": "array", "items": _object(row)},
         "KeyspaceBody": _object({}, {"replication_factor": {"type": ["integer", "null"], "minimum": 1, "maximum": 7}}),
@@ -365,18 +365,18 @@ def _problem_schema() -> Json:
             "status": {"type": "integer", "minimum": 400, "maximum": 599},
             "code": {"enum": [code.name for code in Code]},
             "detail": _TEXT,
-            "definite": {"type": "boolean", "description": "The operation has no effect and never will have one."},
+            "definite": {"type": "boolean", "description": "True if the operation did not and will not take effect."},
             "outcome": {"enum": ["failed", "unknown"]},
             "retry": {"enum": [str(retry) for retry in Retry]},
             "retry_after_ms": _COUNT,
             "hint": _TEXT,
         },
         {
-            "index": {**_COUNT, "description": "CONFLICT: which operation of the batch."},
+            "index": {**_COUNT, "description": "CONFLICT: the failed operation's position in the batch."},
             "current": {
-                "description": "CONFLICT: what the key holds; null = absent.",
+                "description": "CONFLICT: the current value, or null if the key does not exist.",
                 "oneOf": [{"type": "null"}, reference("Found")],
             },
-            "routes": {"type": "array", "items": {"type": "object"}, "description": "Where to ask instead."},
+            "routes": {"type": "array", "items": {"type": "object"}, "description": "Routes to retry with."},
         },
     )

@@ -53,7 +53,7 @@ class PlacementEndpoint:
         data = await self._bodies.read(request, _BODY_BYTES_MAX, "body")
         changes: dict[str, Any] = decode_json(_decode_changes, data, "body")
         if not changes:
-            raise Invalid("no setting is named")
+            raise Invalid("specify at least one setting")
         return document(request, await self._placement.set_settings(changes))
 
     async def scatter(self, request: web.Request) -> web.Response:
@@ -61,10 +61,10 @@ class PlacementEndpoint:
         data = await self._bodies.read(request, _BODY_BYTES_MAX, "body")
         body = decode_json(_decode_scatter, data, "body")
         if bool(body.shards) == (body.keyspace is not None):
-            raise Invalid("name either shards or a keyspace")
+            raise Invalid("specify either shards or a keyspace")
         shards = [int(shard) for shard in body.shards]
         if shards != body.shards or not all(0 < shard <= _ID_MAX for shard in shards):
-            raise Invalid("malformed body: a shard's id is a whole number, from 1")
+            raise Invalid("malformed body: a shard id must be a positive integer")
         return document(request, await self._placement.scatter(shards, body.keyspace))
 
     async def cancel_operator(self, request: web.Request) -> web.Response:

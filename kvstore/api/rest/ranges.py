@@ -87,7 +87,7 @@ class RangeEndpoint:
         timeout_ms = timeout_of(request, query, self._limits)
         named = any(query.get(name) for name in ("prefix", "start", "end"))
         if named == everything:
-            raise Invalid("name what to delete: a prefix, start or end; or all=true for the whole keyspace")
+            raise Invalid("specify either a range (prefix, start or end) or all=true to delete every key")
         session = session_of(request, keyspace)
         span = span_of(query, reverse=False)
         deleted: RangeDeleted = RangeDeleted(0, 0, None)
@@ -190,9 +190,9 @@ def span_of(query: Mapping[str, bytes], *, reverse: bool) -> Span:
             raise Invalid("give a prefix, or start and end, not both")
         start, end = prefix, prefix_end(prefix)
     if len(start) > KEY_BYTES_MAX or len(end) > KEY_BYTES_MAX:
-        raise TooLarge(f"a bound of the range has more than {KEY_BYTES_MAX} bytes")
+        raise TooLarge(f"a range bound exceeds {KEY_BYTES_MAX} bytes")
     if end and start > end:
-        raise Invalid("the range's start lies behind its end")
+        raise Invalid("the range start must not be greater than its end")
     span = Span(start=start, end=end)
     cursor = query.get("cursor")
     return span if cursor is None else resume(span, cursor, reverse=reverse)

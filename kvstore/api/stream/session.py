@@ -149,7 +149,7 @@ class StreamSession:
         self._metrics.stream_bytes_received += len(message)
         try:
             if array_length(message) > FRAMES_PER_MESSAGE_MAX:
-                raise Invalid(f"a message carries at most {FRAMES_PER_MESSAGE_MAX} frames")
+                raise Invalid(f"a message may contain at most {FRAMES_PER_MESSAGE_MAX} frames")
             frames = decode_requests(message)
         except Invalid as error:
             self.fail(CloseCode.PROTOCOL_ERROR, error.message)
@@ -262,7 +262,7 @@ class StreamSession:
         if self._greeted:
             if type(frame) is Mutate or type(frame) is Read:
                 self._metrics.count_stream(_kind_of(frame), Code.UNAVAILABLE.name)
-                self._refuse(frame.id, Code.UNAVAILABLE, "the node is stopping; ask another")
+                self._refuse(frame.id, Code.UNAVAILABLE, "the node is stopping; try another node")
             else:
                 self._on_simple(frame)
             return
@@ -283,14 +283,14 @@ class StreamSession:
         elif type(frame) is GetRoutes:
             self._on_get_routes(frame)
         else:
-            self.fail(CloseCode.PROTOCOL_ERROR, "Hello may be sent once")
+            self.fail(CloseCode.PROTOCOL_ERROR, "Hello may be sent only once")
 
     # -- routes
 
     def _on_get_routes(self, frame: GetRoutes) -> None:
         if self._out_bytes > CLIENT_OUT_BYTES_MAX:  # a message may hold thousands of these, and an answer megabytes
             self._metrics.count_stream("routes", Code.OVERLOADED.name)
-            self._refuse(frame.id, Code.OVERLOADED, "earlier answers have not been read")
+            self._refuse(frame.id, Code.OVERLOADED, "the client has too many unread replies")
             return
         routes = self._router.routing(frame.version)
         if frame.wait_ms <= 0 or routes.version != frame.version or self._draining:
@@ -333,9 +333,11 @@ class StreamSession:
             return
         data = encode(reply)
         if len(data) > _REPLY_BYTES_MAX:  # values that failed conditions or batched gets carry
-            data = encode(self._refusal(reply.id, Code.TOO_LARGE, "done, but the answer is too large", definite=False))
+            data = encode(
+                self._refusal(reply.id, Code.TOO_LARGE, "executed, but the reply is too large", definite=False)
+            )
         if self._out_bytes + len(data) > 2 * CLIENT_OUT_BYTES_MAX:
-            self._close(CloseCode.TOO_SLOW, "answers are not being read")
+            self._close(CloseCode.TOO_SLOW, "the client is not reading replies")
             return
         self._push_encoded(data)
         self._after_answer(was_paused)
@@ -345,13 +347,13 @@ class StreamSession:
         if self.closed:
             return
         if self._out_bytes > CLIENT_OUT_BYTES_MAX:
-            data = encode(self._refusal(reply.id, Code.OVERLOADED, "earlier answers have not been read"))
+            data = encode(self._refusal(reply.id, Code.OVERLOADED, "the client has too many unread replies"))
         elif type(reply) is Results and result_bytes(reply.results, self._limits) > _REPLY_BYTES_MAX:
             data = b""
         else:
             data = encode(reply)
         if not data or len(data) > _REPLY_BYTES_MAX:
-            data = encode(self._refusal(reply.id, Code.TOO_LARGE, "the values are too large for one answer"))
+            data = encode(self._refusal(reply.id, Code.TOO_LARGE, "the values are too large for one reply"))
         self._push_encoded(data)
         self._after_answer(was_paused)
 

@@ -213,7 +213,7 @@ class _Connection:
                 with contextlib.suppress(ConnectionError):
                     await socket.pong(message.data)
             elif message.type is WSMsgType.TEXT:
-                session.fail(CloseCode.UNSUPPORTED, "the stream carries binary messages")
+                session.fail(CloseCode.UNSUPPORTED, "the stream accepts only binary messages")
             elif message.type is not WSMsgType.PONG:
                 return  # closed, or an error for which aiohttp has sent the close code (1002, 1007, 1009)
             if session.closing is not None:
@@ -264,7 +264,7 @@ class _Connection:
             elif session.closing is not None:
                 code, reason = session.closing
                 if code is not CloseCode.GOING_AWAY:
-                    logger.info("stream of %s closed: %s", self._request.remote, reason)
+                    logger.info("stream from %s closed: %s", self._request.remote, reason)
                 await socket.close(code=code, message=reason.encode())
                 return
             else:
@@ -277,7 +277,7 @@ class _Connection:
         if self._heard or self.session.paused or self._request.protocol.writing_paused:
             self._heard = self._pinged = False
         elif self._pinged:
-            logger.info("stream of %s closed: no answer to a ping", self._request.remote)
+            logger.info("stream from %s closed: ping timed out", self._request.remote)
             self.abort()
         else:
             self._pinged = self._ping_due = True
