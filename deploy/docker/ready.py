@@ -1,7 +1,7 @@
-"""The container's health check: does the node in here commit and read (`GET /readyz`)? Exit code 0 if so.
+"""Container health check: exits with 0 if `GET /readyz` succeeds.
 
-It runs every two seconds, and images come without compiled modules of Python's library: with http.client it would take
-0.3 s of processor time at each run, with a plain socket it takes a third of that.
+It runs every two seconds, and the image has no precompiled standard library. A plain socket needs a third of the CPU
+time that importing http.client would.
 """
 
 import os

@@ -1,6 +1,6 @@
-# What deserves somebody's attention, and how soon. Each rule has a section in docs/operations.md that says what to do.
-# `runbook` names it; docs/operations.md#alerts says how it becomes a link to your copy of the manual.
-# severity: page = users are hit, or will be by the next failure; warn = look at it today.
+# Alert rules for kvstore. Each `runbook` annotation names a section of docs/operations.md.
+# See docs/operations.md#alerts to turn them into links to your copy of the manual.
+# Severity: page = users are affected, or will be after one more failure; warn = investigate today.
 groups:
   - name: kvstore
     rules:
@@ -10,7 +10,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "{{ $value }} member(s) of the cluster are down"
-          description: "The other nodes have not heard from them. With a majority of each shard up, all goes on; the next failure may stop writes."
+          description: "The other nodes cannot reach them. Shards that still have a quorum remain available, but another failure may stop writes."
           runbook: docs/operations.md#kvstorenodedown
 
       - alert: KvstoreNodeNotScraped
@@ -19,7 +19,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "Prometheus can't reach {{ $labels.instance }}"
-          description: "Its /metrics does not answer: the process is gone, its loop stands still, or the network between Prometheus and it is cut."
+          description: "Scraping /metrics fails. The process is down, its event loop is blocked, or the network is partitioned."
           runbook: docs/operations.md#kvstorenodenotscraped
 
       - alert: KvstoreNoLeader
@@ -27,8 +27,8 @@ groups:
         for: 30s
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.instance }} knows no leader of {{ $value }} shard(s)"
-          description: "An election takes about two seconds. Longer means that there is no quorum, or that this node is cut off: these shards take neither writes nor linearizable reads there."
+          summary: "{{ $labels.instance }} sees no leader for {{ $value }} shard(s)"
+          description: "Elections take about two seconds, so quorum is lost or this node is partitioned. It cannot serve writes or linearizable reads for these shards."
           runbook: docs/operations.md#kvstorenoleader
 
       - alert: KvstoreLeaderChanges
@@ -38,8 +38,8 @@ groups:
         for: 1m
         labels: {severity: warn}
         annotations:
-          summary: "Each shard has changed its leader {{ $value | humanize }} times in 15 minutes"
-          description: "Each change stops the shard's writes for a moment. Something keeps leaders from being heard: the network, a loop or a disk that stalls, a node that restarts."
+          summary: "{{ $value | humanize }} leader changes per shard in 15 minutes"
+          description: "Each change briefly pauses the shard's writes. Check for network problems, event loop or disk stalls, and restarting nodes."
           runbook: docs/operations.md#kvstoreleaderchanges
 
       - alert: KvstoreReplicaStopped
@@ -48,7 +48,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "{{ $value }} replica(s) on {{ $labels.instance }} were stopped"
-          description: "Applying failed, or the disk gave back damage. The shard goes on with the other replicas."
+          description: "Applying an entry failed, or stored data is corrupt. The shard continues on its other replicas."
           runbook: docs/operations.md#kvstorereplicastopped
 
       - alert: KvstoreReplicasInconsistent
@@ -74,8 +74,8 @@ groups:
         for: 10m
         labels: {severity: warn}
         annotations:
-          summary: "{{ $value }} shard(s) have had less replicas than wanted for 10 minutes"
-          description: "A node that is down for five minutes is replaced by others, if there are any without a replica of these shards."
+          summary: "{{ $value }} shard(s) have been under-replicated for 10 minutes"
+          description: "By default, replicas are replaced after their node has been down for five minutes. This requires a live node that does not already hold the shard."
           runbook: docs/operations.md#kvstoreunderreplicated
 
       - alert: KvstoreFsyncSlow
@@ -85,8 +85,8 @@ groups:
         for: 5m
         labels: {severity: warn}
         annotations:
-          summary: "1 in 100 log commits on {{ $labels.instance }} takes over {{ $value | humanizeDuration }}"
-          description: "Every write waits for this on a majority of its shard's nodes."
+          summary: "Log fsync on {{ $labels.instance }} takes {{ $value | humanizeDuration }} (p99 or oldest pending write)"
+          description: "Every write waits for an fsync on a majority of its shard's replicas."
           runbook: docs/operations.md#kvstorefsyncslow
 
       - alert: KvstoreDiskNearlyFull
@@ -94,8 +94,8 @@ groups:
         for: 5m
         labels: {severity: warn}
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the disk of {{ $labels.instance }} are free"
-          description: "Below 5 % (or 1 GiB) the node refuses writes and hands its leaderships over."
+          summary: "{{ $labels.instance }} has {{ $value | humanizePercentage }} free disk space"
+          description: "Below 5% (or 1 GiB), the node rejects writes and transfers its leaderships."
           runbook: docs/operations.md#kvstoredisknearlyfull
 
       - alert: KvstoreDiskFull
@@ -103,8 +103,8 @@ groups:
         for: 10s
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.instance }} refuses writes: its disk is full"
-          description: "Where all replicas of a shard are full, its writes are refused with DISK_FULL; deletes are taken."
+          summary: "{{ $labels.instance }} is rejecting writes: its disk is full"
+          description: "If all replicas of a shard are on full disks, its writes fail with DISK_FULL. Deletes still work."
           runbook: docs/operations.md#kvstorediskfull
 
       - alert: KvstoreApplyLag
@@ -113,7 +113,7 @@ groups:
         labels: {severity: warn}
         annotations:
           summary: "A replica on {{ $labels.instance }} is {{ $value }} committed entries behind"
-          description: "Its stale reads are old, and if it comes to lead, its first answers will be late."
+          description: "It is slow to apply entries. Its stale reads lag, and it must catch up before it can serve as leader."
           runbook: docs/operations.md#kvstoreapplylag
 
       - alert: KvstoreLoopStall
@@ -123,8 +123,8 @@ groups:
         for: 1m
         labels: {severity: warn}
         annotations:
-          summary: "The loop of {{ $labels.instance }} stood still for over 0.25 s, {{ $value | humanize }} times in 5 minutes"
-          description: "Nothing is answered meanwhile; at a second, followers begin elections."
+          summary: "The event loop on {{ $labels.instance }} stalled for over 0.25 s, {{ $value | humanize }} times in 5 minutes"
+          description: "The node serves nothing during a stall. After one second, followers start elections."
           runbook: docs/operations.md#kvstoreloopstall
 
       - alert: KvstoreClockOff
@@ -132,8 +132,8 @@ groups:
         for: 2m
         labels: {severity: warn}
         annotations:
-          summary: "The clock of {{ $labels.instance }} is {{ $value | humanizeDuration }} off that of Prometheus"
-          description: "Nothing breaks by it, but from 5 s on, new sessions may be refused until the stamps have caught up."
+          summary: "The clock on {{ $labels.instance }} differs from Prometheus by {{ $value | humanizeDuration }}"
+          description: "Consistency is not affected. Beyond 5 s of skew, new sessions may be rejected until shard timestamps catch up."
           runbook: docs/operations.md#kvstoreclockoff
 
       - alert: KvstoreOverloaded
@@ -141,8 +141,8 @@ groups:
         for: 5m
         labels: {severity: warn}
         annotations:
-          summary: "{{ $labels.instance }} refuses {{ $value | humanize }} commands a second as OVERLOADED"
-          description: "More comes in than its disk, its peers or its loop can take."
+          summary: "{{ $labels.instance }} is rejecting {{ $value | humanize }} commands per second with OVERLOADED"
+          description: "The write rate exceeds the capacity of its disk, peers or event loop."
           runbook: docs/operations.md#kvstoreoverloaded
 
       - alert: KvstoreKeyGroupLarge
@@ -151,7 +151,7 @@ groups:
         labels: {severity: warn}
         annotations:
           summary: "A key group holds {{ $value | humanize1024 }}B, and can't be split"
-          description: "Keys of one group, as {order-17}/..., stay in one shard. It will hold more than its node can serve or move one day, if it goes on growing."
+          description: "Keys in a group, such as {order-17}/..., always share a shard. If the group keeps growing, that shard will become too large to serve or move."
           runbook: docs/operations.md#kvstorekeygrouplarge
 
       - alert: KvstoreSlowRequests
@@ -159,6 +159,6 @@ groups:
         for: 5m
         labels: {severity: warn}
         annotations:
-          summary: "{{ $value | humanize }} requests a second are slow on {{ $labels.instance }}"
-          description: "The node's log says what they waited for."
+          summary: "{{ $value | humanize }} slow requests per second on {{ $labels.instance }}"
+          description: "The node's log shows where they spent their time."
           runbook: docs/operations.md#kvstoreslowrequests

@@ -1,8 +1,8 @@
-# promtool test rules alerts_test.yml: each rule is quiet while all is well and for a moment of trouble, then it fires.
+# Run with `promtool test rules alerts_test.yml`. Each rule must ignore brief problems and fire on lasting ones.
 rule_files: [alerts.yml]
 evaluation_interval: 10s
 tests:
-  - name: all is well
+  - name: a healthy cluster
     interval: 10s
     input_series:
       - {series: 'up{job="kvstore",instance="n1"}', values: "1x90"}
@@ -50,7 +50,7 @@ tests:
           - exp_labels: {severity: page, job: kvstore}
             exp_annotations:
               summary: "1 member(s) of the cluster are down"
-              description: "The other nodes have not heard from them. With a majority of each shard up, all goes on; the next failure may stop writes."
+              description: "The other nodes cannot reach them. Shards that still have a quorum remain available, but another failure may stop writes."
               runbook: docs/operations.md#kvstorenodedown
       - alertname: KvstoreNodeNotScraped
         eval_time: 150s
@@ -58,7 +58,7 @@ tests:
           - exp_labels: {severity: page, job: kvstore, instance: n3}
             exp_annotations:
               summary: "Prometheus can't reach n3"
-              description: "Its /metrics does not answer: the process is gone, its loop stands still, or the network between Prometheus and it is cut."
+              description: "Scraping /metrics fails. The process is down, its event loop is blocked, or the network is partitioned."
               runbook: docs/operations.md#kvstorenodenotscraped
 
   - name: no leader
@@ -124,7 +124,7 @@ tests:
 
   - name: fsync is slow
     interval: 10s
-    input_series:  # 5 of 100 take between 0.25 s and 0.5 s
+    input_series:  # 5% take between 0.25 s and 0.5 s
       - {series: 'kvstore_log_fsync_seconds_bucket{job="kvstore",instance="n1",le="0.05"}', values: "0+950x90"}
       - {series: 'kvstore_log_fsync_seconds_bucket{job="kvstore",instance="n1",le="0.25"}', values: "0+950x90"}
       - {series: 'kvstore_log_fsync_seconds_bucket{job="kvstore",instance="n1",le="0.5"}', values: "0+1000x90"}
@@ -225,7 +225,7 @@ tests:
           - exp_labels: {severity: warn, job: kvstore}
             exp_annotations:
               summary: "A key group holds 80MiB, and can't be split"
-              description: "Keys of one group, as {order-17}/..., stay in one shard. It will hold more than its node can serve or move one day, if it goes on growing."
+              description: "Keys in a group, such as {order-17}/..., always share a shard. If the group keeps growing, that shard will become too large to serve or move."
               runbook: docs/operations.md#kvstorekeygrouplarge
 
   - name: a repaired inconsistency warns, and a lasting one pages
@@ -249,7 +249,7 @@ tests:
         exp_samples:
           - {labels: '{alertname="KvstoreReplicasInconsistent"}', value: 1}
 
-  - name: too much comes in
+  - name: overload
     interval: 10s
     input_series:
       - {series: 'kvstore_raft_proposals_dropped_total{job="kvstore",instance="n1"}', values: "0x6 0+50x90"}

@@ -1,4 +1,4 @@
-# For the nodes of docker-compose.yml. Elsewhere: put your nodes into static_configs, and keep the rest.
+# Scrapes the nodes in docker-compose.yml. For another cluster, list your nodes in static_configs.
 global:
   scrape_interval: 5s
   evaluation_interval: 5s
@@ -6,7 +6,7 @@ global:
 rule_files:
   - alerts.yml
 
-# To be told: start an Alertmanager, and name it here.
+# To receive notifications, run an Alertmanager and configure it here.
 # alerting:
 #   alertmanagers:
 #     - static_configs: [{targets: ["alertmanager:9093"]}]
@@ -15,7 +15,7 @@ scrape_configs:
   - job_name: kvstore
     static_configs:
       - targets: ["n1:7001", "n2:7002", "n3:7003"]
-    # n4 and n5 are there with `--profile five` only: a name that does not resolve is no node that is down.
+    # n4 and n5 exist only with `--profile five`. DNS discovery avoids reporting them as down otherwise.
     dns_sd_configs:
       - names: [n4]
         type: A
