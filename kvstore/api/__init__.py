@@ -1,14 +1,11 @@
-"""The HTTP side of a node: REST, the client stream, OpenAPI, health, limits and metrics, on one port.
+"""A node's HTTP server: REST (rest/), the client stream (stream/) and the dashboard (dashboard/) on one port.
 
-Read first: app (what is where), problems (how errors look), kv (the path of one request), data_path (its short way:
-what aiohttp's parser gives is answered without a task), stream (the hot path: `StreamSession` is the protocol without
-I/O, stream_socket puts it on a WebSocket), server (what bounds connections), refusal_pace.
+Read first: app (the route table), middleware (error handling), server and connection (connection limits).
 
-Invariant: nothing here decides about data. A request becomes operations of base/operations, the router executes them.
-Invariant: whatever a client sends ends in a typed error (base/errors.CODES) or a closed connection, with bounded
-           memory and time; no other client notices.
-Invariant: an AssertionError or StorageFault is never turned into an answer: it reaches the node's `fatal` hook.
+Invariant: this package only translates requests into base/operations, which are executed behind service/protocol.
+Invariant: bad input ends in a typed error or a closed connection, in bounded time and memory, without affecting other
+           clients.
+Invariant: an AssertionError or StorageFault reaches the node's `fatal` hook and never becomes a response.
 
-If you add a route: app.py (the table), openapi.py (its description; a test compares both), docs/http.md.
-If you add an error code: base/errors.py alone; problems and OpenAPI follow.
+A new route goes in app, rest/openapi and docs/http.md; tests compare them. A new error code goes in base/errors.
 """

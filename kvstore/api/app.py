@@ -1,7 +1,7 @@
-"""Puts the HTTP application together: one table of routes, one middleware, one set of limits.
+"""Builds the HTTP application from its route table, middleware and limits.
 
-Called by: kvstore/node/node.py, which adds its peers' WebSocket routes by `extra_routes` and serves the application with
-`server.ApiRunner` (without it the connection bounds are missing).
+The node adds its peer routes through `extra_routes`. Serve the result with `server.ApiRunner`, which enforces the
+connection limits.
 """
 
 from __future__ import annotations
@@ -38,14 +38,14 @@ from kvstore.base.metrics import Metrics
 from kvstore.service.protocol import Admin, Router
 
 WITHOUT_HEAD = ("/v1/stream", "/v1/events", "/v1/shards/{id}/backup")
-"""What answers with a stream."""
+"""Routes with a streaming response."""
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """One row of the table; `operation` is the operationId of openapi.py."""
+    """A route. `operation` is its OpenAPI operationId."""
 
     method: str
     path: str
@@ -68,11 +68,10 @@ def build_app(
     guard: BrowserGuard | None = None,
     now: Callable[[], float] = time.perf_counter,
 ) -> web.Application:
-    """The application of one node.
+    """Build one node's application.
 
-    `dashboard_writes`: the page at / offers to change keys; the API does so in any case.
-    `fatal` is called with an AssertionError or StorageFault that a handler ran into; it must end the process (the
-    error is raised on afterwards, never answered as if nothing had happened).
+    `dashboard_writes` enables editing in the dashboard; the API accepts writes regardless. `fatal` receives any
+    AssertionError or StorageFault from a handler and must stop the process. The error is then re-raised.
     """
     bodies = bodies or BodyReader()
     guard = guard or BrowserGuard()
@@ -136,7 +135,7 @@ def _add_keys(app: web.Application, endpoint: KeyEndpoint, limits: Limits) -> No
 
 @cache
 def _description(limits: Limits) -> bytes:
-    """The document that describes the API: made when it is asked for, as few do."""
+    """The OpenAPI document, built lazily because it is rarely requested."""
     return msgspec.json.encode(openapi_document(limits))
 
 
@@ -152,7 +151,7 @@ def _endpoints(
     streams: StreamEndpoint,
     events: EventsEndpoint,
 ) -> tuple[Endpoint, ...]:
-    """All routes but those of a single key and of the document that describes them."""
+    """All routes except the single-key routes and /openapi.json."""
     return (
         Endpoint("GET", "/v1/kv/{keyspace}", "scan", ranges.scan),
         Endpoint("DELETE", "/v1/kv/{keyspace}", "deleteRange", ranges.delete),

@@ -175,7 +175,7 @@ class Connection(asyncio.Protocol):
         self._answered_at = now = self._loop.time()
         if self._draining:
             self.drain()
-        elif overloaded and (until := self.state.refusals.turn(now)) > now and self._pace_timer is None:
+        elif overloaded and (until := self.state.refusals.reserve(now)) > now and self._pace_timer is None:
             self._pace_timer = self._loop.call_at(until, self._end_pacing)
         elif self._held:
             self._loop.call_soon(self._release_held)  # not from inside the replica's callback
@@ -199,7 +199,7 @@ class Connection(asyncio.Protocol):
         if self._in_handler or self._in_fast_path:
             self._check_idle_in(self.state.keepalive_seconds)
         elif self._answered == 0:
-            self._cut("timed out waiting for request headers")
+            self._disconnect("timed out waiting for request headers")
         elif (left := self._answered_at + self.state.keepalive_seconds - self._loop.time()) > 0.001:
             self._check_idle_in(left)
         else:
@@ -222,11 +222,11 @@ class Connection(asyncio.Protocol):
     def _check_stall(self, waiting_before: int) -> None:
         """Disconnect a client that has read nothing since the last check. A slow one may continue."""
         if waiting_bytes(self.transport) >= waiting_before:
-            self._cut("the client stopped reading")
+            self._disconnect("the client stopped reading")
         else:
             self._watch_stall()
 
-    def _cut(self, reason: str) -> None:
+    def _disconnect(self, reason: str) -> None:
         self.state.metrics.connections_cut += 1
         logger.info("connection from %s closed: %s", self.transport.get_extra_info("peername"), reason)
         reset(self.transport)

@@ -1,7 +1,7 @@
-"""Requests that are being answered: counted, so that a node that stops can wait for the last of them.
+"""Counts in-flight requests so that shutdown can wait for them.
 
-Invariant: a WebSocket is not counted: it goes on until somebody leaves. Everything else ends with its deadline, or when
-           it is told that the node stops (pages that look on, waits for a change of routes).
+Invariant: every counted request ends at its deadline or on shutdown (event streams, route long polls). WebSockets have
+           no such bound and are not counted.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from aiohttp import hdrs, web
 class InFlight:
     def __init__(self) -> None:
         self._count = 0
-        self._none = asyncio.Event()
-        self._none.set()
+        self._idle = asyncio.Event()
+        self._idle.set()
 
     @contextlib.contextmanager
     def counted(self, request: web.Request) -> Iterator[None]:
@@ -31,22 +31,22 @@ class InFlight:
             self.leave()
 
     def enter(self) -> None:
-        """One more; `leave` must follow."""
+        """Count a request. The caller must call `leave` later."""
         self._count += 1
         if self._count == 1:
-            self._none.clear()
+            self._idle.clear()
 
     def leave(self) -> None:
         assert self._count > 0
         self._count -= 1
         if self._count == 0:
-            self._none.set()
+            self._idle.set()
 
     async def wait_none(self, seconds_max: float) -> None:
-        """Until the last one is answered, or time is up."""
+        """Wait until no request is in flight, or the timeout expires."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds_max):
-                await self._none.wait()
+                await self._idle.wait()
 
 
 IN_FLIGHT = web.AppKey("in_flight", InFlight)

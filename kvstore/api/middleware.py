@@ -1,8 +1,8 @@
-"""Around every request: errors become problem documents, broken invariants end the process, answers are counted.
+"""The middleware: checks the origin, converts errors to problem documents and counts responses.
 
-Invariant: a KVError becomes the problem of its code; an AssertionError or StorageFault goes to `fatal` and is raised
-           on; a client that went away gets nothing; anything else is a bug, logged once with its traceback, and
-           answered 500 with an unknown outcome.
+Invariant: a KVError becomes the problem for its code. An AssertionError or StorageFault goes to `fatal` and is
+           re-raised. A disconnected client gets no response. Any other exception is logged and returns 500 with an
+           unknown outcome.
 """
 
 from __future__ import annotations
@@ -42,9 +42,9 @@ def edge(
     @web.middleware
     async def around(request: web.Request, handler: Handler) -> web.StreamResponse:
         with in_flight.counted(request):
-            return await answer(request, handler)
+            return await respond(request, handler)
 
-    async def answer(request: web.Request, handler: Handler) -> web.StreamResponse:
+    async def respond(request: web.Request, handler: Handler) -> web.StreamResponse:
         started = now()
         try:
             guard.check(request.headers)
@@ -53,9 +53,9 @@ def edge(
             response = await handler(request) if preflight is None else preflight
         except web.HTTPException as error:
             response = _http_problem(error)
-            error.__traceback__ = None  # which holds the request, and that holds the error: a cycle for each
+            error.__traceback__ = None  # break the cycle error -> traceback -> request -> error
         except Exception as error:
-            if _went_away(request, error):
+            if _disconnected(request, error):
                 logger.debug("client of %s %s disconnected: %s", request.method, request.path, error)
                 raise ConnectionResetError("the client disconnected") from error
             response = problem_for(error, f"{request.method} {request.path}", fatal)
@@ -66,7 +66,7 @@ def edge(
             route=_route_of(request),
             status=response.status,
             code=response.code.name if type(response) is ProblemResponse else "OK",
-            seconds=None if _goes_on(response) else now() - started,
+            seconds=None if _is_stream(response) else now() - started,
         )
         return response
 
@@ -74,7 +74,7 @@ def edge(
 
 
 def problem_for(error: Exception, what: str, fatal: Fatal) -> ProblemResponse:
-    """The answer to a request, `what`, that ended so. Raises a broken invariant on. To be called while handling it."""
+    """The response for the failed request `what`. Re-raises fatal errors. Call it from an `except` block."""
     if isinstance(error, KVError):
         return problem_of(error)
     if isinstance(error, AssertionError | StorageFault):
@@ -85,13 +85,13 @@ def problem_for(error: Exception, what: str, fatal: Fatal) -> ProblemResponse:
     return internal_problem()
 
 
-def _goes_on(response: web.StreamResponse) -> bool:
-    """Whether it was a stream: how long somebody looked is no latency."""
+def _is_stream(response: web.StreamResponse) -> bool:
+    """Whether the response is an open-ended stream, whose duration is not a latency."""
     return response.status == 101 or response.content_type == "text/event-stream"
 
 
-def _went_away(request: web.Request, error: Exception) -> bool:
-    """Whether the error is the client's connection that ended, or a body that broke off."""
+def _disconnected(request: web.Request, error: Exception) -> bool:
+    """Whether the error comes from a closed connection or a truncated body."""
     transport = request.transport
     gone = transport is None or transport.is_closing()
     return isinstance(error, web.RequestPayloadError) or (gone and isinstance(error, ConnectionError))
@@ -103,7 +103,7 @@ def _route_of(request: web.Request) -> str:
 
 
 def _http_problem(error: web.HTTPException) -> web.StreamResponse:
-    """HTTP's own refusals: no such path, no such method, a body over the limit."""
+    """Convert aiohttp's own errors, such as an unknown path, a wrong method or an oversized body."""
     status = error.status
     if status == 404:
         return problem(CODES[Code.NOT_FOUND], "no such path; see GET /openapi.json")

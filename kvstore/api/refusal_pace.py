@@ -1,30 +1,29 @@
-"""How often a node says OVERLOADED: whoever was told so is read again when it is his turn.
+"""Rate-limits OVERLOADED responses by delaying reads from the rejected connections.
 
-To refuse a request costs a good part of serving it: it was read, parsed and answered. At ten times the load a node that
-refused everything else at once would do nothing else. So each refusal takes a turn, of which there are so many a second
-that they cost about a tenth of a core; until then the connection is not read, and what it sends waits where it came
-from. A connection that keeps to Retry-After does not notice.
+A rejected request must still be read, parsed and answered, so under heavy overload a node could spend all its time
+rejecting. Each rejection therefore reserves a time slot, and the connection is not read until then. The rate keeps
+rejections to about a tenth of a core. Clients that honour Retry-After do not notice. All connections of a node share
+one instance.
 
-Invariant: the first refusals after a quiet time cost nobody a wait; nobody waits for whom no turn was taken.
-Called by: server and stream_socket, one for all connections of a node.
+Invariant: only rejected connections wait, and the first rejections after a quiet period cause no delay.
 """
 
 from __future__ import annotations
 
-TURNS_PER_SECOND = 3_000  # some 30 us each
-BURST_SECONDS = 0.05  # of turns that were not taken and are kept
+REFUSALS_PER_SECOND = 3_000  # about 30 us each
+BURST_SECONDS = 0.05  # unused slots accumulate for this long
 
 
 class RefusalPace:
-    """Times are the loop's, in seconds."""
+    """All times are event loop times, in seconds."""
 
     __slots__ = ("_last", "_step")
 
-    def __init__(self, turns_per_second: float = TURNS_PER_SECOND) -> None:
-        self._step = 1.0 / turns_per_second
-        self._last = 0.0  # the last turn that was given
+    def __init__(self, per_second: float = REFUSALS_PER_SECOND) -> None:
+        self._step = 1.0 / per_second
+        self._last = 0.0  # the latest reserved slot
 
-    def turn(self, now: float) -> float:
-        """When the connection that was refused just now may be read again; not after `now`: at once."""
+    def reserve(self, now: float) -> float:
+        """Reserve a slot and return when the connection may be read again. The time may be in the past."""
         self._last = max(self._last + self._step, now - BURST_SECONDS)
         return self._last

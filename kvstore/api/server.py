@@ -28,7 +28,7 @@ from kvstore.base.metrics import Metrics
 
 KEEPALIVE_SECONDS = 75.0  # longer than usual proxies and clients keep an idle connection
 WRITE_STALL_SECONDS = 30.0
-LINGER_SECONDS = 5.0  # how long the rest of a refused body is read and thrown away, so that its sender sees the answer
+LINGER_SECONDS = 5.0  # time spent discarding a rejected body, so that the sender can read the response
 
 
 class BoundedServer(web.Server):

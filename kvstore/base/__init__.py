@@ -1,8 +1,8 @@
-"""The vocabulary that every layer shares: error codes, limits, ids, clock, operations and stream frames.
+"""Definitions shared by every layer: error codes, limits, ids, configuration, metrics, operations and frames.
 
-Read first: errors (what can go wrong and what it means for the caller), operations (what a client can ask),
-stream (how it is asked). Nothing here does I/O, and nothing here imports another part of the store.
+Read first: errors, operations (what a client can request), stream (how requests are framed).
 
-Invariant: numbers and field orders in operations, stream and shards are on the wire and on disk: fields are only
-added at the end, with a default.
+Invariant: this package opens no files or sockets and imports no other package of the store.
+Invariant: tags and field order in operations, stream and shards are wire and disk formats. New fields go at the end and
+           have a default.
 """

@@ -1,6 +1,6 @@
-"""Time as the node sees it. The node never asks the system itself, so that it can run on virtual time.
+"""The node's clock. It is injected so that simulations can run on virtual time.
 
-Timers are the asyncio loop's own (`call_later`); a simulated loop brings its own time along.
+Timers use the event loop's `call_later`, which a simulated loop also virtualizes.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ class Clock(Protocol):
         """Unix time; may jump."""
 
     def boot_ms(self) -> int:
-        """Monotonic, counts suspended time; what leases and stamps are measured with."""
+        """Monotonic time that includes suspend. Used for leader leases and entry timestamps."""
 
     def perf(self) -> float:
-        """Seconds since whenever, as fine as can be had: how long work takes, and when a turn has done enough of it."""
+        """High-resolution seconds from an arbitrary origin. Used for latencies and per-iteration time budgets."""
 
 
 class SystemClock:

@@ -1,18 +1,15 @@
-"""When Python looks for cyclic garbage among everything that a process holds: often, so that each look is short.
+"""Schedules Python's full garbage collections so that each pause is short.
 
-A full collection visits every container on the loop's thread, and frees what it finds; by default it comes whenever the
-number of objects has grown by a quarter. What makes it long here is what has come since the start, some fifty objects
-for each shard, long out of the processor's caches; and the garbage, to free which takes longer still. So replicas and
-most connections are no garbage when they end (replica/part, transport/dial), and a collection comes every 20 seconds:
-seldom enough for a node that is idle.
+A full collection blocks the event loop. By default it runs whenever the object count has grown by a quarter. Its cost
+comes from long-lived objects that have left the CPU caches (about fifty per shard), and even more from freeing garbage.
+So replicas and most connections avoid reference cycles, and a full collection runs every 20 seconds, which is still
+cheap for an idle node.
 
-What is there after the start is frozen, and what a node holds by the ten thousand is made so that no collection looks
-at it: log entries and messages (raft/types), what holds them (storage/log/group_log), requests (replica/requests), the
-memory of clients (state/session), the order of the in-memory table (storage/state/memtable), the operators that were.
+Objects that exist at startup are frozen. Numerous objects are built so that the collector does not track them: log
+entries, messages, requests, session results, the memtable's index and finished operators.
 
-Invariant: full collections take FULL_PART of the time at most.
-Invariant: one Collector a process; whoever embeds nodes in a process of their own keeps Python's ways.
-Called by: kvstore/cli/serve.py.   Source: the gc module's documentation, of freeze, callbacks and thresholds.
+Invariant: full collections use at most FULL_PART of the time.
+Invariant: there is one Collector per process, started by cli/serve. Embedded nodes keep Python's defaults.
 """
 
 from __future__ import annotations
@@ -24,10 +21,10 @@ from collections.abc import Callable
 
 from kvstore.base.metrics import Metrics
 
-YOUNG = 2_000  # new containers between two looks at the youngest generation
-MIDDLE = 10  # of these between two looks at the next one
+YOUNG = 2_000  # container allocations between generation 0 collections
+MIDDLE = 10  # generation 0 collections between generation 1 collections
 NEVER = 1_000_000_000
-FULL_SECONDS = 20.0  # at least between two full collections
+FULL_SECONDS = 20.0  # minimum interval between full collections
 FULL_PART = 1 / 1_000
 
 
@@ -38,7 +35,7 @@ class Collector:
         self._handle: asyncio.TimerHandle | None = None
 
     def begin(self) -> Callable[[], None]:
-        """From here on, on the running loop. The result ends it and gives the process back to Python's defaults."""
+        """Start on the running loop. Returns a function that stops it and restores the previous settings."""
         before = gc.get_threshold()
         gc.collect()
         gc.freeze()

@@ -1,6 +1,6 @@
-"""What a node can be told, with its defaults. `kvstore/cli/serve.py` fills it from flags, KVSTORE_* variables and TOML.
+"""Node configuration and its defaults. `kvstore serve` fills it from flags, KVSTORE_* variables and TOML.
 
-Invariant: an instance is valid; a wrong value is refused by StartRefused when it is made.
+Invariant: every instance is valid. The constructor raises StartRefused for a bad value.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from kvstore.base.origins import normalize_origin
 
 
 class ReadMode(StrEnum):
-    """How linearizable reads are made safe: a round of heartbeats a batch, or a lease (trusts the clocks' rate)."""
+    """How linearizable reads confirm leadership: ReadIndex, or a leader lease (assumes bounded clock drift)."""
 
     INDEX = "index"
     LEASE = "lease"
@@ -38,23 +38,23 @@ class NodeConfig:
     initial_cluster: Mapping[str, str] = field(default_factory=dict)  # name -> address, this node included
     join: tuple[str, ...] = ()
     labels: Mapping[str, str] = field(default_factory=dict)
-    cluster_secrets: tuple[bytes, ...] = ()  # the first one signs; each is accepted, so that it can be changed
+    cluster_secrets: tuple[bytes, ...] = ()  # the first signs; all are accepted, which allows rotation
     insecure: bool = False  # listen beyond loopback without a secret
     read_mode: ReadMode = ReadMode.INDEX
     tick_ms: int = 50
     heartbeat_ms: int = 100
-    election_ms: int = 1_000  # smallest; the largest is twice that
+    election_ms: int = 1_000  # minimum timeout; the maximum is twice this
     value_bytes_max: int = VALUE_BYTES_MAX
     map_bytes: int = LMDB_MAP_BYTES
-    reserve_bytes: int = DISK_RESERVE_BYTES  # a file given up on a full disk; 0 = none
+    reserve_bytes: int = DISK_RESERVE_BYTES  # ballast file, released when the disk fills; 0 = none
     flush_interval_ms: int = 5_000
     consistency_check_seconds: int = 21_600  # between two checks of a shard; 0 = only on demand
-    slow_request_ms: int = 1_000  # what takes longer is told in the log; 0 = nothing is
-    start_timeout_ms: int = 60_000  # how long founding and joining may take before the node gives up
-    dashboard_writes: bool = False  # the page at / offers to change keys
+    slow_request_ms: int = 1_000  # slower requests are logged; 0 = off
+    start_timeout_ms: int = 60_000  # time limit for bootstrapping or joining
+    dashboard_writes: bool = False  # allow editing keys in the dashboard
     allowed_origins: tuple[str, ...] = ()  # web origins that may use the API, besides the node's own
-    dead_after_seconds: int = DEAD_AFTER_SECONDS  # what a cluster is founded with; then its settings say
-    gossip_ms: int = 1_000  # one member is probed each; the other times of gossip follow from it
+    dead_after_seconds: int = DEAD_AFTER_SECONDS  # used at bootstrap; afterwards a cluster setting
+    gossip_ms: int = 1_000  # probe interval; other gossip timings derive from it
 
     def __post_init__(self) -> None:
         if not _NAME.fullmatch(self.name):

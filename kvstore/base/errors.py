@@ -1,9 +1,9 @@
-"""Every error code of the store, in one table: what it means, whether it may have happened, whether to retry.
+"""Error codes and their exceptions.
 
-The client's retries, the HTTP statuses and the documentation are made from `CODES`; nothing else decides.
+`CODES` is the single source for client retries, HTTP statuses and the documentation.
 
-Invariant: an error is `definite` only when the operation has no effect and never will have one.
-Source: the definite / indefinite split follows Jepsen's Maelstrom; problem details are RFC 9457.
+Invariant: an error is `definite` only if the operation did not and will not take effect.
+Source: the definite/indefinite distinction follows Jepsen's Maelstrom; problem details are RFC 9457.
 """
 
 from __future__ import annotations
@@ -35,19 +35,19 @@ class Code(IntEnum):
 
 class Retry(StrEnum):
     NEVER = "never"  # the same request will be refused again
-    REROUTE = "reroute"  # at once, at the place that the answer names
+    REROUTE = "reroute"  # immediately, with the routes in the error
     BACKOFF = "backoff"  # the same request, after a pause
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CodeInfo:
-    """One row of the table."""
+    """The properties of an error code."""
 
     code: Code
     http_status: int
-    definite: bool  # by default; an error that is raised after the proposal says otherwise itself
+    definite: bool  # the default; errors raised after the proposal override it
     retry: Retry
-    retry_after_ms: int  # 0 = at once, where a retry helps at all
+    retry_after_ms: int  # 0 = no delay
     meaning: str
     hint: str
 
@@ -101,7 +101,7 @@ assert len(CODES) == len(Code)
 
 
 class KVError(Exception):
-    """Base of everything that the store refuses. `definite` tells whether it certainly has no effect."""
+    """Base class of the store's errors. `definite` is true if the operation certainly had no effect."""
 
     code: ClassVar[Code] = Code.INVALID
 
@@ -122,7 +122,7 @@ class KVError(Exception):
 
     @property
     def outcome(self) -> str:
-        """ "failed": it has no effect and never will have one; "unknown": it may have."""
+        """Either "failed" (it did not and will not take effect) or "unknown" (it may)."""
         return "failed" if self.definite else "unknown"
 
     @property
@@ -149,13 +149,13 @@ class TooLarge(KVError):
 
 
 class NotLeader(KVError):
-    """`detail` is a tuple of `shards.Route` with the best hint."""
+    """`detail` is a tuple of `shards.Route` that names the likely leader."""
 
     code = Code.NOT_LEADER
 
 
 class StaleRoute(KVError):
-    """`detail` is a tuple of the current `shards.Route`s that cover what was asked for."""
+    """`detail` is a tuple of the current `shards.Route`s for the requested keys."""
 
     code = Code.STALE_ROUTE
 
@@ -203,21 +203,21 @@ assert set(ERRORS) == set(Code)
 
 
 class StorageFault(Exception):
-    """The disk did not do what it must: a commit or fsync failed, a record is damaged. Not for clients.
+    """A commit or fsync failed, or a record is corrupt. Never returned to clients.
 
-    A failed commit ends the process (a second fsync may report success for lost pages); a damaged record
-    stops the replica that owns it.
+    A failed commit stops the process, because a second fsync may report success for lost pages. A corrupt record stops
+    only its replica.
     """
 
 
 class DamagedRecord(StorageFault):
-    """A stored record does not match its checksum, or is missing where it must be."""
+    """A stored record failed its checksum or is missing."""
 
     def __init__(self, text: str, *, data_key: bytes | None = None) -> None:
-        """`data_key`: the full key, where it is a record of a shard's data."""
+        """`data_key` is the full key, if the record holds shard data."""
         super().__init__(text)
         self.data_key = data_key
 
 
 class StartRefused(Exception):
-    """The node can't start; the text says in one line what is wrong and what to do next."""
+    """The node cannot start. The one-line message gives the cause and the next step."""

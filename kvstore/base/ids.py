@@ -6,12 +6,12 @@ import random
 from typing import NewType
 
 NodeId = NewType("NodeId", str)
-"""128 random bits in hex, made with the node's directory; a wiped directory is a new node."""
+"""128 random bits in hex, generated with the data directory. A wiped directory is a new node."""
 ClusterId = NewType("ClusterId", str)
 BootId = NewType("BootId", str)
-"""A new one for every start of a process."""
+"""Changes on every process start."""
 ShardId = NewType("ShardId", int)
-"""Of a shard and of its Raft group."""
+"""Identifies a shard and its Raft group."""
 ReplicaId = NewType("ReplicaId", int)
 KeyspaceId = NewType("KeyspaceId", int)
 

@@ -1,13 +1,10 @@
-"""Key groups: keys that stay together in one shard for ever, and where a keyspace may be cut.
+"""Key groups: keys that always share a shard, and the split points that this allows.
 
-The group of a key is named by what it begins with, from its start through the first `}` after the first `{`:
-`{order-17}/items/3` and `{order-17}/total` are in the group `{order-17}`. A key without such a part is in no group.
+A key's group is its prefix through the first `}` after the first `{`. For example, `{order-17}/items/3` and
+`{order-17}/total` are in the group `{order-17}`. Other keys have no group. All keys here are user keys.
 
-Invariant: a group is exactly the keys that begin with its name: the name holds the key's first `{` and the first `}`
-           behind it, so whatever follows cannot change it. Therefore a group is the range [name, group_end(name)).
-Invariant: a cut at `key` (what is below it left, it and the rest right) parts a group only if the key itself is in one
-           and is not that group's name.
-All keys here are the user's, without the keyspace's number.
+Invariant: a group is exactly the range [name, group_end(name)), because no suffix can change which braces come first.
+Invariant: a split at `key` divides a group only if `key` is in the group and is not its name.
 """
 
 from __future__ import annotations
@@ -16,7 +13,7 @@ from kvstore.base.limits import KEY_BYTES_MAX
 
 
 def group_of(key: bytes) -> bytes | None:
-    """The name of the key's group; None: it is in none."""
+    """The name of the key's group, or None if it has none."""
     opening = key.find(b"{")
     if opening < 0:
         return None
@@ -25,9 +22,9 @@ def group_of(key: bytes) -> bytes | None:
 
 
 def group_end(group: bytes) -> bytes:
-    """The least key behind the group; itself in no group."""
+    """The smallest key after the group. It belongs to no group."""
     assert group.endswith(b"}")
-    return group[:-1] + b"~"  # the byte behind `}`
+    return group[:-1] + b"~"  # the byte after `}`
 
 
 def is_legal_cut(key: bytes) -> bool:
@@ -39,7 +36,7 @@ def is_legal_cut(key: bytes) -> bool:
 
 
 def nearest_cuts(key: bytes) -> tuple[bytes, bytes]:
-    """The legal cuts below and above an illegal one: both ends of the group that it parts."""
+    """The valid split keys on either side of an invalid one: the bounds of its group."""
     group = group_of(key)
     assert group is not None
     return group, group_end(group)

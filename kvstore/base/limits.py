@@ -1,6 +1,6 @@
-"""Every bound of the store with its reason. HARD ones are baked into files and frames; SOFT ones may be tuned.
+"""The store's limits and their reasons. HARD limits are part of the disk and wire formats; SOFT ones can be tuned.
 
-Invariant: the relations asserted at the end hold whenever the store runs.
+Invariant: the relations asserted at the end of this module always hold.
 """
 
 from __future__ import annotations
@@ -11,17 +11,17 @@ KIB = 1024
 MIB = 1024 * KIB
 GIB = 1024 * MIB
 
-# HARD: changing one makes old data or old clients wrong.
-KEY_BYTES_MAX = 480  # LMDB holds keys of 511 bytes; the keyspace number, a prefix and 26 spare bytes go in front
+# HARD: changing one breaks existing data or clients.
+KEY_BYTES_MAX = 480  # LMDB allows 511 bytes, less the keyspace number, a prefix and 26 spare bytes
 KEYSPACE_PREFIX_BYTES = 4
 SESSION_BYTES = 16
-FORMAT_VERSION = 3  # of the files on disk: a journal, or a flush that was cut off, may hold what is nowhere else
-FORMAT_VERSION_AT_REST = 1  # after an orderly stop: everything is in its place, and an older program could go on
+FORMAT_VERSION = 3  # on disk while running: the journal or an interrupted flush may hold the only copy of some data
+FORMAT_VERSION_AT_REST = 1  # after a clean shutdown, when older releases can open the directory
 STREAM_PROTOCOL = 1  # of the client stream
 PEER_PROTOCOL = 1  # between nodes
-REVISION_RESTORED_MAX = (1 << 53) - 1  # the highest that a restore may give: exact as a number of JSON
+REVISION_RESTORED_MAX = (1 << 53) - 1  # the largest integer that a JSON number holds exactly
 
-# SOFT: the same on each node of a cluster is wise, different is safe.
+# SOFT: best kept equal on all nodes, but differences are safe.
 VALUE_BYTES_MAX = 1 * MIB  # one value must not stall the loop: 1 MiB takes about 1 ms to copy, check and write
 REQUEST_BYTES_MAX = 4 * MIB  # one HTTP body or stream message
 STREAM_REPLY_BYTES_MAX = 16 * MIB  # one stream message to a client
@@ -30,47 +30,47 @@ FRAME_OPERATIONS_MAX = 1_024  # operations of one stream frame: bounds the time 
 SCAN_KEYS_MAX = 1_000
 SCAN_BYTES_MAX = 1 * MIB
 DELETE_RANGE_KEYS_MAX = 1_000
-KEY_GROUP_REPORTED_BYTES = 64 * MIB  # a key group stays in one shard; from this size on, that is told
-RESTORE_RECORDS_MAX = 1_000  # one command of a restore
+KEY_GROUP_REPORTED_BYTES = 64 * MIB  # key groups cannot be split, so they are reported from this size
+RESTORE_RECORDS_MAX = 1_000  # per Restore command
 
-ENTRY_BYTES_MAX = 1 * MIB  # staged commands are cut into entries of about this size
-ENTRY_OPERATIONS_MAX = 1_024  # and of so many operations: an entry is executed in one step, 2 to 50 us for each
-APPLIED_PER_ITERATION_MAX = 1_024  # operations, or keys changed, in one turn of the loop; then the next entry waits
-SERVE_SECONDS_MAX = 0.002  # reads of one shard answered in one turn; then the others wait for the next
-APPLY_SECONDS_MAX = 0.01  # as well: keys that nobody has touched for long may have to come from the disk
-STAGED_BYTES_MAX = 32 * MIB  # commands that wait for their proposal, a replica; then OVERLOADED
-UNCOMMITTED_BYTES_MAX = 64 * MIB  # proposed and not committed, a replica; then OVERLOADED
-PENDING_READS_MAX = 100_000  # reads that wait for their read index, a replica
-MEMTABLE_BYTES_MAX = 192 * MIB  # applied and not flushed, a node; then OVERLOADED
+ENTRY_BYTES_MAX = 1 * MIB  # staged commands are packed into entries of about this size
+ENTRY_OPERATIONS_MAX = 1_024  # an entry is applied in one step, at 2 to 50 us per operation
+APPLIED_PER_ITERATION_MAX = 1_024  # operations or changed keys; further entries wait for the next iteration
+SERVE_SECONDS_MAX = 0.002  # time for one shard's reads per iteration
+APPLY_SECONDS_MAX = 0.01  # time for applying per iteration; cold keys may need disk reads
+STAGED_BYTES_MAX = 32 * MIB  # commands not yet proposed, per replica; then OVERLOADED
+UNCOMMITTED_BYTES_MAX = 64 * MIB  # proposed but uncommitted, per replica; then OVERLOADED
+PENDING_READS_MAX = 100_000  # reads waiting for a read index, per replica
+MEMTABLE_BYTES_MAX = 192 * MIB  # applied but unflushed, per node; then OVERLOADED
 MEMTABLE_COMMANDS_MAX = 800_000
-RECORD_CACHE_BYTES = 64 * MIB  # records that were read lately, a node
-SESSION_ANSWERS_MAX = 200_000  # remembered answers, a shard; the oldest go first and raise the floor
-SESSION_WINDOW_MS = 600_000  # how long an answer is kept, and how old a stamp may be
+RECORD_CACHE_BYTES = 64 * MIB  # recently read records, per node
+SESSION_ANSWERS_MAX = 200_000  # stored results per shard; evicting the oldest raises the session floor
+SESSION_WINDOW_MS = 600_000  # how long results are kept, and the maximum age of issued_at
 STAMP_AHEAD_MS_MAX = 5_000  # how far in the future a mutation may have been issued
 
-LOG_KEEP_BYTES = 64 * MIB  # log kept behind the flushed index for slow followers, a replica
-COMMIT_LAG_ENTRIES_MAX = 64  # a commit index alone is stored so often: with many shards it is half of the log's pages
-LOG_CACHE_BYTES = 16 * MIB  # recent entries held in memory, a replica
-JOURNAL_STORE_BYTES = 8 * MIB  # of the journal; then LMDB gets what it holds
-JOURNAL_BYTES_MAX = 64 * MIB  # in the journal and not in LMDB yet; what comes then waits
+LOG_KEEP_BYTES = 64 * MIB  # log retained before the flushed index for slow followers, per replica
+COMMIT_LAG_ENTRIES_MAX = 64  # entries between commit-index-only writes, which are costly with many shards
+LOG_CACHE_BYTES = 16 * MIB  # recent entries in memory, per replica
+JOURNAL_STORE_BYTES = 8 * MIB  # journal size that triggers a transfer to LMDB
+JOURNAL_BYTES_MAX = 64 * MIB  # journal data not yet in LMDB; further writes wait
 SNAPSHOT_CHUNK_BYTES = 256 * KIB
-SNAPSHOT_LOG_KEEP_BYTES = 256 * MIB  # log kept for a snapshot, or as much as the data take; past it, it is abandoned
+SNAPSHOT_LOG_KEEP_BYTES = 256 * MIB  # a snapshot is abandoned if it pins more log than this and than the data size
 SNAPSHOT_SECONDS_MAX = 600
 SNAPSHOT_BYTES_PER_SECOND = 64 * MIB
 
 PEER_MESSAGE_BYTES_MAX = 16 * MIB  # one WebSocket message between nodes
-PEER_QUEUE_BYTES_MAX = 32 * MIB  # waiting for one peer; then Raft messages are dropped (Raft repeats them)
-CLIENT_OUT_BYTES_MAX = 32 * MIB  # answers waiting for one slow client; then its requests are not read any more
-CLIENT_FRAMES_MAX = 4_096  # requests of one stream connection that wait for an answer
+PEER_QUEUE_BYTES_MAX = 32 * MIB  # per peer; further Raft messages are dropped, and Raft resends them
+CLIENT_OUT_BYTES_MAX = 32 * MIB  # unsent replies per client; then the node stops reading its requests
+CLIENT_FRAMES_MAX = 4_096  # unanswered requests per stream
 CONNECTIONS_MAX = 10_000
-HEADER_SECONDS_MAX = 10.0  # a connection that has not sent a whole request head by then is closed
+HEADER_SECONDS_MAX = 10.0  # time for a new connection to send its request headers
 
 DEADLINE_MS_DEFAULT = 5_000
 DEAD_AFTER_SECONDS = 300  # a node that is down for longer is replaced; shorter outages are cheaper to wait out
 DEADLINE_MS_MAX = 60_000
-ROUTES_WAIT_MS_MAX = 30_000  # how long one request may wait for a change of the routes; proxies give up after a minute
+ROUTES_WAIT_MS_MAX = 30_000  # long-poll limit for route changes; proxies often time out after a minute
 
-DISK_RESERVE_BYTES = 256 * MIB  # a file that is given up so that compaction can run on a full disk
+DISK_RESERVE_BYTES = 256 * MIB  # ballast file, released so that compaction can run on a full disk
 DEFRAG_SECONDS_MAX = 3_600  # how long a caller waits for the defragmentation of one node
 DISK_FREE_FRACTION_MIN = 0.05
 DISK_FREE_BYTES_MIN = 1 * GIB
@@ -79,7 +79,7 @@ LMDB_MAP_BYTES = 256 * GIB  # sparse; only address space
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """The limits that a client may want to know; served at GET /v1/limits and in the stream's welcome."""
+    """Client-visible limits, served at GET /v1/limits and in the stream's Welcome."""
 
     key_bytes_max: int = KEY_BYTES_MAX
     value_bytes_max: int = VALUE_BYTES_MAX

@@ -1,13 +1,12 @@
-"""What a node counts, and how Prometheus reads it: plain integers bumped where things happen, rendered on a scrape.
+"""A node's Prometheus metrics.
 
-`prometheus_client.Counter.inc` takes a lock and about 0.5 us; an attribute's `+= 1` takes 20 ns. So the counters are
-attributes, histograms are arrays, gauges are functions that a scrape calls, and one collector turns all of it into
-families. Names and units follow Prometheus: `kvstore_` first, base units (seconds, bytes), counters end in `_total`.
+`prometheus_client.Counter.inc` takes a lock and about 0.5 us, while `+= 1` on an attribute takes 20 ns. So counters are
+attributes, histograms are lists and gauges are callbacks. One collector renders them on each scrape.
 
-Invariant: every number has one writer (the loop, or one of the writer threads for its own histogram); a scrape reads
-           on the loop and may see a histogram's sum one observation ahead of its buckets, never a torn number.
-Invariant: one `Metrics`, with a registry of its own, a node: many nodes may live in one process.
-Invariant: label values come from fixed sets (codes, routes, roles, queue names), never from what a client sends.
+Invariant: each value has one writer, the event loop or a storage thread. A scrape may see a histogram's sum and buckets
+           one observation apart, but never a torn value.
+Invariant: each node has its own registry, so nodes can share a process.
+Invariant: label values come from fixed sets, never from client input.
 """
 
 from __future__ import annotations
@@ -24,9 +23,9 @@ from kvstore import __version__
 LATENCY_BOUNDS: tuple[float, ...] = (
     0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0,
 )  # fmt: skip
-"""Seconds. From a page-cache fsync to a client's patience."""
+"""Seconds, from a cached fsync to a client timeout."""
 SIZE_BOUNDS: tuple[float, ...] = (1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1024, 2048, 4096)
-"""Things in one batch."""
+"""Items per batch."""
 
 
 class Histogram:
@@ -59,7 +58,7 @@ class Histogram:
         return self.bounds[-1] if self.count else 0.0
 
     def cumulative(self) -> list[tuple[str, float]]:
-        """Prometheus' form: (le, count of everything up to it)."""
+        """(le, cumulative count) pairs, as Prometheus expects."""
         total = 0
         buckets: list[tuple[str, float]] = []
         for bound, count in zip((*map(str, self.bounds), "+Inf"), self.counts, strict=True):
@@ -133,7 +132,7 @@ _HISTOGRAMS: tuple[tuple[str, str, str], ...] = (
     ("entry_commands", "kvstore_raft_entry_commands", "Commands per proposed entry."),
 )
 
-# (name, label, help); a source gives {label value: number}. Without a label: one number, {"": number}
+# name -> (label, help). A source returns {label value: number}, or {"": number} if there is no label.
 _GAUGES: Mapping[str, tuple[str, str]] = {
     "kvstore_queue_depth": ("queue", "Queue length: staged and reads (frames), proposed (entries)."),
     "kvstore_queue_bytes": ("queue", "Queued bytes: log, table (unflushed state), peers."),
@@ -180,7 +179,7 @@ _GAUGES: Mapping[str, tuple[str, str]] = {
     "kvstore_http_connections_limit": ("", "Maximum client connections, given the open-file limit."),
 }
 
-_CUMULATIVE = frozenset(  # read from a source like a gauge, but only ever rising: counters
+_CUMULATIVE = frozenset(  # read from a source like gauges, but exported as counters
     {
         "kvstore_gossip_bytes",
         "kvstore_gossip_events",
@@ -195,7 +194,7 @@ GaugeSource = Callable[[], Mapping[str, float]]
 
 
 class Metrics:
-    """Everything one node counts. The attributes are documented by the tables above (`_COUNTERS`, `_HISTOGRAMS`)."""
+    """One node's metrics. `_COUNTERS` and `_HISTOGRAMS` describe the attributes."""
 
     def __init__(self, *, node: str, process: bool = True) -> None:
         self.node = node
@@ -241,9 +240,9 @@ class Metrics:
         self.log_batch_entries = Histogram(SIZE_BOUNDS)
         self.entry_commands = Histogram(SIZE_BOUNDS)
 
-        # (frame type, code name or "OK") -> answers
+        # (frame type, code name or "OK") -> count
         self.stream_requests: dict[tuple[str, str], int] = {}
-        # (method, route, status, code name or "OK") -> answers
+        # (method, route, status, code name or "OK") -> count
         self.http_requests: dict[tuple[str, str, int, str], int] = {}
         self.http_seconds: dict[str, Histogram] = {}  # by route
 
@@ -254,7 +253,7 @@ class Metrics:
             ProcessCollector(registry=self.registry)
 
     def add_gauge(self, name: str, source: GaugeSource) -> None:
-        """Have each scrape ask `source` for the gauge's values. It runs on the loop and must be quick."""
+        """Register a callback that each scrape calls. It runs on the event loop and must be fast."""
         assert name in _GAUGES, f"{name} is not a gauge of base/metrics.py"
         self._sources[name].append(source)
 
@@ -263,7 +262,7 @@ class Metrics:
         self.stream_requests[key] = self.stream_requests.get(key, 0) + 1
 
     def count_http(self, *, method: str, route: str, status: int, code: str, seconds: float | None) -> None:
-        """`seconds` None: there is no time to tell (a WebSocket that has ended, a request that was none)."""
+        """`seconds` is None if there is no meaningful latency, as for streams and malformed requests."""
         key = (method, route, status, code)
         self.http_requests[key] = self.http_requests.get(key, 0) + 1
         if seconds is None:
@@ -274,7 +273,7 @@ class Metrics:
         histogram.observe(seconds)
 
     def gauge(self, name: str) -> dict[str, float]:
-        """The values that a scrape would give now; equal labels of several sources are added up."""
+        """The gauge's current values, summed by label over its sources."""
         values: dict[str, float] = {}
         for source in self._sources[name]:
             for label, value in source().items():
@@ -283,7 +282,7 @@ class Metrics:
 
 
 class _NodeCollector(Collector):
-    """Turns one node's `Metrics` into Prometheus' families, at the time of the scrape."""
+    """Converts `Metrics` to Prometheus metric families on each scrape."""
 
     def __init__(self, metrics: Metrics) -> None:
         self._metrics = metrics

@@ -1,11 +1,10 @@
-"""The operations on keys and their results, as they travel and as they stand in the log: MessagePack arrays.
+"""Key operations and their results: MessagePack arrays, identical on the wire and in the log.
 
-An operation is `[tag, seq, ...]`, a result an integer, nil or `[tag, ...]`; docs/protocol.md lists them. The leader
-checks the operations of a frame, and puts the very bytes that came into the entry.
+docs/protocol.md specifies them. The leader validates a frame's operations and copies the original bytes into the entry.
 
-Invariant: `decode_mutations` and `decode_reads` either give operations within the hard limits or raise Invalid or
-           TooLarge; they never raise anything else, whatever the bytes.
-Invariant: `seq` is 0 inside a batch and wherever no session is used.
+Invariant: for any input, `decode_mutations` and `decode_reads` return operations within the hard limits or raise
+           Invalid or TooLarge.
+Invariant: `seq` is 0 inside a batch and when no session is used.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ from kvstore.base.limits import (
 
 
 class Put(msgspec.Struct, array_like=True, tag=1, gc=False):
-    """Unconditional: what was there before is replaced."""
+    """Sets a key unconditionally."""
 
     seq: int
     key: bytes
@@ -35,7 +34,7 @@ class Put(msgspec.Struct, array_like=True, tag=1, gc=False):
 
 
 class Delete(msgspec.Struct, array_like=True, tag=2, gc=False):
-    """Deleting what is not there succeeds and changes nothing (result 0)."""
+    """Deletes a key. Deleting a missing key succeeds with result 0."""
 
     seq: int
     key: bytes
@@ -52,14 +51,14 @@ class Cas(msgspec.Struct, array_like=True, tag=3, gc=False):
 
 
 class Get(msgspec.Struct, array_like=True, tag=4, gc=False):
-    """What is there; in a batch, what was there before it."""
+    """Reads a key. Inside a batch, it sees the state before the batch."""
 
     seq: int
     key: bytes
 
 
 class Batch(msgspec.Struct, array_like=True, tag=5, gc=False):
-    """All or nothing: if the condition of any Cas fails, nothing is done. One revision for all."""
+    """Applies operations atomically at one revision. If any Cas fails, nothing is applied."""
 
     seq: int
     operations: list[Put | Delete | Cas | Get]
@@ -86,7 +85,7 @@ class Scan(msgspec.Struct, array_like=True, tag=7, gc=False):
 
 
 class Found(msgspec.Struct, array_like=True, tag=1, gc=False, frozen=True):
-    """A key's value and revisions: of its last change and of its creation; `version` counts its changes since that."""
+    """A key's value, with the revisions of its last write and its creation. `version` counts its writes."""
 
     value: bytes
     mod_revision: int
@@ -95,7 +94,7 @@ class Found(msgspec.Struct, array_like=True, tag=1, gc=False, frozen=True):
 
 
 class Item(msgspec.Struct, array_like=True, gc=False, frozen=True):
-    """A key of a page, with what `Found` tells of it."""
+    """A key in a scan page, with the same fields as `Found`."""
 
     key: bytes
     value: bytes
@@ -105,12 +104,14 @@ class Item(msgspec.Struct, array_like=True, gc=False, frozen=True):
 
 
 class Restore(msgspec.Struct, array_like=True, tag=8, gc=False):
-    """Records as a backup has them, with their revisions: each is put where its key is absent or older, so that doing
-    it again changes nothing and what was written since stays. Then the shard's revision is at least `revision`."""
+    """Writes backup records with their revisions, and raises the shard's revision to at least `revision`.
+
+    Only missing or older keys are written, so the operation is idempotent and preserves later writes.
+    """
 
     seq: int
-    key: bytes  # names the shard, in which all records lie; b"" = the keyspace's first
-    revision: int  # no record's is above it
+    key: bytes  # selects the shard, which must cover all records; b"" = the keyspace's first
+    revision: int  # at least as high as every record's
     records: list[Item]
 
 
@@ -119,22 +120,22 @@ ReadOperation = Get | Scan
 
 
 class Page(msgspec.Struct, array_like=True, tag=2, gc=False, frozen=True):
-    """`cursor` is where to go on (the next start, or in reverse the next, exclusive, end); None = the range is done."""
+    """A scan page. `cursor` is the next start (in reverse, the next exclusive end), or None when finished."""
 
     items: list[Item]
     cursor: bytes | None
-    revision: int  # of the shard, at which the page is consistent
+    revision: int  # the shard revision that the page reflects
 
 
 class Mismatch(msgspec.Struct, array_like=True, tag=3, gc=False, frozen=True):
-    """The condition failed. `index` is the operation's place in its batch, 0 outside one."""
+    """The condition failed. `index` is the operation's position in its batch, 0 outside one."""
 
     index: int
     current: Found | None
 
 
 class BatchDone(msgspec.Struct, array_like=True, tag=4, gc=False, frozen=True):
-    """`results` as of single operations, in their order."""
+    """A batch's results, in operation order."""
 
     revision: int  # 0 = nothing changed
     results: list[int | Found | None]
@@ -155,9 +156,9 @@ class Failure(msgspec.Struct, array_like=True, tag=6, gc=False, frozen=True):
 
 
 class Restored(msgspec.Struct, array_like=True, tag=7, gc=False, frozen=True):
-    """`end` is where the shard ends, so that a caller can go from shard to shard; b"" = nothing follows."""
+    """`end` is the shard's end key, where the caller continues. It is b"" for the last shard."""
 
-    revision: int  # of the shard, afterwards
+    revision: int  # the shard's revision after the restore
     end: bytes
 
 
@@ -166,7 +167,7 @@ Result = int | None | Found | Page | Mismatch | BatchDone | RangeDeleted | Failu
 
 
 def first_key(operation: Mutation | ReadOperation) -> bytes:
-    """The user's key by which the operation's shard is found; b"" = the keyspace's first."""
+    """The user key to route by. b"" selects the keyspace's first shard."""
     match operation:
         case Batch():
             return operation.operations[0].key if operation.operations else b""
@@ -182,7 +183,7 @@ encode = msgspec.msgpack.Encoder().encode
 
 
 def decode_mutations(data: bytes | msgspec.Raw, limits: Limits) -> list[Mutation]:
-    """The checked mutations of one frame. Raises Invalid or TooLarge."""
+    """Decode and validate a frame's mutations. Raises Invalid or TooLarge."""
     try:
         operations = _mutations.decode(data)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
@@ -202,7 +203,7 @@ def decode_mutations(data: bytes | msgspec.Raw, limits: Limits) -> list[Mutation
 
 
 def decode_reads(data: bytes | msgspec.Raw, limits: Limits) -> list[ReadOperation]:
-    """The checked reads of one frame. Raises Invalid or TooLarge."""
+    """Decode and validate a frame's reads. Raises Invalid or TooLarge."""
     try:
         operations = _reads.decode(data)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
@@ -221,7 +222,7 @@ def decode_reads(data: bytes | msgspec.Raw, limits: Limits) -> list[ReadOperatio
 
 
 def array_length(data: bytes | msgspec.Raw) -> int:
-    """How many elements the MessagePack array says it has; 0 when it is no array (decoding will tell)."""
+    """The length in a MessagePack array header. Returns 0 for other data, which decoding rejects later."""
     head = bytes(memoryview(data)[:5])
     first = head[0] if head else 0
     if 0x90 <= first <= 0x9F:
@@ -288,7 +289,7 @@ def check_restore(operation: Restore, limits: Limits) -> None:
             raise Invalid(
                 f"the revisions of the record {item.key!r} must satisfy 1 <= create <= mod <= {operation.revision}"
             )
-        # Each later change counts on from it, and a record on the disk has 8 bytes for it.
+        # Later writes increment the key version, which must still fit in 8 bytes on disk.
         if not 0 < item.version <= REVISION_RESTORED_MAX:
             raise Invalid(f"the version of the record {item.key!r} must be 1 to {REVISION_RESTORED_MAX}")
 

@@ -1,7 +1,8 @@
-"""Shard descriptors, epochs and routes: what a shard is, where its replicas are, who leads it.
+"""Shard descriptors and routes: a shard's range, epoch, replicas and leader.
 
-Invariant: `start < end`, both full keys (keyspace number, 4 bytes big-endian, then the user's key).
-Invariant: `version` rises with each split and merge, `conf` with each membership change.
+Invariant: in a descriptor, `start < end`, and both are full keys (a 4-byte big-endian keyspace number, then the user
+           key).
+Invariant: `version` increases with each split and merge, `conf` with each membership change.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from kvstore.base.ids import KeyspaceId
 
 
 def keyspace_prefix(keyspace: int) -> bytes:
-    """What every full key of the keyspace starts with."""
+    """The prefix of every full key in the keyspace."""
     return keyspace.to_bytes(4, "big")
 
 
@@ -53,7 +54,7 @@ class ShardDescriptor(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class Route(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A descriptor as a client needs it. start and end are the *user's* keys; end b"" = no upper bound."""
+    """A client's view of a shard. `start` and `end` are user keys; an empty `end` is unbounded."""
 
     id: int
     keyspace: int
@@ -61,7 +62,7 @@ class Route(msgspec.Struct, array_like=True, frozen=True, gc=False):
     end: bytes
     version: int
     conf: int
-    term: int  # of the leader named; 0 = none known
+    term: int  # the leader's term; 0 = unknown
     leader: str | None  # node name
     address: str | None  # HOST:PORT of the leader
     replicas: tuple[tuple[str, str, int], ...] = ()  # (node name, HOST:PORT, role)

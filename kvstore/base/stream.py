@@ -1,9 +1,9 @@
-"""The frames of the client stream, as docs/protocol.md specifies them for other languages.
+"""Frames of the client stream, specified in docs/protocol.md.
 
-A WebSocket message is a MessagePack array of frames; a frame is an array that begins with its tag. Many requests may
-be under way; answers come in any order and carry the request's `id`.
+A WebSocket message is a MessagePack array of frames, and a frame is an array that starts with its tag. Requests are
+pipelined. Replies arrive in any order and carry the request's `id`.
 
-Invariant: `decode_requests` gives frames or raises Invalid, whatever the bytes.
+Invariant: for any input, `decode_requests` returns frames or raises Invalid.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from kvstore.base.operations import Result
 from kvstore.base.shards import Route
 
 LINEARIZABLE = -1
-"""`Read.max_staleness_ms` of a read that sees every write that was answered before it began."""
+"""The `Read.max_staleness_ms` that requests a linearizable read."""
 
 FRAME_ENVELOPE_BYTES = 128
 """Upper bound on what a Mutate or Read adds to its operations: 11 numbers of 9 bytes, the session and a flag."""
 
 KeyspaceNumber = Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)]
-"""0 = not told."""
+"""0 = unspecified."""
 
 
 class Hello(msgspec.Struct, array_like=True, tag=1, gc=False):
@@ -35,17 +35,17 @@ class Hello(msgspec.Struct, array_like=True, tag=1, gc=False):
 
 
 class Mutate(msgspec.Struct, array_like=True, tag=2, gc=False):
-    """Mutations of one shard, each a command of its own, taken together or refused together before the proposal."""
+    """Mutations for one shard. They are admitted together but applied as separate commands."""
 
     id: int
     shard: int
-    version: int  # epoch version that the caller believes in
+    version: int  # the shard version in the caller's route
     timeout_ms: int
     session: bytes  # 16 bytes, or empty: no exactly-once
-    low: int  # lowest seq that this session still waits for
-    issued_at: int  # ms stamp of the first sending
+    low: int  # acknowledgement watermark: the session's lowest outstanding seq
+    issued_at: int  # timestamp of the first attempt, in ms
     operations: msgspec.Raw
-    keyspace: KeyspaceNumber = 0  # finds the keys' shards where the one that is asked for is unknown
+    keyspace: KeyspaceNumber = 0  # locates the keys if `shard` is unknown
     forward: bool = False  # a node that does not lead the shard passes the frame on instead of refusing it
     fingerprint: Annotated[bytes, msgspec.Meta(max_length=16)] = b""  # set when the session stands for one request
 
@@ -55,15 +55,17 @@ class Read(msgspec.Struct, array_like=True, tag=3, gc=False):
     shard: int
     version: int
     timeout_ms: int
-    max_staleness_ms: int  # LINEARIZABLE, or how old the answer may be
+    max_staleness_ms: int  # LINEARIZABLE, or the maximum age of the data
     operations: msgspec.Raw
     keyspace: KeyspaceNumber = 0  # as in Mutate
     forward: bool = False
 
 
 class GetRoutes(msgspec.Struct, array_like=True, tag=4, gc=False):
-    """With a version that this node has told: what has changed since. With wait_ms, too: answered only when something
-    has, or after that time. A connection waits once; a second one that waits has the first one answered."""
+    """Requests all routes, or the changes since a `version` that this node returned earlier.
+
+    With `wait_ms`, it waits for a change. A second waiting request on the connection completes the first.
+    """
 
     id: int
     version: int = 0  # 0 = none
@@ -83,13 +85,13 @@ class Welcome(msgspec.Struct, array_like=True, tag=1):
     protocol: int
     node: str
     cluster: str
-    stamp: int  # ms; what issued_at is counted from
+    stamp: int  # the store's time in ms, the base for issued_at
     limits: dict[str, int]
     forwards: bool = False  # the node honours `forward` in Mutate and Read
 
 
 class Results(msgspec.Struct, array_like=True, tag=2):
-    """One result per operation, in their order. applied and age_ms are told for stale reads."""
+    """One result per operation, in order. `applied` and `age_ms` are set for stale reads."""
 
     id: int
     stamp: int
@@ -112,12 +114,12 @@ class Refused(msgspec.Struct, array_like=True, tag=3):
 
 class Routes(msgspec.Struct, array_like=True, tag=4):
     id: int
-    version: int  # of this node since its start; only good for being told to it again
+    version: int  # meaningful only to this node, until it restarts
     keyspaces: dict[str, int]
     routes: list[Route]
     nodes: tuple[tuple[str, str], ...] = ()  # (name, HOST:PORT) of all members that are alive
-    whole: bool = True  # or only what has changed: then an empty `nodes` says that they are the same
-    all_known: bool = True  # False: a keyspace that is missing may be there; another node knows
+    whole: bool = True  # False: only changes are listed, and empty `nodes` means unchanged
+    all_known: bool = True  # False: some keyspaces may be missing; ask another node
 
 
 class Pong(msgspec.Struct, array_like=True, tag=5):

@@ -1,15 +1,12 @@
-"""Versions of the program, what it takes for all nodes of a cluster to have, and what they are known to have.
+"""The cluster version, and the features that it gates.
 
-A log entry that one node does not understand stops that node's replica, so nothing new may be proposed before every
-member can read it. The *cluster version* says how far that is: a record of the meta group that the placement driver
-raises once every member has reported at least it (kvstore/meta/cluster_version). Each node is told with the answers to
-its reports, and refuses what `SINCE` lists until then, where it would be staged.
+A replica stops on a log entry that it cannot decode, so a new command may be proposed only when every member supports
+it. The cluster version is a meta group record that the placement driver raises once all members report that release
+(meta/cluster_version). Nodes learn it from the replies to their reports, and reject newer features until then.
 
-Invariant: what a node believes of the cluster's version only rises, across restarts too. It is never above the
-           record, except in a new cluster, which starts at the lowest version among its founders.
-Invariant: a row of SINCE is never changed once the version is out; a new kind of command, or a new field in an old one,
-           gets a row with the version that brings it.
-Called by: replica (staging), router (keyspaces), placement (upgrades).
+Invariant: a node's view of the cluster version never decreases, even across restarts. It never exceeds the record,
+           except in a new cluster, which starts at the lowest version among its initial members.
+Invariant: released rows of SINCE never change. Each new command or command field gets a new row.
 """
 
 from __future__ import annotations
@@ -21,13 +18,13 @@ from enum import StrEnum
 from kvstore import __version__
 
 OLDEST = "0.1.0"
-"""What a node that says nothing runs: 0.1 does not report its version."""
+"""Assumed for nodes that report no version, as 0.1 does not."""
 
 _NUMBERS = re.compile(r"(\d{1,6})\.(\d{1,6})\.(\d{1,6})")
 
 
 class Feature(StrEnum):
-    """What a cluster does only when all its members can; the value is how a refusal calls it."""
+    """A feature that every member must support. The value is its name in error messages."""
 
     RESTORE = "restoring a backup"
     MERGE = "merging shards"
@@ -47,17 +44,16 @@ assert set(SINCE) == set(Feature)
 
 
 def order(version: str) -> tuple[int, ...]:
-    """For comparisons; what is no version, or none at all, counts as the oldest. What follows the three numbers (a
-    development build's suffix) does not count."""
+    """A sort key for versions. Suffixes are ignored, and an unparsable version sorts as OLDEST."""
     found = _NUMBERS.match(version)
     return tuple(map(int, found.groups())) if found else order(OLDEST)
 
 
-assert order(__version__) >= max(map(order, SINCE.values())), "this program lacks what it says to have"
+assert order(__version__) >= max(map(order, SINCE.values())), "SINCE names a version newer than this one"
 
 
 class ClusterVersion:
-    """What all members run at least, as far as this node has heard."""
+    """This node's view of the lowest version that any member runs."""
 
     def __init__(self, text: str = OLDEST, persist: Callable[[str], None] | None = None) -> None:
         """`persist` stores each new version durably, so that a restart does not turn features off again."""
@@ -85,11 +81,11 @@ class ClusterVersion:
 
     @property
     def is_beyond(self) -> bool:
-        """Whether the cluster may already do what this program does not understand."""
+        """Whether the cluster version is newer than this program."""
         return order(self.text) > order(__version__)
 
     def refusal(self, feature: Feature) -> str:
-        """For people."""
+        """The error message for a feature that is not enabled yet."""
         return (
             f"{feature} requires {SINCE[feature]} or later on every member, but the cluster version known to this "
             f"node is {self.text}: upgrade the remaining nodes (see `kvctl members`), or retry if the node has just "

@@ -35,16 +35,16 @@ async def slow(start: Serve, monkeypatch: pytest.MonkeyPatch) -> Served:
 
 def test_refusals_beyond_the_pace_wait_in_line() -> None:
     pace = RefusalPace(100.0)
-    free = [pace.turn(50.0) <= 50.0 for _ in range(int(BURST_SECONDS * 100) + 1)]
+    free = [pace.reserve(50.0) <= 50.0 for _ in range(int(BURST_SECONDS * 100) + 1)]
     assert all(free), "after a quiet time nobody waits"
-    waits = [pace.turn(50.0) - 50.0 for _ in range(100)]
+    waits = [pace.reserve(50.0) - 50.0 for _ in range(100)]
     assert waits == pytest.approx([0.01 * turn for turn in range(1, 101)])
-    assert pace.turn(60.0) <= 60.0
+    assert pace.reserve(60.0) <= 60.0
 
 
 def test_who_keeps_the_pace_never_waits() -> None:
     pace = RefusalPace(100.0)
-    assert all(pace.turn(now / 100) <= now / 100 + 1e-9 for now in range(1_000, 2_000))
+    assert all(pace.reserve(now / 100) <= now / 100 + 1e-9 for now in range(1_000, 2_000))
 
 
 async def refused_again(connection: Line) -> float:

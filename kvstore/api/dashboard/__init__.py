@@ -1,9 +1,8 @@
-"""The page at `/` of every node: the whole cluster, live. docs/dashboard.md says what is on it.
+"""The live cluster dashboard, served at `/` (docs/dashboard.md).
 
-Read first: `page.py` (the answer and its Content-Security-Policy), `page.html`, `feed.js` (what arrives, and what is
-made of it), `page.js` (what keys and buttons do). What it shows comes from `GET /v1/events` (kvstore/api/dashboard/events.py)
-and, for the key browser, from the REST API.
+Read first: page.py (the response and its Content-Security-Policy), events.py (the data feed), feed.js (client state),
+page.js (navigation). The key browser uses the REST API.
 
-Invariant: the page is one answer: styles and scripts are in it, and it asks no other host for anything.
-Invariant: nothing of what arrives is ever parsed as HTML; every text is put in as text.
+Invariant: the page is a single response with inline styles and scripts, and contacts no other host.
+Invariant: data is always inserted as text, never parsed as HTML.
 """

@@ -1,4 +1,4 @@
-/* What has happened (time line and list) and what the placement driver does about the shards (operators). */
+/* The event timeline, the event list and the placement operators. */
 const LANES = [["member", "nodes"], ["leader", "leaders"], ["split", "splits, merges"], ["replicas", "replicas"]];
 const LANE_OF = { member: 0, leader: 1, leaderless: 1, split: 2, merge: 2, replicas: 3 };
 const SHOWN_MAX = 120;

@@ -1,13 +1,12 @@
-/* The key browser: scans by prefix and shows values. It changes keys only where the node was started so. Changes go as a
-   batch with a condition, so that what somebody else wrote in between is never lost. */
-const SCAN_LIMIT = 100, PAGES_MAX = 50; // a page ends where a shard does, so it may hold few keys, or none
+/* The key browser. Editing requires --dashboard-writes and uses compare-and-set, so concurrent writes are never lost. */
+const SCAN_LIMIT = 100, PAGES_MAX = 50; // pages stop at shard boundaries, so they may be short or empty
 const browser = { items: [], cursor: null, query: null, chosen: null, opened: false };
 
 const decodeField = (item, name) => (item[name] !== undefined ? fromText(item[name]) : atob(item[`${name}_base64`]));
 const isText = (data) => { try { utf8.decode(bytesOf(data)); return true; } catch { return false; } };
 const percent = (key) => Array.from(key, (character) => (/[A-Za-z0-9_~-]/.test(character) ? character : `%${character.charCodeAt(0).toString(16).padStart(2, "0").toUpperCase()}`)).join("");
 
-async function ask(path, options) {
+async function fetchJson(path, options) {
   const response = await fetch(path, { ...options, headers: { Accept: "application/json", ...options?.headers } });
   const body = await response.json();
   if (!response.ok) throw Object.assign(new Error(body.detail ?? response.statusText), { code: body.code });
@@ -24,8 +23,8 @@ async function scan(query, cursor) {
   try {
     for (let pages = 0; pages < PAGES_MAX && browser.items.length < enough; pages += 1) {
       const limit = enough - browser.items.length, from = browser.cursor ? `&cursor=${encodeURIComponent(browser.cursor)}` : "";
-      const page = await ask(`/v1/kv/${encodeURIComponent(keyspace)}?${range}&limit=${limit}${from}`);
-      if (browser.query !== query) return; // another one was begun meanwhile
+      const page = await fetchJson(`/v1/kv/${encodeURIComponent(keyspace)}?${range}&limit=${limit}${from}`);
+      if (browser.query !== query) return; // superseded by a newer scan
       browser.items.push(...page.items.map((item) => ({ ...item, key: decodeField(item, "key"), value: decodeField(item, "value") })));
       browser.cursor = page.cursor;
       if (!page.cursor) break;
@@ -78,17 +77,17 @@ function pretty(value) {
   if (text.length > PRETTY_MAX) return [`${text.slice(0, PRETTY_MAX)}…`, "text, truncated"];
   try {
     const parsed = JSON.parse(text);
-    // A number that JavaScript would round is not shown as another one.
+    // Skip formatting if JavaScript might round a large number.
     if (typeof parsed === "object" && !/[0-9]{16}/.test(text)) return [JSON.stringify(parsed, null, 2), "JSON"];
-  } catch { /* no JSON: as it is */ }
+  } catch { /* not JSON: show as text */ }
   return [text, "text"];
 }
 
-/* -- changes, where they are allowed ------------------------------------------------------------------------------- */
+/* -- editing -- */
 
 async function change(operation) {
   const keyspace = browser.query?.keyspace ?? byId("keyspace").value;
-  return ask(`/v1/batch/${encodeURIComponent(keyspace)}`, {
+  return fetchJson(`/v1/batch/${encodeURIComponent(keyspace)}`, {
     method: "POST", body: JSON.stringify({ operations: [{ op: "cas", ...operation }] }), headers: { "Content-Type": "application/json" },
   });
 }
@@ -97,7 +96,7 @@ function edit(item) {
   const keyField = el("input", { class: "key", "aria-label": "Key", placeholder: "key", hidden: Boolean(item) });
   const area = el("textarea", { "aria-label": "Value", spellcheck: "false" });
   area.value = item ? utf8.decode(bytesOf(item.value)) : "";
-  const told = el("span", { role: "status" });
+  const feedback = el("span", { role: "status" });
   const save = async () => {
     const key = item ? item.key : fromText(keyField.value), value = fromText(area.value);
     try {
@@ -109,11 +108,11 @@ function edit(item) {
       showFound("");
       choose(saved);
     } catch (error) {
-      told.textContent = error.code === "CONFLICT" ? (item ? "The key changed after you loaded it. Scan again." : "This key already exists.") : error.message;
+      feedback.textContent = error.code === "CONFLICT" ? (item ? "The key changed after you loaded it. Scan again." : "This key already exists.") : error.message;
     }
   };
   byId("value").replaceChildren(el("h3", {}, item ? keyText(item.key) : "New key"), keyField, area, el("div", { class: "row" },
-    el("button", { type: "button", class: "primary", click: save }, "Save"), el("button", { type: "button", click: () => (item ? choose(item) : byId("value").replaceChildren()) }, "Cancel"), told));
+    el("button", { type: "button", class: "primary", click: save }, "Save"), el("button", { type: "button", click: () => (item ? choose(item) : byId("value").replaceChildren()) }, "Cancel"), feedback));
   (item ? area : keyField).focus();
 }
 
@@ -132,7 +131,7 @@ async function remove(item, button) {
   }
 }
 
-/* -- what starts it ------------------------------------------------------------------------------------------------ */
+/* -- event handlers -- */
 
 byId("scan").addEventListener("submit", (event) => {
   event.preventDefault();

@@ -1,5 +1,5 @@
-/* Two charts of the last minutes, five at most: a line each for what is counted a second and for latencies. */
-const SPANS = [1, 2, 5], LEFT = 52, BOTTOM = 18; // minutes; the shortest that holds all points, so that a page that was just opened has a picture
+/* Throughput and latency charts for up to five minutes. */
+const SPANS = [1, 2, 5], LEFT = 52, BOTTOM = 18; // SPANS is in minutes; the shortest span that holds all points is used
 const CHARTS = [
   { canvas: "rate", figures: "rate-now", lines: [["reads", "reads", "--reads"], ["writes", "writes", "--writes"]], text: count, unit: "/s", area: true },
   { canvas: "latency", figures: "latency-now", lines: [["p99_ms", "p99", "--p99"], ["p50_ms", "p50", "--p50"]], text: millis, unit: "", area: false },
@@ -69,7 +69,7 @@ function drawGrid(pen, { width, height, top, text, y, minutes }) {
   }
 }
 
-/* Points that follow each other; five seconds without one are a gap. A rate is null in a feed's first second. */
+/* Split points into runs at gaps over five seconds. Rates are null in the feed's first second. */
 function runsOf(points, field) {
   const runs = [];
   let last = null;

@@ -1,4 +1,4 @@
-/* Making elements, and turning numbers and keys into words. Texts are always put in as texts. */
+/* DOM and formatting functions. Strings are always inserted as text, never as HTML. */
 const byId = (id) => document.getElementById(id);
 
 /* el("td", { class: "n", title: "..." }, "text", child, ...): properties that are functions are listeners. */
@@ -8,7 +8,7 @@ function el(name, properties = {}, ...children) {
     if (value === undefined || value === false || value === null) continue;
     if (typeof value === "function") element.addEventListener(key, value);
     else if (key === "class") element.className = value;
-    else if (key === "tint") element.style.background = value; // a style attribute would be against the page's policy
+    else if (key === "tint") element.style.background = value; // the Content-Security-Policy forbids style attributes
     else if (key === "width") element.style.width = value;
     else element.setAttribute(key, value === true ? "" : value);
   }
@@ -16,14 +16,14 @@ function el(name, properties = {}, ...children) {
   return element;
 }
 
-/* What changes each second must not be made anew when it is the same: focus and selection would be lost. */
+/* Rebuild the children only if `signature` changed, which preserves focus and selection. */
 function fill(element, signature, make) {
   if (element.signature === signature) return;
   element.signature = signature;
   element.replaceChildren(...make().filter((child) => child !== null && child !== undefined && child !== false));
 }
 
-/* One child of `parent` for each item, in order; made once by `make(item)`, renewed by `renew(child, item)`. */
+/* Keep one child per item, in order. `make` creates a child and `renew` updates it. */
 function keyed(parent, items, keyOf, make, renew) {
   const known = (parent.known ??= new Map());
   const kept = new Map();
@@ -78,7 +78,7 @@ function duration(ms) {
 const clockTime = (ms) => new Date(ms).toLocaleTimeString("en-GB");
 const plural = (number, one, many = `${one}s`) => `${number.toLocaleString("en")} ${number === 1 ? one : many}`;
 
-/* Keys are texts of one character a byte. */
+/* Keys are strings with one character per byte. */
 const utf8 = new TextDecoder("utf-8", { fatal: true });
 const bytesOf = (key) => Uint8Array.from(key, (character) => character.charCodeAt(0));
 const fromBytes = (data) => Array.from(data, (byte) => String.fromCharCode(byte)).join("");
@@ -94,7 +94,7 @@ function keyText(key) {
   return `0x${Array.from(key, (character) => character.charCodeAt(0).toString(16).padStart(2, "0")).join("")}`;
 }
 
-/* Colours of nodes: hues far apart at one lightness, none near the red of trouble. */
+/* Node colours: well-separated hues of equal lightness, avoiding the red used for errors. */
 const HUES = [262, 78, 165, 312, 215, 112, 340, 140, 285, 55];
 const hueOf = (place) => (place < HUES.length ? HUES[place] : 45 + ((place * 137.5) % 290));
 const colour = { cell: "", ink: "" };

@@ -1,14 +1,12 @@
-"""`GET /v1/events`: what a page about the cluster shows, as server-sent events.
+"""GET /v1/events: the dashboard's server-sent events.
 
-One task makes one snapshot a second for everybody who looks, as bytes that all of them share; it runs only while
-somebody does. Events: `hello` at the beginning, `map` when a shard's route has changed, `beat` each second.
+The events are `hello` on connecting, `map` when a route changes, and `beat`, a status update, every second. One task
+encodes each update once for all subscribers.
 
-Invariant: without a subscriber nothing is asked or computed.
-Invariant: at most SUBSCRIBERS_MAX look; one that lets WAITING_MAX messages wait is cut off, so that what waits for a
-           subscriber is bounded and no message is left out.
-Invariant: what is slow or broken elsewhere does not hold a beat up for longer than GATHER_SECONDS_MAX; what was last
-           known is told then, with its age.
-Called by: app.
+Invariant: nothing is polled or computed without a subscriber.
+Invariant: there are at most SUBSCRIBERS_MAX subscribers. One that falls WAITING_MAX messages behind is disconnected,
+           which bounds memory without skipping messages.
+Invariant: a slow or failed source delays an update by at most GATHER_SECONDS_MAX. Its last value is then used.
 """
 
 from __future__ import annotations
@@ -36,11 +34,11 @@ logger = logging.getLogger(__name__)
 SUBSCRIBERS_MAX = 64
 WAITING_MAX = 6  # messages; about as many seconds
 BEAT_SECONDS = 1.0
-MAP_SECONDS = 0.2  # between two maps; with many shards longer, see _map_pause
+MAP_SECONDS = 0.2  # minimum interval between maps; see _map_pause
 MAP_SHARDS_A_SECOND = 10_000
-GATHER_SECONDS_MAX = 0.6  # census and pulses stop waiting earlier by themselves
-SERIES_MAX = 300  # points of the charts that a new subscriber gets
-RETRY_MS = 1_000  # what a browser waits before it connects again
+GATHER_SECONDS_MAX = 0.6  # the cluster summary and node stats have shorter timeouts of their own
+SERIES_MAX = 300  # chart points sent to a new subscriber
+RETRY_MS = 1_000  # the browser's reconnect delay
 
 T = TypeVar("T")
 _encode = msgspec.json.Encoder().encode
@@ -52,17 +50,17 @@ def message(event: str, body: Any) -> bytes:
 
 
 class Source(Generic[T]):
-    """Something that is asked for each beat, and may fail or take too long."""
+    """A value that is polled for each update, and kept if polling fails."""
 
-    def __init__(self, ask: Callable[[], Awaitable[T]], empty: T) -> None:
-        self._ask = ask
+    def __init__(self, fetch: Callable[[], Awaitable[T]], empty: T) -> None:
+        self._fetch = fetch
         self.value = empty
-        self.error = ""  # why the value is not of the last beat; "" = it is
+        self.error = ""  # why the last refresh failed; empty on success
 
     async def refresh(self) -> None:
         try:
             async with asyncio.timeout(GATHER_SECONDS_MAX):
-                self.value = await self._ask()
+                self.value = await self._fetch()
             self.error = ""
         except KVError as error:
             self.error = error.message
@@ -71,14 +69,14 @@ class Source(Generic[T]):
 
 
 class Subscriber:
-    """One page that looks."""
+    """One client's queue of outgoing events."""
 
     def __init__(self, first: Sequence[bytes], on_slow: Callable[[], None]) -> None:
-        """`on_slow` ends a connection whose other side does not read."""
+        """`on_slow` disconnects a client that stops reading."""
         self._waiting: deque[bytes] = deque(first)
         self._on_slow = on_slow
-        self._news = asyncio.Event()
-        self._news.set()
+        self._ready = asyncio.Event()
+        self._ready.set()
 
     def put(self, data: bytes) -> None:
         if len(self._waiting) >= WAITING_MAX:
@@ -86,23 +84,23 @@ class Subscriber:
             self._on_slow()
         else:
             self._waiting.append(data)
-            self._news.set()
+            self._ready.set()
 
     def end(self) -> None:
         self._waiting.clear()
-        self._news.set()
+        self._ready.set()
 
     async def take(self) -> bytes:
-        """What waits, at least one message; b"" = the end."""
-        await self._news.wait()
-        self._news.clear()
+        """Wait for and return the queued messages. Returns b"" when the stream ends."""
+        await self._ready.wait()
+        self._ready.clear()
         data = b"".join(self._waiting)
         self._waiting.clear()
         return data
 
 
 class EventFeed:
-    """Makes the messages while somebody looks."""
+    """Produces events while there are subscribers."""
 
     def __init__(self, router: Router, admin: Admin, *, hello: Mapping[str, Any]) -> None:
         self._router = router
@@ -118,10 +116,10 @@ class EventFeed:
         self._census: Source[Json] = Source(admin.observation.census, {})
         self._pulses: Source[dict[str, Json | None]] = Source(admin.observation.pulses, {})
         self._series: deque[Json] = deque(maxlen=SERIES_MAX)
-        self._told = 0  # number of the last event of the chronicle
-        self._version = -1  # of the map that was made last
-        self._shard_ids: list[int] = []  # in its order
-        self._last: list[bytes] = []  # the last map and beat, for whoever comes next
+        self._last_event = 0  # the last event log entry sent
+        self._version = -1  # routes version of the last map
+        self._shard_ids: list[int] = []  # in that map's order
+        self._last: list[bytes] = []  # the last map and beat, for new subscribers
 
     @property
     def subscribers(self) -> int:
@@ -134,12 +132,12 @@ class EventFeed:
         if self._task is None:
             self._begin()
         elif self._last:
-            self._send_map()  # the last one may be older than what this page's user has just done
+            self._send_map()  # the cached map may predate a change that this user just made
         hello = {
             **self._hello,
             "at_ms": self._clock.wall_ms(),
             "series": list(self._series),
-            "events": [event for event in self._admin.observation.events(0) if event.number <= self._told],
+            "events": [event for event in self._admin.observation.events(0) if event.number <= self._last_event],
         }
         first = [b"retry: %d\n\n" % RETRY_MS, message("hello", hello), *self._last]
         subscriber = Subscriber(first, on_slow)
@@ -153,7 +151,7 @@ class EventFeed:
             self._task = None
 
     def close(self) -> None:
-        """The node stops."""
+        """End all subscriptions at shutdown."""
         self._closed = True
         for subscriber in list(self._subscribers):
             subscriber.end()
@@ -163,7 +161,7 @@ class EventFeed:
         self._version = -1
         self._meter.forget()
         events = self._admin.observation.events(0)
-        self._told = events[-1].number if events else 0
+        self._last_event = events[-1].number if events else 0
         self._task = asyncio.get_running_loop().create_task(self._run(), name="events")
 
     async def _run(self) -> None:
@@ -173,7 +171,7 @@ class EventFeed:
         except Exception:
             logger.exception("bug in the event feed")
             for subscriber in list(self._subscribers):
-                subscriber.end()  # a page connects again, which begins anew
+                subscriber.end()  # browsers reconnect, which restarts the feed
             self._task = None
             raise
 
@@ -190,7 +188,7 @@ class EventFeed:
                 await asyncio.sleep(left)
                 return
             await asyncio.sleep(pause)
-            with contextlib.suppress(KVError):  # too many wait: the next beat will look
+            with contextlib.suppress(KVError):  # too many waiters; the next update checks again
                 await self._router.wait_routes(self._version, due - loop.time())
             self._send_map()
 
@@ -215,9 +213,9 @@ class EventFeed:
         rates = {node: self._meter.take(node, pulse) for node, pulse in pulses.items()}
         point = totals(pulses, rates, at_ms=now_ms)
         self._series.append(point)
-        events = self._admin.observation.events(self._told)
+        events = self._admin.observation.events(self._last_event)
         if events:
-            self._told = events[-1].number
+            self._last_event = events[-1].number
         data = message(
             "beat",
             {
@@ -243,7 +241,7 @@ class EventFeed:
 
 
 class EventsEndpoint:
-    """One request is one page that looks."""
+    """Streams the feed, with one subscription per request."""
 
     def __init__(self, router: Router, admin: Admin, *, node_name: str, cluster_id: str, writes: bool) -> None:
         hello = {"node": node_name, "cluster": cluster_id, "version": __version__, "writes": writes}
@@ -258,11 +256,11 @@ class EventsEndpoint:
                 headers={
                     "Content-Type": "text/event-stream",
                     "Cache-Control": "no-store",
-                    "X-Accel-Buffering": "no",  # nginx would keep events back
+                    "X-Accel-Buffering": "no",  # disable nginx buffering
                 }
             )
             response.force_close()
-            with contextlib.suppress(ConnectionError):  # a page that is closed is the usual end
+            with contextlib.suppress(ConnectionError):  # the normal end: the page was closed
                 await response.prepare(request)
                 while data := await subscriber.take():
                     await response.write(data)

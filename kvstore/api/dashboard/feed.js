@@ -1,4 +1,4 @@
-/* What arrives from GET /v1/events, and what is made of it: shards with their state, nodes with what they hold. */
+/* Consumes GET /v1/events and derives the state of shards and nodes. */
 const SERIES_MAX = 300, EVENTS_MAX = 500, SILENT_MS = 4_500;
 const cluster = {
   status: "connecting", since: Date.now(), hello: null, beat: null, version: -1, keyspaces: {}, shards: [], nodes: [], places: new Map(),
@@ -13,14 +13,14 @@ function connect() {
   clearTimeout(watchdog);
   source?.close();
   source = new EventSource("/v1/events");
-  source.addEventListener("hello", (event) => greet(JSON.parse(event.data)));
+  source.addEventListener("hello", (event) => takeHello(JSON.parse(event.data)));
   source.addEventListener("map", (event) => takeMap(JSON.parse(event.data)));
   source.addEventListener("beat", (event) => takeBeat(JSON.parse(event.data)));
-  source.addEventListener("error", lose);
-  watchdog = setTimeout(lose, SILENT_MS);
+  source.addEventListener("error", onDisconnect);
+  watchdog = setTimeout(onDisconnect, SILENT_MS);
 }
 
-function lose() {
+function onDisconnect() {
   source.close();
   if (cluster.status !== "gone") cluster.since = Date.now();
   cluster.status = "gone";
@@ -30,7 +30,7 @@ function lose() {
   changed();
 }
 
-function greet(hello) {
+function takeHello(hello) {
   cluster.hello = hello;
   cluster.version = -1;
   cluster.skew = hello.at_ms - Date.now();
@@ -51,7 +51,7 @@ function takeMap(map) {
 
 function takeBeat(beat) {
   clearTimeout(watchdog);
-  watchdog = setTimeout(lose, SILENT_MS);
+  watchdog = setTimeout(onDisconnect, SILENT_MS);
   attempt = 0;
   if (cluster.status !== "live") cluster.since = Date.now();
   cluster.status = "live";
@@ -68,7 +68,7 @@ function takeBeat(beat) {
   changed();
 }
 
-/* Worst first: what is wrong with a shard, given who is down. */
+/* Shard health, in increasing severity. */
 const TROUBLE = { none: 0, learning: 1, missing: 2, quorum: 3, leaderless: 4 };
 const TROUBLE_TEXT = ["", "a replica is being added", "a replica is down", "no quorum", "no leader"];
 
@@ -115,7 +115,7 @@ function shardOfKey(key, keyspace) {
 function changed() {
   if (drawing) return;
   drawing = true;
-  // A page that nobody sees gets no frames: it draws when it is looked at again.
+  // Hidden tabs get no animation frames, so they redraw only when shown again.
   requestAnimationFrame(() => {
     drawing = false;
     for (const listener of listeners) listener();

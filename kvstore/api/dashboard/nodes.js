@@ -1,4 +1,4 @@
-/* The sentence above everything, the sums beside the charts, and the table of nodes. WARN: kvstore/api/dashboard/warn_levels.py. */
+/* The status line, the cluster totals and the node table. WARN comes from warn_levels.py. */
 function issues() {
   const found = [];
   const add = (level, text, action) => found.push({ level, text, action });
@@ -6,9 +6,9 @@ function issues() {
   const stuck = cluster.shards.filter((shard) => shard.trouble === TROUBLE.quorum);
   const missing = cluster.shards.filter((shard) => shard.trouble === TROUBLE.missing);
   const open = () => { location.hash = "#/shards?unwell=1"; };
-  // Clocks are told against that of the node that is looked at, which may be the wrong one: the middle one is right.
+  // Offsets are relative to the serving node, whose own clock may be wrong, so compare with the median.
   const clocks = cluster.nodes.map((node) => node.clock_ms).filter((ms) => ms !== null).sort((a, b) => a - b);
-  const middle = clocks[(clocks.length - 1) >> 1] ?? 0;
+  const median = clocks[(clocks.length - 1) >> 1] ?? 0;
   if (leaderless.length) add("bad", `${plural(leaderless.length, "shard")} without a leader`, open);
   if (stuck.length) add("bad", `${plural(stuck.length, "shard")} without a quorum`, open);
   for (const node of cluster.nodes) {
@@ -16,7 +16,7 @@ function issues() {
     if (node.state.level !== "good") add(node.state.level, `${node.name}: ${node.state.text}`, show);
     const used = node.capacity_bytes ? node.used_bytes / node.capacity_bytes : 0;
     if (used > WARN.disk_used && !node.disk_full) add("warning", `${node.name}: disk ${Math.round(used * 100)}% full`, show);
-    const off = (node.clock_ms ?? middle) - middle;
+    const off = (node.clock_ms ?? median) - median;
     if (Math.abs(off) > WARN.clock_ms) add("warning", `${node.name}: clock ${off > 0 ? "ahead" : "behind"} by ${duration(Math.abs(off))}`, show);
     if (node.stall_p99_ms > WARN.stall_ms) add("warning", `${node.name}: event loop lag p99 ${millis(node.stall_p99_ms)}`, show);
     if (node.fsync_p99_ms > WARN.fsync_ms) add("warning", `${node.name}: fsync p99 ${millis(node.fsync_p99_ms)}`, show);

@@ -1,4 +1,4 @@
-/* Views, keys, light and dark, and what is said when the connection is lost. */
+/* Navigation, keyboard shortcuts, themes and connection status. */
 const VIEWS = { overview: "overview", shards: "shards", keys: "browser" };
 const view = { name: "overview" };
 
@@ -29,7 +29,7 @@ function showLink() {
   showLost();
 }
 
-/* The other nodes' pages show the same, so they are offered where this node is gone. */
+/* When disconnected, link to the other nodes' dashboards. */
 function showLost() {
   const lost = byId("lost");
   lost.hidden = cluster.status !== "gone";
@@ -46,9 +46,9 @@ function setTheme(theme) {
   readColours();
   changed();
 }
-function turnTheme() {
+function toggleTheme() {
   const theme = document.documentElement.dataset.theme === "dark" ? "light" : "dark";
-  try { localStorage.setItem("kvstore-theme", theme); } catch { /* without storage it holds for this visit */ }
+  try { localStorage.setItem("kvstore-theme", theme); } catch { /* without storage, the theme lasts until reload */ }
   setTheme(theme);
 }
 
@@ -59,7 +59,7 @@ function nextNode() {
 
 const go = (name) => { location.hash = `#/${name}`; };
 const KEYS = {
-  1: () => go("overview"), 2: () => go("shards"), 3: () => go("keys"), d: turnTheme, n: nextNode,
+  1: () => go("overview"), 2: () => go("shards"), 3: () => go("keys"), d: toggleTheme, n: nextNode,
   w: () => setWidth(picked.width === "equal" ? "size" : "equal"),
   k: () => { go("overview"); openView(); byId("ribbons").querySelector("canvas")?.focus(); },
   "/": () => { if (view.name !== "keys") { go("shards"); openView(); byId("find").focus(); } else byId("prefix").focus(); },
@@ -78,7 +78,7 @@ addEventListener("keydown", (event) => {
   action();
 });
 
-byId("theme").addEventListener("click", turnTheme);
+byId("theme").addEventListener("click", toggleTheme);
 byId("shortcuts").addEventListener("click", KEYS["?"]);
 addEventListener("hashchange", openView);
 addEventListener("resize", changed);

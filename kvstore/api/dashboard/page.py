@@ -1,8 +1,7 @@
-"""Puts the dashboard's page together from the files beside this one, when it is first asked for, and answers with it.
+"""Assembles the dashboard from this package's assets on first use, and serves it.
 
-Invariant: the policy names the hashes of the one style and the one script; a browser runs nothing else, wherever it
-           might come from, and connects to this node only.
-Called by: app.
+Invariant: the Content-Security-Policy allows only the inline style and script, by hash, and connections only to this
+           node.
 """
 
 from __future__ import annotations
@@ -42,7 +41,7 @@ async def handle(request: web.Request) -> web.Response:
 
 @cache
 def _page() -> tuple[bytes, dict[str, str]]:
-    """Its body and its headers."""
+    """The response body and headers."""
     style = "\n" + "\n".join(map(_asset, STYLES))
     script = "\n" + _SCRIPT % (json.dumps(asdict(WARN)), "\n".join(map(_asset, SCRIPTS)))
     body = _asset("page.html").replace("{{STYLE}}", style).replace("{{SCRIPT}}", script).encode()
@@ -72,5 +71,5 @@ def _asset(name: str) -> str:
 
 
 def _hash(text: str) -> str:
-    """What a browser compares with the text between the tags."""
+    """The Content-Security-Policy hash of an inline script or style."""
     return f"'sha256-{base64.b64encode(hashlib.sha256(text.encode()).digest()).decode()}'"

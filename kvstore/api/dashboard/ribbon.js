@@ -1,5 +1,5 @@
-/* The key space as a ribbon in the order of keys, folded into rows where the shards are many. Colour: the leader; line
-   below: load; red: no leader or no quorum; amber line above: a replica is down. */
+/* Draws shards in key order as a ribbon that wraps into rows. Colour: the leader; line below: load; red: no leader or
+   quorum; amber line above: a replica is down. */
 const CELL_MIN = 7, ROWS_MAX = 14, GAP = 4;
 const picked = { shard: null, node: null, width: "equal" };
 const ribbons = new Map(); // keyspace -> { canvas, shards, rows, per, group, tall, places }
@@ -17,7 +17,7 @@ function layOut(shards, width) {
     places = Float64Array.from({ length: number + 1 }, (_, index) => (index / across) * width);
   } else {
     const weights = shards.map((shard) => shard.bytes + 1);
-    const least = weights.reduce((sum, weight) => sum + weight, 0) / number / 8; // an empty shard is still to be seen
+    const least = weights.reduce((sum, weight) => sum + weight, 0) / number / 8; // keeps empty shards visible
     const total = weights.reduce((sum, weight) => sum + Math.max(weight, least), 0);
     places = new Float64Array(number + 1);
     weights.forEach((weight, index) => { places[index + 1] = places[index] + (Math.max(weight, least) / total) * rows * width; });
@@ -40,7 +40,7 @@ function drawRibbon(ribbon) {
   describeRibbon(ribbon);
 }
 
-/* A shard that lies across a fold has more pieces than one. */
+/* A shard that wraps across rows is drawn as several rectangles. */
 function* piecesOf({ places, tall, rows }, index, width) {
   let from = places[index];
   const to = places[index + 1];

@@ -1,4 +1,4 @@
-/* The list of all shards, a page at a time: found by id, key or node; sorted by any column. */
+/* The paged, sortable shard list, searchable by id, key or node. */
 const PAGE = 50;
 const list = { sort: "key", down: false, page: 0, find: "", unwell: false };
 const COLUMNS = [
@@ -12,7 +12,7 @@ function found() {
   const text = list.find.trim();
   let shards = list.unwell ? cluster.shards.filter((shard) => shard.trouble) : cluster.shards;
   if (text) {
-    // A number that is a shard's id and a node's name are taken so; in quotes they are keys.
+    // Shard ids and node names take precedence. Quoted text is always a key.
     const quoted = /^"(.*)"$/.exec(text), named = quoted ? undefined : shardById(Number(text));
     const holder = shardOfKey(fromText(quoted ? quoted[1] : text));
     const isOn = (shard) => shard.voters.includes(text) || shard.learners.includes(text) || shard.leader === text;

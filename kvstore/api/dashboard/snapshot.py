@@ -1,10 +1,9 @@
-"""What a page about the cluster is told: the map of all shards when it changes, and a beat each second.
+"""Builds the dashboard's shard maps and status updates, without I/O.
 
-Pure: what the node knows comes in as values; rates come from two pulses of one node.
+Rates are the difference between two consecutive samples of a node's stats (`pulse`).
 
-Invariant: a beat's `heat` has the order of the shards in the map whose version it names.
-Invariant: keys stand as one character a byte (Latin-1), so that comparing texts compares keys.
-Called by: events.
+Invariant: an update's `heat` is in the shard order of the map whose version it names.
+Invariant: keys are decoded as Latin-1, so string order equals key order.
 """
 
 from __future__ import annotations
@@ -20,14 +19,14 @@ Json = dict[str, Any]
 
 
 class MapMaker:
-    """Makes maps one after the other; of many shards few have changed, and only their rows are made anew.
+    """Builds shard maps, reusing the rows of unchanged shards.
 
-    A shard is [id, keyspace, start, end, version, conf, term, leader, voters, learners]; nodes by their place in
-    `nodes`, -1 = none known. A place, once given, stays.
+    A row is [id, keyspace, start, end, version, conf, term, leader, voters, learners]. Nodes are stable indexes into
+    `nodes`; -1 means unknown.
     """
 
     def __init__(self) -> None:
-        self._places: dict[str, int] = {}  # by name; few names ever come
+        self._node_indexes: dict[str, int] = {}  # by node name; stays small
         self._rows: dict[int, tuple[Route, tuple[Any, ...]]] = {}  # by shard
 
     def make(self, routing: Routes) -> Json:
@@ -38,13 +37,13 @@ class MapMaker:
         return {
             "version": routing.version,
             "keyspaces": {str(number): name for name, number in routing.keyspaces.items()},
-            "nodes": list(self._places),
+            "nodes": list(self._node_indexes),
             "shards": [row for _, row in self._rows.values()],
         }
 
     def _row(self, route: Route) -> tuple[Any, ...]:
-        voters = [self._place(name) for name, _, role in route.replicas if role == ReplicaRole.VOTER]
-        learners = [self._place(name) for name, _, role in route.replicas if role != ReplicaRole.VOTER]
+        voters = [self._node_index(name) for name, _, role in route.replicas if role == ReplicaRole.VOTER]
+        learners = [self._node_index(name) for name, _, role in route.replicas if role != ReplicaRole.VOTER]
         return (
             route.id,
             route.keyspace,
@@ -53,17 +52,17 @@ class MapMaker:
             route.version,
             route.conf,
             route.term,
-            -1 if route.leader is None else self._place(route.leader),
+            -1 if route.leader is None else self._node_index(route.leader),
             voters,
             learners,
         )
 
-    def _place(self, name: str) -> int:
-        return self._places.setdefault(name, len(self._places))
+    def _node_index(self, name: str) -> int:
+        return self._node_indexes.setdefault(name, len(self._node_indexes))
 
 
 def heat(shard_ids: Sequence[int], census: Mapping[str, Any]) -> Json:
-    """Sizes and loads in the order of `shard_ids`; 0 where the placement driver has not heard of a shard."""
+    """Shard sizes and loads in the order of `shard_ids`. 0 for shards unknown to the placement driver."""
     shards = census.get("shards") or {"id": []}
     place = {shard: number for number, shard in enumerate(shards["id"])}
     order = [place.get(shard, -1) for shard in shard_ids]
@@ -75,23 +74,23 @@ def heat(shard_ids: Sequence[int], census: Mapping[str, Any]) -> Json:
 
 @dataclass(slots=True)
 class Rates:
-    """Of one node, since its pulse before. Seconds; None: not known."""
+    """One node's activity since its previous sample. None means unknown."""
 
-    reads: float | None = None  # operations a second
+    reads: float | None = None  # operations per second
     writes: float | None = None
-    commits: tuple[int, ...] = ()  # by bucket, of the time between
+    commits: tuple[int, ...] = ()  # bucket counts for the interval
     fsyncs: tuple[int, ...] = ()
     stalls: tuple[int, ...] = ()
 
 
 class RateMeter:
-    """Remembers the last pulse of every node."""
+    """Computes rates from each node's consecutive samples."""
 
     def __init__(self) -> None:
         self._last: dict[str, Mapping[str, Any]] = {}
 
     def forget(self) -> None:
-        """Nobody has looked for a while: what is asked next begins anew."""
+        """Discard old samples after a period without subscribers."""
         self._last.clear()
 
     def take(self, node: str, pulse: Mapping[str, Any] | None) -> Rates:
@@ -118,12 +117,12 @@ def _difference(after: Sequence[int], before: Sequence[int]) -> tuple[int, ...]:
 
 
 def add_up(counts: Sequence[Sequence[int]]) -> list[int]:
-    """Of histograms with the same buckets; those that are empty count for nothing."""
+    """Sum histograms that have the same buckets, skipping empty ones."""
     return [sum(column) for column in zip(*[one for one in counts if one], strict=True)]
 
 
 def quantile_ms(counts: Sequence[int], bounds: Sequence[float], fraction: float) -> float | None:
-    """Milliseconds, straight through the bucket in which it lies, as Prometheus does; None: nothing was counted."""
+    """A quantile in ms, interpolated within its bucket as in Prometheus. None if there are no samples."""
     total = sum(counts)
     if not total:
         return None
@@ -141,7 +140,7 @@ def node_rows(
     census: Mapping[str, Any],
     rates: Mapping[str, Rates],
 ) -> list[Json]:
-    """One row a member, in the order given. `answers`: None = it was not asked."""
+    """One row per member, in order. `answers` is None if the node was not polled."""
     placed = census.get("nodes", {})
     rows = []
     for member in members:
@@ -164,7 +163,7 @@ def node_rows(
                 "capacity_bytes": place.get("capacity_bytes", 0),
                 "used_bytes": place.get("used_bytes", 0),
                 "uptime_ms": (pulse or {}).get("uptime_ms"),
-                "clock_ms": pulse["clock_ms"] if pulse else None,  # its clock is ahead of this node's by so much
+                "clock_ms": pulse["clock_ms"] if pulse else None,  # offset from this node's clock; positive = ahead
                 "reads": _rounded(rate.reads),
                 "writes": _rounded(rate.writes),
                 "commit_p50_ms": quantile_ms(rate.commits, bounds, 0.5),

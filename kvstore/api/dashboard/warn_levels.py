@@ -1,7 +1,6 @@
-"""From where on something of a node wants a look: the same for the page at /, `kvctl top` and `kvctl doctor`.
+"""Warning thresholds shared by the dashboard, `kvctl top` and `kvctl doctor`.
 
-Invariant: the alert rules in deploy/prometheus have these levels too (tests/deploy/test_files), so that none of them
-           fires while everything else says that all is well.
+Invariant: the alert rules in deploy/prometheus use the same values (tests/deploy/test_files), so the tools agree.
 """
 
 from __future__ import annotations
@@ -11,12 +10,12 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class WarnLevels:
-    """What is above them wants a look."""
+    """Values above these produce a warning."""
 
-    clock_ms: int = 1_000  # between a node's wall clock and the middle one
-    disk_used: float = 0.85  # part of the disk; from 0.95 on writes are refused
-    stall_ms: int = 250  # 99th percentile of how late the loop is
-    fsync_ms: int = 100  # 99th percentile of a commit of the log
+    clock_ms: int = 1_000  # offset from the median of the nodes' clocks
+    disk_used: float = 0.85  # fraction used; writes are rejected from 0.95
+    stall_ms: int = 250  # p99 event loop lag
+    fsync_ms: int = 100  # p99 log commit duration
 
 
 WARN = WarnLevels()

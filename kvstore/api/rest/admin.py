@@ -1,7 +1,7 @@
-"""What is there and how it is: routes, members, shards, status, limits, health; and what an operator may change.
+"""Endpoints for cluster status, health, membership and shard administration.
 
-Invariant: /healthz says that the process turns, nothing more (a restart would cure it); /readyz that it can commit and
-           read (a load balancer may send requests).
+Invariant: /healthz checks only that the process responds (liveness). /readyz checks that the node can commit and read
+           (readiness).
 """
 
 from __future__ import annotations
@@ -41,14 +41,14 @@ class JoinBody(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class SplitBody(msgspec.Struct, forbid_unknown_fields=True):
-    """Where to cut: a key as text or in base64; neither = in the middle of the data."""
+    """The split key, as text or base64. Without one, the shard is split in the middle of its data."""
 
     at: str | None = None
     at_base64: str | None = None
 
 
 class MergeBody(msgspec.Struct, forbid_unknown_fields=True):
-    """`absorb`: only if this is the right neighbour's id, so that a request that is repeated merges once."""
+    """If set, `absorb` must be the right neighbour's id, so a retried request merges only once."""
 
     absorb: int | None = None
 
@@ -58,7 +58,7 @@ class NodeBody(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class AdminEndpoint:
-    """Everything but the data."""
+    """Status and administration handlers."""
 
     def __init__(
         self,
@@ -77,7 +77,7 @@ class AdminEndpoint:
         self._bodies = bodies
         self._node_name = node_name
 
-    # -- what there is
+    # -- listings
 
     async def routes(self, request: web.Request) -> web.Response:
         query = query_of(request, frozenset({"keyspace", "version", "wait_ms"}))

@@ -1,10 +1,10 @@
-"""What a request asks for, taken from its path, query and headers: strictly, as bytes, with typed errors.
+"""Strict parsing of request paths, queries and headers.
 
-The path and the query are read as they were sent: URL libraries repair bad percent-encoding and normalise paths, but a
-key is any bytes and a typing error in a condition must never make an unconditional write.
+The raw path and query are used, because URL libraries repair bad percent-encoding and normalize paths, which would
+alter keys. Bad input raises Invalid, TooLarge or, for an impossible name, NotFound.
 
-Invariant: an unknown or repeated query parameter is refused.
-Raises: Invalid (malformed), TooLarge (over a limit). Nothing else.
+Invariant: unknown or repeated query parameters are rejected, so a misspelt condition never becomes an unconditional
+           write.
 """
 
 from __future__ import annotations
@@ -36,27 +36,27 @@ _NAME = re.compile(NAME_PATTERN)
 _DIGITS = re.compile(r"[0-9]{1,19}")
 
 
-class Headed(Protocol):
-    """A request, or what aiohttp's parser makes of the head of one."""
+class HasHeaders(Protocol):
+    """An aiohttp request or a ScannedRequest."""
 
     @property
     def headers(self) -> Mapping[str, str]: ...
 
 
 class Session(NamedTuple):
-    """What makes a mutation exactly-once; an empty id = it is not."""
+    """A mutation's deduplication fields. An empty id disables deduplication."""
 
     id: bytes
     seq: int
     low: int
-    issued_at: int  # ms; 0 = the caller does not tell
+    issued_at: int  # ms; 0 = not provided
 
 
 NO_SESSION = Session(b"", 0, 0, 0)
 
 
 def decode_percent(text: str, what: str) -> bytes:
-    """The bytes that a percent-encoded text stands for. Raises Invalid."""
+    """Decode percent-encoded text. Raises Invalid."""
     if not text.isascii():
         raise Invalid(f"the {what} contains non-ASCII characters; percent-encode them")
     if "%" not in text:
@@ -67,7 +67,7 @@ def decode_percent(text: str, what: str) -> bytes:
 
 
 def decode_name(text: str, what: str) -> str:
-    """A keyspace's, node's or similar name from the path. Raises NotFound for what no name can be."""
+    """Decode a keyspace or node name from the path. Raises NotFound if it is not a valid name."""
     name = decode_percent(text, what).decode("utf-8", "replace")
     if not _NAME.fullmatch(name):
         raise NotFound(f"there is no {what} {name[:64]!r}")
@@ -134,8 +134,8 @@ def base64_in(query: Mapping[str, bytes], name: str) -> bytes:
         raise Invalid(f"{name} is not base64") from None
 
 
-def timeout_of(request: Headed, query: Mapping[str, bytes], limits: Limits) -> int:
-    """Milliseconds until the request must be answered; ?timeout_ms= goes before the header."""
+def timeout_of(request: HasHeaders, query: Mapping[str, bytes], limits: Limits) -> int:
+    """The request's timeout in ms. ?timeout_ms= overrides the header."""
     if "timeout_ms" in query:
         return integer_in(query, "timeout_ms", 0, low=1, high=limits.deadline_ms_max)
     header = request.headers.get(TIMEOUT_HEADER)
@@ -145,7 +145,7 @@ def timeout_of(request: Headed, query: Mapping[str, bytes], limits: Limits) -> i
 
 
 def staleness_of(query: Mapping[str, bytes]) -> int:
-    """How old the answer may be, in ms; LINEARIZABLE unless consistency=stale."""
+    """The maximum staleness in ms, or LINEARIZABLE."""
     consistency = query.get("consistency", b"linearizable")
     if consistency == b"linearizable":
         if "max_staleness_ms" in query:
@@ -156,12 +156,11 @@ def staleness_of(query: Mapping[str, bytes]) -> int:
     return integer_in(query, "max_staleness_ms", STALENESS_MS_DEFAULT, low=0, high=STALENESS_MS_MAX)
 
 
-def session_of(request: Headed, keyspace: str) -> Session:
-    """The session of an Idempotency-Key: one mutation long, the same on whichever node a retry arrives.
+def session_of(request: HasHeaders, keyspace: str) -> Session:
+    """Derive a single-mutation session from Idempotency-Key. Every node derives the same one.
 
-    `issued_at` is the caller's Kv-Issued-At, or else 0: now, by the shard's clock. With the caller's own, a retry that
-    comes after the store has forgotten the first attempt is refused (SESSION_EXPIRED); without, it would be executed
-    again.
+    `issued_at` is Kv-Issued-At, or 0 for the shard's current time. Once the stored result is evicted, a retry with that
+    header fails with SESSION_EXPIRED, and a retry without it is applied again.
     """
     header = request.headers.get(IDEMPOTENCY_HEADER)
     if header is None:

@@ -1,10 +1,10 @@
-"""GET /v1/shards/{id}/backup: a shard at one moment, as a stream of frames. POST /v1/restore/{keyspace}: records back.
+"""GET /v1/shards/{id}/backup streams a shard snapshot. POST /v1/restore/{keyspace} writes records back.
 
-The stream's frames are those of kvstore/backup/frames. A stream that breaks off has no end frame; where the node itself
-can't go on, a last frame says why.
+The format is defined in backup/frames. A truncated stream has no end frame. If the node aborts, a final frame gives the
+reason.
 
-Invariant: the loop is never held for longer than one chunk takes, and all backups of a node share BYTES_PER_SECOND_MAX.
-Invariant: a stream ends after SNAPSHOT_SECONDS_MAX, done or not: until then LMDB can't use freed pages again.
+Invariant: the event loop is blocked for one chunk at most, and a node's backups share BYTES_PER_SECOND_MAX.
+Invariant: a stream lasts at most SNAPSHOT_SECONDS_MAX, because it stops LMDB from reusing freed pages.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ BYTES_PER_SECOND_MAX = 64 * MIB
 
 
 class RestoreBody(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
-    """MessagePack, as the operation Restore without its seq."""
+    """The fields of a Restore operation without `seq`, in MessagePack."""
 
     key: bytes
     revision: int
@@ -135,7 +135,7 @@ class BackupEndpoint:
         )
 
     async def close(self, _: web.Application) -> None:
-        """The node stops: streams end at their next block, and say so."""
+        """At shutdown, abort each stream with an error frame at its next block."""
         self._stopping = True
         await self._relay.close()
 

@@ -39,7 +39,7 @@ Operation = Put | Delete | Cas | Get
 
 
 class JsonOperation(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
-    """One operation in JSON. Which fields it may have depends on `op`; `_operation` says."""
+    """One operation in JSON. `_operation` checks which fields each `op` allows."""
 
     op: str
     key: str | None = None
@@ -117,7 +117,7 @@ def _result(result: int | Found | None, shape: Any) -> dict[str, Any] | None:
 
 
 def decode_batch(body: bytes, content_type: str, limits: Limits) -> list[Operation]:
-    """The checked operations of a body. Raises Invalid or TooLarge, whatever the bytes."""
+    """Decode and validate a batch. Raises only Invalid or TooLarge."""
     given: list[JsonOperation | PackedOperation]
     if content_type in ("application/msgpack", "application/x-msgpack", "application/vnd.msgpack"):
         given = list(decode_body(_decode_msgpack, body, "batch").operations)
@@ -141,7 +141,7 @@ def decode_batch(body: bytes, content_type: str, limits: Limits) -> list[Operati
 
 
 def _packed(one: JsonOperation | PackedOperation) -> PackedOperation:
-    """The same operation with its bytes as bytes."""
+    """Convert a JSON operation's text and base64 fields to bytes."""
     if type(one) is PackedOperation:
         return one
     assert type(one) is JsonOperation

@@ -1,9 +1,9 @@
-"""Reading a request's body within bounds of bytes and of time.
+"""Reads request bodies with size and time limits.
 
-Invariant: no more than `BODY_BYTES_TOTAL_MAX` of unfinished bodies are held at once; over it a request is refused
-           with OVERLOADED before it is read. (A small body arrives with its head and is not counted.)
-Invariant: a body that does not arrive in `BODY_SECONDS_MAX` is given up. (Whenever an answer leaves before the body has
-           been read, the middleware lets the connection be closed behind it.)
+Invariant: incomplete bodies reserve at most BODY_BYTES_TOTAL_MAX. Further requests get OVERLOADED before being read. A
+           body that has already arrived in full is not counted.
+Invariant: a body must arrive within BODY_SECONDS_MAX. If a response leaves part of it unread, the middleware closes the
+           connection.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from kvstore.api.rest.problems import problem
 from kvstore.base.errors import CODES, Code, Invalid, Overloaded, TooLarge
 from kvstore.base.limits import MIB
 
-BODY_SECONDS_MAX = 30.0  # 4 MiB over a bad line of 150 kB/s
-BODY_BYTES_TOTAL_MAX = 256 * MIB  # of all connections of a node
+BODY_SECONDS_MAX = 30.0  # 4 MiB at 150 kB/s
+BODY_BYTES_TOTAL_MAX = 256 * MIB  # per node
 
 _T = TypeVar("_T")
 
@@ -47,32 +47,32 @@ def decode_json(decode: Callable[[bytes], _T], data: bytes, what: str) -> _T:
 
 
 def permission(bytes_max: int) -> Callable[[web.Request], Awaitable[web.StreamResponse | None]]:
-    """aiohttp's expect_handler: lets a client that asks (Expect: 100-continue) send up to `bytes_max`, no more.
+    """An aiohttp expect_handler that accepts `Expect: 100-continue` for bodies up to `bytes_max`.
 
-    It runs before the middleware, so it answers by itself.
+    It runs before the middleware, so it builds its own error responses.
     """
 
     async def expect(request: web.Request) -> web.StreamResponse | None:
-        wish = request.headers.get("Expect", "")
+        expectation = request.headers.get("Expect", "")
         response: web.StreamResponse
-        if wish.lower() != "100-continue":
-            response = problem(CODES[Code.INVALID], f"Expect: {wish[:40]!r} is not supported", status=417)
+        if expectation.lower() != "100-continue":
+            response = problem(CODES[Code.INVALID], f"Expect: {expectation[:40]!r} is not supported", status=417)
         elif (request.content_length or 0) > bytes_max:
             response = problem(
                 CODES[Code.TOO_LARGE], f"the body has {request.content_length} bytes; at most {bytes_max} are allowed"
             )
         else:
             await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
-            request.writer.output_size = 0  # of the answer, which has not begun
+            request.writer.output_size = 0  # the final response has not started
             return None
-        response.force_close()  # whether its body comes all the same can't be known
+        response.force_close()  # the client may send the body anyway
         return response
 
     return expect
 
 
 class BodyReader:
-    """Reads bodies for one node; keeps the budget of those under way."""
+    """Reads a node's request bodies within a shared memory budget."""
 
     def __init__(self, *, seconds_max: float = BODY_SECONDS_MAX, bytes_total_max: int = BODY_BYTES_TOTAL_MAX) -> None:
         self._seconds_max = seconds_max

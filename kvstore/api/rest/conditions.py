@@ -1,6 +1,6 @@
-"""HTTP's conditional requests (RFC 9110, 13) as compare-and-set: an ETag is a key's mod_revision in quotes.
+"""Maps HTTP conditional requests (RFC 9110, 13) to compare-and-set. An ETag is the quoted mod_revision.
 
-Invariant: a condition that can't be kept exactly is refused, never ignored.
+Invariant: a condition that cannot be enforced exactly is rejected, never ignored.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ def expected_of(request: web.Request, query: Mapping[str, bytes]) -> tuple[int |
 
 
 def refuse_conditions(request: web.Request) -> None:
-    """Of a write that is not of one key, which alone has a revision. Raises Invalid."""
+    """Raise Invalid for conditional headers on a multi-key write, which has no single revision to compare."""
     for name in ("If-Match", "If-None-Match"):
         if name in request.headers:
             raise Invalid(f"{name} applies only to single-key writes; in a batch, use a cas operation")

@@ -1,12 +1,11 @@
-"""Ranges of a keyspace over its shards: which piece the next page takes, and the token that a client goes on with.
+"""Plans the pages of a range across shards, and encodes their cursors.
 
-A scan or delete-range command stays inside one shard. So a page asks for the piece of the range that lies in the
-first shard (in reverse: the last), with the piece's own bounds: if the shard has become smaller meanwhile, it refuses
-(STALE_ROUTE) rather than answer for less than was asked, and the page is planned again from the new routes. Where the
-piece has no upper bound to give, `Piece.exact` finds out.
+A scan or range delete stays within one shard. Each page requests the part of the range in the first shard (in reverse,
+the last), with explicit bounds. If the shard has shrunk, it returns STALE_ROUTE instead of a partial result, and the
+page is planned again. `Piece.exact` handles parts without an upper bound.
 
-Invariant: pages joined in order cover [start, end) once, without gap or overlap, whatever splits and merges happen.
-Invariant: a cursor only moves inside the range that its request names.
+Invariant: consecutive pages cover [start, end) without gaps or overlaps, across any splits and merges.
+Invariant: a cursor stays within its request's range.
 """
 
 from __future__ import annotations
@@ -36,24 +35,23 @@ class Span:
 
 @dataclass(frozen=True, slots=True)
 class Piece:
-    """A span inside one shard, as it was planned; shard 0 = the routes do not tell."""
+    """A planned span within one shard. `shard` is 0 if no route covers it."""
 
     span: Span
     shard: int = 0
     version: int = 0
 
     def exact(self, now: Piece) -> bool:
-        """Whether an answer covered the whole piece, `now` being planned from the routes after the answer.
+        """Whether the result covered the whole span. `now` is the plan from the routes after the response.
 
-        A bound that is given is checked by the shard. An end of b"" means the shard's own end: if the routes have
-        changed since the plan, that may have been the end of a shard that had just been split. (Routes only move
-        forward, so the same version before and after is the version that answered.)
+        The shard checks explicit bounds. An empty end means the shard's own end, which a split may have moved. Shard
+        versions only increase, so an unchanged version rules that out.
         """
         return bool(self.span.end) or (self.shard, self.version) == (now.shard, now.version)
 
 
 def prefix_end(prefix: bytes) -> bytes:
-    """The smallest key behind all keys with the prefix; b"" when there is none (empty or all 0xff)."""
+    """The smallest key after all keys with the prefix; b"" when there is none (empty or all 0xff)."""
     stripped = prefix.rstrip(b"\xff")
     if not stripped:
         return b""
@@ -61,7 +59,7 @@ def prefix_end(prefix: bytes) -> bytes:
 
 
 def piece_of(span: Span, routes: Sequence[Route], *, reverse: bool) -> Piece:
-    """The part of a span that the next page takes: what lies in its first shard, in reverse its last."""
+    """The part of `span` in its first shard, or its last if `reverse`."""
     if reverse:
         for route in reversed(routes):
             if span.end and route.start >= span.end:
@@ -76,11 +74,11 @@ def piece_of(span: Span, routes: Sequence[Route], *, reverse: bool) -> Piece:
             if route.start > span.start:  # a gap: the first shard is not known yet
                 return Piece(Span(start=span.start, end=_lower(span.end, route.start)))
             return Piece(Span(start=span.start, end=_lower(span.end, route.end)), route.id, route.version)
-    return Piece(span)  # no routes are known yet: the router will say what is the matter
+    return Piece(span)  # no routes yet; the router reports the error
 
 
 def rest_of(span: Span, piece: Piece, cursor: bytes | None, *, reverse: bool) -> Span | None:
-    """What is left of the span when `cursor` (None = all done) came back for the piece."""
+    """The remainder of `span` after a page. A `cursor` of None means that `piece` is finished."""
     if reverse:
         end = piece.span.start if cursor is None else cursor
         return Span(start=span.start, end=end) if end > span.start else None
@@ -91,7 +89,7 @@ def rest_of(span: Span, piece: Piece, cursor: bytes | None, *, reverse: bool) ->
 
 
 def encode_cursor(rest: Span | None, *, reverse: bool) -> str | None:
-    """An opaque token: version, direction, and where to go on."""
+    """An opaque token holding a format version, the direction and the next position."""
     if rest is None:
         return None
     position = rest.end if reverse else rest.start

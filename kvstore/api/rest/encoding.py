@@ -1,9 +1,9 @@
-"""How answers are written: JSON (base64 where the bytes are no UTF-8), MessagePack, or the value's own bytes.
+"""Response encodings: JSON, MessagePack or raw bytes.
 
-In JSON a field that holds bytes is a string `name` when they are UTF-8, else `name_base64`. In MessagePack the
-same maps carry binary strings under `name`.
+In JSON, bytes go in `name` if they are valid UTF-8 and in `name_base64` otherwise. MessagePack uses binary strings
+under `name`.
 
-Invariant: exactly one of `name` and `name_base64` is there, so decoding is never a guess.
+Invariant: exactly one of `name` and `name_base64` is present, so decoding is unambiguous.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ DOCUMENT_FORMATS = (Format.JSON, Format.MSGPACK)
 
 @lru_cache(maxsize=256)
 def negotiate(accept: str, offered: tuple[Format, ...]) -> Format:
-    """The offered format that the Accept header likes best; the first when it likes none (RFC 9110, 12.5.1)."""
+    """The offered format that Accept prefers, or the first if none matches (RFC 9110, 12.5.1)."""
     best, best_quality = offered[0], 0.0
     for part in accept.split(","):
         name, *parameters = part.split(";")
@@ -84,7 +84,7 @@ def format_of(request: web.Request, offered: tuple[Format, ...] = DOCUMENT_FORMA
 
 
 def document(request: web.Request, body: Any, *, etag: int = 0, status: int = 200) -> web.Response:
-    """A JSON-ready value as the caller wants it. `etag` 0 = none."""
+    """Encode `body` in the negotiated format. An `etag` of 0 omits the header."""
     format_ = format_of(request)
     encode = _encode_json if format_ is Format.JSON else encode_msgpack
     headers = {"Content-Type": format_.value}

@@ -1,18 +1,13 @@
-"""One key at a time without a task: what is asked of a leader on this node goes from request_scanner straight to the
-replica, and its answer from there to the connection.
+"""Serves plain single-key requests for locally led shards without creating a task.
 
-    parser -> begin -> router.leader_here         (none: False, aiohttp's handler and kv.KeyEndpoint do it all)
-                       replica, one turn of the loop later -> reply -> the connection
+connection.Connection passes a scanned request to `begin`, which submits it to the local leader. The reply callback
+writes directly to the connection. aiohttp's task, Request, middleware and Response would cost several times as much as
+the operation. Conditional, forwarded and malformed requests go to kv.KeyEndpoint, so the hard cases are implemented
+once.
 
-Most requests are plain: a key, perhaps a value, no conditions. For them the way through a task, a Request, a middleware
-and a Response costs several times what the store itself does. Whatever is not plain, or is to be forwarded, or is
-malformed, takes that way, so everything that is hard is written down once, there.
-
-Invariant: a request that begins here gets the answer that KeyEndpoint would give, byte for byte but for the time (a
-           test compares them).
-Invariant: `begin` gives False only if nothing was done.
-Invariant: what begins is answered once, within its deadline, and counted as the middleware counts.
-Called by: connection.Connection.   Read next: kv, router.router.
+Invariant: responses equal KeyEndpoint's byte for byte, apart from the date. A test compares them.
+Invariant: if `begin` returns False, it had no effect.
+Invariant: an accepted request gets one response within its deadline, and is counted as in the middleware.
 """
 
 from __future__ import annotations
@@ -77,7 +72,7 @@ Send = Callable[[bytes, bool], None]
 
 
 class KeyRequest:
-    """One that has begun."""
+    """A request in flight on the fast path."""
 
     __slots__ = ("began", "keyspace", "method", "operation", "path", "send", "session", "timeout_ms")
 
@@ -106,7 +101,7 @@ class KeyRequest:
 
 
 class DataPath:
-    """Of one node."""
+    """One node's fast path."""
 
     def __init__(
         self,
@@ -127,10 +122,10 @@ class DataPath:
         self._fatal = fatal
         self._end = HeadEnd()
         self._now = now
-        self._tasks: set[asyncio.Task[None]] = set()  # what goes on elsewhere
+        self._tasks: set[asyncio.Task[None]] = set()  # retries through the router
 
     def begin(self, message: ScannedRequest, send: Send) -> bool:
-        """Whether the answer will be given to `send`, now or later."""
+        """Try to accept a request. If this returns True, `send` gets the response, possibly synchronously."""
         method = message.method
         if method == "PUT":
             if len(message.body) > self._limits.value_bytes_max:
@@ -190,12 +185,12 @@ class DataPath:
         if settles(answer, repeatable=type(request.operation) is Get or bool(request.session.id)):
             self._finish(request, answer)
             return
-        task = asyncio.get_running_loop().create_task(self._go_on(request, answer))
+        task = asyncio.get_running_loop().create_task(self._retry(request, answer))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _go_on(self, request: KeyRequest, answer: Results | Refused) -> None:
-        """As a node does that does not lead the shard."""
+    async def _retry(self, request: KeyRequest, answer: Results | Refused) -> None:
+        """Retry through the router, as a non-leader would."""
         left_ms = request.timeout_ms - int((self._now() - request.began) * 1_000)
         session = request.session
         try:
@@ -221,7 +216,7 @@ class DataPath:
         self._answer(request, done)
 
     def _rendered(self, request: KeyRequest, answer: Results | Refused) -> Rendered:
-        """Raises the KVError of one that was refused by itself."""
+        """Render a reply. Raises KVError if the operation itself failed."""
         if type(answer) is Refused:
             return refused_answer(answer)
         assert type(answer) is Results
@@ -239,7 +234,7 @@ class DataPath:
         return put_answer(result) if type(request.operation) is Put else delete_answer(result)
 
     def _problem(self, request: KeyRequest, error: Exception) -> Rendered:
-        """Raises a broken invariant on."""
+        """Render an error. Re-raises fatal errors."""
         try:
             return rendered(problem_for(error, f"{request.method} {PREFIX}{request.keyspace}", self._fatal))
         except BaseException:

@@ -1,4 +1,4 @@
-"""Which keyspaces there are; and one more."""
+"""Endpoints that list and create keyspaces."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ FACTOR_MAX = 7  # as the setting replication_factor
 
 
 class KeyspaceBody(msgspec.Struct, forbid_unknown_fields=True):
-    """None: what the setting replication_factor says, now and later."""
+    """With None, the keyspace follows the cluster's replication_factor setting."""
 
     replication_factor: int | float | None = None  # 3.0 is an integer in JSON
 

@@ -49,7 +49,7 @@ _encode_json = msgspec.json.Encoder().encode
 
 
 class KeyEndpoint:
-    """One key at a time."""
+    """Single-key handlers."""
 
     def __init__(self, router: Router, *, limits: Limits, bodies: BodyReader) -> None:
         self._router = router
@@ -123,7 +123,7 @@ class KeyEndpoint:
 
 
 def single(results: list[Result]) -> Result:
-    """The result of a request of one operation. Raises the KVError that it stands for."""
+    """The only result in `results`. Raises the matching KVError if it is a Failure."""
     assert len(results) == 1, f"one operation, {len(results)} results"
     result = results[0]
     if type(result) is Failure:

@@ -20,7 +20,7 @@ Json = dict[str, Any]
 _ETAGS = r'^([*]|(W/)?"[^",]*"(, *(W/)?"[^",]*")*)$'
 _REVISION_MAX = (1 << 63) - 1
 
-# What every operation on data may answer besides its success, and what a write adds.
+# Errors of all data operations. Writes add more.
 _DATA_CODES = (
     Code.INVALID, Code.NOT_FOUND, Code.TOO_LARGE, Code.NOT_LEADER, Code.STALE_ROUTE, Code.OVERLOADED,
     Code.UNAVAILABLE, Code.TIMEOUT, Code.UNAUTHENTICATED, Code.FORBIDDEN,
@@ -59,7 +59,7 @@ def openapi_document(limits: Limits) -> Json:
     }
 
 
-_WHOLE: Json = {"type": "integer", "minimum": 1}
+_POSITIVE: Json = {"type": "integer", "minimum": 1}
 
 
 def _parameters(limits: Limits) -> Json:
@@ -74,8 +74,8 @@ def _path_parameters() -> Json:
             {"type": "string", "minLength": 1, "maxLength": KEY_BYTES_MAX},
             f"1 to {KEY_BYTES_MAX} arbitrary bytes, percent-encoded. Slashes need no encoding.",
         ),
-        "shard": _path("id", {**_WHOLE, "maximum": _REVISION_MAX}, "Shard id."),
-        "operator": _path("id", {**_WHOLE, "maximum": _REVISION_MAX}, "Operator id."),
+        "shard": _path("id", {**_POSITIVE, "maximum": _REVISION_MAX}, "Shard id."),
+        "operator": _path("id", {**_POSITIVE, "maximum": _REVISION_MAX}, "Operator id."),
         "keyspaceName": _path("name", {"type": "string", "pattern": NAME_PATTERN}, "The keyspace's name."),
         "member": _path("name", {"type": "string", "pattern": NAME_PATTERN}, "A node's name."),
         "node": _path("node", {"type": "string", "pattern": NAME_PATTERN}, "A node's name."),
@@ -86,7 +86,7 @@ def _query_parameters(limits: Limits) -> Json:
     return {
         "timeout": _query(
             "timeout_ms",
-            {**_WHOLE, "maximum": limits.deadline_ms_max, "default": DEADLINE_MS_DEFAULT},
+            {**_POSITIVE, "maximum": limits.deadline_ms_max, "default": DEADLINE_MS_DEFAULT},
             "Request deadline. Can also be set with the Kv-Timeout-Ms header.",
         ),
         "consistency": _query(
@@ -113,9 +113,9 @@ def _query_parameters(limits: Limits) -> Json:
         ),
         "reverse": _query("reverse", {"type": "boolean", "default": False}, "Return keys in descending order."),
         "all": _query("all", {"type": "boolean", "default": False}, "Delete every key in the keyspace."),
-        "scanLimit": _query("limit", {**_WHOLE, "maximum": limits.scan_keys_max}, "Maximum keys per page."),
+        "scanLimit": _query("limit", {**_POSITIVE, "maximum": limits.scan_keys_max}, "Maximum keys per page."),
         "deleteLimit": _query(
-            "limit", {**_WHOLE, "maximum": limits.delete_range_keys_max}, "Maximum keys to delete in this request."
+            "limit", {**_POSITIVE, "maximum": limits.delete_range_keys_max}, "Maximum keys to delete in this request."
         ),
         "nodeId": _query(
             "node_id",
@@ -188,7 +188,7 @@ def _headers() -> Json:
 
 
 def _responses() -> Json:
-    """One reusable response an HTTP status; several codes may share one."""
+    """One reusable response per HTTP status. Several codes may share a status."""
     by_status: dict[int, list[Code]] = {}
     for info in CODES.values():
         by_status.setdefault(info.http_status, []).append(info.code)
@@ -259,7 +259,7 @@ def _paths(limits: Limits) -> Json:
             )
         },
         **_backup_operations(),
-        **_shape_operations(),
+        **_shard_operations(),
         **_admin_operations(),
         **_node_operations(),
     }  # fmt: skip
@@ -345,7 +345,7 @@ def _backup_operations() -> Json:
     }  # fmt: skip
 
 
-def _shape_operations() -> Json:
+def _shard_operations() -> Json:
     return {
         "/v1/shards/{id}/split": {
             "post": _operation(

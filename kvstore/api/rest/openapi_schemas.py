@@ -22,7 +22,7 @@ BACKUP = "application/vnd.kvstore.backup"
 
 _COUNT: Json = {"type": "integer", "minimum": 0}
 _TEXT: Json = {"type": "string"}
-_UNHEARD: Json = {
+_NOT_REPORTING: Json = {
     "type": "array",
     "items": _TEXT,
     "description": "Live nodes that are not reporting, so the shards they lead are unknown.",
@@ -45,7 +45,7 @@ def _object(required: dict[str, Json], optional: dict[str, Json] | None = None, 
 
 
 def _one_of(*names: str) -> Json:
-    """Exactly one of the fields is there."""
+    """Require exactly one of the fields."""
     return {"oneOf": [{"required": [name]} for name in names]}
 
 
@@ -195,7 +195,7 @@ def _cluster_schemas(limits: Limits) -> Json:
 
 
 def _shard_schema() -> Json:
-    """A replica here, with what it knows of its shard."""
+    """A local replica's view of its shard."""
     led = "Leader only"
     match = {"type": ["integer", "null"], "minimum": 0, "description": f"{led}: the highest replicated log index."}
     group = _object({"name": _TEXT, "name_base64": _BASE64, "bytes": _COUNT})
@@ -309,7 +309,7 @@ def _placement_schemas() -> Json:
                 "bytes": _COUNT,
                 "moving": _COUNT,
                 "blocked": {"type": "array", "items": _object({"shard": _COUNT, "reason": _TEXT})},
-                "unheard": _UNHEARD,
+                "unheard": _NOT_REPORTING,
                 "seconds_left": {
                     "type": ["number", "null"],
                     "description": "Estimate for unblocked shards, from the last five minutes. Null if unknown.",
@@ -340,7 +340,7 @@ def _keyspace_schemas() -> Json:
 
 
 def _setting_changes() -> Json:
-    """By the very type that checks them."""
+    """Derived from the type that validates settings."""
     fields: dict[str, Json] = msgspec.json.schema(Thresholds)["$defs"]["Thresholds"]["properties"]
     settings = {}
     for name, field in fields.items():

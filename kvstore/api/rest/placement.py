@@ -1,4 +1,4 @@
-"""What people ask of the placement driver: drains, settings, and an end of operators."""
+"""Placement endpoints: drain, scatter, settings and operator cancellation."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _decode_changes = msgspec.json.Decoder(dict[str, bool | int | float | None]).dec
 
 
 class ScatterBody(msgspec.Struct, forbid_unknown_fields=True):
-    """Which shards: by their numbers, or all of a keyspace."""
+    """Selects shards by id or by keyspace."""
 
     shards: Annotated[list[int | float], msgspec.Meta(max_length=_SHARDS_MAX)] = []  # 2.0 is an integer in JSON
     keyspace: Annotated[str, msgspec.Meta(pattern=NAME_PATTERN)] | None = None

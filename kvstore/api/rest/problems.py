@@ -1,6 +1,6 @@
-"""Errors as a REST client sees them: RFC 9457 problem details with the stable code, made from base/errors.CODES.
+"""Converts errors to RFC 9457 problem documents, using base/errors.CODES.
 
-Invariant: `definite` false is told exactly when the operation may have happened.
+Invariant: `definite` is false exactly when the operation may have taken effect.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def problem(
     extra: dict[str, Any] | None = None,
     headers: dict[str, str] | None = None,
 ) -> ProblemResponse:
-    """The response for one error. `status` differs from the table's only for HTTP's own refusals (405, 415, 500)."""
+    """Build an error response. Override `status` only for HTTP-level errors such as 405, 417 and 500."""
     wait_ms = info.retry_after_ms if retry_after_ms is None else retry_after_ms
     known = info.definite if definite is None else definite
     body: dict[str, Any] = {
@@ -61,7 +61,7 @@ def problem(
 
 
 def problem_of(error: KVError) -> ProblemResponse:
-    """The response for what the store refused, with what helps to go on: current value, leader, descriptors."""
+    """The response for a KVError, including the current value or routes if it has them."""
     extra: dict[str, Any] = {}
     headers: dict[str, str] = {}
     detail = error.detail
@@ -84,7 +84,7 @@ def problem_of(error: KVError) -> ProblemResponse:
 
 
 def internal_problem() -> ProblemResponse:
-    """A bug that is no broken invariant. The operation may have happened, so the outcome is unknown."""
+    """The response for a non-fatal bug. The operation may have taken effect."""
     info = CODES[Code.UNAVAILABLE]
     return problem(info, "internal error; the node's log has the details", status=500, definite=False)
 

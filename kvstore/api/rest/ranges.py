@@ -37,13 +37,13 @@ RANGE_PARAMETERS = frozenset({"prefix", "start", "end", "limit", "cursor", "time
 SCAN_PARAMETERS = RANGE_PARAMETERS | {"reverse", "consistency", "max_staleness_ms"}
 DELETE_PARAMETERS = RANGE_PARAMETERS | {"all"}
 
-FIRST_KEY = b"\0"  # no key is before it; unlike b"" it can be in a cursor
-_REPLANS_MAX = 3  # a page is planned anew when its shard has split or merged meanwhile
-_REPLAN_SECONDS = 0.02  # gives the news time to arrive here
+FIRST_KEY = b"\0"  # the smallest key; unlike b"", it can be encoded in a cursor
+_REPLANS_MAX = 3  # retries of a page after a concurrent split or merge
+_REPLAN_SECONDS = 0.02  # time for the new routes to arrive
 
 
 class RangeEndpoint:
-    """Pages."""
+    """Paged scans and range deletes."""
 
     def __init__(self, router: Router, *, limits: Limits) -> None:
         self._router = router
@@ -130,10 +130,10 @@ class RangeEndpoint:
     async def _delete_page(
         self, keyspace: str, span: Span, *, limit: int, session: Session, deadline: float
     ) -> tuple[RangeDeleted, Span | None]:
-        """(what was deleted, what is left).
+        """Delete one page, and return the result and the remaining span.
 
-        In each epoch of the shard it is another mutation: a retry may come after a merge, with a larger piece than the
-        one that was deleted, whose answer would tell that nothing is left.
+        The sequence number follows the shard version. After a merge, a retry covers a larger span, for which the stored
+        result would wrongly report that nothing remains.
         """
         for attempt in itertools.count():
             piece = piece_of(span, self._routes(keyspace), reverse=False)
@@ -154,12 +154,12 @@ class RangeEndpoint:
                 continue
             assert type(result) is RangeDeleted, f"a delete-range was answered by {type(result).__name__}"
             if not piece.exact(piece_of(span, self._routes(keyspace), reverse=False)):
-                return result, Span(start=span.start or FIRST_KEY, end=span.end)  # look through all of it once more
+                return result, Span(start=span.start or FIRST_KEY, end=span.end)  # coverage is unknown: start over
             return result, rest_of(span, piece, result.cursor, reverse=False)
         raise AssertionError("unreachable")
 
     def _routes(self, keyspace: str) -> list[Route]:
-        """Of the keyspace's shards, in key order."""
+        """The keyspace's routes, in key order."""
         _, keyspaces, routes = self._router.routes()
         number = keyspaces.get(keyspace)
         return [route for route in routes if route.keyspace == number]
@@ -170,12 +170,12 @@ def _deadline(timeout_ms: int) -> float:
 
 
 def _left_ms(deadline: float) -> int:
-    """Until the deadline; at least 1, so that whoever is asked says TIMEOUT rather than INVALID."""
+    """Time until the deadline. At least 1, so that an expired request gets TIMEOUT rather than INVALID."""
     return max(1, int((deadline - asyncio.get_running_loop().time()) * 1000))
 
 
 async def _replan(attempt: int, deadline: float, error: StaleRoute) -> None:
-    """Before a page is planned anew; raises the error when that has not helped often enough."""
+    """Back off before planning a page again. Raises `error` when attempts or time run out."""
     if attempt >= _REPLANS_MAX or _left_ms(deadline) == 1:
         raise error
     await asyncio.sleep(_REPLAN_SECONDS * (attempt + 1))

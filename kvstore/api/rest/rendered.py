@@ -1,8 +1,6 @@
-"""Answers as the bytes that go out, for those that are not worth the way through aiohttp's Response.
+"""Serializes the fast path's HTTP responses directly to bytes.
 
-Invariant: status line and header fields are what aiohttp makes of the same Response on a connection that stays open (a
-           test compares them).
-Called by: data_path.
+Invariant: the status line and headers match aiohttp's on a keep-alive connection. A test compares them.
 """
 
 from __future__ import annotations
@@ -24,16 +22,16 @@ from kvstore.router.attempts import error_of
 
 
 class Rendered(NamedTuple):
-    """All but the end of the head, which tells the time."""
+    """A response without its final headers, which HeadEnd supplies."""
 
     status: int
-    code: str  # of the error, or OK: for the request counters
+    code: str  # the error code or OK, for metrics
     head: bytes
     body: bytes
 
 
 class HeadEnd:
-    """The last fields of each head and the empty line."""
+    """The final headers and blank line of every response, cached for the current second."""
 
     __slots__ = ("_bytes", "_second")
 
@@ -52,7 +50,7 @@ class HeadEnd:
 
 
 def rendered(response: web.Response) -> Rendered:
-    """Of a whole body."""
+    """Serialize a non-streaming response."""
     body = response.body
     assert isinstance(body, bytes)
     lines = [f"HTTP/1.1 {response.status} {response.reason}"]
@@ -63,7 +61,7 @@ def rendered(response: web.Response) -> Rendered:
 
 
 def found_answer(found: Found) -> Rendered:
-    """A value as its own bytes."""
+    """The response for a raw value."""
     head = (
         b'HTTP/1.1 200 OK\r\nETag: "%d"\r\nKv-Mod-Revision: %d\r\nKv-Create-Revision: %d\r\nKv-Version: %d\r\n'
         b"Vary: Accept\r\nContent-Type: application/octet-stream\r\nContent-Length: %d\r\n"
@@ -87,7 +85,7 @@ ABSENT = rendered(problem(CODES[Code.NOT_FOUND], "the key does not exist"))
 
 
 def refused_answer(refused: Refused) -> Rendered:
-    """To refuse must be cheaper than to serve: what is said again and again is made once."""
+    """Render a rejection. Repeated ones are cached, because rejecting must be cheaper than serving."""
     if refused.routes:
         return rendered(problem_of(error_of(refused)))
     return _refused_answer(refused.code, refused.message, refused.definite, refused.retry_after_ms)

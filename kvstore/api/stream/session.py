@@ -1,16 +1,15 @@
-"""The client stream's protocol without I/O: messages of frames in, messages of replies out (docs/protocol.md).
+"""The client stream protocol, without I/O (docs/protocol.md).
 
-A driver (stream_socket on a WebSocket, or a simulated network) gives each message to `receive`, stops giving while
-`paused`, and sends what `take` returns; `wake` tells it that there is something to take, or that `closing` was set,
-or that `paused` has ended. Replies gather between two calls of `take`, so that a turn of the loop makes one message.
+A driver (stream/socket or a simulated network) passes messages to `receive` unless `paused`, and sends what `take`
+returns. The session calls `wake` when it has output, sets `closing` or is no longer paused. Replies accumulate between
+calls to `take`, so one loop iteration produces one message. The hot path creates no task, future or closure per frame.
 
-Invariant: a request is answered exactly once, unless the connection ends first.
-Invariant: at most 2 * CLIENT_FRAMES_MAX requests wait for an answer, and at most 2 * CLIENT_OUT_BYTES_MAX plus one
-           reply wait to be taken: over the first half reading stops, over that reads are refused, at the end a
-           client that does not read its answers is cut off.
-Invariant: one request at most waits for a change of the routes; it holds nothing else up.
-Invariant: nothing that a client sends raises here; it gets one Refused with id 0, and the connection closes.
-Hot path: no task, no future and no closure for a frame, none for an operation.
+Invariant: each request gets exactly one reply unless the connection ends first.
+Invariant: at most 2 * CLIENT_FRAMES_MAX requests are unanswered, and at most 2 * CLIENT_OUT_BYTES_MAX plus one reply is
+           buffered. Input pauses at half of either limit. Above half the buffer reads are rejected, and a full buffer
+           closes the connection.
+Invariant: at most one request waits for a route change, and it blocks no others.
+Invariant: bad input never raises. It gets one Refused with id 0, and the connection closes.
 """
 
 from __future__ import annotations
@@ -51,9 +50,9 @@ from kvstore.base.stream import (
 from kvstore.service.protocol import Router
 
 FRAMES_PER_MESSAGE_MAX = CLIENT_FRAMES_MAX  # bounds one synchronous step; 4 MiB could hold a million pings
-STEP_MESSAGE_BYTES = 64 << 10  # smaller messages are handed on at once: at most some 10,000 operations
-STEP_OPERATIONS = 1_024  # of larger ones in one turn: to decode and check a million tiny ones takes half a second
-FRAME_WEIGHT = 16  # a frame takes as long as about so many operations in one
+STEP_MESSAGE_BYTES = 64 << 10  # smaller messages (up to about 10,000 operations) are dispatched in one step
+STEP_OPERATIONS = 1_024  # per iteration for larger ones; validating a million operations takes half a second
+FRAME_WEIGHT = 16  # a frame's overhead, measured in operations
 _REPLY_BYTES_MAX = STREAM_REPLY_BYTES_MAX - 5  # less the array header around the replies
 _CODE_NAMES = {int(code): code.name for code in Code}
 
@@ -72,10 +71,10 @@ class StreamSession:
     """One connection of one client."""
 
     __slots__ = (
+        "_backlog",
         "_cluster",
         "_draining",
         "_greeted",
-        "_left",
         "_limits",
         "_metrics",
         "_mutated",
@@ -91,7 +90,7 @@ class StreamSession:
         "closed",
         "closing",
         "overloaded",
-        "resting",
+        "throttled",
     )
 
     def __init__(
@@ -113,23 +112,23 @@ class StreamSession:
         self._greeted = False
         self._draining = False
         self._unanswered = 0  # requests handed to the router
-        self._watch: tuple[GetRoutes, Callable[[], None]] | None = None  # who waits for a change, and its end
-        self._left: deque[Request] = deque()  # of the last message, not handed on yet
+        self._watch: tuple[GetRoutes, Callable[[], None]] | None = None  # the waiting request and its canceller
+        self._backlog: deque[Request] = deque()  # frames of the last message not yet dispatched
         self._out: list[bytes] = []  # encoded replies, not taken yet
-        self._out_bytes = 0  # of them
+        self._out_bytes = 0
         # Bound once: a bound method is an allocation.
         self._mutated: Callable[[Results | Refused], None] = self._on_mutated
         self._read_done: Callable[[Results | Refused], None] = self._on_read
-        self.client = ""  # as it called itself
-        self.closing: tuple[CloseCode, str] | None = None  # to be closed, after what can still be taken
+        self.client = ""  # the name from Hello
+        self.closing: tuple[CloseCode, str] | None = None  # close after sending the buffered replies
         self.closed = False  # the connection is gone
-        self.overloaded = False  # something was refused because of that; whoever reads this sets it back
-        self.resting = False  # the driver lets it pause (refusal_pace)
+        self.overloaded = False  # set by an OVERLOADED reply; the driver clears it
+        self.throttled = False  # paused by the driver (refusal_pace)
 
     @property
     def paused(self) -> bool:
         """Whether the driver must not call `receive` now."""
-        return self.resting or self._unanswered >= CLIENT_FRAMES_MAX or self._out_bytes >= CLIENT_OUT_BYTES_MAX
+        return self.throttled or self._unanswered >= CLIENT_FRAMES_MAX or self._out_bytes >= CLIENT_OUT_BYTES_MAX
 
     @property
     def unanswered(self) -> int:
@@ -143,7 +142,7 @@ class StreamSession:
 
     def receive(self, message: bytes) -> None:
         """One message from the client."""
-        assert not self._left, "a message before the last one was handed on"
+        assert not self._backlog, "the previous message is not fully dispatched"
         if self.closing is not None or self.closed:
             return
         self._metrics.stream_bytes_received += len(message)
@@ -155,40 +154,40 @@ class StreamSession:
             self.fail(CloseCode.PROTOCOL_ERROR, error.message)
             return
         if len(message) <= STEP_MESSAGE_BYTES:
-            self._hand_on(frames)
+            self._dispatch(frames)
         else:
-            self._left.extend(frames)
+            self._backlog.extend(frames)
             self.go_on()
 
     @property
     def has_more(self) -> bool:
-        """Whether `go_on` is to be called, in another turn of the loop, before the next message."""
-        return bool(self._left)
+        """Whether the driver must call `go_on`, in a later iteration, before the next message."""
+        return bool(self._backlog)
 
     def go_on(self) -> None:
-        """With a message of very many operations: hand on as many of its frames as a turn may have."""
+        """Dispatch one iteration's share of a large message."""
         frames: list[Request] = []
         operations = 0
-        while self._left and operations < STEP_OPERATIONS:
-            frame = self._left.popleft()
+        while self._backlog and operations < STEP_OPERATIONS:
+            frame = self._backlog.popleft()
             frames.append(frame)
             operations += FRAME_WEIGHT
             if isinstance(frame, Mutate | Read):
                 operations += array_length(frame.operations)
         if self.closing is None and not self.closed:
-            self._hand_on(frames)
+            self._dispatch(frames)
         if self.closing is not None or self.closed:
-            self._left.clear()
+            self._backlog.clear()
         elif self._draining:
-            self._maybe_leave()
+            self._close_if_idle()
 
-    def _hand_on(self, frames: Iterable[Request]) -> None:
+    def _dispatch(self, frames: Iterable[Request]) -> None:
         router = self._router
         reads = False
         for frame in frames:
             kind = type(frame)
             if not self._greeted or self._draining:
-                self._on_unusual(frame)
+                self._on_handshake_or_drain(frame)
                 if self.closing is not None:
                     return
             elif kind is Mutate:
@@ -199,14 +198,14 @@ class StreamSession:
                 reads = True
                 router.read(frame, self._read_done)  # type: ignore[arg-type]
             else:
-                self._on_simple(frame)
+                self._on_control(frame)
                 if self.closing is not None:
                     break
         if reads:
             router.begin_reads()
 
     def take(self) -> bytes | None:
-        """The next message to send, of everything that waits and fits; None = nothing waits."""
+        """The next message, with as many buffered replies as fit, or None if there are none."""
         out = self._out
         if not out:
             return None
@@ -231,24 +230,24 @@ class StreamSession:
         return message
 
     def drain(self) -> None:
-        """The node stops: refuse what comes from now on, answer what is under way, then close."""
+        """Begin shutdown: reject new requests, finish those in flight, then close."""
         self._draining = True
         self._end_watch()
-        self._maybe_leave()
+        self._close_if_idle()
 
     def lost(self) -> None:
-        """The connection is gone; answers that still come are dropped."""
+        """Mark the connection as closed. Later replies are dropped."""
         self.closed = True
         if self._watch is not None:
             self._watch[1]()
             self._watch = None
-        self._left.clear()
+        self._backlog.clear()
         self._out.clear()
         self._out_bytes = 0
-        self._wake = self._mutated = self._read_done = _unheard  # else only the collector of cycles could free it
+        self._wake = self._mutated = self._read_done = _ignore  # break reference cycles
 
     def fail(self, code: CloseCode, reason: str) -> None:
-        """Tell the client what was wrong with what it sent, and close."""
+        """Report a protocol violation to the client, and close."""
         if self.closing is not None or self.closed:
             return
         self._metrics.stream_malformed += 1
@@ -257,14 +256,14 @@ class StreamSession:
 
     # -- frames
 
-    def _on_unusual(self, frame: Request) -> None:
-        """A frame before the greeting is done, or after the node has begun to stop."""
+    def _on_handshake_or_drain(self, frame: Request) -> None:
+        """Handle a frame before the handshake or during shutdown."""
         if self._greeted:
             if type(frame) is Mutate or type(frame) is Read:
                 self._metrics.count_stream(_kind_of(frame), Code.UNAVAILABLE.name)
                 self._refuse(frame.id, Code.UNAVAILABLE, "the node is stopping; try another node")
             else:
-                self._on_simple(frame)
+                self._on_control(frame)
             return
         if type(frame) is not Hello:
             self.fail(CloseCode.PROTOCOL_ERROR, "the first frame must be Hello")
@@ -276,8 +275,8 @@ class StreamSession:
             stamp, limits = self._router.stamp_ms(), asdict(self._limits)
             self._push(Welcome(STREAM_PROTOCOL, self._node, self._cluster, stamp, limits, forwards=True))
 
-    def _on_simple(self, frame: Request) -> None:
-        """A frame that is answered here and now."""
+    def _on_control(self, frame: Request) -> None:
+        """Handle a frame that needs no shard."""
         if type(frame) is Ping:
             self._push(Pong(frame.id, self._router.stamp_ms()))
         elif type(frame) is GetRoutes:
@@ -313,7 +312,7 @@ class StreamSession:
         self._push_routes(frame, self._router.routing(frame.version))
 
     def _end_watch(self) -> None:
-        """Answer who waits for a change: nothing more will come of it."""
+        """Complete the waiting GetRoutes now."""
         if self._watch is not None:
             self._watch[1]()
             self._on_watched()
@@ -376,7 +375,7 @@ class StreamSession:
         if was_paused and not self.paused:
             self._wake()
         if self._draining:
-            self._maybe_leave()
+            self._close_if_idle()
 
     # -- out
 
@@ -411,13 +410,13 @@ class StreamSession:
             self.closing = (code, reason[:120])  # a close frame holds 123 bytes
             self._wake()
 
-    def _maybe_leave(self) -> None:
-        if self._unanswered == 0 and not self._left and not self.closed:
+    def _close_if_idle(self) -> None:
+        if self._unanswered == 0 and not self._backlog and not self.closed:
             self._close(CloseCode.GOING_AWAY, "the node is stopping")
 
 
-def _unheard(*_: object) -> None:
-    """Stands for whoever was told something while the connection was there."""
+def _ignore(*_: object) -> None:
+    """Replaces the callbacks once the connection is closed."""
 
 
 def _kind_of(frame: Mutate | Read) -> str:
@@ -434,7 +433,7 @@ def array_header(count: int) -> bytes:
 
 
 def result_bytes(results: list[Result], limits: Limits) -> int:
-    """About how long the values of the results are, summed only when they might be over the limit of a reply."""
+    """The approximate size of the results, or 0 if they are too few to exceed the reply limit."""
     if len(results) * (SCAN_BYTES_MAX + limits.value_bytes_max) <= _REPLY_BYTES_MAX:
         return 0
     total = sum([len(one.value) for one in results if type(one) is Found])

@@ -1,11 +1,10 @@
-"""The client stream on an aiohttp WebSocket: GET /v1/stream.
+"""GET /v1/stream: drives a StreamSession over an aiohttp WebSocket.
 
-Each connection has a reader (the request's handler) and a sender; both block on their own client only. What gathered
-in a turn of the loop is sent as one message behind it: by `_flush`, or by the sender where the client is slow, or a
-ping or the end is due.
+Each connection has a reader (the request handler) and a sender task, which block only on their own client. `_flush`
+sends an iteration's replies as one message. The sender task takes over for slow clients, pings and closing.
 
-Invariant: a client from which nothing was heard for two heartbeats, although it was pinged and nothing of ours holds
-           it up, is cut off. (One that reads nothing is cut off by connection.Connection.)
+Invariant: a client that is silent for two heartbeats despite a ping is disconnected, unless the node itself has paused
+           it. connection.Connection disconnects clients that stop reading.
 """
 
 from __future__ import annotations
@@ -30,8 +29,8 @@ from kvstore.transport.upgrade import GONE_STATUS, upgrade
 logger = logging.getLogger(__name__)
 
 HEARTBEAT_SECONDS = 15.0
-CLOSE_SECONDS = 2.0  # how long a closing client may take to agree
-DRAIN_SECONDS = 5.0  # how long a stopping node goes on answering; the default deadline
+CLOSE_SECONDS = 2.0  # time allowed for the closing handshake
+DRAIN_SECONDS = 5.0  # time to finish requests at shutdown; equals the default deadline
 
 
 class StreamEndpoint:
@@ -55,7 +54,7 @@ class StreamEndpoint:
         self._cluster = cluster
         self._refusals = refusals or RefusalPace()
         self._heartbeat_seconds = heartbeat_seconds
-        self._open: dict[_Connection, None] = {}  # in the order of their coming
+        self._open: dict[_Connection, None] = {}  # in connection order
         metrics.add_gauge("kvstore_http_connections", self._gauge)
 
     def _gauge(self) -> Mapping[str, float]:
@@ -78,7 +77,7 @@ class StreamEndpoint:
         return socket
 
     def session(self, wake: Callable[[], None]) -> StreamSession:
-        """Of one more client, on whatever carries its messages."""
+        """Create a session for a new client, on any transport."""
         return StreamSession(
             self._router,
             limits=self._limits,
@@ -89,8 +88,7 @@ class StreamEndpoint:
         )
 
     async def drain(self) -> None:
-        """Refuse new requests, answer what is under way for up to DRAIN_SECONDS, close all streams. Whoever waits for a
-        change of the routes, here or by REST, is answered now."""
+        """Complete route long polls (REST too), finish requests for up to DRAIN_SECONDS, and close all streams."""
         self._router.end_watches()
         for connection in self._open:
             connection.session.drain()
@@ -130,15 +128,15 @@ class _Connection:
         self._heartbeat_seconds = heartbeat_seconds
         self._sender_waiter: asyncio.Future[None] | None = None
         self._flush_scheduled = False
-        self._full: asyncio.Future[None] | None = None  # the socket takes nothing until then
+        self._full: asyncio.Future[None] | None = None  # resolves when the socket is writable again
         self._reader_waiter: asyncio.Future[None] | None = None
-        self._heard = True  # since the last beat
+        self._heard = True  # since the last heartbeat
         self._pinged = False  # and not heard since
         self._ping_due = False
         self.finished: asyncio.Future[None] = self._loop.create_future()
 
     def wake(self) -> None:
-        """From the session: something may be taken, or reading may go on, or it wants to close."""
+        """Called by the session when it has output, can accept input again, or wants to close."""
         if not self._flush_scheduled:
             self._flush_scheduled = True
             self._after_iteration(self._flush)
@@ -148,8 +146,8 @@ class _Connection:
             if not waiter.done():
                 waiter.set_result(None)
 
-    def _hand(self, step: Callable[[], None]) -> None:
-        """What is answered here and now (by a lease, say) leaves as one message, too."""
+    def _run_and_flush(self, step: Callable[[], None]) -> None:
+        """Run `step` and send its synchronous replies, such as leader lease reads, as one message."""
         if self._flush_scheduled:
             step()
             return
@@ -163,13 +161,13 @@ class _Connection:
         self._flush_scheduled = False
         waiter = self._sender_waiter
         if waiter is None:
-            return  # the sender is at work, and will look
+            return  # the sender task is running and will pick up the output
         session = self.session
         while self._full is None and (message := session.take()) is not None:
             try:
                 self._full = hand_over(self._socket.send_bytes(message))
             except ConnectionError:
-                return  # the reader hears of the end
+                return  # the reader handles the disconnect
         if self._full is not None or self._ping_due or session.closing is not None:
             self._sender_waiter = None
             if not waiter.done():
@@ -182,12 +180,12 @@ class _Connection:
 
     async def run(self) -> None:
         sender = self._loop.create_task(self._send())
-        self._beat = self._loop.call_later(self._heartbeat_seconds, self._on_beat)
+        self._heartbeat = self._loop.call_later(self._heartbeat_seconds, self._on_heartbeat)
         try:
             await self._read()
         finally:
-            self._beat.cancel()
-            if self.session.closing is None:  # the client has gone: nobody reads what the sender has
+            self._heartbeat.cancel()
+            if self.session.closing is None:  # the client disconnected, so discard pending output
                 self.session.lost()
                 sender.cancel()
             with contextlib.suppress(ConnectionError, asyncio.CancelledError):
@@ -203,11 +201,11 @@ class _Connection:
             message = await socket.receive()
             self._heard = True
             if message.type is WSMsgType.BINARY:
-                self._hand(partial(session.receive, message.data))
+                self._run_and_flush(partial(session.receive, message.data))
                 await self._readable()
                 while session.has_more:
                     await asyncio.sleep(0)
-                    self._hand(session.go_on)
+                    self._run_and_flush(session.go_on)
                     await self._readable()
             elif message.type is WSMsgType.PING:
                 with contextlib.suppress(ConnectionError):
@@ -220,25 +218,25 @@ class _Connection:
                 return
 
     async def _readable(self) -> None:
-        """Until more may be taken from the client."""
+        """Wait until the session accepts more input."""
         session = self.session
         if session.overloaded:
-            self._rest()
+            self._throttle()
         while session.paused and session.closing is None:
             self._reader_waiter = self._loop.create_future()
             await self._reader_waiter
 
-    def _rest(self) -> None:
-        """Something was refused because there is too much to do: read nothing until its turn comes."""
+    def _throttle(self) -> None:
+        """After an OVERLOADED reply, pause reading until the reserved slot."""
         self.session.overloaded = False
         now = self._loop.time()
-        until = self._refusals.turn(now)
+        until = self._refusals.reserve(now)
         if until > now:
-            self.session.resting = True
-            self._loop.call_at(until, self._end_rest)
+            self.session.throttled = True
+            self._loop.call_at(until, self._end_throttle)
 
-    def _end_rest(self) -> None:
-        self.session.resting = False
+    def _end_throttle(self) -> None:
+        self.session.throttled = False
         self.wake()
 
     async def _send(self) -> None:
@@ -271,9 +269,9 @@ class _Connection:
                 self._sender_waiter = self._loop.create_future()
                 await self._sender_waiter
 
-    def _on_beat(self) -> None:
-        """Once a heartbeat: ping who was silent, cut off who stayed silent."""
-        self._beat = self._loop.call_later(self._heartbeat_seconds, self._on_beat)
+    def _on_heartbeat(self) -> None:
+        """Ping a silent client, or disconnect it if it ignored the previous ping."""
+        self._heartbeat = self._loop.call_later(self._heartbeat_seconds, self._on_heartbeat)
         if self._heard or self.session.paused or self._request.protocol.writing_paused:
             self._heard = self._pinged = False
         elif self._pinged:
