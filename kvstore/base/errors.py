@@ -1,9 +1,9 @@
-"""Every error code of the store, in one table: what it means, whether it may have happened, whether to retry.
+"""Error codes and their exceptions.
 
-The client's retries, the HTTP statuses and the documentation are made from `CODES`; nothing else decides.
+`CODES` is the single source for client retries, HTTP statuses and the documentation.
 
-Invariant: an error is `definite` only when the operation has no effect and never will have one.
-Source: the definite / indefinite split follows Jepsen's Maelstrom; problem details are RFC 9457.
+Invariant: an error is `definite` only if the operation did not and will not take effect.
+Source: the definite/indefinite distinction follows Jepsen's Maelstrom; problem details are RFC 9457.
 """
 
 from __future__ import annotations
@@ -35,19 +35,19 @@ class Code(IntEnum):
 
 class Retry(StrEnum):
     NEVER = "never"  # the same request will be refused again
-    REROUTE = "reroute"  # at once, at the place that the answer names
+    REROUTE = "reroute"  # immediately, with the routes in the error
     BACKOFF = "backoff"  # the same request, after a pause
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CodeInfo:
-    """One row of the table."""
+    """The properties of an error code."""
 
     code: Code
     http_status: int
-    definite: bool  # by default; an error that is raised after the proposal says otherwise itself
+    definite: bool  # the default; errors raised after the proposal override it
     retry: Retry
-    retry_after_ms: int  # 0 = at once, where a retry helps at all
+    retry_after_ms: int  # 0 = no delay
     meaning: str
     hint: str
 
@@ -68,30 +68,32 @@ def _row(
 
 _ROWS = (
     _row(Code.NOT_FOUND, 404, True, Retry.NEVER, 0, "The key, shard or member does not exist.", "Check the name."),
-    _row(Code.CONFLICT, 412, True, Retry.NEVER, 0, "The condition did not hold; the current value is given.",
-         "Read the current value, decide anew, and try with its revision."),
-    _row(Code.INVALID, 400, True, Retry.NEVER, 0, "The request is malformed or asks for what is not possible.",
+    _row(Code.CONFLICT, 412, True, Retry.NEVER, 0, "The condition failed. The error includes the current value.",
+         "Check the current value, then retry with its revision."),
+    _row(Code.INVALID, 400, True, Retry.NEVER, 0, "The request is malformed or not supported.",
          "Correct the request."),
-    _row(Code.TOO_LARGE, 413, True, Retry.NEVER, 0, "A key, value, batch or request is over its limit.",
-         "GET /v1/limits shows the limits; split the request."),
-    _row(Code.NOT_LEADER, 421, True, Retry.REROUTE, 0, "This replica does not lead the shard.",
-         "Ask the leader that the answer names, or GET /v1/routes."),
-    _row(Code.STALE_ROUTE, 409, True, Retry.REROUTE, 0, "The shard's range has changed since the route was learned.",
-         "Use the descriptors in the answer."),
-    _row(Code.UNAVAILABLE, 503, True, Retry.BACKOFF, 100, "No quorum or no leader at the moment.",
-         "Retry; if it lasts, kvctl status shows which nodes are missing."),
-    _row(Code.TIMEOUT, 504, False, Retry.BACKOFF, 50, "The deadline passed; the operation may have happened or not.",
-         "Retry with the same session and sequence (or Idempotency-Key), or read."),
-    _row(Code.OVERLOADED, 429, True, Retry.BACKOFF, 100, "Refused early because too much is waiting.",
-         "Slow down and retry after the time given."),
-    _row(Code.DISK_FULL, 507, True, Retry.BACKOFF, 5_000, "The leader's disk is nearly full; only deletes are taken.",
+    _row(Code.TOO_LARGE, 413, True, Retry.NEVER, 0, "A key, value, batch or request exceeds its size limit.",
+         "Split the request. GET /v1/limits lists the limits."),
+    _row(Code.NOT_LEADER, 421, True, Retry.REROUTE, 0, "This replica is not the shard's leader.",
+         "Send the request to the leader named in the error, or look it up with GET /v1/routes."),
+    _row(Code.STALE_ROUTE, 409, True, Retry.REROUTE, 0, "The route is out of date: the shard was split or merged.",
+         "Retry with the routes included in the error."),
+    _row(Code.UNAVAILABLE, 503, True, Retry.BACKOFF, 100, "There is currently no leader or no quorum.",
+         "Retry. If the error persists, run `kvctl status` to see which nodes are down."),
+    _row(Code.TIMEOUT, 504, False, Retry.BACKOFF, 50, "The deadline expired. The operation may still take effect.",
+         "Retry with the same Idempotency-Key (or session and sequence number), or read the key to check."),
+    _row(Code.OVERLOADED, 429, True, Retry.BACKOFF, 100, "The node is overloaded and rejected the request.",
+         "Reduce the request rate, and retry after the indicated delay."),
+    _row(Code.DISK_FULL, 507, True, Retry.BACKOFF, 5_000, "The leader's disk is nearly full. Only deletes are allowed.",
          "Delete keys or free disk space; writes resume automatically. `kvctl defrag` shrinks the files."),
-    _row(Code.SESSION_EXPIRED, 410, True, Retry.NEVER, 0, "The store no longer knows whether this mutation was done.",
-         "A first attempt is stamped anew by the client; the outcome of a retry is unknown: read."),
-    _row(Code.DUPLICATE_NAME, 409, True, Retry.NEVER, 0, "Another node has this name.",
-         "Choose another --name, or `kvctl node remove NAME` if the old node is gone for good."),
-    _row(Code.UNAUTHENTICATED, 401, True, Retry.NEVER, 0, "The caller did not prove who it is.", "Give the secret."),
-    _row(Code.FORBIDDEN, 403, True, Retry.NEVER, 0, "The caller may not do this.", "Ask for the right to."),
+    _row(Code.SESSION_EXPIRED, 410, True, Retry.NEVER, 0, "The write is too old for the store to detect a duplicate.",
+         "If this was a retry, the write may have been applied: read the key to check. If it was the first "
+         "attempt, resend it with a current timestamp."),
+    _row(Code.DUPLICATE_NAME, 409, True, Retry.NEVER, 0, "Another node already uses this name.",
+         "Choose another --name, or run `kvctl node remove NAME` if the old node is permanently gone."),
+    _row(Code.UNAUTHENTICATED, 401, True, Retry.NEVER, 0, "Authentication failed.", "Check the cluster secret."),
+    _row(Code.FORBIDDEN, 403, True, Retry.NEVER, 0, "This operation is not permitted.",
+         "The system keyspace is reserved for the store. Web pages must be listed in --allowed-origins."),
 )  # fmt: skip
 
 CODES: Mapping[Code, CodeInfo] = {row.code: row for row in _ROWS}
@@ -99,7 +101,7 @@ assert len(CODES) == len(Code)
 
 
 class KVError(Exception):
-    """Base of everything that the store refuses. `definite` tells whether it certainly has no effect."""
+    """Base class of the store's errors. `definite` is true if the operation certainly had no effect."""
 
     code: ClassVar[Code] = Code.INVALID
 
@@ -120,7 +122,7 @@ class KVError(Exception):
 
     @property
     def outcome(self) -> str:
-        """ "failed": it has no effect and never will have one; "unknown": it may have."""
+        """Either "failed" (it did not and will not take effect) or "unknown" (it may)."""
         return "failed" if self.definite else "unknown"
 
     @property
@@ -147,13 +149,13 @@ class TooLarge(KVError):
 
 
 class NotLeader(KVError):
-    """`detail` is a tuple of `shards.Route` with the best hint."""
+    """`detail` is a tuple of `shards.Route` that names the likely leader."""
 
     code = Code.NOT_LEADER
 
 
 class StaleRoute(KVError):
-    """`detail` is a tuple of the current `shards.Route`s that cover what was asked for."""
+    """`detail` is a tuple of the current `shards.Route`s for the requested keys."""
 
     code = Code.STALE_ROUTE
 
@@ -201,21 +203,21 @@ assert set(ERRORS) == set(Code)
 
 
 class StorageFault(Exception):
-    """The disk did not do what it must: a commit or fsync failed, a record is damaged. Not for clients.
+    """A commit or fsync failed, or a record is corrupt. Never returned to clients.
 
-    A failed commit ends the process (a second fsync may report success for lost pages); a damaged record
-    stops the replica that owns it.
+    A failed commit stops the process, because a second fsync may report success for lost pages. A corrupt record stops
+    only its replica.
     """
 
 
 class DamagedRecord(StorageFault):
-    """A stored record does not match its checksum, or is missing where it must be."""
+    """A stored record failed its checksum or is missing."""
 
     def __init__(self, text: str, *, data_key: bytes | None = None) -> None:
-        """`data_key`: the full key, where it is a record of a shard's data."""
+        """`data_key` is the full key, if the record holds shard data."""
         super().__init__(text)
         self.data_key = data_key
 
 
 class StartRefused(Exception):
-    """The node can't start; the text says in one line what is wrong and what to do next."""
+    """The node cannot start. The one-line message gives the cause and the next step."""

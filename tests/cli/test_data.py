@@ -54,7 +54,7 @@ def test_cas_conditions(ctl: Kvctl) -> None:
     ctl("cas", "lock", "me", "--absent")
     line = ctl.error("cas", "lock", "you", "--absent", exit_code=4)
     assert line.startswith("kvctl: CONFLICT: the value is me at revision ")
-    assert "(hint: Read the current value" in line
+    assert "(hint: Check the current value" in line
     ctl("cas", "lock", "you", "--expect", "me")
     ctl.error("cas", "lock", "they", "--expect", "me", exit_code=4)
     revision = ctl.json("get", "lock")["mod_revision"]

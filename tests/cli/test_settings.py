@@ -159,7 +159,7 @@ def test_the_file_may_be_named_by_a_variable(tmp_path: Path) -> None:
         (BASE | {"map-bytes": "-1"}, {}, "", r"--map-bytes must be"),
         (BASE | {"listen": "node1:7001"}, {}, "", r"open to the network"),
         (BASE | {"initial-cluster": "n2=127.0.0.1:7002"}, {}, "", r"must contain n1=127.0.0.1:7001"),
-        (BASE | {"initial-cluster": "n1=127.0.0.1:7001", "join": "h:1"}, {}, "", r"exclude each other"),
+        (BASE | {"initial-cluster": "n1=127.0.0.1:7001", "join": "h:1"}, {}, "", r"mutually exclusive"),
     ],
 )
 def test_mistakes_are_refused_in_one_line_that_names_their_source(

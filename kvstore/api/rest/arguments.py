@@ -1,10 +1,10 @@
-"""What a request asks for, taken from its path, query and headers: strictly, as bytes, with typed errors.
+"""Strict parsing of request paths, queries and headers.
 
-The path and the query are read as they were sent: URL libraries repair bad percent-encoding and normalise paths, but a
-key is any bytes and a typing error in a condition must never make an unconditional write.
+The raw path and query are used, because URL libraries repair bad percent-encoding and normalize paths, which would
+alter keys. Bad input raises Invalid, TooLarge or, for an impossible name, NotFound.
 
-Invariant: an unknown or repeated query parameter is refused.
-Raises: Invalid (malformed), TooLarge (over a limit). Nothing else.
+Invariant: unknown or repeated query parameters are rejected, so a misspelt condition never becomes an unconditional
+           write.
 """
 
 from __future__ import annotations
@@ -36,38 +36,38 @@ _NAME = re.compile(NAME_PATTERN)
 _DIGITS = re.compile(r"[0-9]{1,19}")
 
 
-class Headed(Protocol):
-    """A request, or what aiohttp's parser makes of the head of one."""
+class HasHeaders(Protocol):
+    """An aiohttp request or a ScannedRequest."""
 
     @property
     def headers(self) -> Mapping[str, str]: ...
 
 
 class Session(NamedTuple):
-    """What makes a mutation exactly-once; an empty id = it is not."""
+    """A mutation's deduplication fields. An empty id disables deduplication."""
 
     id: bytes
     seq: int
     low: int
-    issued_at: int  # ms; 0 = the caller does not tell
+    issued_at: int  # ms; 0 = not provided
 
 
 NO_SESSION = Session(b"", 0, 0, 0)
 
 
 def decode_percent(text: str, what: str) -> bytes:
-    """The bytes that a percent-encoded text stands for. Raises Invalid."""
+    """Decode percent-encoded text. Raises Invalid."""
     if not text.isascii():
-        raise Invalid(f"the {what} has characters that are not ASCII; percent-encode them")
+        raise Invalid(f"the {what} contains non-ASCII characters; percent-encode them")
     if "%" not in text:
         return text.encode("ascii")
     if _BAD_ESCAPE.search(text):
-        raise Invalid(f"the {what} has a % that two hexadecimal digits do not follow; write %25 for a percent sign")
+        raise Invalid(f"the {what} has invalid percent-encoding; write %25 for a percent sign")
     return unquote_to_bytes(text)
 
 
 def decode_name(text: str, what: str) -> str:
-    """A keyspace's, node's or similar name from the path. Raises NotFound for what no name can be."""
+    """Decode a keyspace or node name from the path. Raises NotFound if it is not a valid name."""
     name = decode_percent(text, what).decode("utf-8", "replace")
     if not _NAME.fullmatch(name):
         raise NotFound(f"there is no {what} {name[:64]!r}")
@@ -100,7 +100,7 @@ def query_of(request: web.Request, allowed: frozenset[str]) -> dict[str, bytes]:
         name = decode_percent(name_text, "query").decode("utf-8", "replace")
         if name not in allowed:
             known = ", ".join(sorted(allowed)) or "none"
-            raise Invalid(f"unknown query parameter {name[:64]!r}; this request knows {known}")
+            raise Invalid(f"unknown query parameter {name[:64]!r}; supported: {known}")
         if name in parameters:
             raise Invalid(f"the query parameter {name} is given twice")
         parameters[name] = decode_percent(value_text.replace("+", " "), f"query parameter {name}")
@@ -109,7 +109,7 @@ def query_of(request: web.Request, allowed: frozenset[str]) -> dict[str, bytes]:
 
 def integer(text: str, what: str, *, low: int, high: int) -> int:
     if not _DIGITS.fullmatch(text) or not low <= int(text) <= high:
-        raise Invalid(f"{what} must be a whole number from {low} to {high}, not {text[:40]!r}")
+        raise Invalid(f"{what} must be an integer from {low} to {high}, not {text[:40]!r}")
     return int(text)
 
 
@@ -121,7 +121,7 @@ def integer_in(query: Mapping[str, bytes], name: str, default: int, *, low: int,
 def flag_in(query: Mapping[str, bytes], name: str) -> bool:
     value = query.get(name, b"false")
     if value not in (b"true", b"false"):
-        raise Invalid(f"{name} is true or false")
+        raise Invalid(f"{name} must be true or false")
     return value == b"true"
 
 
@@ -134,8 +134,8 @@ def base64_in(query: Mapping[str, bytes], name: str) -> bytes:
         raise Invalid(f"{name} is not base64") from None
 
 
-def timeout_of(request: Headed, query: Mapping[str, bytes], limits: Limits) -> int:
-    """Milliseconds until the request must be answered; ?timeout_ms= goes before the header."""
+def timeout_of(request: HasHeaders, query: Mapping[str, bytes], limits: Limits) -> int:
+    """The request's timeout in ms. ?timeout_ms= overrides the header."""
     if "timeout_ms" in query:
         return integer_in(query, "timeout_ms", 0, low=1, high=limits.deadline_ms_max)
     header = request.headers.get(TIMEOUT_HEADER)
@@ -145,29 +145,28 @@ def timeout_of(request: Headed, query: Mapping[str, bytes], limits: Limits) -> i
 
 
 def staleness_of(query: Mapping[str, bytes]) -> int:
-    """How old the answer may be, in ms; LINEARIZABLE unless consistency=stale."""
+    """The maximum staleness in ms, or LINEARIZABLE."""
     consistency = query.get("consistency", b"linearizable")
     if consistency == b"linearizable":
         if "max_staleness_ms" in query:
             raise Invalid("max_staleness_ms needs consistency=stale")
         return LINEARIZABLE
     if consistency != b"stale":
-        raise Invalid("consistency is linearizable or stale")
+        raise Invalid("consistency must be linearizable or stale")
     return integer_in(query, "max_staleness_ms", STALENESS_MS_DEFAULT, low=0, high=STALENESS_MS_MAX)
 
 
-def session_of(request: Headed, keyspace: str) -> Session:
-    """The session of an Idempotency-Key: one mutation long, the same on whichever node a retry arrives.
+def session_of(request: HasHeaders, keyspace: str) -> Session:
+    """Derive a single-mutation session from Idempotency-Key. Every node derives the same one.
 
-    `issued_at` is the caller's Kv-Issued-At, or else 0: now, by the shard's clock. With the caller's own, a retry that
-    comes after the store has forgotten the first attempt is refused (SESSION_EXPIRED); without, it would be executed
-    again.
+    `issued_at` is Kv-Issued-At, or 0 for the shard's current time. Once the stored result is evicted, a retry with that
+    header fails with SESSION_EXPIRED, and a retry without it is applied again.
     """
     header = request.headers.get(IDEMPOTENCY_HEADER)
     if header is None:
         return NO_SESSION
     if not header or len(header) > IDEMPOTENCY_KEY_CHARS_MAX:
-        raise Invalid(f"{IDEMPOTENCY_HEADER} has 1 to {IDEMPOTENCY_KEY_CHARS_MAX} characters")
+        raise Invalid(f"{IDEMPOTENCY_HEADER} must have 1 to {IDEMPOTENCY_KEY_CHARS_MAX} characters")
     text = f"{keyspace}\0{header}".encode("utf-8", "surrogateescape")  # neither part can hold a NUL
     issued = request.headers.get(ISSUED_AT_HEADER)
     return Session(

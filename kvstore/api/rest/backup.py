@@ -1,10 +1,10 @@
-"""GET /v1/shards/{id}/backup: a shard at one moment, as a stream of frames. POST /v1/restore/{keyspace}: records back.
+"""GET /v1/shards/{id}/backup streams a shard snapshot. POST /v1/restore/{keyspace} writes records back.
 
-The stream's frames are those of kvstore/backup/frames. A stream that breaks off has no end frame; where the node itself
-can't go on, a last frame says why.
+The format is defined in backup/frames. A truncated stream has no end frame. If the node aborts, a final frame gives the
+reason.
 
-Invariant: the loop is never held for longer than one chunk takes, and all backups of a node share BYTES_PER_SECOND_MAX.
-Invariant: a stream ends after SNAPSHOT_SECONDS_MAX, done or not: until then LMDB can't use freed pages again.
+Invariant: the event loop is blocked for one chunk at most, and a node's backups share BYTES_PER_SECOND_MAX.
+Invariant: a stream lasts at most SNAPSHOT_SECONDS_MAX, because it stops LMDB from reusing freed pages.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ BYTES_PER_SECOND_MAX = 64 * MIB
 
 
 class RestoreBody(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
-    """MessagePack, as the operation Restore without its seq."""
+    """The fields of a Restore operation without `seq`, in MessagePack."""
 
     key: bytes
     revision: int
@@ -74,9 +74,9 @@ class BackupEndpoint:
         query = query_of(request, frozenset({"start", "end"}))
         start, end = query.get("start", b""), query.get("end", b"")
         if len(start) > KEY_BYTES_MAX or len(end) > KEY_BYTES_MAX:
-            raise TooLarge(f"a bound of the range has more than {KEY_BYTES_MAX} bytes")
+            raise TooLarge(f"a range bound exceeds {KEY_BYTES_MAX} bytes")
         if end and start >= end:
-            raise Invalid("the range's start lies behind its end, or at it")
+            raise Invalid("the range start must be less than its end")
         try:
             source = await self._backups.open(shard, start, end)
         except NotFound:
@@ -92,8 +92,8 @@ class BackupEndpoint:
                 async with asyncio.timeout(SNAPSHOT_SECONDS_MAX):
                     await self._stream(source, response)
             except (DamagedRecord, SnapshotLost, TimeoutError) as error:
-                reason = str(error) or f"not done within {SNAPSHOT_SECONDS_MAX} s"
-                logger.warning("group %d: a backup of it ends early: %s", shard, reason)
+                reason = str(error) or f"timed out after {SNAPSHOT_SECONDS_MAX} s"
+                logger.warning("group %d: backup aborted: %s", shard, reason)
                 await response.write(encode_frame(Kind.FAILED, reason.encode()))
             await response.write_eof()
         finally:
@@ -135,7 +135,7 @@ class BackupEndpoint:
         )
 
     async def close(self, _: web.Application) -> None:
-        """The node stops: streams end at their next block, and say so."""
+        """At shutdown, abort each stream with an error frame at its next block."""
         self._stopping = True
         await self._relay.close()
 

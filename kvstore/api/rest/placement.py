@@ -1,4 +1,4 @@
-"""What people ask of the placement driver: drains, settings, and an end of operators."""
+"""Placement endpoints: drain, scatter, settings and operator cancellation."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _decode_changes = msgspec.json.Decoder(dict[str, bool | int | float | None]).dec
 
 
 class ScatterBody(msgspec.Struct, forbid_unknown_fields=True):
-    """Which shards: by their numbers, or all of a keyspace."""
+    """Selects shards by id or by keyspace."""
 
     shards: Annotated[list[int | float], msgspec.Meta(max_length=_SHARDS_MAX)] = []  # 2.0 is an integer in JSON
     keyspace: Annotated[str, msgspec.Meta(pattern=NAME_PATTERN)] | None = None
@@ -53,7 +53,7 @@ class PlacementEndpoint:
         data = await self._bodies.read(request, _BODY_BYTES_MAX, "body")
         changes: dict[str, Any] = decode_json(_decode_changes, data, "body")
         if not changes:
-            raise Invalid("no setting is named")
+            raise Invalid("specify at least one setting")
         return document(request, await self._placement.set_settings(changes))
 
     async def scatter(self, request: web.Request) -> web.Response:
@@ -61,10 +61,10 @@ class PlacementEndpoint:
         data = await self._bodies.read(request, _BODY_BYTES_MAX, "body")
         body = decode_json(_decode_scatter, data, "body")
         if bool(body.shards) == (body.keyspace is not None):
-            raise Invalid("name either shards or a keyspace")
+            raise Invalid("specify either shards or a keyspace")
         shards = [int(shard) for shard in body.shards]
         if shards != body.shards or not all(0 < shard <= _ID_MAX for shard in shards):
-            raise Invalid("malformed body: a shard's id is a whole number, from 1")
+            raise Invalid("malformed body: a shard id must be a positive integer")
         return document(request, await self._placement.scatter(shards, body.keyspace))
 
     async def cancel_operator(self, request: web.Request) -> web.Response:

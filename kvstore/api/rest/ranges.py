@@ -37,13 +37,13 @@ RANGE_PARAMETERS = frozenset({"prefix", "start", "end", "limit", "cursor", "time
 SCAN_PARAMETERS = RANGE_PARAMETERS | {"reverse", "consistency", "max_staleness_ms"}
 DELETE_PARAMETERS = RANGE_PARAMETERS | {"all"}
 
-FIRST_KEY = b"\0"  # no key is before it; unlike b"" it can be in a cursor
-_REPLANS_MAX = 3  # a page is planned anew when its shard has split or merged meanwhile
-_REPLAN_SECONDS = 0.02  # gives the news time to arrive here
+FIRST_KEY = b"\0"  # the smallest key; unlike b"", it can be encoded in a cursor
+_REPLANS_MAX = 3  # retries of a page after a concurrent split or merge
+_REPLAN_SECONDS = 0.02  # time for the new routes to arrive
 
 
 class RangeEndpoint:
-    """Pages."""
+    """Paged scans and range deletes."""
 
     def __init__(self, router: Router, *, limits: Limits) -> None:
         self._router = router
@@ -87,7 +87,7 @@ class RangeEndpoint:
         timeout_ms = timeout_of(request, query, self._limits)
         named = any(query.get(name) for name in ("prefix", "start", "end"))
         if named == everything:
-            raise Invalid("name what to delete: a prefix, start or end; or all=true for the whole keyspace")
+            raise Invalid("specify either a range (prefix, start or end) or all=true to delete every key")
         session = session_of(request, keyspace)
         span = span_of(query, reverse=False)
         deleted: RangeDeleted = RangeDeleted(0, 0, None)
@@ -130,10 +130,10 @@ class RangeEndpoint:
     async def _delete_page(
         self, keyspace: str, span: Span, *, limit: int, session: Session, deadline: float
     ) -> tuple[RangeDeleted, Span | None]:
-        """(what was deleted, what is left).
+        """Delete one page, and return the result and the remaining span.
 
-        In each epoch of the shard it is another mutation: a retry may come after a merge, with a larger piece than the
-        one that was deleted, whose answer would tell that nothing is left.
+        The sequence number follows the shard version. After a merge, a retry covers a larger span, for which the stored
+        result would wrongly report that nothing remains.
         """
         for attempt in itertools.count():
             piece = piece_of(span, self._routes(keyspace), reverse=False)
@@ -154,12 +154,12 @@ class RangeEndpoint:
                 continue
             assert type(result) is RangeDeleted, f"a delete-range was answered by {type(result).__name__}"
             if not piece.exact(piece_of(span, self._routes(keyspace), reverse=False)):
-                return result, Span(start=span.start or FIRST_KEY, end=span.end)  # look through all of it once more
+                return result, Span(start=span.start or FIRST_KEY, end=span.end)  # coverage is unknown: start over
             return result, rest_of(span, piece, result.cursor, reverse=False)
         raise AssertionError("unreachable")
 
     def _routes(self, keyspace: str) -> list[Route]:
-        """Of the keyspace's shards, in key order."""
+        """The keyspace's routes, in key order."""
         _, keyspaces, routes = self._router.routes()
         number = keyspaces.get(keyspace)
         return [route for route in routes if route.keyspace == number]
@@ -170,12 +170,12 @@ def _deadline(timeout_ms: int) -> float:
 
 
 def _left_ms(deadline: float) -> int:
-    """Until the deadline; at least 1, so that whoever is asked says TIMEOUT rather than INVALID."""
+    """Time until the deadline. At least 1, so that an expired request gets TIMEOUT rather than INVALID."""
     return max(1, int((deadline - asyncio.get_running_loop().time()) * 1000))
 
 
 async def _replan(attempt: int, deadline: float, error: StaleRoute) -> None:
-    """Before a page is planned anew; raises the error when that has not helped often enough."""
+    """Back off before planning a page again. Raises `error` when attempts or time run out."""
     if attempt >= _REPLANS_MAX or _left_ms(deadline) == 1:
         raise error
     await asyncio.sleep(_REPLAN_SECONDS * (attempt + 1))
@@ -190,9 +190,9 @@ def span_of(query: Mapping[str, bytes], *, reverse: bool) -> Span:
             raise Invalid("give a prefix, or start and end, not both")
         start, end = prefix, prefix_end(prefix)
     if len(start) > KEY_BYTES_MAX or len(end) > KEY_BYTES_MAX:
-        raise TooLarge(f"a bound of the range has more than {KEY_BYTES_MAX} bytes")
+        raise TooLarge(f"a range bound exceeds {KEY_BYTES_MAX} bytes")
     if end and start > end:
-        raise Invalid("the range's start lies behind its end")
+        raise Invalid("the range start must not be greater than its end")
     span = Span(start=start, end=end)
     cursor = query.get("cursor")
     return span if cursor is None else resume(span, cursor, reverse=reverse)
