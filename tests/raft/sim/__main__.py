@@ -10,12 +10,14 @@ import sys
 import time
 from contextlib import closing
 
+from jepsen.raft_sim.profiles import PROFILES
+from jepsen.raft_sim.swarm import options_of
+from jepsen.raft_sim.trace import Trace
+from jepsen.raft_sim.violation import EXIT_SAFETY
+from jepsen.raft_sim.world import run_world
+
 from .mutations import MUTATIONS
-from .profiles import PROFILES
-from .runner import Failure, Summary, judge_all, run_many, run_world, tail_of
-from .swarm import options_of
-from .trace import Trace
-from .violation import EXIT_SAFETY
+from .runner import Failure, Summary, judge_all, run_many, tail_of
 
 _TRACE_ALL = 1_000_000
 

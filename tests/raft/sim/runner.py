@@ -13,12 +13,11 @@ from contextlib import nullcontext
 from dataclasses import dataclass, field
 
 from jepsen.processors import pool, processors
+from jepsen.raft_sim.trace import Trace
+from jepsen.raft_sim.violation import Violation
+from jepsen.raft_sim.world import run_world
 
 from .mutations import MUTATIONS
-from .swarm import options_of
-from .trace import Trace
-from .violation import Violation
-from .world import World
 
 _CHUNK = 25  # seeds; small enough that the cores end together, large enough that starting one is nothing
 TRACE_EVENTS = 60  # what a failing run shows
@@ -52,16 +51,6 @@ class Summary:
         self.events += other.events
         self.marks += other.marks
         self.failures += other.failures
-
-
-def run_world(seed: int, profile: str, trace: Trace | None = None) -> tuple[World, Violation | None]:
-    """One run with raft/ as it stands."""
-    world = World(options_of(seed, profile), trace)
-    try:
-        world.run()
-    except Violation as violation:
-        return world, violation
-    return world, None
 
 
 def run_seeds(first: int, last: int, profile: str = "swarm", mutation: str = "", failures_max: int = 1) -> Summary:

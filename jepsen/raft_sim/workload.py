@@ -1,26 +1,22 @@
-"""What the users and the driver of the group ask for during a run: writes, reads, changes, transfers, housekeeping.
+"""Generates writes, reads, membership changes, leader transfers and housekeeping.
 
-Invariant: every payload is unique, so that the checker can tell which proposal an entry is.
-Invariant: the outcome of each proposal is recorded: its promised place, or that it was refused for good.
+Invariant: payloads are unique, so the checker can match entries to proposals.
+Invariant: each proposal's outcome is recorded: its log position or its rejection.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from itertools import accumulate
-from typing import TYPE_CHECKING
 
+from jepsen.raft_sim.control import Control
+from jepsen.raft_sim.replica import Replica
 from raft.errors import ProposalDropped, RaftError
 from raft.types import ConfChange, ConfChangeKind, ConfChangeSingle, ConfState, ConfTransition
 
-from .replica import Replica
-
-if TYPE_CHECKING:
-    from .world import World
-
 
 class Workload:
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: Control) -> None:
         self._world = world
         self._number = 0
         weights = world.options.work

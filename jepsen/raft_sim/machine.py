@@ -1,7 +1,4 @@
-"""The replicated state machine of the simulation: the position, a digest of everything applied, the membership.
-
-A digest is enough: two replicas that applied the same entries in the same order have the same one, any others have not.
-"""
+"""The simulated state machine: the applied position, the membership and a digest of all applied entries."""
 
 from __future__ import annotations
 

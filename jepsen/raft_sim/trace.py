@@ -1,4 +1,4 @@
-"""What happened in a run, kept as values and put into words only when somebody wants to read it."""
+"""Records a run's events and formats them on demand."""
 
 from __future__ import annotations
 

@@ -1,9 +1,10 @@
-"""The simulated network: when, how often and whether a message arrives.
+"""A network that delays, drops and duplicates messages.
 
-Invariant: a message is never altered, and never invented.
-Invariant: on an ordered network, messages of one link that do arrive arrive in the order of sending, copies aside.
-A cut is looked at when a message arrives, so what is on its way when a cut begins is lost, and what was sent during
-a cut may still get through after it (a socket's buffer does that too).
+Partitions are evaluated on arrival. A message in flight when one starts is lost, and a message sent during one may
+arrive after it heals, as with socket buffers.
+
+Invariant: messages are never altered or invented.
+Invariant: an ordered network delivers each link's messages in send order, except for duplicates.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from __future__ import annotations
 import random
 from collections.abc import Iterable
 
-from .options import NetworkOptions
+from jepsen.raft_sim.options import NetworkOptions
 
 
 class Network:

@@ -1,32 +1,29 @@
-"""The simulated world: virtual time, the replicas, the network between them, and the order in which things happen.
+"""The simulator's event loop, replicas and virtual time. Start at `World.run`.
 
-Invariant: everything follows from the options (and so from the seed): one source of randomness, one queue of events
-           ordered by (time, number), no iteration over sets, no clock but `now_us`.
-Invariant: an event of a process does not outlive it; it waits while the process is paused.
-
-Read first: run(). Faults are in nemesis.py, requests in workload.py, the end of a run in finale.py, the rules in
-checker.py.
+Invariant: the options determine the run. There is one random generator, one event queue ordered by (time, number), no
+    iteration over sets and no clock except `now_us`.
+Invariant: a process's events wait while it is paused and are dropped when it crashes.
 """
 
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
 from heapq import heappop, heappush
 from typing import Any
 
+from jepsen.raft_sim.checker import Checker, quorum_holds
+from jepsen.raft_sim.finale import Finale
+from jepsen.raft_sim.interfaces import Action
+from jepsen.raft_sim.machine import MachineState
+from jepsen.raft_sim.nemesis import Nemesis
+from jepsen.raft_sim.network import Network
+from jepsen.raft_sim.options import TICK_MS, Options
+from jepsen.raft_sim.replica import Replica
+from jepsen.raft_sim.swarm import options_of
+from jepsen.raft_sim.trace import Trace
+from jepsen.raft_sim.violation import EXIT_CRASH, Violation
+from jepsen.raft_sim.workload import Workload
 from raft.types import ConfState, HardState, Message, MessageType, Role
-
-from .checker import Checker, quorum_holds
-from .finale import Finale
-from .machine import MachineState
-from .nemesis import Nemesis
-from .network import Network
-from .options import TICK_MS, Options
-from .replica import Replica
-from .trace import Trace
-from .violation import EXIT_CRASH, Violation
-from .workload import Workload
 
 FOUNDING_INDEX = 5
 """The founders start here, with a state that only a snapshot can bring to others."""
@@ -34,8 +31,6 @@ FOUNDING_TERM = 1
 HEIR = 1
 """Whom a group may have been left to."""
 _EVENTS_MAX = 120_000  # of one run; more is a storm of messages
-
-Action = Callable[..., object]
 
 
 class World:
@@ -53,7 +48,7 @@ class World:
         conf = ConfState(voters=ids[: options.voters], learners=ids[options.voters :])
         founding = MachineState(FOUNDING_INDEX, FOUNDING_TERM, 0, conf)
         self._empty = MachineState(0, 0, 0, ConfState())
-        self.checker = Checker(founding, ids)
+        self.checker = Checker(founding, ids, self.newest_leader)
         self.checker.states[0] = self._empty
         self.replicas: dict[int, Replica] = {}
         self._newest: Replica | None = None
@@ -61,9 +56,9 @@ class World:
         for replica_id in ids:
             vote = HEIR if options.inherits and replica_id == HEIR else 0
             self._add(replica_id, founding, HardState(term, vote, FOUNDING_INDEX))
-        self.nemesis = Nemesis(self)
         self.workload = Workload(self)
-        self.finale = Finale(self)
+        self.nemesis = Nemesis(self, self.workload)
+        self.finale = Finale(self, self.workload, self.nemesis)
 
     # -- the run
 
@@ -322,7 +317,7 @@ class World:
         replica = self.replicas.get(to_id)
         if replica is None:
             if to_id >= self.next_id:
-                raise Violation("unknown-recipient", f"a message to {to_id}, which nobody ever added: {message}")
+                raise Violation("unknown-recipient", f"a message to {to_id}, which was never added: {message}")
             replica = self._add(to_id, self._empty, HardState())
             replica.start()
         if not replica.alive:
@@ -359,3 +354,13 @@ class World:
     def _disk_done(self, replica: Replica, incarnation: int) -> None:
         if replica.incarnation == incarnation:
             replica.sync_done()
+
+
+def run_world(seed: int, profile: str, trace: Trace | None = None) -> tuple[World, Violation | None]:
+    """Run one seed and return its world and the first violation, if any."""
+    world = World(options_of(seed, profile), trace)
+    try:
+        world.run()
+    except Violation as violation:
+        return world, violation
+    return world, None

@@ -1,8 +1,9 @@
-"""What one simulated run is made of: every size, rate and fault. swarm.py draws them from the seed.
+"""The sizes, rates and fault weights of a run, drawn by swarm.py.
 
-Invariant: clock drift stays inside what the lease promises to bear, disks never lose what they have synced, and the
-           network never alters a message: the simulation must not ask for what Raft does not promise.
-Units: times in `_us` are microseconds of world time, in `_ms` milliseconds, in `_ticks` ticks of a replica.
+`_us` is microseconds of simulated time, `_ms` milliseconds and `_ticks` a replica's ticks.
+
+Invariant: options stay within Raft's fault model: bounded clock drift for leader leases, no silent loss of synced data,
+    and no altered messages.
 """
 
 from __future__ import annotations

@@ -1,20 +1,17 @@
-"""The reads that wait at one replica: by a read index, or by the leader's lease.
+"""A replica's pending ReadIndex and lease reads, as the raft package docstring prescribes.
 
-Invariant: a read is answered from a state that has everything that was committed anywhere when it was asked for
-           (`floor`), whoever leads by now. That is more than linearizability asks, and the protocol gives it.
-Called by: replica.py, workload.py. Recipes: the docstring of the package raft.
+Invariant: a read sees everything committed anywhere when it started (`floor`), even after a leader change. This is
+    stronger than linearizability.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
+from jepsen.raft_sim.interfaces import Driver
 from raft.errors import RaftError
 from raft.types import ReadState
-
-if TYPE_CHECKING:
-    from .replica import Replica
 
 
 @dataclass(slots=True)
@@ -28,7 +25,8 @@ class Read:
 class Reads:
     """Those of one process; they do not outlive it."""
 
-    def __init__(self, replica: Replica) -> None:
+    def __init__(self, replica: Driver, ask_shared: Callable[[Read], bool]) -> None:
+        self._ask_shared = ask_shared
         self._replica = replica
         self._asked: dict[bytes, Read] = {}
         self._waiting: list[Read] = []  # for the index to be applied
@@ -48,7 +46,7 @@ class Reads:
 
     def ask(self, context: bytes, floor: int, kind: str) -> None:
         replica = self._replica
-        if replica.world.options.shared_rounds and kind == "index" and replica.shared.ask(Read("shared", floor)):
+        if replica.world.options.shared_rounds and kind == "index" and self._ask_shared(Read("shared", floor)):
             return
         try:
             replica.node.read_index(context)

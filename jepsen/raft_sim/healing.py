@@ -1,18 +1,14 @@
-"""How a replica that has lost log records becomes whole again. Recipe: the docstring of the package raft.
+"""Recovers a replica that lost log records, as the raft package docstring prescribes.
 
-Invariant: it votes again only when everything that was committed when it asked is durable here, in the term of the
-           answer. What it had acknowledged and lost is then either here again or was never committed.
+Invariant: it votes again only once everything committed at the time of its request is durable locally, in the term of
+    the response. Anything it acknowledged and lost has then been restored or was never committed.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
+from jepsen.raft_sim.interfaces import Driver
 from raft.errors import RaftError
 from raft.types import ReadState
-
-if TYPE_CHECKING:
-    from .replica import Replica
 
 _ASK_AGAIN = 0.1  # chance at each tick: an answer may be lost
 
@@ -20,7 +16,7 @@ _ASK_AGAIN = 0.1  # chance at each tick: an answer may be lost
 class Healing:
     """The attempt of one process."""
 
-    def __init__(self, replica: Replica) -> None:
+    def __init__(self, replica: Driver) -> None:
         self._replica = replica
         self._attempt = 0
         self._target: tuple[int, int] | None = None  # (term, index to reach)

@@ -1,32 +1,27 @@
-"""What must hold in every step of every run: the promises of Raft, checked while they are made.
+"""Checks Raft's safety properties at every step.
 
-The checker sees all replicas at once and keeps its own record, so it needs no trust in what a replica thinks:
-`votes` and the disks are what is durable, `committed` is what any replica ever called committed.
+The checker keeps its own records instead of trusting replicas: `votes` and the disks hold what is durable, and
+`committed` what any replica has committed. Each check takes constant time per entry, message or role change.
 
-Each check costs a constant (per entry, message or change of role), so that it can be made at every step:
-- Log matching: an entry is known by (index, term); wherever it is seen it must hold the same bytes and follow an entry
-  of the same term. By induction the logs before it are then equal.
-- The first to call an entry committed is a leader; it must be of that leader's term, durable on a majority of voters
-  (of both halves of a joint configuration), and in the log of every newer leader.
-- Everybody who calls an index committed must have the same term there.
+- Entries with the same index and term have the same data and previous term. Log matching follows by induction.
+- An entry is first committed by the leader of its term. It must be durable on a quorum (both halves of a joint
+  configuration) and present in every later leader's log.
+- All replicas that commit an index have the same term there.
 
-Paper: figure 3 (the five properties), 5.2, 5.4.2; thesis: 4.3, 6.4.
+Paper: figure 3, 5.2, 5.4.2; thesis: 4.3, 6.4.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
+from typing import Protocol
 
+from jepsen.raft_sim.disk import Disk, LogImage
+from jepsen.raft_sim.machine import MachineState
+from jepsen.raft_sim.violation import Violation
+from raft.raw_node import RawNode
 from raft.types import ConfState, Entry, EntryKind, Message, MessageType, Role
-
-from .disk import Disk, LogImage
-from .machine import MachineState
-from .violation import Violation
-
-if TYPE_CHECKING:
-    from .replica import Replica
 
 _APPEND = MessageType.APPEND
 _APPEND_REPLY = MessageType.APPEND_REPLY
@@ -48,8 +43,24 @@ def quorum_holds(conf: ConfState, has: Callable[[int], bool]) -> bool:
     return bool(conf.voters)
 
 
+class Observed(Protocol):
+    """The replica state that the checker inspects."""
+
+    id: int
+    term: int
+    durable_term: int
+    commit: int
+    disk: Disk
+    view: LogImage
+    machine: MachineState
+    node: RawNode
+
+
 class Checker:
-    def __init__(self, founding: MachineState, founders: Sequence[int]) -> None:
+    def __init__(
+        self, founding: MachineState, founders: Sequence[int], newest_leader: Callable[[], Observed | None]
+    ) -> None:
+        self._newest_leader = newest_leader
         self.founding = founding
         self.leaders: dict[int, int] = {}  # term -> replica
         self.inherited: dict[int, int] = {}  # term -> who leads it without a vote
@@ -76,7 +87,7 @@ class Checker:
 
     # -- logs
 
-    def on_append(self, replica: Replica, entries: Sequence[Entry]) -> None:
+    def on_append(self, replica: Observed, entries: Sequence[Entry]) -> None:
         """Before `replica.view` takes entries over."""
         view = replica.view
         first = entries[0].index
@@ -101,7 +112,7 @@ class Checker:
             if entry.kind is EntryKind.CONF_CHANGE and replica.node.role is Role.LEADER:
                 self._check_one_change(replica, entry, entries)
 
-    def _check_one_change(self, replica: Replica, entry: Entry, entries: Sequence[Entry]) -> None:
+    def _check_one_change(self, replica: Observed, entry: Entry, entries: Sequence[Entry]) -> None:
         """A leader proposes a change only when every older one in its log is applied (thesis, 4.1)."""
         view = replica.view
         older = view.entries[replica.machine.index - view.offset : entries[0].index - view.offset - 1]
@@ -111,7 +122,7 @@ class Checker:
                     "one-change", f"{replica} proposes a change at {entry.index}, {other.index} is not applied"
                 )
 
-    def _check_replaced(self, replica: Replica, entries: Sequence[Entry]) -> None:
+    def _check_replaced(self, replica: Observed, entries: Sequence[Entry]) -> None:
         """What is replaced or cut off must not be committed."""
         self.marks["truncated"] += 1
         view = replica.view
@@ -124,19 +135,19 @@ class Checker:
                     "committed-lost", f"{replica} drops {index}/{self.committed[index]}, which is committed"
                 )
 
-    def on_snapshot(self, replica: Replica, state: MachineState) -> None:
+    def on_snapshot(self, replica: Observed, state: MachineState) -> None:
         if state.index <= replica.commit:
             raise Violation("snapshot-old", f"{replica} restores {state.index}, its commit index is {replica.commit}")
         self.check_state(replica, state)
 
-    def check_state(self, replica: Replica, state: MachineState) -> None:
+    def check_state(self, replica: Observed, state: MachineState) -> None:
         known = self.states.get(state.index)
         if known != state:
             raise Violation("state-machine-safety", f"{replica} has state {state}, elsewhere {known}")
 
     # -- roles, terms, commit
 
-    def on_leader(self, replica: Replica, term: int, conf: ConfState) -> None:
+    def on_leader(self, replica: Observed, term: int, conf: ConfState) -> None:
         """A replica is seen leading in a term for the first time."""
         name = replica.id
         known = self.leaders.setdefault(term, name)
@@ -160,7 +171,7 @@ class Checker:
             )
         self.marks["elections"] += 1
 
-    def _check_voters_logs(self, replica: Replica, term: int, conf: ConfState) -> None:
+    def _check_voters_logs(self, replica: Observed, term: int, conf: ConfState) -> None:
         """Nobody has elected a log that is behind its own. The no-op of the new term does not count."""
         view = replica.view
         last = view.last
@@ -174,7 +185,7 @@ class Checker:
                     "up-to-date", f"{replica} leads in {term} with a log up to {end}, {voter} voted with {has}"
                 )
 
-    def on_commit(self, replica: Replica, old: int, new: int, role: Role, term: int, conf: ConfState) -> None:
+    def on_commit(self, replica: Observed, old: int, new: int, role: Role, term: int, conf: ConfState) -> None:
         """The commit index of a replica has moved from old to new."""
         if new < old:
             raise Violation("commit-monotone", f"{replica} goes back from {old} to {new}")
@@ -190,7 +201,7 @@ class Checker:
         if new >= len(committed):
             self._on_first_commit(replica, new, role, term, conf)
 
-    def _on_first_commit(self, replica: Replica, new: int, role: Role, term: int, conf: ConfState) -> None:
+    def _on_first_commit(self, replica: Observed, new: int, role: Role, term: int, conf: ConfState) -> None:
         view = replica.view
         if role != Role.LEADER:
             raise Violation("commit-by-leader", f"{replica} is the first to commit {new}, as {role.name}")
@@ -206,7 +217,7 @@ class Checker:
             )
         for index in range(len(self.committed), new + 1):
             self._on_new_committed(index, view.term(index), term)
-        newest = replica.world.newest_leader()
+        newest = self._newest_leader()
         if newest is not None and newest.term > term and not newest.view.holds(new, term):
             raise Violation(
                 "leader-completeness", f"{replica} commits {new}/{term}, the newer leader {newest} lacks it"
@@ -229,7 +240,7 @@ class Checker:
         data = self.seen[index, term][2]
         promised = self.promised.get((index, term), data)
         if promised != data:
-            raise Violation("proposal-place", f"{promised!r} was promised {index}/{term}, where {data!r} is")
+            raise Violation("proposal-place", f"{promised!r} was assigned {index}/{term}, which holds {data!r}")
         if data and data in self.refused:
             raise Violation(
                 "refused-committed", f"{data!r} was refused ({self.refused[data]}) and is committed at {index}"
@@ -237,7 +248,7 @@ class Checker:
 
     # -- durability of what is told to others
 
-    def on_durable(self, replica: Replica) -> None:
+    def on_durable(self, replica: Observed) -> None:
         """A Ready has just become durable on the replica's disk."""
         hard_state = replica.disk.hard_state
         if hard_state.term < replica.durable_term:
@@ -252,12 +263,12 @@ class Checker:
         elif (replica.id, hard_state.term) in self.votes:
             raise Violation("one-vote", f"{replica} forgets its vote of term {hard_state.term}")
 
-    def on_damage(self, replica: Replica, before: LogImage) -> None:
+    def on_damage(self, replica: Observed, before: LogImage) -> None:
         """The disk has lost records that others may have been told of."""
         self.marks["damages"] += 1
         self.lost[replica.id] = before
 
-    def on_send(self, replica: Replica, message: Message) -> None:
+    def on_send(self, replica: Observed, message: Message) -> None:
         """A message leaves; what it says must be durable by now."""
         kind = message.type
         if kind in _LEADER_ONLY:
@@ -274,7 +285,7 @@ class Checker:
                 self.votes.setdefault((replica.id, message.term), message.to_id)
             if self.votes.get((replica.id, message.term)) != message.to_id:
                 raise Violation(
-                    "vote-durable", f"{replica} tells of a vote for {message.to_id} in {message.term}, not stored"
+                    "vote-durable", f"{replica} sends a vote for {message.to_id} in {message.term}, not stored"
                 )
             if disk.hard_state.term == message.term:
                 self.voted_with.setdefault((replica.id, message.term), (disk.log.term(disk.log.last), disk.log.last))
@@ -290,7 +301,7 @@ class Checker:
 
     # -- what is applied, what is read
 
-    def on_apply(self, replica: Replica, entry: Entry, state: MachineState) -> None:
+    def on_apply(self, replica: Observed, entry: Entry, state: MachineState) -> None:
         index = entry.index
         if index >= len(self.committed) or self.committed[index] != entry.term:
             raise Violation(
@@ -300,14 +311,14 @@ class Checker:
         if known is not state and known != state:
             raise Violation("state-machine-safety", f"{replica} reaches {state} by {entry}, elsewhere {known}")
 
-    def check_read(self, replica: Replica, kind: str, index: int, floor: int) -> None:
+    def check_read(self, replica: Observed, kind: str, index: int, floor: int) -> None:
         """A read may be answered from `index`; when it was asked for, `floor` was committed."""
         if index < floor:
             raise Violation(
                 "stale-read", f"{replica} serves a {kind} read at {index}, {floor} was committed when it began"
             )
 
-    def on_read(self, replica: Replica, kind: str, index: int, floor: int) -> None:
+    def on_read(self, replica: Observed, kind: str, index: int, floor: int) -> None:
         """A read is answered from `index`."""
         self.check_read(replica, kind, index, floor)
         self.marks[kind + " reads"] += 1

@@ -1,4 +1,4 @@
-"""What a run that went wrong says. The kinds are also the exit codes of the command."""
+"""The error raised by a failing run, and its exit codes."""
 
 from __future__ import annotations
 

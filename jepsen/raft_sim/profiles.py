@@ -1,7 +1,7 @@
-"""Regions of the option space in which some rule is under strain. Each narrows what was drawn.
+"""Profiles narrow the options to stress one Raft rule.
 
-The swarm dips into one of them in one seed of three; `--profile NAME` stays in one; a mutation names the one that
-shows it.
+One seed in three picks a profile at random. `--profile NAME` forces one, and each mutation names the one that exposes
+it.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 
-from .options import FaultWeights, Options, WorkWeights
+from jepsen.raft_sim.options import FaultWeights, Options, WorkWeights
 
 
 def _lease(options: Options, rng: random.Random) -> None:

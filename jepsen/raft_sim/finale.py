@@ -1,23 +1,20 @@
-"""The end of a run: no more faults, and within a bounded number of ticks the group must be well again.
+"""The liveness phase: faults stop and the group must recover within a bounded number of ticks.
 
-Well: a leader; a new write committed and applied by every member that was healed; no joint configuration left over; a
-new read answered at every one of them. The bound is generous where it costs nothing: a run ends as soon as all is well.
+Recovery requires a leader, no joint configuration, and a new write applied and a new read served on every healed
+member. The bound can be generous because a run ends as soon as it recovers.
 
-Invariant: what is healed is a quorum at least. Who is not healed stays away, crashed or cut off, to the end.
+Invariant: at least a quorum is healed. The other replicas stay crashed or partitioned.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
+from jepsen.raft_sim.control import Control
+from jepsen.raft_sim.nemesis import Nemesis
+from jepsen.raft_sim.options import TICK_MS
+from jepsen.raft_sim.replica import Replica
+from jepsen.raft_sim.violation import EXIT_LIVENESS, Violation
+from jepsen.raft_sim.workload import Workload
 from raft.types import ConfChange
-
-from .options import TICK_MS
-from .replica import Replica
-from .violation import EXIT_LIVENESS, Violation
-
-if TYPE_CHECKING:
-    from .world import World
 
 _LOOK_US = 40_000
 _TIMEOUTS_MAX = 40  # election timeouts from healing until all is well
@@ -25,7 +22,9 @@ _ENTRY_US = 20_000  # and so much for each entry that somebody may lack
 
 
 class Finale:
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: Control, workload: Workload, nemesis: Nemesis) -> None:
+        self._workload = workload
+        self._nemesis = nemesis
         self._world = world
         self.done = False
         self._away: list[Replica] = []  # not healed
@@ -37,8 +36,8 @@ class Finale:
 
     def begin(self) -> None:
         world = self._world
-        world.nemesis.end()
-        world.workload.end()
+        self._nemesis.end()
+        self._workload.end()
         options = world.options
         world.network.become_good()
         options.disk.sync_us = (100, 2_000)
@@ -115,7 +114,7 @@ class Finale:
             return True
         self._goal = "no write is committed"
         if leader.term > self._term:
-            place = world.workload.propose_now(leader, world.workload.payloads(1))
+            place = self._workload.propose_now(leader, self._workload.payloads(1))
             if place is not None:
                 self._term, self._index = place
         return False
@@ -126,7 +125,7 @@ class Finale:
             return True
         self._goal = f"still joint: {conf}"
         if not conf.auto_leave:
-            self._world.workload.propose_change(leader, ConfChange())
+            self._workload.propose_change(leader, ConfChange())
         return False
 
     def _all_read(self, members: list[Replica]) -> bool:
@@ -140,7 +139,7 @@ class Finale:
         if world.now_us - self._asked_us > TICK_MS * 1_000 * 4:
             self._asked_us = world.now_us
             for replica in unread:
-                world.workload.read_index_from(replica, f"final {replica.id}")
+                self._workload.read_index_from(replica, f"final {replica.id}")
         return False
 
     def check_end(self) -> None:

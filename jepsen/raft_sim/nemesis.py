@@ -1,24 +1,22 @@
-"""The faults of a run: which, when, and for how long.
+"""Chooses and injects the faults of a run.
 
-Invariant: nothing done here is beyond what Raft survives: disks keep what they have synced, whoever crashes comes back.
+Invariant: faults stay within Raft's fault model: disks never silently lose synced data, and crashed replicas restart.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from itertools import accumulate
-from typing import TYPE_CHECKING
 
+from jepsen.raft_sim.control import Control
+from jepsen.raft_sim.replica import Replica
+from jepsen.raft_sim.workload import Workload
 from raft.types import Role
-
-from .replica import Replica
-
-if TYPE_CHECKING:
-    from .world import World
 
 
 class Nemesis:
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: Control, workload: Workload) -> None:
+        self._workload = workload
         self._world = world
         weights = world.options.faults
         actions: tuple[tuple[int, Callable[[], None]], ...] = (
@@ -89,7 +87,7 @@ class Nemesis:
                 world.crash(replica)
                 back_us = 1_000 + world.rng.randrange(2 * world.options.restart_us)
                 world.later(back_us, None, world.restart, (replica,))
-                world.later(back_us + world.rng.randrange(20_000), None, world.workload.campaign, (replica,))
+                world.later(back_us + world.rng.randrange(20_000), None, self._workload.campaign, (replica,))
                 return
 
     def _crash_all(self) -> None:

@@ -1,11 +1,10 @@
-"""One replica of the simulated group: the driver around a RawNode, with its process, clock and disk.
+"""A simulated replica: a RawNode driver with its own process, clock and disk.
 
-It does what the contract of the package asks of a driver, in the order in which a real one would: step, take a Ready,
-send what may leave, give the rest to the disk, apply. Everything between two events of the world is one turn of its
-loop: a crash falls between turns, and so loses any suffix of (send, write, apply).
+Like a real driver it steps, takes a Ready, sends, writes and applies. Crashes fall between events, so they can lose any
+suffix of (send, write, apply).
 
-Invariant: `view` is the log as the core has it, `disk.log` the durable part of it.
-Invariant: nothing of a process survives its crash but `disk` and the clock.
+Invariant: `view` is the core's log and `disk.log` its durable part.
+Invariant: only `disk` and the clock survive a crash.
 """
 
 from __future__ import annotations
@@ -13,31 +12,30 @@ from __future__ import annotations
 import random
 from collections import deque
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from jepsen.raft_sim.checker import Checker
+from jepsen.raft_sim.disk import Disk, Write
+from jepsen.raft_sim.healing import Healing
+from jepsen.raft_sim.interfaces import Environment
+from jepsen.raft_sim.machine import MachineState, applied
+from jepsen.raft_sim.options import TICK_MS
+from jepsen.raft_sim.reads import Read, Reads
+from jepsen.raft_sim.shared import SharedRounds
+from jepsen.raft_sim.violation import Violation
 from raft.confchange import decode_change
 from raft.config import Config
 from raft.errors import StepRefused
 from raft.raw_node import RawNode
 from raft.types import AppendAck, Entry, EntryKind, HardState, Message, MessageType, Ready, Role
 
-from .checker import Checker
-from .disk import Disk, Write
-from .healing import Healing
-from .machine import MachineState, applied
-from .options import TICK_MS
-from .reads import Reads
-from .shared import SharedRounds
-from .violation import Violation
-
-if TYPE_CHECKING:
-    from .world import World
-
 _READYS_MAX = 20_000  # in one turn; more would be a Ready that never empties
 
 
 class Replica:
-    def __init__(self, world: World, replica_id: int, founding: MachineState, hard_state: HardState) -> None:
+    def __init__(
+        self, world: Environment[Replica], replica_id: int, founding: MachineState, hard_state: HardState
+    ) -> None:
         self.world = world
         self.id = replica_id
         self.disk = Disk(founding, hard_state)
@@ -58,7 +56,7 @@ class Replica:
     # -- life
 
     def start(self) -> None:
-        """A new process, from what is durable. A machine that was off starts its clock anew now and then."""
+        """Start a new process from the durable state, with a new clock offset."""
         world = self.world
         options = world.options
         rng = world.rng
@@ -71,10 +69,10 @@ class Replica:
         self.pump_due = False
         self.apply_due = False
         self.apply_queue: deque[Entry | MachineState] = deque()
-        self.applied_told = self.machine.index
+        self.applied_reported = self.machine.index
         self.staged: dict[tuple[int, int], MachineState] = {}  # snapshots whose bytes are here
-        self.reads = Reads(self)
-        self.shared = SharedRounds(self)
+        self.reads: Reads = Reads(self, self._ask_shared)
+        self.shared: SharedRounds = SharedRounds(self, self.reads)
         self.healing = Healing(self)
         self.asleep_under: tuple[int, int] | None = None
         self.term = self.disk.hard_state.term
@@ -84,7 +82,7 @@ class Replica:
         self.turn_ms = now_ms
         self.last_tick_ms = 0
         world.checker.check_state(self, self.machine)
-        self.node = RawNode(
+        self.node: RawNode = RawNode(
             self.config(),
             self.disk,
             random.Random(rng.getrandbits(32)),
@@ -92,9 +90,12 @@ class Replica:
             now_ms=now_ms,
             campaign_barred=self.damaged,
         )
-        self.commit = self.node.commit
+        self.commit: int = self.node.commit
         world.note(self, "start", self.term, self.commit, self.view.last)
         world.later(rng.randrange(self.tick_us(options.late_tick)), self, self._tick, ())
+
+    def _ask_shared(self, read: Read) -> bool:
+        return self.shared.ask(read)
 
     def config(self) -> Config:
         options = self.world.options
@@ -372,7 +373,7 @@ class Replica:
         self.node.on_durable(ack)
         newer = any(isinstance(item, MachineState) for item in self.apply_queue)
         if write.state is not None and not newer and self.node.conf_state != self.machine.conf_state:
-            raise Violation("conf-differs", f"{self} counts with {self.node.conf_state} at {self.machine}")
+            raise Violation("conf-differs", f"{self} uses configuration {self.node.conf_state} at {self.machine}")
 
     def flush(self) -> None:
         if self.disk.flush(self.machine):

@@ -1,18 +1,17 @@
-"""The options of a run, drawn from its seed (swarm testing).
+"""Draws a run's options from its seed (swarm testing).
 
-A run in which everything goes wrong at once finds less than many runs of which each leaves most faults out: a class
-of faults that is always on hides the bugs that need its absence. So each class is switched on by a coin, and its rate
-is drawn as well. A *profile* narrows the draw to a region of the space where some rule is under strain.
+A fault that is always enabled hides the bugs that need its absence. Each class of fault is therefore enabled at random,
+with a random rate. A profile then narrows the options.
 
-Invariant: the options depend on nothing but (seed, profile).
+Invariant: the options depend only on (seed, profile).
 """
 
 from __future__ import annotations
 
 import random
 
-from .options import LEASE_SHARE, Options
-from .profiles import PROFILES
+from jepsen.raft_sim.options import LEASE_SHARE, Options
+from jepsen.raft_sim.profiles import PROFILES
 
 
 def _coin(rng: random.Random, chance: float = 0.5) -> bool:

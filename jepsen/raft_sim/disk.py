@@ -1,14 +1,11 @@
-"""One replica's simulated disk: what is durable, what is on its way, and what a crash leaves of it.
+"""A replica's simulated disk.
 
-Model: a log thread takes everything that is queued, makes it durable in one sync and reports back; meanwhile more is
-queued. A crash loses the queue; the sync under way is durable as a whole (only its report is lost), not at all, or
-torn: some of its Readys are, in order. A Ready itself is atomic, which is what a storage transaction gives.
+A log thread syncs all queued Readys as one batch. A crash loses the queue and keeps any prefix of the batch in flight.
+Each Ready is atomic, like a storage transaction. The core reads only the durable log and holds unstable entries itself.
 
-Invariant: what was reported durable is never lost, except by `damage`, of which the owner learns.
-Invariant: Readys become durable in the order in which they were submitted.
-Invariant: the flushed state never lies beyond the durable log, nor the compacted part of the log beyond the flushed
-           state.
-The log that the core reads is the durable one: the core itself holds what is not yet durable.
+Invariant: data reported durable is lost only through `damage`, which the replica detects.
+Invariant: Readys become durable in submission order.
+Invariant: compacted index <= flushed index <= last durable index.
 """
 
 from __future__ import annotations
@@ -17,10 +14,9 @@ from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
+from jepsen.raft_sim.machine import MachineState
 from raft.errors import LogCompacted, LogUnavailable
 from raft.types import ConfState, Entry, HardState, Ready, SnapshotMeta
-
-from .machine import MachineState
 
 
 @dataclass(slots=True)

@@ -1,21 +1,16 @@
-"""Reads that share their rounds: the driver asks the peers' nodes whether they still support this one.
+"""Confirms reads with node-level support epochs (raft/support.py).
 
-The store's driver does so for all groups of a node (kvstore/host/shared_rounds), this one for the one that there is.
-The questions are no messages of Raft's: they are lost, doubled and late in the same network.
-
-Called by: reads.py, replica.py.   Recipe: raft/support.py.
+This is a single-group version of kvstore/host/shared_rounds.py. Its requests are not Raft messages but suffer the same
+loss, duplication and delay.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
+from jepsen.raft_sim.interfaces import Driver
+from jepsen.raft_sim.reads import Read, Reads
 from raft.support import Support
-
-if TYPE_CHECKING:
-    from .reads import Read
-    from .replica import Replica
 
 
 @dataclass(slots=True)
@@ -27,7 +22,8 @@ class SharedRead:
 class SharedRounds:
     """Those of one process."""
 
-    def __init__(self, replica: Replica) -> None:
+    def __init__(self, replica: Driver, reads: Reads) -> None:
+        self._reads = reads
         self._replica = replica
         self._asked: dict[tuple[int, int], SharedRead] = {}  # by (incarnation, number)
         self._number = 0
@@ -80,4 +76,4 @@ class SharedRounds:
         shared.missing.discard(peer)
         if not shared.missing:
             del self._asked[number]
-            self._replica.reads.answer(shared.read)
+            self._reads.answer(shared.read)
