@@ -1,10 +1,18 @@
-"""How the store is tried and judged: histories, the checkers that judge them, the report that shows the verdict.
+"""Fault injection and consistency checking for kvstore. See docs/testing.md for usage.
 
-Read in this order: history.py (what a history is), models.py (what a right answer is), search.py (is there an order?),
-linearizability.py (one verdict of many keys, in bounds), counterexample.py (why not), then the checkers that need no
-search: set_check.py and list_append.py.
+    checker/    histories, models, consistency checks and the HTML report (its assets are in page/); start here
+    workloads/  client operations and how to check them
+    faults/     the fault catalogue, partition shapes and the scheduler
+    real/       injects faults into real processes
+    sim/        injects faults into a deterministic simulation of the whole store
+    raft_sim/   a much faster simulation of a single Raft group
+    bugs/       known bugs, planted to show that the simulations detect them
+    commands/   `python -m jepsen`
 
-Invariant: the checkers import nothing of the store. They would judge any other store just as well, and they do:
-           tests/jepsen/data holds histories that others recorded of etcd, MongoDB and others, with known verdicts.
-Invariant: a verdict has three values. Out of time or memory is "unknown", and never reported as a pass.
+Invariant: nothing here depends on the test suite, so every command works in an installed package.
+Invariant: a check that runs out of time or memory reports "unknown", never a pass.
 """
+
+from jepsen import aliases
+
+aliases.install()

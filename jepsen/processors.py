@@ -1,4 +1,4 @@
-"""Simulated runs on all processors: processes that end with the one that wants their results."""
+"""A process pool for simulations, whose workers exit with their parent."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from concurrent.futures import ProcessPoolExecutor
 
 
 def processors() -> int:
-    """How many this process may use."""
+    """Return the number of CPUs available to this process."""
     return len(os.sched_getaffinity(0))
 
 
@@ -42,7 +42,7 @@ def _begin() -> None:
 
 
 def _end_with_parent() -> None:
-    """Each of them holds both ends of the queue of work, and would wait for more for ever."""
+    """Exit with the parent. A worker holds both ends of the work queue, so it would never see EOF."""
     parent = multiprocessing.parent_process()
     assert parent is not None
     parent.join()

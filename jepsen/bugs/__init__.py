@@ -1,11 +1,9 @@
-"""Known bugs of real systems, each put back into this store by a switch: a proof that finds nothing proves nothing.
+"""Known bugs of real systems, planted in this store to show that the simulations detect them.
 
-Read in this order: bug (what a switch is, and the worlds in which bugs show), patch (how code is broken from outside),
-then one file a family: raft, reads, storage, sessions, splits, merges, membership, operations. search looks for the
-first seed that shows a bug, hints keeps where that was; `python -m jepsen bugs` does it for all, docs/testing.md has
-the table.
+Read bug.py and patch.py first. search.py finds the first seed that exposes a bug and hints.py saves it. Every other
+module lists one family of bugs. To add a bug, add a Bug to its family's BUGS.
 
-A bug of your own is a Bug in its family's file; a family is a line below.
+Invariant: a bug counts as found only if the same seed passes without it.
 """
 
 from __future__ import annotations

@@ -1,20 +1,20 @@
-"""What a bug is here: a patch that puts it back, and the world in which it shows.
+"""A planted bug: its patches and the simulated scenario that exposes it.
 
-Invariant: the code under test has no switch: `patches` break it from outside, for as long as `put_back` lasts.
-Invariant: what a world adds for a bug's sake (`ground`: a log that is cut early, for one) holds with and without the
-    bug, and breaks no rule of the store: without the bug every seed passes.
+Invariant: the store has no bug switches. `patches` modify it from outside while `put_back` is active.
+Invariant: a scenario's own patches (`ground`, such as early log compaction) apply with and without the bug, and must be
+    safe: without the bug, every seed passes.
 """
 
 from __future__ import annotations
 
 import dataclasses
-import importlib
 from collections.abc import Mapping
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 from jepsen.bugs.patch import Patch, StalePatch, all_applied
+from jepsen.raft_sim.world import run_world
 from jepsen.sim import plan, swarm
 from jepsen.sim.faults import SECONDS
 from jepsen.sim.plan import Excerpt, Plan
@@ -24,7 +24,7 @@ from jepsen.sim.workloads import SIMULATED
 
 SEEDS_MAX = 400
 UNFIT = ("NameError", "AttributeError", "TypeError", "ImportError")
-"""What a patch raises that does not fit the code any more: that must not pass for a bug that was found."""
+"""Errors that indicate an outdated patch. They must not count as finding the bug."""
 SHORT: Mapping[str, Any] = {
     "fault_seconds": 10.0,
     "pause_seconds": (0.1, 1.0),
@@ -37,8 +37,7 @@ SHORT: Mapping[str, Any] = {
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """Of one seed. `why` is empty if all was well; `kind` is the sort of wrong: an invariant that was seen broken, or
-    "history" for what clients saw."""
+    """The result of one seed. `why` is empty on success. `kind` names the violated invariant, or is "history"."""
 
     seed: int
     kind: str
@@ -50,17 +49,17 @@ class Run:
 class World(Protocol):
     @property
     def layer(self) -> str:
-        """How much of the store is in it."""
+        """Which simulator runs: "store" or "raft"."""
 
     @property
     def shown(self) -> str:
-        """What is done in it, and what goes wrong in it."""
+        """The workload and faults, for display."""
 
     def run(self, seed: int, excerpt: Excerpt | None = None) -> Run:
-        """`excerpt`: that much of what the seed does."""
+        """Run the seed, or only `excerpt` of it."""
 
     def smallest(self, seed: int, *, runs_max: int) -> Excerpt | None:
-        """As much of it as shows what the whole seed shows, found by so many runs. None: it is small as it is."""
+        """Shrink the failing seed within `runs_max` runs. None means that it is kept whole."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,8 +107,7 @@ class Store:
 
 @dataclass(frozen=True, slots=True)
 class RaftAlone:
-    """One Raft group with a driver of its own and no store (tests/raft/sim), which is a thousand times faster: for what
-    needs a rare order of a few messages and crashes."""
+    """The much faster single-group simulator (jepsen/raft_sim), for bugs that need a rare order of events."""
 
     profile: str
 
@@ -123,8 +121,7 @@ class RaftAlone:
 
     def run(self, seed: int, excerpt: Excerpt | None = None) -> Run:
         assert excerpt is None
-        runner = importlib.import_module("tests.raft.sim.runner")  # a checkout has it, an installation does not
-        world, violation = runner.run_world(seed, self.profile)
+        world, violation = run_world(seed, self.profile)
         kind, why = ("", "") if violation is None else (violation.invariant, str(violation))
         return Run(seed, kind, why, world.events, world.now_us / 1e6)
 
@@ -136,7 +133,7 @@ class RaftAlone:
 class Bug:
     name: str
     says: str  # one sentence: what is broken
-    seen: str  # where: the system, and who reported it; "classic" if it is in every book
+    seen: str  # where: the system, and who reported it; "classic" for a textbook bug
     patches: tuple[Patch, ...]
     world: World
     seeds_max: int = SEEDS_MAX
@@ -145,12 +142,12 @@ class Bug:
         return all_applied(self.patches)
 
     def attempt(self, seed: int, *, broken: bool = True, excerpt: Excerpt | None = None) -> Run:
-        """One seed, or that much of it, with the bug or (`broken` false) with the code as it stands."""
+        """Run a seed or an excerpt, with the bug unless `broken` is false."""
         with all_applied(self.patches if broken else ()):
             return self.world.run(seed, excerpt)
 
     def smallest(self, seed: int, *, runs_max: int) -> Excerpt | None:
-        """See World. None, too, if without the bug that much of it fails."""
+        """Like `World.smallest`, but reject an excerpt that also fails without the bug."""
         with self.put_back():
             found = self.world.smallest(seed, runs_max=runs_max)
         return None if found is None or self.attempt(seed, broken=False, excerpt=found).why else found

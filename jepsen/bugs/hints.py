@@ -1,6 +1,6 @@
-"""Where each bug was found last, for tests that have no time to search, and the table of the docs.
+"""Saves the seed that last exposed each bug, so that tests need not search, and generates the docs table.
 
-A seed is a hint and no more: any change of the code's use of chance may move it. Who uses it looks at others, too.
+Any change in the use of randomness can invalidate a saved seed, so callers must fall back to a search.
 """
 
 from __future__ import annotations
@@ -48,25 +48,23 @@ def row(bug: Bug, seed: str, operations: int, seconds: float, *, by: str = "") -
 
 
 def table() -> str:
-    """Markdown, of all that is known."""
+    """Render the Markdown table of all bugs."""
     known = load()
     lines = [
-        "| bug that is put back | seen | layer | workload, nemeses | seed | operations | seconds | shown by |",
-        "|---|---|---|---|---|---|---|---|",
+        "| Bug | Layer | Detected by |",
+        "|---|---|---|",
     ]
     for bug in BUGS.values():
         hint = known.get(bug.name)
-        workload, _, nemeses = bug.world.shown.partition(" | ")
-        found = "not found | | |" if hint is None else f"{hint.seed} | {hint.operations} | {hint.seconds:g} | {hint.by}"
-        lines.append(f"| `{bug.name}`: {bug.says} | {bug.seen} | {bug.world.layer} | {workload}; {nemeses} | {found} |")
+        lines.append(f"| `{bug.name}` | {bug.world.layer} | {'not found' if hint is None else hint.by} |")
     return "\n".join(lines) + "\n"
 
 
 def write_docs() -> None:
-    """Where there are docs: in a checkout."""
+    """Update the table in docs/testing.md, if this is a source checkout."""
     if not DOCS.exists():
         return
     before, begin, rest = DOCS.read_text().partition(BEGIN)
     _, end, after = rest.partition(END)
-    assert begin and end, f"{DOCS} has no place for the table"
+    assert begin and end, f"{DOCS} has no markers for the table"
     DOCS.write_text(before + BEGIN + table() + END + after)

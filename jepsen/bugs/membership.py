@@ -1,4 +1,4 @@
-"""Replicas that come and go."""
+"""Bugs in adding and removing replicas."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from jepsen.bugs.patch import Edit
 
 _LONG = {"nodes": 5, "fault_seconds": 20.0, "rate": 15.0}
 _HASTY = {"flush_ms": 300, "tick_ms": 20, "heartbeat_ms": 40, "election_ms": 300}
-"""A removed replica is destroyed after a second or two, when one that was cut off still knows it."""
+"""Destroys removed replicas quickly, while a partitioned peer still considers them members."""
 
 BUGS = (
     Bug(
         name="removed-replica-rises",
-        says="The tombstone of a removed replica is not looked at: a message makes it again, without its memory.",
+        says="A message recreates a removed replica with empty state, because its tombstone is ignored.",
         seen="TiKV #1262, #10533",
         patches=(
             Edit(

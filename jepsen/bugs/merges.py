@@ -1,4 +1,4 @@
-"""Shards that are merged."""
+"""Bugs in shard merges."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from jepsen.bugs.patch import Edit
 from jepsen.bugs.sessions import RESETS
 
 _BUSY = {"clients": 12, "rate": 120.0, "latency_seconds": (0.0075, 0.03)}
-"""So that writes are under way whenever shards are merged."""
+"""Keeps writes in flight during every merge."""
 
 _LOST_ANSWERS = (
     Edit(
@@ -17,13 +17,13 @@ _LOST_ANSWERS = (
         '    raise Unavailable("the answer was lost")',
     ),
 )
-"""That the target has taken it in is never heard."""
+"""Drops the response that confirms a merge."""
 
 BUGS = (
     Bug(
         name="merge-forgets-sessions",
-        says="Of the shard that is taken in, what it has answered is forgotten.",
-        seen="classic (the table of sessions belongs to the state)",
+        says="A merge drops the source shard's session table.",
+        seen="classic (sessions are part of the replicated state)",
         patches=(
             Edit(
                 "kvstore.state.shard:ShardState.apply_commit_merge",
@@ -37,7 +37,7 @@ BUGS = (
     ),
     Bug(
         name="merge-before-all-hold-it",
-        says="The target takes a shard in as it stands beside each of its replicas, however far that one has come.",
+        says="Each target replica merges its local source replica, even if that one has not caught up.",
         seen="classic (TiKV's CommitMerge carries the source's last entries for it)",
         patches=(
             Edit(
@@ -73,7 +73,7 @@ BUGS = (
     ),
     Bug(
         name="frozen-shard-goes-on",
-        says="A shard that is about to be taken in goes on with writes.",
+        says="A shard that is frozen for a merge keeps applying writes.",
         seen="classic (two owners of one range)",
         patches=(
             Edit("kvstore.state.shard:ShardState.apply_entry", "if self.merging is not None:", "if False:"),
@@ -87,8 +87,8 @@ BUGS = (
     ),
     Bug(
         name="thawed-without-a-bar",
-        says="A merge whose answer was lost is taken for one that was not carried out, and the source goes on.",
-        seen="classic (a time-out is no answer)",
+        says="A merge whose response was lost is treated as failed, and the source shard is unfrozen.",
+        seen="classic (a timeout is not a failure)",
         patches=(
             Edit(
                 "kvstore.placement.execution.shard_merge:ShardMerge._call_off",
@@ -105,8 +105,8 @@ BUGS = (
     ),
     Bug(
         name="merge-forgotten-at-a-restart",
-        says="A node that was started again has the shard that was taken in as well as the whole.",
-        seen="classic (two records that are one fact)",
+        says="After a restart, a node has both the merged shard and its source.",
+        seen="classic (related records not written atomically)",
         patches=(
             Edit("kvstore.host.merge_apply:MergeApply.to_drop", "return tuple(self._unflushed)", "return ()"),
             Edit(

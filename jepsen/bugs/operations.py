@@ -1,4 +1,4 @@
-"""What an operation does to the data."""
+"""Bugs in applying operations."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from jepsen.bugs.patch import Edit
 BUGS = (
     Bug(
         name="cas-with-an-old-revision",
-        says="A compare-and-set holds with any revision that the key has had.",
+        says="A compare-and-set accepts any earlier revision of the key.",
         seen="classic (lost update)",
         patches=(
             Edit(
@@ -21,7 +21,7 @@ BUGS = (
     ),
     Bug(
         name="batch-not-atomic",
-        says="A batch does its operations one by one, and stops at the first condition that does not hold.",
+        says="A batch applies its operations one by one and stops at the first failed condition.",
         seen="classic",
         patches=(
             Edit("kvstore.state.apply:Executor._batch_reads", "if not _holds(inner, old):", "if False:"),
@@ -38,7 +38,7 @@ BUGS = (
     ),
     Bug(
         name="founders-own-clocks",
-        says="Each founder stamps the first state by its own clock: replicas disagree on what is too old.",
+        says="Each bootstrap node timestamps the initial state itself, so replicas disagree on session expiry.",
         seen="this store, found by this simulation",
         patches=(Edit("kvstore.host.lifecycle:Lifecycle.found", "stamp=0,", "stamp=environment.clock.wall_ms(),"),),
         world=Store("stale", ("transfer",), {"skew_ms": 60_000}),

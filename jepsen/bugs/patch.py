@@ -1,10 +1,9 @@
-"""Breaks code on purpose: a fragment of one function's source is replaced, for as long as a context lasts.
+"""Temporarily replaces a fragment of a function's source.
 
-A patch at the level of the source can break exactly one condition and leave the rest of the function as it is, which
-wrapping it cannot. The code that is broken has no switch for it and knows nothing of it.
+Unlike a wrapper, a source patch can break one condition and leave the rest of the function intact.
 
-Invariant: a fragment that is not there exactly once fails loudly: the code has moved on and the patch must follow.
-Invariant: at the end of the context everything is as it was; the change is seen by this process only.
+Invariant: a fragment that does not occur exactly once raises StalePatch; update the patch to match the code.
+Invariant: a patch affects only this process and is undone when its context exits.
 """
 
 from __future__ import annotations
@@ -20,12 +19,12 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from types import FunctionType, ModuleType
 
-PACKAGES = ("raft", "kvstore", "jepsen", "tests")
-"""Whose modules may have imported a function by its name."""
+PACKAGES = ("raft", "kvstore", "jepsen")
+"""Packages searched for `from module import name` references to a patched object."""
 
 
 class StalePatch(Exception):
-    """The code does not look any more as the patch expects."""
+    """The patch no longer matches the code."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,16 +53,16 @@ class Edit:
                 setattr(holder, known_as, original)
 
     def _patched(self, original: object, module: ModuleType) -> object:
-        """The same kind of thing: its decorators are compiled along with it."""
+        """Recompile the function with the edit, including its decorators."""
         function = original
         if isinstance(original, property):
             function = original.fget
         elif isinstance(original, classmethod | staticmethod):
             function = original.__func__
-        assert isinstance(function, FunctionType), f"{self.where} is no function"
+        assert isinstance(function, FunctionType), f"{self.where} is not a function"
         source = textwrap.dedent(inspect.getsource(function))
         if source.count(self.old) != 1:
-            raise StalePatch(f"{self.where}: {self.old!r} is there {source.count(self.old)} times, not once")
+            raise StalePatch(f"{self.where}: {self.old!r} occurs {source.count(self.old)} times, expected once")
         broken = source.replace(self.old, self.new)
         file_name = f"<broken {self.where} {zlib.crc32(broken.encode()):x}>"
         # So that another edit of the same function, and a traceback, find the source.
@@ -76,7 +75,7 @@ class Edit:
 
 @dataclass(frozen=True, slots=True)
 class Constant:
-    """Another value for a module's constant, wherever it was imported by its name."""
+    """Overrides a constant in its module and wherever it was imported by name."""
 
     where: str  # "package.module:NAME"
     value: object

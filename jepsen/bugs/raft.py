@@ -1,4 +1,4 @@
-"""Elections, the log, and who counts."""
+"""Bugs in elections, log replication and quorums."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ _AFTER_A_VOTE = Store("register", ("kill-voter",), {**_HASTY, "nodes": 3, "pause
 BUGS = (
     Bug(
         name="vote-not-stored",
-        says="A vote is not on the disk: who restarts votes for another one in the same term.",
+        says="Votes are not persisted, so a restarted node can vote twice in one term.",
         seen="PySyncObj #84, #202",
         patches=(
             Edit("raft.raw_node:RawNode._take_hard_state", "HardState(*state)", "HardState(state[0], 0, state[2])"),
@@ -20,35 +20,35 @@ BUGS = (
     ),
     Bug(
         name="vote-before-sync",
-        says="A vote is answered before it is on the disk.",
+        says="A vote is granted before it is durable.",
         seen="PySyncObj #84",
         patches=(Edit("raft.election:on_vote_request", "core.send_durable(reply)", "core.send(reply)"),),
         world=_AFTER_A_VOTE,
     ),
     Bug(
         name="votes-for-any-log",
-        says="A candidate is elected whose log lacks what is committed.",
+        says="A candidate can win an election without all committed entries.",
         seen="classic (Raft, 5.4.1)",
         patches=(Edit("raft.election:on_vote_request", "free and up_to_date and", "free and"),),
         world=Store("register", ("kill", "partition-one", "partition-leader", "slow")),
     ),
     Bug(
         name="old-term-counted",
-        says="Entries of an older term are committed by counting them.",
+        says="The leader commits entries of an earlier term by counting their replicas.",
         seen="classic (Raft, figure 8)",
         patches=(Edit("raft.leader:maybe_commit", "index < lead.first_index or ", ""),),
         world=RaftAlone("elections"),
     ),
     Bug(
         name="ack-before-own-sync",
-        says="The leader counts its own log before it is on the disk.",
+        says="The leader counts itself towards the quorum before its own log is durable.",
         seen="etcd #14370",
         patches=(Edit("raft.leader:on_own_durable", "core.log.stable_index", "core.log.last_index"),),
         world=RaftAlone("disk"),
     ),
     Bug(
         name="previous-term-not-checked",
-        says="A follower appends behind an entry of another term than the leader's.",
+        says="A follower appends without checking the term of the previous entry.",
         seen="classic (Raft, 5.3)",
         patches=(
             Edit(
@@ -61,7 +61,7 @@ BUGS = (
     ),
     Bug(
         name="conflict-not-truncated",
-        says="A follower keeps its own entry where the leader's has another term.",
+        says="A follower keeps an entry that conflicts with the leader's log.",
         seen="CockroachDB #36353, #61990",
         patches=(
             Edit(
@@ -74,7 +74,7 @@ BUGS = (
     ),
     Bug(
         name="commit-beyond-match",
-        says="A follower takes the leader's commit index for entries that are only its own.",
+        says="A follower advances its commit index past the last entry that matches the leader's.",
         seen="Copycat #265; RabbitMQ ra #508",
         patches=(
             Edit("raft.leader:_send_round", "commit=min(progress.match, commit)", "commit=commit"),
@@ -88,8 +88,8 @@ BUGS = (
     ),
     Bug(
         name="joint-consensus-skipped",
-        says="A change of the members is decided by a majority of the new ones alone.",
-        seen="classic (Raft, 6); RethinkDB 2.2.3 (Jepsen 2016) lost data in another flaw of a change of members",
+        says="A membership change needs only a majority of the new configuration.",
+        seen="classic (Raft, 6); a related reconfiguration bug lost data in RethinkDB 2.2.3 (Jepsen 2016)",
         patches=(
             Edit("raft.quorum:joint_index", "if not outgoing:", "if True:"),
             Edit("raft.quorum:joint_vote", "second = majority_vote(outgoing, votes)", "second = first"),
@@ -98,7 +98,7 @@ BUGS = (
     ),
     Bug(
         name="learner-counted",
-        says="Replicas that are no voters yet vote and acknowledge.",
+        says="Learners count towards election and commit quorums.",
         seen="YugaByte DB 1.1.9 (Jepsen 2019)",
         patches=(
             Edit("raft.election:_ask", "core.tracker.voter_ids", "core.tracker.progress"),
@@ -113,7 +113,7 @@ BUGS = (
     ),
     Bug(
         name="change-before-own-commit",
-        says="A new leader begins a change of the members although one may be pending in its log.",
+        says="A new leader starts a membership change while another may be pending in its log.",
         seen="Raft's single-server changes (Ongaro, raft-dev 2015)",
         patches=(
             Edit(
@@ -126,7 +126,7 @@ BUGS = (
     ),
     Bug(
         name="amnesiac-votes",
-        says="A replica that lost records of its log goes on voting.",
+        says="A replica keeps voting after it has lost log records.",
         seen="NATS 2.12.1 (Jepsen 2025): damaged files on a minority; Protocol-Aware Recovery (FAST 2018)",
         patches=(
             Edit("raft.election:on_vote_request", " and not core.barred", ""),

@@ -1,4 +1,4 @@
-"""Reads that are older than they say."""
+"""Bugs that cause stale reads."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from jepsen.bugs.patch import Edit
 _BY_LEASE = {"read_mode": "lease"}
 _BY_ROUNDS = {"read_mode": "index"}
 _IGNORANT = {"tick_ms": 50, "heartbeat_ms": 100, "election_ms": 1_000, "clients": 60, "rate": 150.0}
-"""So many clients that some have not been told of a new leader, and are not busy with the old one."""
+"""Enough clients that some are idle and still point at the old leader."""
 _SLOW_CLOCKS = (Edit("jepsen.sim.node:SimClock.wall_ms", "self.boot_ms()", "self.boot_ms() // 4"),)
 _SLOW = {
     "tick_ms": 20,
@@ -19,12 +19,12 @@ _SLOW = {
     "clients": 12,
     "rate": 120.0,
 }
-"""A new leader is elected long before an entry of its own is on two disks."""
+"""Widens the gap between an election and the new leader's first commit."""
 
 BUGS = (
     Bug(
         name="read-asks-nobody",
-        says="Whoever believes that it leads answers from its own state.",
+        says="The leader serves reads without confirming its leadership.",
         seen="etcd 0.4 and Consul (Jepsen 2014)",
         patches=(
             Edit(
@@ -37,7 +37,7 @@ BUGS = (
     ),
     Bug(
         name="read-from-any-replica",
-        says="A replica answers linearizable reads though it does not lead.",
+        says="Followers serve linearizable reads from their local state.",
         seen="VoltDB 6.3 (Jepsen 2016): reads from the state of any replica",
         patches=(
             Edit(
@@ -53,14 +53,14 @@ BUGS = (
     ),
     Bug(
         name="read-before-own-commit",
-        says="A new leader answers reads before an entry of its own term is committed.",
+        says="A new leader serves reads before it has committed an entry in its own term.",
         seen="etcd #7331; TiKV #9351",
         patches=(Edit("raft.core:Core.has_term_commit", "self.log.commit >= self.leading.first_index", "True"),),
         world=Store("register", ("transfer", "kill", "partition-leader"), {**_BY_ROUNDS, **_SLOW}),
     ),
     Bug(
         name="read-context-reused",
-        says="A read that is asked again has the context of its first attempt and takes that one's late answer.",
+        says="A retried read reuses its ReadIndex context and accepts a late response to the first attempt.",
         seen="etcd #20418, #21399",
         patches=(
             Edit(  # the driver's rule, and of the driver in that world
@@ -73,21 +73,21 @@ BUGS = (
     ),
     Bug(
         name="support-not-withdrawn",
-        says="A replica goes over to another leader, and its node still says that all of them stand by the old one.",
+        says="A node keeps its support epoch after one of its replicas has switched to another leader.",
         seen="classic (a promise that outlives its term)",
         patches=(Edit("raft.core:Core._enter_term", "self.withdraw_support()", "pass"),),
         world=RaftAlone("reads"),
     ),
     Bug(
         name="support-of-another-term",
-        says="A leader that was deposed and elected again answers at the read index of its first term.",
-        seen="classic (a late answer to an old question)",
+        says="A re-elected leader serves reads at a read index from its earlier term.",
+        seen="classic (a late response to an old request)",
         patches=(Edit("raft.leader:has_support", " or core.term != term", ""),),
         world=RaftAlone("late-rounds"),
     ),
     Bug(
         name="lease-checked-before",
-        says="The lease is checked by a clock that was read before the value was.",
+        says="The leader lease is checked before the value is read instead of after.",
         seen="TiKV #13553",
         patches=(
             Edit(  # the driver's rule, and of the driver in that world
@@ -100,7 +100,7 @@ BUGS = (
     ),
     Bug(
         name="lease-by-wall-clock",
-        says="The lease is measured by the wall clock, which runs slow here.",
+        says="The leader lease is measured with the wall clock, which runs slow in this scenario.",
         seen="Redlock (Kleppmann 2016)",
         patches=(
             Edit(
@@ -117,7 +117,7 @@ BUGS = (
     ),
     Bug(
         name="lease-from-the-answer",
-        says="A lease begins when the round was answered, not when it was sent.",
+        says="The leader lease starts when heartbeats are acknowledged instead of when they were sent.",
         seen="classic (Raft thesis, 6.4.1)",
         patches=(
             Edit(

@@ -1,7 +1,7 @@
-"""The search for the first seed that shows a bug, on several processes.
+"""Searches in parallel for the first seed that exposes a bug.
 
-Invariant: seeds are judged in their order, whichever process was faster; so the seed that is found is the first one.
-Invariant: what is found counts only if the same seed passes without the bug.
+Invariant: results are examined in seed order, so the outcome does not depend on which worker is faster.
+Invariant: a failure counts only if the same seed passes without the bug.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from jepsen.bugs.bug import Run
 from jepsen.sim.plan import Excerpt
 
 AHEAD = 2
-"""Seeds that are handed to each process in advance."""
+"""Seeds queued per worker."""
 
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """Of the search for one bug. `found` None: no seed showed it."""
+    """The result of searching for one bug. `found` is None if no seed exposed it."""
 
     name: str
     found: Run | None
@@ -45,7 +45,7 @@ def smallest(name: str, seed: int, runs_max: int) -> Excerpt | None:
 
 
 def confirm(name: str, seed: int, excerpt: Excerpt | None) -> Verdict | None:
-    """Whether that much of the seed, which has shown it once, shows it still. None: no."""
+    """Replay a saved seed or excerpt. Return None if it no longer exposes the bug."""
     began = time.monotonic()
     run = BUGS[name].attempt(seed, excerpt=excerpt)
     if not run.why:
@@ -60,9 +60,9 @@ def search(
     *,
     jobs: int,
     pool: Executor | None,
-    tell: Callable[[int], None] = lambda seed: None,
+    progress: Callable[[int], None] = lambda seed: None,
 ) -> Verdict:
-    """`pool` None: in this process. `tell` hears of each seed that showed nothing."""
+    """Try seeds in order, in this process if `pool` is None. Call `progress` for each seed that passes."""
     began = time.monotonic()
     count = operations = 0
     found: Run | None = None
@@ -72,7 +72,7 @@ def search(
         if run.why:
             found = run
             break
-        tell(run.seed)
+        progress(run.seed)
     spent = time.monotonic() - began
     clean = None if found is None else attempt(name, found.seed, False)
     return Verdict(name, found, clean, count, operations, spent)

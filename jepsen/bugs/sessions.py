@@ -1,4 +1,4 @@
-"""Exactly once: what is sent again is done once, wherever its answer is remembered."""
+"""Bugs that make a retried write apply twice."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ RESETS = (
         "        self._stream.send_down(message)",
     ),
 )
-"""Every seventh message to a client is lost, and the connection with it: so much is sent again."""
+"""Resets the connection on every seventh message to a client, to force retries."""
 
 BUGS = (
     Bug(
         name="retry-done-again",
-        says="The table of sessions is not asked: what is sent again is done again.",
+        says="The session table is ignored, so a retried write is applied twice.",
         seen="jetcd 0.8.2 (Jepsen 2024)",
         patches=(
             Edit(
@@ -39,7 +39,7 @@ BUGS = (
     ),
     Bug(
         name="retry-with-a-new-number",
-        says="The client gives a retry another sequence number.",
+        says="The client assigns a new sequence number to a retry.",
         seen="jetcd 0.8.2 (Jepsen 2024); etcd #18424",
         patches=(
             Edit(
@@ -55,7 +55,7 @@ BUGS = (
     ),
     Bug(
         name="sessions-not-flushed",
-        says="The table of sessions is not written with the data.",
+        says="A flush omits the session table.",
         seen="classic (Raft thesis, 6.3)",
         patches=(
             Edit(
@@ -68,7 +68,7 @@ BUGS = (
     ),
     Bug(
         name="sessions-not-in-snapshots",
-        says="A snapshot is sent without the table of sessions.",
+        says="A snapshot omits the session table.",
         seen="classic (Raft thesis, 6.3)",
         patches=(
             Edit(
@@ -83,7 +83,7 @@ BUGS = (
     ),
     Bug(
         name="sessions-lost-in-a-split",
-        says="The child of a split begins with an empty table of sessions.",
+        says="The right-hand shard of a split starts with an empty session table.",
         seen="classic",
         patches=(
             Edit(

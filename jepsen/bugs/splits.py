@@ -1,4 +1,4 @@
-"""Shards that divide, and the routes to them."""
+"""Bugs in shard splits and in routing after a split."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ from jepsen.bugs.bug import Bug, Store
 from jepsen.bugs.patch import Edit
 
 _BUSY = {"clients": 12, "rate": 120.0, "latency_seconds": (0.0075, 0.03)}
-"""So that writes are under way whenever a shard is split."""
+"""Keeps writes in flight during every split."""
 
 BUGS = (
     Bug(
         name="split-loses-a-key",
-        says="The right half of a split begins behind the key at which it was cut.",
+        says="The right-hand shard of a split excludes the split key.",
         seen="classic (off by one)",
         patches=(
             Edit(
@@ -39,14 +39,14 @@ BUGS = (
     ),
     Bug(
         name="child-not-flushed",
-        says="The parent is flushed behind a split without its child, which a crash then takes away.",
+        says="After a split, the parent is flushed without its child, so a crash loses the child.",
         seen="classic",
         patches=(Edit("kvstore.state.shard:ShardState.apply_split", "child.dirty = True", "child.dirty = False"),),
         world=Store("register", ("split", "kill-all", "kill"), {"flush_ms": 300, "nodes": 3}),
     ),
     Bug(
         name="write-of-an-old-route",
-        says="A write that was proposed before a split is applied behind it, whosever key it is now.",
+        says="A write proposed before a split is applied after it, even if the key has left the shard.",
         seen="classic (a command that outlives its epoch)",
         patches=(
             Edit(
@@ -67,7 +67,7 @@ BUGS = (
     ),
     Bug(
         name="scan-misses-a-child",
-        says="A page of a scan ends where the shard ends now, and the next begins where it ended once.",
+        says="After a split, a scan resumes at the shard's old end key and skips the new shard.",
         seen="TiKV #14699: read out of the range after a split",
         patches=(
             Edit(
@@ -89,7 +89,7 @@ BUGS = (
     ),
     Bug(
         name="delete-skips-a-shard",
-        says="A delete-range is done when the first of its shards has answered.",
+        says="A delete-range returns after its first shard.",
         seen="classic",
         patches=(
             Edit(

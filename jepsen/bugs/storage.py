@@ -1,4 +1,4 @@
-"""What a crash leaves: the log, the flushed state, snapshots."""
+"""Bugs in the crash safety of the log, flushes and snapshots."""
 
 from __future__ import annotations
 
@@ -6,16 +6,16 @@ from jepsen.bugs.bug import Bug, Store
 from jepsen.bugs.patch import Constant, Edit
 
 SMALL_LOG = (Constant("kvstore.base.limits:LOG_KEEP_BYTES", 2_000),)
-"""So little is kept behind a flush that who was away for a while needs a snapshot."""
+"""Compacts the log so early that a briefly absent replica needs a snapshot."""
 
 NO_LOG = (Constant("kvstore.base.limits:LOG_KEEP_BYTES", 1),)
 _SLOW_DISK = {"flush_ms": 100, "disk_seconds": (0.05, 0.3)}
-"""There is hardly a moment at which a crash does not come into the middle of a write."""
+"""Makes almost every crash interrupt a write."""
 
 BUGS = (
     Bug(
         name="ack-before-fsync",
-        says="The log tells that it is durable before it is.",
+        says="The log reports entries as durable before fsync.",
         seen="PySyncObj #84; NATS 2.12.1 (Jepsen 2025): a sync every two minutes",
         patches=(
             Edit(
@@ -29,7 +29,7 @@ BUGS = (
     ),
     Bug(
         name="applied-index-apart",
-        says="A flush writes the applied index first and the data behind it in another transaction.",
+        says="A flush writes the applied index first, then the data in a separate transaction.",
         seen="etcd 3.5 #13766 (postmortem v3.5-data-inconsistency)",
         patches=(
             Edit(
@@ -49,7 +49,7 @@ BUGS = (
     ),
     Bug(
         name="data-before-applied-index",
-        says="A flush writes the data first and the applied index behind it: a replay does again what is done.",
+        says="A flush writes the data before the applied index, so replay applies entries twice.",
         seen="classic (the other order of etcd #13766)",
         patches=(
             Edit(
@@ -62,8 +62,8 @@ BUGS = (
     ),
     Bug(
         name="flush-cut-off",
-        says="What a crash has left of a flush is not put into its places, though the applied index speaks of it.",
-        seen="classic (a redo log that nobody replays)",
+        says="An interrupted flush is not completed at startup, although the applied index covers it.",
+        seen="classic (a redo log that is not replayed)",
         patches=(
             Edit(
                 "kvstore.storage.state.store:EnvStateStore._end_flush",
@@ -75,7 +75,7 @@ BUGS = (
     ),
     Bug(
         name="log-cut-before-flush",
-        says="The log is compacted up to what is applied, though less is flushed.",
+        says="The log is compacted up to the applied index instead of the flushed index.",
         seen="classic",
         patches=(
             Edit(
@@ -93,7 +93,7 @@ BUGS = (
     ),
     Bug(
         name="half-a-snapshot",
-        says="A snapshot whose installation a crash cut off is taken for a whole one.",
+        says="A partly installed snapshot is treated as complete after a crash.",
         seen="RaftKeeper #240; Atomix #1038",
         patches=(
             Edit(

@@ -1,11 +1,11 @@
-"""Why a part of a history is not linearizable: where every order ends, and the few operations that contradict.
+"""Reduces a non-linearizable history to a few contradicting operations.
 
-The shrunk history is evidence, not only small: every step towards it makes the history say *less*. It is cut off at a
-moment; what happened before a moment is forgotten, and every state that it may have left is tried; what was observed is
-dropped; that a write was answered is forgotten, so that it may happen late or never. A valid history stays valid under
-each of these; so if the little that is left has no legal order, then neither had the whole. Simply leaving operations
-out would not do: a read is always "illegal" once its write is gone.
-Invariant: `core` is illegal whatever became of all other operations, and illegal all by itself; each is checked again.
+Deleting arbitrary operations proves nothing: any read is illegal once its write is gone. Each reduction therefore only
+removes constraints. It truncates the history, replaces a prefix with every state it could leave, drops an observation,
+or makes a write's outcome unknown. These steps keep a valid history valid, so an invalid result implies an invalid
+original.
+
+Invariant: `core` is illegal both on its own and under any outcome of the other operations. Both are rechecked.
 """
 
 from __future__ import annotations

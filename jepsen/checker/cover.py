@@ -1,6 +1,6 @@
-"""Whether the shards of each keyspace cover it: every key has one shard, whatever was split and merged.
+"""Checks that every key belongs to exactly one shard.
 
-Invariant: only what the shards' leaders say of themselves is judged, of rows that `Cluster.shards` gives.
+Invariant: of the rows from `Cluster.shards`, only those reported by the shard's own leader are checked.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ def complaints(rows: Sequence[Row]) -> Iterator[str]:
     for keyspace in sorted({str(row["keyspace"]) for row in rows}):
         shards = sorted((row for row in rows if row["keyspace"] == keyspace), key=lambda row: bound(row, "start"))
         if bound(shards[0], "start") != b"":
-            yield f"keyspace {keyspace}: nobody has the keys before {bound(shards[0], 'start')!r}"
+            yield f"keyspace {keyspace}: no shard covers the keys before {bound(shards[0], 'start')!r}"
         for row, following in zip(shards, [*shards[1:], None], strict=True):
             end = bound(row, "end")
             begin = b"" if following is None else bound(following, "start")

@@ -1,12 +1,15 @@
-"""Cycles in the graph of who depends on whom, and the names that Adya gave them.
+"""Finds cycles in a transaction dependency graph and classifies them after Adya.
 
-Edges: ww (wrote the next version), wr (read what the other wrote), rw (read what the other overwrote), realtime (began
-after the other was answered).
-  G0        a cycle of ww only                     G1c   of ww and wr
-  G-single  with exactly one rw                    G2    with more than one rw
-`-realtime` behind a name: the cycle needs the order of time, so the history may be serializable, but not strictly.
-Invariant: a cycle that is told is one: each of its edges is in the graph, and its name follows from its edges.
-Source: Adya 1999; Kingsbury & Alvaro (Elle) 2020; Tarjan 1972.
+Edges are ww (wrote the next version), wr (read the other's write), rw (read a version that the other overwrote) and
+realtime (started after the other completed).
+
+    G0        only ww            G1c  ww and wr
+    G-single  exactly one rw     G2   more than one rw
+
+The suffix `-realtime` marks a cycle that needs a realtime edge: the history may be serializable, but not strictly.
+
+Invariant: every edge of a reported cycle is in the graph, and the edges determine its name.
+Sources: Adya 1999; Kingsbury & Alvaro (Elle) 2020; Tarjan 1972.
 """
 
 from __future__ import annotations
@@ -20,7 +23,7 @@ WW, WR, RW, REALTIME = "ww", "wr", "rw", "realtime"
 KINDS = (("G0", WW, (WW,)), ("G1c", WR, (WW, WR)), ("G-single", RW, (WW, WR)), ("G2", RW, (WW, WR, RW)))
 """A name, an edge that such a cycle has, and what the way back from it may be made of."""
 TRIED_MAX = 300
-"""Edges of one component from which a cycle of one kind is looked for: the shortest of those is told."""
+"""Starting edges to try per component and kind of cycle. The shortest cycle found is reported."""
 
 
 @dataclass(slots=True)

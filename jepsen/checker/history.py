@@ -1,13 +1,13 @@
-"""What happened: operations with the moments of their calls and returns, paired from a stream of events.
+"""Pairs invocation and completion events into operations.
 
-Invariant: the order of the events is the only clock. Operation A precedes B exactly when A's completion comes before
-           B's invocation; `time` is for pictures, since clocks of different processes lie.
-Invariant: a process has at most one open operation, and says nothing more once the outcome of one is unknown.
-Invariant: what is in an operation is hashable (lists become tuples), so that it can be part of a model's state.
+An outcome is OK, FAILED (not applied) or UNKNOWN. An UNKNOWN operation may take effect at any time after its
+invocation, or never; its `ret` is NEVER. A missing completion means UNKNOWN. Events of non-integer processes (nemeses)
+become annotations.
 
-Outcomes. OK: it happened, with this answer. FAILED: it certainly did not happen. UNKNOWN: it may take effect at any
-moment after its call, however late, or never; its `ret` is NEVER. An operation without a completion is UNKNOWN.
-Whatever a process says that is not numbered by an integer (a nemesis) is an annotation on the time axis.
+Invariant: A precedes B exactly when A's completion event comes before B's invocation event. `time` is only for display,
+    because clocks disagree.
+Invariant: a process has at most one open operation and emits nothing after an unknown outcome.
+Invariant: values are hashable (lists become tuples), so that models can keep them in their state.
 """
 
 from __future__ import annotations
@@ -167,7 +167,7 @@ class Pairing:
         if process in self._open:
             raise HistoryError(event.line, f"process {process} invokes {event.f} while its last operation is open")
         if process in self._gone:
-            raise HistoryError(event.line, f"process {process} goes on after an unknown outcome")
+            raise HistoryError(event.line, f"process {process} continues after an unknown outcome")
         operation = Operation(
             index=len(self._history.operations),
             process=process,

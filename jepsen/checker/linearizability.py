@@ -1,8 +1,9 @@
-"""One verdict of a whole history: split into parts, judge each, stop at what settles it, stay in bounds.
+"""Partitions a history, checks each part within time and memory limits, and combines the results.
 
-Invariant: valid is True only if every part has a legal order, False only if some part certainly has none. Whatever ran
-           out of time or memory makes it UNKNOWN, unless another part has been found illegal.
-Invariant: a verdict does not depend on the order of the parts; the smallest go first, since an illegal one ends it.
+Invariant: the verdict is True only if every part has a legal order, and False only if some part has none. Otherwise it
+    is unknown.
+Invariant: the verdict does not depend on the order of the parts. Small parts go first, since one illegal part decides
+    it.
 """
 
 from __future__ import annotations
@@ -120,11 +121,11 @@ def _assert_legal(model: Model, operations: list[Operation], order: list[Operati
     latest_call = -1
     for one in order:
         original = originals.pop(one.index)
-        assert original.ret > latest_call, "an operation lies after one that was called when it had returned"
+        assert original.ret > latest_call, "the order violates real time"
         latest_call = max(latest_call, original.call)
         state = model.step(state, original)
         assert state is not ILLEGAL, "a step of the order is illegal"
-    assert not any(one.known and not one.silent for one in originals.values()), "an answered operation is missing"
+    assert not any(one.known and not one.silent for one in originals.values()), "a completed operation is missing"
 
 
 def _said(bound: Bound) -> str:

@@ -1,13 +1,17 @@
-"""Are transactions on lists strictly serializable? Reads show the order of all appends, so no search is needed.
+"""Checks list-append transactions for strict serializability, without a search.
 
-Operations: f is `txn`, the value a list of ["append", key, value] and ["r", key, null]; an answer has the lists in
-place of null. Values are unique per key. From every read follows what was written in which order, from that who depends
-on whom, and a cycle of dependencies is an anomaly (see cycles.py). Besides cycles:
-  G1a  read what a failed transaction appended     G1b  read a state in the middle of another transaction
-  internal  a transaction that disagrees with itself      duplicate  an element twice in a list
-  incompatible-order  two reads that are no beginnings of one another     unexpected  an element that nobody appended
-Invariant: valid means that none of these was found; since all orders of versions are seen, a history of these
-           operations that is not strictly serializable shows at least one, unless what is wrong was never read.
+An operation is a `txn` of ["append", key, value] and ["r", key, null] steps; its completion replaces null with the
+list. Values are unique per key, so reads reveal the write order and hence the dependencies. Besides dependency cycles
+(cycles.py), the anomalies are:
+
+    G1a                 a read of a failed transaction's append
+    G1b                 a read of another transaction's intermediate state
+    internal            a transaction contradicts its own steps
+    duplicate           an element occurs twice in a list
+    incompatible-order  neither of two reads is a prefix of the other
+    unexpected          an element was never appended
+
+Invariant: every violation shows as one of these anomalies, unless the affected data was never read.
 Source: Kingsbury & Alvaro, Elle: Inferring Isolation Anomalies from Experimental Observations, 2020.
 """
 
@@ -60,7 +64,7 @@ class Inference:
     anomalies: list[Anomaly] = field(default_factory=list)
 
     def maker(self, key: Value, value: Value) -> Operation | None:
-        """Who appended a value, unless nobody did, or one that certainly failed: both are told as what they are."""
+        """Return the value's writer, unless there is none or it failed; those cases are separate anomalies."""
         appended = self.appends.get((key, value))
         return None if appended is None or appended.operation.outcome is Outcome.FAILED else appended.operation
 
@@ -80,7 +84,7 @@ class Verdict:
 
     def lines(self) -> Iterator[str]:
         yield f"{self.operations} transactions on lists, {self.seconds:.3f} s"
-        yield f"{Lists.promise}, as far as was read" if self.valid else f"not {Lists.promise}"
+        yield f"{Lists.promise}, as far as the reads show" if self.valid else f"not {Lists.promise}"
         for anomaly in self.anomalies:
             yield f"{anomaly.name}:"
             yield from (f"  {line}" for line in anomaly.lines)
@@ -160,7 +164,7 @@ def steps_of(one: Operation) -> Iterator[tuple[bool, Value, Value]]:
     """(is an append, key, value) of each step: as answered, or as asked if there is no answer."""
     steps = one.output if one.known else one.input
     if one.f != "txn" or not isinstance(steps, tuple):
-        raise ModelError(one, "a transaction on lists is a txn with a list of steps")
+        raise ModelError(one, "list-append supports only txn with a list of steps")
     for step in steps:
         if not isinstance(step, tuple) or len(step) != 3 or step[0] not in (*READS, "append"):
             raise ModelError(one, f"{step!r} is neither [append, key, value] nor [r, key, list]")
@@ -215,22 +219,24 @@ def _judge_reads(found: Inference) -> None:
     for one, key, seen in found.reads:
         text = transaction_text(one)
         if len(set(seen)) < len(seen):
-            found.report("duplicate", f"{text}: an element of {value_text(key)} is there twice", one)
+            found.report("duplicate", f"{text}: {value_text(key)} contains a duplicate element", one)
         for value in seen:
             maker = found.appends.get((key, value))
             if maker is None:
-                found.report("unexpected", f"{text}: nobody appended {value_text(value)} to {value_text(key)}", one)
+                found.report("unexpected", f"{text}: {value_text(value)} was never appended to {value_text(key)}", one)
             elif maker.operation.outcome is Outcome.FAILED:
-                line = f"{text}: {value_text(value)} is of {transaction_text(maker.operation)}, which failed"
+                line = f"{text}: {value_text(value)} was appended by {transaction_text(maker.operation)}, which failed"
                 found.report("G1a", line, one, maker.operation)
         last = found.appends.get((key, seen[-1])) if seen else None
         if last is not None and not last.last and last.operation is not one:
-            line = f"{text}: {value_text(seen[-1])} is not the last that {transaction_text(last.operation)} appended"
+            line = (
+                f"{text}: {value_text(seen[-1])} is not the last value that {transaction_text(last.operation)} appended"
+            )
             found.report("G1b", line, one, last.operation)
         longest, other = found.longest.get(key, ((), one))
         short, long = sorted((seen, longest), key=len)
         if long[: len(short)] != short:
-            line = f"{text}: {value_text(key)} is no beginning nor continuation of that in {transaction_text(other)}"
+            line = f"{text}: {value_text(key)} diverges from the list read by {transaction_text(other)}"
             found.report("incompatible-order", line, one, other)
         elif key not in found.longest or len(seen) > len(longest):
             found.longest[key] = (seen, one)
@@ -256,7 +262,7 @@ def _dependencies(found: Inference) -> Graph:
 def _link_appends(graph: Graph, found: Inference, key: Value, value: Value, after: Value) -> None:
     first, second = found.maker(key, value), found.maker(key, after)
     if first is not None and second is not None:
-        why = f"appended {value_text(value)} to {value_text(key)}, after which came {value_text(after)} of"
+        why = f"appended {value_text(value)} to {value_text(key)}, followed by {value_text(after)} from"
         graph.add(first.index, second.index, WW, why)
 
 
@@ -267,12 +273,12 @@ def _link_read(graph: Graph, found: Inference, one: Operation, key: Value, seen:
         graph.add(maker.index, one.index, WR, why)
     versions = found.longest.get(key, ((), one))[0]
     if versions[: len(seen)] != seen:
-        return  # an incompatible order, told already: what comes next in it is not known
+        return  # an incompatible order, already reported: what comes next in it is not known
     following = versions[len(seen) : len(seen) + 1] or tuple(unread)
     for after in following:
         overwriter = found.maker(key, after)
         if overwriter is not None:
-            why = f"read {value_text(key)} as {value_text(seen)}, without {value_text(after)} of"
+            why = f"read {value_text(key)} as {value_text(seen)}, missing {value_text(after)} from"
             graph.add(one.index, overwriter.index, RW, why)
 
 
@@ -284,7 +290,7 @@ def _link_time(graph: Graph, found: Inference) -> None:
     for _, begins, one in sorted(calls + returns, key=_when):
         if begins:
             for earlier in frontier:
-                graph.add(earlier.index, one.index, REALTIME, "was answered before the call of")
+                graph.add(earlier.index, one.index, REALTIME, "completed before the start of")
         else:
             frontier = [earlier for earlier in frontier if earlier.ret > one.call]
             frontier.append(one)

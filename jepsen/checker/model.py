@@ -1,24 +1,23 @@
-"""What a sequential object is: the one thing a new model has to say, and what more it may say to be searched faster.
+"""The interface of a sequential specification.
 
-A model needs `initial` and `step`; `step` returns the next state or ILLEGAL. The rest has safe defaults:
-  observer    true of an operation that, wherever it is legal, leaves the state as it was. Such an operation can be
-              placed as soon as it is legal, and one with an unknown outcome can be left out.
-  absorbed    true of an operation that loses nothing if it is placed as soon as it would leave the state as it is.
-  eager       true of an operation that loses nothing if it is placed as soon as it is legal, even if it has effects.
-  effect      what step depends on besides the state. Operations with equal effects are interchangeable.
-  partition   an operation touches one part only; parts are judged one by one (Horn and Kroening's P-compositionality).
-  bind        prepares model and operations of one part for the search: merges states that these operations cannot tell
-              apart, drops what cannot matter, narrows intervals, sees what is impossible at once.
-  resets      true of an operation that is legal everywhere and whose next state does not depend on the last one.
-  reachable   false if an observer cannot become legal from a state unless something resets that state first.
-  needs       the only state in which an operation is legal, or ANY.
-  recurs      false of a state that cannot come again once it has been left. An operation that needs it and changes it
-              is then the only way out of it, and only observers and absorbed operations may leave it as it is.
+A model needs `initial` and `step`, which returns the next state or ILLEGAL. Optional methods speed up the search:
 
-Invariant: step is a pure function of (state, effect), and states are hashable values that are never changed.
-Invariant: an operation with an unknown outcome is legal only where it has its effect: one without is as good as absent.
-Invariant: none of the optional methods changes a verdict; tests compare each model with brute force on thousands of
-           small histories.
+    observer   the operation never changes the state: place it as soon as it is legal, or drop it if unknown
+    absorbed   the operation can safely be placed as soon as it would leave the state unchanged
+    eager      the operation can safely be placed as soon as it is legal, even if it changes the state
+    effect     what `step` depends on besides the state; operations with equal effects are interchangeable
+    partition  the part that an operation touches; parts are checked separately (P-compositionality)
+    bind       preprocesses a part: merges indistinguishable states, drops irrelevant operations, narrows
+               intervals and detects impossible results
+    resets     the operation is always legal, and its resulting state does not depend on the previous one
+    reachable  false if an observer cannot become legal from this state without a reset
+    needs      the only state in which the operation is legal, or ANY
+    recurs     false if the state cannot return once left; an operation that needs and changes it is then the
+               only exit, and only observers and absorbed operations may leave it unchanged
+
+Invariant: `step` is a pure function of (state, effect). States are hashable and immutable.
+Invariant: an operation with an unknown outcome is legal only where it takes effect; otherwise it counts as absent.
+Invariant: optional methods never change a verdict. Tests compare each model with brute force.
 """
 
 from __future__ import annotations

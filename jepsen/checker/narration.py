@@ -1,4 +1,4 @@
-"""Operations, verdicts and counterexamples in words, for a terminal and for the report."""
+"""Formats operations, verdicts and counterexamples as text."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ LINES_MAX = 24
 """Operations of a counterexample that are listed; the report has all."""
 TEXT_MAX = 60
 ASKING = ("read", "get", "dequeue")
-"""Operations whose answer is told even if it is nothing."""
+"""Operations whose result is shown even if it is nil."""
 
 
 def value_text(value: Value) -> str:
@@ -59,29 +59,29 @@ def _transaction_text(one: Operation) -> str:
 def verdict_lines(history: History, verdict: Verdict) -> Iterator[str]:
     parts = len(verdict.parts)
     split = "" if parts < 2 else f" in {parts} parts"
-    yield f"{len(history.operations)} operations of a {verdict.model.name}{split}, {verdict.seconds:.3f} s"
+    yield f"{len(history.operations)} operations, model {verdict.model.name}{split}, {verdict.seconds:.3f} s"
     if history.truncated:
-        yield "the last line of the file was cut off and is left out"
+        yield "ignored the truncated last line of the file"
     if verdict.valid:
         yield verdict.model.promise
         return
     for part in verdict.parts:
         if part.answer is not Answer.LEGAL and part.result is not None:
             name = "" if part.key is None else f"key {value_text(part.key)}: "
-            word = f"not {verdict.model.promise}" if part.answer is Answer.ILLEGAL else "not known"
+            word = f"not {verdict.model.promise}" if part.answer is Answer.ILLEGAL else "unknown"
             yield f"{name}{word}: {part.result.why}"
 
 
 def counterexample_lines(model: Model, found: Counterexample) -> Iterator[str]:
     operations = len(found.part.operations)
-    least = "the smallest history" if found.smallest else "a smaller history"
-    past = "whatever was before and " if found.begin else ""
-    yield f"{least} that cannot be put in order, {past}whatever became of all else ({len(found.core)} of {operations}):"
+    least = "minimal counterexample" if found.smallest else "reduced counterexample"
+    past = "the earlier state and " if found.begin else ""
+    yield f"{least} ({len(found.core)} of {operations} operations), regardless of {past}other outcomes:"
     yield from _list(found.core)
     if found.best or found.stuck:
-        yield f"the longest order has {len(found.best)} operations and leads to {model.describe(found.state)}; then"
+        yield f"the longest order has {len(found.best)} operations and leads to {model.describe(found.state)}; one of"
         yield from _list(found.stuck)
-        yield "  would have to follow, and cannot"
+        yield "  must come next, but none is legal"
 
 
 def _list(operations: list[Operation]) -> Iterator[str]:

@@ -1,9 +1,9 @@
-"""One page of HTML that shows a judged history: time lines, the order that was found or where it ends, faults.
+"""Renders a checked history as one HTML page, using the assets in jepsen/page/.
 
-Invariant: the page is self-contained: styles, scripts and data are in it, and it asks no host for anything.
-Invariant: what operations say is data. It is embedded as JSON in which no `<` is left, and shown as text only.
+Data is stored by column and long values are shortened to keep the page small.
 
-The page's parts lie in page/. Data goes by columns and long values are cut, so that 10,000 operations are about 1 MB.
+Invariant: the page is self-contained and makes no network requests.
+Invariant: history data is embedded as JSON with `<` escaped, and is displayed only as text.
 """
 
 from __future__ import annotations
@@ -104,7 +104,7 @@ def _part(model: Model, part: Part, example: Counterexample | None) -> dict[str,
     found: dict[str, object] = {
         "name": "" if part.key is None else value_text(part.key),
         "answer": ANSWERS[part.answer] if result is not None else "skipped",
-        "why": result.why if result is not None else "not looked at: another part had settled the verdict",
+        "why": result.why if result is not None else "not checked: another part already decided the verdict",
         "configurations": result.configurations if result is not None else 0,
         "ops": [one.index for one in part.operations],
         "start": _state_text(model, model.initial()),

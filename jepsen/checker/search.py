@@ -1,26 +1,25 @@
-"""Is there an order? The search of Wing and Gong with Lowe's memoisation, in the form that suits Python.
+"""The Wing and Gong linearizability search, with Lowe's memoisation.
 
-A configuration says which operations have been placed and what the state is then. From each, any operation may go next
-whose call comes before the first return of an operation that is not placed yet. Depth first, with an explicit stack.
-No configuration is entered twice, nor one that another dominates:
+A configuration is the set of placed operations plus the resulting state. An operation may go next if it was called
+before the earliest return of any unplaced operation. The search is depth-first with an explicit stack, and skips
+visited and dominated configurations:
 
-1. `r` is the rank (by return) of the first operation with a deadline that is not placed. All of lower rank are placed,
-   so a configuration is (r, placed among those open at r, placed among the optional ones, state): small integers.
-2. An observer that is legal goes first, at once and without alternatives: it changes nothing, so whatever worked
-   without it works with it in front. So does what the model calls eager, and where it changes nothing, absorbed.
-3. Of candidates with the same effect the one with the earliest return goes first (exchange them otherwise).
-4. Optional operations (no return ever) only add choices. A configuration that has used a superset of those that another
-   one with the same r, placed and state has used can do nothing that the other cannot.
-5. An optional operation is useless if the next operation would have led to the same state without it.
-6. If the model says that the next observer cannot become legal from this state without a reset, and all resets that
-   can precede it are placed, there is nothing to look for.
-7. A state that cannot come again is not left before all operations that need it are placed: there is nothing to look
-   for if the next operation must leave it while one that needs it has not been called, and if one that needs it leads
-   out of it, that is the way out.
+1. Let `r` be the rank, by return, of the first required operation not yet placed. All lower ranks are placed, so a
+   configuration is four integers: (r, placed among those open at r, placed optional operations, state).
+2. A legal observer is placed at once, without branching, because it changes nothing. The same holds for eager
+   operations, and for absorbed ones where they leave the state unchanged.
+3. Among candidates with the same effect, the one that returns first goes first (an exchange argument).
+4. Optional operations (those that never return) only add choices. A configuration is dominated by an otherwise equal
+   one that has used a subset of its optional operations.
+5. An optional operation is skipped if the next operation would reach the same state without it.
+6. A branch is pruned if the next observer needs a reset and all resets that could precede it are placed.
+7. A non-recurring state cannot be left until all operations that need it are placed. A branch is pruned if it must
+   leave before one of them is called. If one of them changes the state, it is the only exit.
 
-Why this loses no order: let C be, of all configurations that were entered, one with the shortest way to the end. By 2-7
-the first step of some equally short way leads to a configuration that was entered or is dominated by one, with a
-shorter way; so C is the end.   Sources: Wing & Gong 1993; Lowe 2017; Horn & Kroening 2015.
+Completeness: let C be the visited configuration closest to a full order. If C were not full, rules 2-7 would give an
+equally short path whose first step reaches a visited or dominated configuration that is closer still.
+
+Sources: Wing & Gong 1993; Lowe 2017; Horn & Kroening 2015.
 """
 
 from __future__ import annotations

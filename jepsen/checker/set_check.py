@@ -1,13 +1,14 @@
-"""What became of each element of a growing set: kept, lost, stale, read twice, read though nobody added it.
+"""Classifies the elements of a grow-only set in one pass, to explain what went wrong.
 
-Where a linearizability checker says only "no", these counts say what went wrong, for sets of any size, in one pass.
-An element is *known* from the moment its addition was acknowledged, or the first read that had it returned.
-  lost        known, and missing from the last read that was called later
-  stale       known, missing from a read that was called later, and there again in a still later one
-  duplicated  more than once in one read
-  unexpected  read, but nobody ever tried to add it; `risen` if the addition was answered to have certainly failed
-  unread      acknowledged, but no read was called later: nothing is known of it
-  recovered   the outcome of its addition is unknown, and it was read
+An element is *known* once its add is acknowledged or a read has returned it.
+
+    lost        known, but missing from the last read that started later
+    stale       known, missing from a later read, then present again
+    duplicated  present more than once in a read
+    unexpected  read, but never added; `risen` if its add definitely failed
+    unread      acknowledged, with no later read
+    recovered   read, although the outcome of its add was unknown
+
 Source: jepsen.checker/set-full.
 """
 

@@ -1,11 +1,11 @@
-"""What may go next: for each rank the operations that are open while the operation of that rank is the first one left.
+"""Computes the candidate operations for each step of search.py.
 
-Operations that must be placed are ranked by their returns. While rank r is the first that is not placed, all of lower
-rank are, and of the others those may go next that were called before r returns.
-Invariant: every open operation has a bit of its own; a bit is used again only after the operation that had it has
-           returned, so that what is placed fits into few bits (as many as were ever open at once).
-Invariant: a window is worked out when it is first looked at: a search that fails early should not pay for all of them.
-Used by: search.py only.
+Required operations are ranked by return. While r is the first unplaced rank, the candidates are the operations called
+before r returns.
+
+Invariant: each open operation has its own bit, reused only after it returns, so masks are as wide as the peak
+    concurrency.
+Invariant: windows are computed lazily, so a search that fails early stays cheap.
 """
 
 from __future__ import annotations

@@ -64,7 +64,7 @@ function facts(view, op) {
   const index = view.order?.place.get(op);
   if (index !== undefined) {
     found.push(["place", `${index + 1} of ${view.order.ops.length}`], ["before", view.order.after(index - 1)], ["after", view.order.after(index)]);
-  } else if (view.order) found.push(["place", ops.outcome[op] === OK ? "in no order this far" : "not needed by this order"]);
+  } else if (view.order) found.push(["place", ops.outcome[op] === OK ? "not reached by any order" : "not needed by this order"]);
   return make("div", { class: "pairs" }, ...found.flatMap(([name, value]) => [make("span", {}, name), make("span", {}, value)]));
 }
 
@@ -90,16 +90,16 @@ function showPanel(view, choose) {
   sections.push(verdictOf(part));
   if (part.edges?.length) sections.push(cycleSection(view, part, choose));
   else if (core.size) {
-    const past = part.begin ? "the state was before and whatever " : "";
+    const past = part.begin ? "the earlier state and " : "";
     sections.push(make("section", {}, make("h2", {}, `Contradiction · ${number(core.size)} of ${number(part.ops.length)}`),
-      part.smallest ? make("p", {}, `These contradict each other, whatever ${past}became of all other operations.`) : null,
+      part.smallest ? make("p", {}, `These operations contradict each other, regardless of ${past}all other outcomes.`) : null,
       list(part.core.map((op) => () => row(view, op, choose)))));
   }
   if (part.stuck && (part.stuck.length || part.orders.length)) {
     const [first] = part.orders;
-    sections.push(make("section", {}, make("h2", {}, "Where it ends"),
-      make("p", {}, first ? `The longest order found has ${number(first.ops.length)} operations. It leads to` : "No operation can be first. The start is"),
-      make("p", { class: "state" }, part.state), make("p", {}, part.stuck.length ? "and there one of these must follow, but cannot:" : "and nothing that may follow leads to the end."),
+    sections.push(make("section", {}, make("h2", {}, "Longest legal order"),
+      make("p", {}, first ? `The longest order found has ${number(first.ops.length)} operations. It leads to` : "No operation can be first. The initial state is"),
+      make("p", { class: "state" }, part.state), make("p", {}, part.stuck.length ? "One of these must come next, but none is legal:" : "No legal continuation completes the history."),
       list(part.stuck.map((op) => () => row(view, op, choose, { bad: true })))));
   }
   if (view.order) sections.push(orderSection(view, choose));
@@ -112,7 +112,7 @@ function cycleSection(view, part, choose) {
 }
 
 function verdictOf(part) {
-  const words = { valid: "Every operation has a place in one order that keeps real time and that the model accepts.", skipped: part.why };
+  const words = { valid: "The model accepts an order of all operations that respects real time.", skipped: part.why };
   const state = part.answer === "valid" && !part.orders.length ? "" : (words[part.answer] ?? part.why);
   return make("section", {}, make("h2", {}, part.name && !part.edges?.length ? `Part ${part.name}` : "Verdict"),
     make("p", {}, dot(part.answer), ` ${WORDS[part.answer]}`), state ? make("p", {}, state) : null,
@@ -151,10 +151,10 @@ function orderSection(view, choose) {
 }
 
 function showHelp() {
-  const keys = [["↑ ↓", "operation before, after, in the order"], ["← →", "move the picture"], ["+ −", "zoom"], ["0", "show everything"],
-    ["[ ]", "part before, after"], ["c", "dim all but the contradiction"], ["t", "by time, by order of the events"], ["/", "find a key"], ["d", "light, dark"], ["esc", "choose nothing"]];
+  const keys = [["↑ ↓", "previous or next operation"], ["← →", "pan"], ["+ −", "zoom"], ["0", "show everything"],
+    ["[ ]", "previous or next part"], ["c", "dim all but the contradiction"], ["t", "switch between time and event order"], ["/", "find a key"], ["d", "light, dark"], ["esc", "clear the selection"]];
   const table = make("table", {}, ...keys.map(([key, words]) => make("tr", {}, make("td", {}, make("kbd", {}, key)), make("td", {}, words))));
-  byId("help").replaceChildren(make("h2", {}, "Keys"), table, make("p", {}, "Drag to move, ctrl and wheel to zoom. Hover over an operation for its order, click to keep it."),
+  byId("help").replaceChildren(make("h2", {}, "Keys"), table, make("p", {}, "Drag to move, ctrl and wheel to zoom. Hover over an operation for its order, click to select it."),
     make("form", { method: "dialog" }, make("button", {}, "close")));
   byId("help").showModal();
 }

@@ -1,8 +1,7 @@
-"""A cluster of real `kvstore serve` processes on a network of its own: started, killed, paused, stopped, asked.
+"""Starts, stops, pauses, kills and queries `kvstore serve` processes.
 
-Invariant: no process outlives the context: all are killed at its end, and by the kernel should this process die before.
-Invariant: a node that ends without having been told to is a failure of the run (`crashed`), not of an operation, also
-    if it was killed or removed afterwards.
+Invariant: all nodes are killed when the context exits, or by the kernel if this process dies first.
+Invariant: an unexpected exit fails the run (`crashed`), even if the node is later killed or removed.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ START_SECONDS_MAX = 30.0
 STOP_SECONDS_MAX = 20.0
 ASK_SECONDS_MAX = 3.0
 REMOVE_SECONDS_MAX = 8.0
-"""A node gives up a change of the members after six."""
+"""Longer than a node's six-second timeout for membership changes."""
 REMOVED_SECONDS_MAX = 120.0
 COVER_SECONDS_MAX = 20.0
 POLL_SECONDS = 0.05
@@ -34,11 +33,11 @@ ERROR = re.compile(r" (ERROR|CRITICAL) |^Traceback|^\w*Error\b")
 
 
 class ClusterError(Exception):
-    """The cluster did not do what every cluster must: start, recover, end when told."""
+    """The cluster failed to start, recover or stop."""
 
 
 class NodeProcess(ServeProcess):
-    """A node on the network: where it listens need not be where it is known."""
+    """A node whose listen address may differ from its advertised address."""
 
     def __init__(self, name: str, folder: Path, number: int, network: Network, flags: Sequence[str]) -> None:
         super().__init__(name, data=folder / "data" / name, log=folder / f"{name}.log")
@@ -73,7 +72,7 @@ class NodeProcess(ServeProcess):
         try:
             return await self.exit_code(STOP_SECONDS_MAX)
         except TimeoutError:
-            raise ClusterError(f"{self.name} does not end") from None
+            raise ClusterError(f"{self.name} did not exit") from None
 
     def last_words(self, lines: int = 5) -> str:
         if not self.log.exists():
@@ -81,7 +80,7 @@ class NodeProcess(ServeProcess):
         return "\n".join(self.log.read_text("utf-8", "replace").splitlines()[-lines:])
 
     def errors(self) -> list[str]:
-        """Lines of its log that tell of something that must not happen."""
+        """Return the error lines of the node's log."""
         if not self.log.exists():
             return []
         with self.log.open(encoding="utf-8", errors="replace") as lines:
@@ -89,7 +88,7 @@ class NodeProcess(ServeProcess):
 
 
 class Cluster:
-    """Nodes n1, n2, ... A context. They and their clients know each other through the network."""
+    """A context manager for nodes n1, n2, ..., connected through the faulty network."""
 
     def __init__(self, folder: Path, nodes: int, *, network: Network, flags: Sequence[str] = ()) -> None:
         self.folder = folder
@@ -98,7 +97,7 @@ class Cluster:
         self.nodes: dict[str, NodeProcess] = {}
         self._ever: dict[str, NodeProcess] = {}  # with those that were removed
         self._number = 0  # of the node that was added last
-        self._crashed: list[str] = []  # what was told of those that were killed or stopped when they had ended already
+        self._crashed: list[str] = []  # nodes that had already exited when they were killed or stopped
         names = [f"n{number}" for number in range(1, nodes + 1)]
         known_as = [self.network.addresses(number)[1] for number in range(1, nodes + 1)]
         founders = ",".join(f"{name}={address}" for name, address in zip(names, known_as, strict=True))
@@ -135,7 +134,7 @@ class Cluster:
         try:
             await self.network.start()
         except OSError as error:
-            raise ClusterError(f"no network for the nodes can be made here: {error}") from None
+            raise ClusterError(f"cannot create the cluster network: {error}") from None
 
     async def _connect(self, node: NodeProcess) -> None:
         await self.network.add(node.name, listens=_parse(node.listen), known_as=_parse(node.advertise))
@@ -152,7 +151,7 @@ class Cluster:
             await self._http.close()
 
     async def start(self, *names: str) -> None:
-        """Those of them that do not run and are not to be removed."""
+        """Start the named nodes unless they are running or retired."""
         for name in names:
             node = self.nodes.get(name)
             if node is None:
@@ -163,14 +162,14 @@ class Cluster:
                     await self.network.open(name, node.pid)
 
     async def retire(self, name: str) -> None:
-        """SIGKILL, and nobody starts it any more, not even who has just begun to."""
+        """Kill the node and prevent any restart, including one already in progress."""
         node = self.nodes[name]
         node.retired = True
         async with node.starting:
             await self.kill(name)
 
     async def join(self) -> str:
-        """A new node, that joins the ones that run; its name."""
+        """Add a new node and return its name."""
         name = f"n{self._number + 1}"
         seeds = [node.advertise for node in self.nodes.values() if node.running]
         node = self._add(name, ["--join", ",".join(seeds)])
@@ -184,7 +183,7 @@ class Cluster:
         del self.nodes[name]
 
     async def kill(self, *names: str) -> None:
-        """SIGKILL, all at the same moment. Who was removed meanwhile is dead already."""
+        """Send SIGKILL to the named nodes at once, ignoring removed ones."""
         nodes = [self.nodes[name] for name in names if name in self.nodes]
         for node in nodes:
             self._dismiss(node)
@@ -194,7 +193,7 @@ class Cluster:
             self.network.shut(node.name)
 
     async def stop(self, name: str) -> int:
-        """Gracefully; the exit code."""
+        """Stop the node gracefully and return its exit code."""
         node = self.nodes[name]
         self._dismiss(node)
         node.send(signal.SIGTERM)
@@ -203,7 +202,7 @@ class Cluster:
         return code
 
     def _dismiss(self, node: NodeProcess) -> None:
-        """It is to end now; if it has already, that was its own doing."""
+        """Expect the node to exit. If it already has, record a crash."""
         if node.crashed:
             self._crashed.append(_last_words(node))
         node.wanted = False
@@ -231,19 +230,19 @@ class Cluster:
 
     @property
     def endpoints(self) -> list[str]:
-        """As clients know them."""
+        """The addresses that clients use."""
         return [node.advertise for node in self.nodes.values()]
 
     def client(self, **options: Any) -> Client:
-        """Not open yet."""
+        """Return an unopened client."""
         return Client(self.endpoints, **options)
 
     def crashed(self) -> list[str]:
-        """Nodes that ended by themselves, with their last words."""
+        """Describe the nodes that exited unexpectedly, with their last log lines."""
         return [*self._crashed, *(_last_words(node) for node in self.nodes.values() if node.crashed)]
 
     def errors(self) -> dict[str, list[str]]:
-        """Of the nodes that said something of the kind, those that were removed included."""
+        """Return error log lines by node, including removed nodes."""
         return {name: lines for name, node in self._ever.items() if (lines := node.errors())}
 
     async def ask(
@@ -255,7 +254,7 @@ class Cluster:
         body: Mapping[str, Any] | None = None,
         seconds: float = ASK_SECONDS_MAX,
     ) -> tuple[int, Any]:
-        """(status, JSON) of the node itself, whatever links are cut; (0, None) when it does not answer."""
+        """Query a node directly, unaffected by partitions. Return (status, JSON), or (0, None) without a response."""
         assert self._http is not None
         url = f"http://{self.nodes[name].listen}{path}"
         timeout = aiohttp.ClientTimeout(total=seconds)
@@ -266,11 +265,8 @@ class Cluster:
             return 0, None
 
     async def remove_member(self, name: str) -> None:
-        """An operator says that the node is gone for good; then the name is free. Raises ClusterError.
-
-        A removal is told by the name, so one of which nothing was heard is waited for before the next: it may still be
-        done, and must not hit the node that has the name then.
-        """
+        """Remove a member and free its name. Raises ClusterError. Removal is by name, so an unanswered attempt must
+        expire before the next one: it could otherwise remove a new node with that name."""
 
         async def removed() -> bool:
             through = next((other for other in self.running if other != name and not self.nodes[other].paused), None)
@@ -284,7 +280,7 @@ class Cluster:
         await until(removed, seconds=REMOVED_SECONDS_MAX, what=f"{name} is removed")
 
     async def leader(self, shard: int) -> str | None:
-        """The name of the running node that leads the shard in the highest term, as it believes itself."""
+        """Return the node that claims to lead the shard in the highest term."""
         best, found = 0, None
         for name in self.running:
             if self.nodes[name].paused:
@@ -309,7 +305,7 @@ class Cluster:
         return [newest[shard] for shard in sorted(newest)]
 
     async def wait_covered(self) -> None:
-        """Until every key has one shard: what was asked for before may still split or merge some."""
+        """Wait until every key has one shard; earlier splits and merges may still be in progress."""
         found: list[str] = []
 
         async def covered() -> bool:
@@ -323,12 +319,12 @@ class Cluster:
             raise ClusterError(f"{error}: {'; '.join(found)}") from None
 
     async def wait_ready(self, *, seconds: float = START_SECONDS_MAX) -> float:
-        """Until all running nodes can read through every shard's leader; the seconds that took."""
+        """Wait until all running nodes can read from every shard, and return the elapsed seconds."""
 
         async def all_ready() -> bool:
             crashed = self.crashed()
             if crashed:
-                raise ClusterError("a node has ended: " + "; ".join(crashed))
+                raise ClusterError("a node exited: " + "; ".join(crashed))
             answers = await asyncio.gather(*(self.ask(name, "/readyz") for name in self.running))
             return all(status == 200 for status, _ in answers)
 
@@ -336,14 +332,14 @@ class Cluster:
 
 
 async def until(true: Callable[[], Awaitable[bool]], *, seconds: float, what: str) -> float:
-    """Ask again and again until it is so; the seconds that took. Raises ClusterError."""
+    """Poll until the condition holds and return the elapsed seconds. Raises ClusterError on timeout."""
     began = time.monotonic()
     try:
         async with asyncio.timeout(seconds):
             while not await true():  # noqa: ASYNC110 (it happens in other processes)
                 await asyncio.sleep(POLL_SECONDS)
     except TimeoutError:
-        raise ClusterError(f"not within {seconds:.0f} s: {what}") from None
+        raise ClusterError(f"timed out after {seconds:.0f} s waiting until {what}") from None
     return time.monotonic() - began
 
 

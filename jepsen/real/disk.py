@@ -1,6 +1,6 @@
-"""A small ext4 of a node's own on a loop device: it can be filled up and cut off from power. Needs root.
+"""A small ext4 file system on a loop device, for full-disk and power-loss faults. Needs root.
 
-Invariant: it is unmounted at the end, whatever happens; processes that use it are ended before.
+Invariant: it is always unmounted at the end, after the processes that use it have been stopped.
 """
 
 from __future__ import annotations
@@ -35,11 +35,11 @@ class Disk:
         _run("mount", "-o", "loop", str(self._image), str(self.path))
 
     def unmount(self) -> None:
-        """Its users have ended."""
+        """Unmount the disk. Its users must have exited."""
         _run("umount", str(self.path))
 
     def cut_power(self) -> None:
-        """Nothing that is not on the disk yet will ever be; every later write fails."""
+        """Discard unsynced data and fail all later writes."""
         descriptor = os.open(self.path, os.O_RDONLY)
         try:
             fcntl.ioctl(descriptor, _EXT4_IOC_SHUTDOWN, struct.pack("I", _NO_LOG_FLUSH))
@@ -47,7 +47,7 @@ class Disk:
             os.close(descriptor)
 
     def fill(self, leave_bytes: int) -> None:
-        """Reserve all space but so much. Raises OSError."""
+        """Allocate all but the given amount of space. Raises OSError."""
         found = os.statvfs(self.path)
         size = found.f_bavail * found.f_frsize - leave_bytes
         if size > 0:
@@ -71,10 +71,10 @@ class Disk:
 
 
 def lacking() -> str | None:
-    """Why it can't be had."""
+    """Return why this is unavailable on this machine, or None."""
     if os.geteuid() != 0:
-        return "a disk of its own for a node needs root"
-    return None if shutil.which("mkfs.ext4") else "there is no mkfs.ext4 (Debian: e2fsprogs)"
+        return "mounting a disk per node needs root"
+    return None if shutil.which("mkfs.ext4") else "mkfs.ext4 is not installed (Debian: e2fsprogs)"
 
 
 def _run(*command: str) -> None:

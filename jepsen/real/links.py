@@ -1,10 +1,7 @@
-"""What nodes and clients reach each other by: links, one for each direction of each pair, that can be broken.
+"""Directed links between nodes and clients, implemented by switch.py (proxies) or router.py (namespaces).
 
-Who carries what is sent is another matter: `jepsen.real.switch` (processes on loopback, no root) or `jepsen.real.router` (a
-network namespace for each node).
-
-Invariant: a change of links has its effect when `changed` returns, for connections that are open, too.
-Invariant: operators (`operators_from`) are on no link: nothing cuts them off.
+Invariant: a change has taken effect when `changed` returns, including on open connections.
+Invariant: administrative traffic (`operators_from`) uses no link and is never cut.
 """
 
 from __future__ import annotations
@@ -23,7 +20,7 @@ class Link:
     """One direction between two nodes. Times are in seconds."""
 
     cut_by: set[object] = field(default_factory=set)
-    """Whoever cuts it, by whatever that is known: it carries again when the last one has let go."""
+    """The faults that cut this link. It recovers when the last one heals."""
     delay: float = 0.0
     jitter: float = 0.0
     loss: float = 0.0  # share of packets; where TCP is carried and not made here, of segments that are sent again
@@ -44,7 +41,7 @@ class Network(ABC):
     flags: Sequence[str] = ()
     """For `kvstore serve`: what a node needs to listen there."""
     carries_packets = False
-    """Whether a connection's packets are carried, and not what is said on it."""
+    """True if the network forwards IP packets instead of proxying byte streams."""
     operators_from: tuple[str, int] | None = None
     """The local address from which the harness itself asks nodes; None: any."""
 
@@ -64,7 +61,7 @@ class Network(ABC):
 
     @abstractmethod
     def addresses(self, number: int) -> tuple[str, str]:
-        """Where the node with this number (from 1) listens, and where it is known to be: HOST:PORT."""
+        """Return the listen and advertised HOST:PORT of the node with this number, counted from 1."""
 
     def before_exec(self, name: str) -> Callable[[], None]:
         """What a node's process does between fork and exec."""
@@ -72,19 +69,19 @@ class Network(ABC):
 
     @abstractmethod
     async def start(self) -> None:
-        """Before anything else."""
+        """Set up the network. Call this first."""
 
     @abstractmethod
     async def add(self, name: str, *, listens: tuple[str, int], known_as: tuple[str, int]) -> None: ...
 
     @abstractmethod
     async def open(self, name: str, pid: int) -> None:
-        """Its process runs."""
+        """Called when the node's process has started."""
 
     @abstractmethod
     def shut(self, name: str) -> None:
-        """Its process has ended."""
+        """Called when the node's process has exited."""
 
     @abstractmethod
     async def close(self) -> None:
-        """Everything that was made is gone."""
+        """Tear down the network."""

@@ -1,6 +1,6 @@
-"""What can be broken under the nodes on this machine: a disk of their own each, a library in their processes.
+"""Provides per-node disks and the preloaded fault library.
 
-Invariant: both are made before the nodes start, and only if a fault of the run needs them.
+Invariant: both are set up before the nodes start, and only if a requested fault needs them.
 """
 
 from __future__ import annotations
@@ -20,27 +20,27 @@ class Machine:
 
     @property
     def preload(self) -> Preload:
-        assert self._preload is not None, "the nemesis has not prepared itself"
+        assert self._preload is not None, "the nemesis was not prepared"
         return self._preload
 
     def want_disks(self) -> str | None:
-        """Why it can't be; else each founding node's data lies on a disk of its own from now on."""
+        """Give each initial node its own disk, or return why that is impossible."""
         folder = self._cluster.folder
         for name, node in self._cluster.nodes.items():
             if name not in self.disks:
                 try:
                     self.disks[name] = Disk(folder / f"{name}.disk", folder / "disks" / name)
                 except (OSError, subprocess.SubprocessError) as error:
-                    return f"no disk of its own can be mounted here: {error}"
+                    return f"cannot mount a disk per node: {error}"
                 node.data = self.disks[name].path / "data"
         return None
 
     def want_preload(self) -> str | None:
-        """Why it can't be; else each founding node has the library from now on."""
+        """Preload the fault library into each initial node, or return why that is impossible."""
         try:
             self._preload = self._preload or Preload(self._cluster.folder / "preload")
         except (OSError, subprocess.SubprocessError) as error:
-            return f"preload.c can't be built: {error}"
+            return f"cannot compile preload.c: {error}"
         for name, node in self._cluster.nodes.items():
             node.environment |= self._preload.environment(name)
         return None

@@ -1,11 +1,11 @@
-"""Namespaces of Linux for networks and mounts, none of which has a name.
+"""Anonymous Linux network and mount namespaces.
 
-A namespace that has no name lives as long as a process in it, or an open descriptor of it, and the kernel takes down
-with it all that was made in there: links, addresses, rules, mounts, loop devices. So nothing is left of a run that
-ended in whatever way, by SIGKILL, too, and nothing that was there before can be hit.
+An anonymous namespace lives as long as a process or descriptor refers to it. The kernel then removes its links,
+addresses, rules, mounts and loop devices, so even a run ended by SIGKILL leaves nothing behind. Inspect one with
+`nsenter --net -t PID`.
 
-Invariant: nothing is made in the namespaces that this process was started in.
-Source: unshare(2), setns(2), network_namespaces(7), mount_namespaces(7). `nsenter --net -t PID` looks inside.
+Invariant: nothing is created in the namespaces in which this process started.
+Sources: unshare(2), setns(2), network_namespaces(7), mount_namespaces(7).
 """
 
 from __future__ import annotations
@@ -31,17 +31,16 @@ Made = TypeVar("Made")
 
 
 def lacking() -> str | None:
-    """Why network namespaces can't be had here."""
+    """Return why this is unavailable on this machine, or None."""
     if os.geteuid() != 0:
         return "a network namespace for each node needs root"
     if not os.path.exists(TUN):
-        return f"there is no {TUN}"
-    return None if shutil.which("ip") else "there is no ip (Debian: iproute2)"
+        return f"{TUN} does not exist"
+    return None if shutil.which("ip") else "ip is not installed (Debian: iproute2)"
 
 
 def leave_mounts() -> None:
-    """What this thread, and whatever it starts, mounts from now on is seen by nobody else, and ends with the last of
-    them. Raises OSError: without the right to mount there is nothing to hide either."""
+    """Move this thread and its future children into a private mount namespace. Raises OSError without privileges."""
     _check(_libc.unshare(_CLONE_NEWNS), "unshare")
     _check(_libc.mount(b"none", b"/", None, _MS_REC | _MS_PRIVATE, None), "mount")
 
@@ -54,12 +53,12 @@ class NetworkNamespace:
 
     @classmethod
     def new(cls) -> Self:
-        """One that nobody is in. Raises OSError."""
+        """Create an empty namespace. Raises OSError."""
         return _in_a_thread(cls.leave)
 
     @classmethod
     def leave(cls) -> Self:
-        """One that this thread is in from now on, and whatever it starts. Sockets stay where they were made."""
+        """Move this thread and its future children into a new namespace. Existing sockets do not move."""
         _check(_libc.unshare(_CLONE_NEWNET), "unshare")
         return cls.here()
 
@@ -69,7 +68,7 @@ class NetworkNamespace:
 
     @property
     def path(self) -> str:
-        """By which other processes find it while this one holds it."""
+        """The path through which other processes can open this namespace."""
         return f"/proc/{os.getpid()}/fd/{self._descriptor}"
 
     def enter(self) -> None:
@@ -77,7 +76,7 @@ class NetworkNamespace:
         _check(_libc.setns(self._descriptor, _CLONE_NEWNET), "setns")
 
     def run(self, work: Callable[[], Made]) -> Made:
-        """What it gives when it is done inside; this thread stays where it is."""
+        """Call a function inside the namespace without moving this thread."""
 
         def inside() -> Made:
             self.enter()
@@ -86,7 +85,7 @@ class NetworkNamespace:
         return _in_a_thread(inside)
 
     def ip(self, *commands: str) -> None:
-        """Commands for ip(8), until one of them fails. Raises OSError, which says what ip said."""
+        """Run ip(8) commands. Raises OSError with the output of the first that fails."""
         text = "".join(f"{command}\n" for command in commands)
         done = self.run(
             lambda: subprocess.run(
@@ -103,7 +102,7 @@ class NetworkNamespace:
 
 
 def _in_a_thread(work: Callable[[], Made]) -> Made:
-    """In one that ends then: a thread that has changed its namespace serves nobody else."""
+    """Use a throwaway thread, because one that has changed namespace cannot be reused."""
     with ThreadPoolExecutor(1) as pool:
         return pool.submit(work).result()
 

@@ -1,7 +1,6 @@
-"""When nobody was answered: stretches of a run without a single answered operation, and the faults of that time.
+"""Finds periods in which no operation completed, and the faults active at the time.
 
-A fault may cost a moment of service; one that costs more is worth a look, though every answer was right.
-Times are nanoseconds since the beginning of the run, by the clock of the clients.
+A long outage deserves a look even if the history is valid. Times are client-side nanoseconds since the run started.
 """
 
 from __future__ import annotations
@@ -13,11 +12,11 @@ from jepsen.checker.history import Annotation, History, Operation
 
 NS = 1_000_000_000
 SHORTEST_NS = 2 * NS
-"""An election takes about as long; less is not worth a line."""
+"""Shorter gaps are about one election long and are not reported."""
 BREATH_NS = NS // 2
 """Clients pause between their operations."""
 AFTERMATH_NS = 5 * NS
-"""A fault that was over this long before is no reason any more."""
+"""A fault that healed longer ago than this is not blamed for an outage."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +59,7 @@ def find(histories: Iterable[History]) -> list[Outage]:
 
 
 def _asked(operations: Iterable[Operation], begin_ns: int, end_ns: int) -> list[tuple[int, int]]:
-    """The stretches in between in which somebody waited for an answer: where nobody asks, nobody can be answered."""
+    """Return the intervals with a request pending; idle time is not an outage."""
     found: list[tuple[int, int]] = []
     calls = ((one.call_ns or 0, end_ns if one.ret_ns is None else one.ret_ns) for one in operations)
     for call, ret in sorted((call, ret) for call, ret in calls if call < end_ns and ret > begin_ns):

@@ -1,4 +1,4 @@
-"""What a run is asked to do, and what came of it."""
+"""The options and results of a run."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from jepsen.faults.scheduler import FaultStats
 from jepsen.real.outages import Outage
 from jepsen.workloads.base import Judgement
 
@@ -24,28 +25,16 @@ class Options:
     rate: float  # operations a second, of each workload
     faults_at_once: int = 2
     net: str = "proxy"  # or "netns"
-    first: Sequence[str] = ()  # nemeses that strike before the others
+    first: Sequence[str] = ()  # faults to inject before the others
     flags: Sequence[str] = ()  # for kvstore serve
 
     def command(self) -> str:
-        """That does the same again; what answers come, and when, differs."""
+        """Return the command that repeats this run. Responses and timing will differ."""
         words = ["python -m jepsen run", f"--workload {','.join(self.workloads)}"]
         words += [f"--nemesis {','.join(self.nemeses) or 'none'}", f"--time {self.seconds:g}", f"--nodes {self.nodes}"]
         words += [f"--seed {self.seed}", f"--clients {self.clients}", f"--rate {self.rate:g}"]
         first = [f"--first {','.join(self.first)}"] if self.first else []
         return " ".join([*words, f"--faults-at-once {self.faults_at_once}", f"--net {self.net}", *first, *self.flags])
-
-
-@dataclass(slots=True)
-class Strikes:
-    """Of one nemesis."""
-
-    struck: int = 0
-    in_vain: int = 0  # nothing could be done: nobody leads, too many were down already
-    seconds: float = 0.0  # from the beginning of each fault until it was mended
-
-    def document(self) -> dict[str, object]:
-        return {"struck": self.struck, "in_vain": self.in_vain, "seconds": round(self.seconds, 1)}
 
 
 @dataclass(slots=True)
@@ -55,7 +44,7 @@ class Outcome:
     problems: list[str] = field(default_factory=list)
     operations: int = 0
     counts: dict[str, dict[str, int]] = field(default_factory=dict)  # workload -> "read ok" -> how many
-    strikes: dict[str, Strikes] = field(default_factory=dict)  # by nemesis: all that were there, struck or not
+    strikes: dict[str, FaultStats] = field(default_factory=dict)  # by nemesis: all that were there, struck or not
     recovery_seconds: float | None = None
     skipped: dict[str, str] = field(default_factory=dict)
     outages: list[Outage] = field(default_factory=list)
@@ -67,11 +56,11 @@ class Outcome:
 
     @property
     def never_struck(self) -> list[str]:
-        """There was no time, or no occasion, for these."""
+        """The faults that were never injected."""
         return [name for name, one in self.strikes.items() if not one.struck]
 
     def settle(self) -> None:
-        """The verdict of the whole."""
+        """Compute the overall verdict."""
         verdicts = [judgement.valid for judgement in self.judgements.values()]
         if self.problems or False in verdicts:
             self.valid = False
@@ -79,12 +68,12 @@ class Outcome:
             self.valid = None if None in verdicts else True
 
     def summary(self, seconds: float) -> dict[str, object]:
-        return {"valid": said(self.valid), "ops": self.operations, "seconds": round(seconds, 3)}
+        return {"valid": json_verdict(self.valid), "ops": self.operations, "seconds": round(seconds, 3)}
 
     def document(self, options: Options) -> dict[str, object]:
-        """What is in the verdict's file."""
+        """Return the contents of verdict.json."""
         return {
-            "valid": said(self.valid),
+            "valid": json_verdict(self.valid),
             "seed": options.seed,
             "nodes": options.nodes,
             "seconds": options.seconds,
@@ -99,7 +88,7 @@ class Outcome:
             "errors": {name: len(lines) for name, lines in self.errors.items()},
             "workloads": {
                 name: {
-                    "valid": said(judgement.valid),
+                    "valid": json_verdict(judgement.valid),
                     "found": judgement.lines,
                     "operations": self.counts.get(name, {}),
                     **judgement.numbers,
@@ -109,5 +98,5 @@ class Outcome:
         }
 
 
-def said(valid: bool | None) -> bool | str:
+def json_verdict(valid: bool | None) -> bool | str:
     return "unknown" if valid is None else valid

@@ -1,7 +1,4 @@
-"""Pictures of a run: the latency of every operation, the operations of each second, the faults of that time.
-
-They are drawn by matplotlib, which is not needed for anything else (`pip install 'kvstore[bench]'`).
-"""
+"""Plots latency, throughput and faults. Needs matplotlib (`pip install 'kvstore[bench]'`)."""
 
 from __future__ import annotations
 
@@ -14,7 +11,7 @@ from typing import Any
 from jepsen.checker.history import Annotation, Operation, Outcome
 
 NS = 1_000_000_000
-LACKING = "there are no plots: matplotlib is not installed (pip install 'kvstore[bench]')"
+LACKING = "plots skipped: matplotlib is not installed (pip install 'kvstore[bench]')"
 COLOURS = {Outcome.OK: "#2f5bea", Outcome.FAILED: "#98a1b0", Outcome.UNKNOWN: "#d0731c"}
 WORDS = {Outcome.OK: "answered", Outcome.FAILED: "refused", Outcome.UNKNOWN: "unknown"}
 FAMILIES = (
@@ -23,7 +20,7 @@ FAMILIES = (
     (("partition", "flapping", "vanish", "slow", "lossy"), "#8a5fe0"),
     (("",), "#0f9488"),  # what operators do
 )
-"""Beginnings of the names of faults, and their colour: the first that fits."""
+"""Colours by fault name prefix; the first match wins."""
 QUANTILES = ((0.5, "median"), (0.99, "99 %"))
 WINDOW_SECONDS = 1
 LINE_OPERATIONS_MIN = 3
@@ -53,7 +50,7 @@ def draw(path: Path, operations: Sequence[Operation], faults: Sequence[Annotatio
         _latency(middle, timed)
         _throughput(below, timed, seconds)
         below.set_xlim(min([*((one.call_ns or 0) / NS for one in timed), seconds - 1.0]), seconds)
-        below.set_xlabel("seconds since the beginning")
+        below.set_xlabel("elapsed seconds")
         figure.savefig(path, dpi=110)
         pyplot.close(figure)
 
@@ -111,7 +108,7 @@ def _throughput(axes: Any, operations: Sequence[Operation], seconds: float) -> N
         alpha=0.85,
         linewidth=0,
     )
-    axes.set_ylabel("operations a second")
+    axes.set_ylabel("operations per second")
     axes.set_ylim(bottom=0)
 
 
@@ -120,7 +117,7 @@ def colour_of(fault: str) -> str:
 
 
 def quantile(values: Sequence[float], share: float) -> float:
-    """The value that so many are not above; of at least one."""
+    """Return a quantile of a non-empty sample."""
     ordered = sorted(values)
     return ordered[min(len(ordered) - 1, int(share * len(ordered)))]
 

@@ -1,7 +1,7 @@
-"""A library that is loaded into nodes: it moves their wall clock and makes their syncs slow, while they run.
+"""An LD_PRELOAD library that skews a running node's wall clock and delays or fails its fsync calls.
 
-No root is needed, only a C compiler; preload.c is built anew for each run. What it is told lies in one file a node,
-which both sides map.
+preload.c is compiled for each run and needs no root. It is controlled through one memory-mapped file per node.
+libfaketime is too slow here: with an adjustable clock it reads a file on every clock call.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ _DOUBLE = struct.Struct("=d")
 
 
 def lacking() -> str | None:
-    """Why it can't be had."""
-    return None if shutil.which(COMPILER) else f"there is no C compiler ({COMPILER}; Debian: gcc)"
+    """Return why this is unavailable on this machine, or None."""
+    return None if shutil.which(COMPILER) else f"no C compiler found ({COMPILER}; Debian: gcc)"
 
 
 class Preload:
@@ -37,7 +37,7 @@ class Preload:
             subprocess.run(command, check=True, capture_output=True, timeout=BUILD_SECONDS_MAX)
 
     def environment(self, node: str) -> dict[str, str]:
-        """Of the node's process; without a fault so far."""
+        """Return the node's environment variables, with no fault active."""
         file = self._folder / f"{node}.faults"
         if node not in self._maps:
             file.write_bytes(bytes(_DOUBLE.size * len(FIELDS)))

@@ -1,19 +1,17 @@
-"""The network between real nodes as namespaces: each node has one of its own, with a link of its own to a router.
+"""Connects nodes in separate network namespaces through a router namespace.
 
     clients, operators --- client |          | n1 --- eth0 of n1
     (the harness)                 |  router  | n2 --- eth0 of n2
                            detour |          | ...
 
-The router is a namespace, too; a veth pair leads to every node and to the harness, which is in a namespace of its own.
-All packets, TCP's and UDP's, are forwarded by the kernel. A link that is cut is a rule of the router, by which packets
-from one to the other are dropped without a word. A link that is slow or lossy is a rule by which they go out at a TUN
-device: this process reads them there, holds them back, loses or doubles them, and hands them back to the router. So
-rules and devices are all that is needed: no netem, no packet filter, which many kernels lack. What a lost packet or a
-dead host means to a connection is decided by the kernel's own TCP, with its own time-outs.
+Each node, and the harness, has a veth pair to the router, where the kernel forwards TCP and UDP. A cut link is a
+blackhole rule. A slow or lossy link is routed through a TUN device (the detour), where this process delays, drops or
+duplicates packets. This needs neither netem nor a packet filter, which many kernels lack, and it exercises real TCP
+retransmission and timeouts.
 
-Invariant: rules are those of the links as they were when `changed` began last; a plain link has none.
-Invariant: a packet comes from the detour only once: rules look at the device on which it arrived first.
-Invariant: so many packets at most are held back; more are dropped, as a router's full queue does.
+Invariant: the rules reflect the links as of the latest `changed` call. A healthy link has no rule.
+Invariant: a packet takes the detour at most once, because rules match on the incoming device.
+Invariant: at most PACKETS_HELD_MAX packets are delayed at a time; more are dropped.
 """
 
 from __future__ import annotations
@@ -83,7 +81,7 @@ class Router(Network):
         return self._nodes[name].enter
 
     def inside(self, name: str, work: Callable[[], Made]) -> Made:
-        """What it gives when it is done in the node's namespace."""
+        """Call a function inside the namespace without moving this thread."""
         return self._nodes[name].run(work)
 
     # -- life
@@ -99,7 +97,7 @@ class Router(Network):
         )
         self._join(self._home, CLIENT, 0, (CLIENTS, OPERATORS))
         rule = f"from {CLIENTS} to {OPERATORS} priority {CUT_PRIORITY} blackhole"
-        self._router.ip(f"rule add {rule}", f"rule delete {rule}")  # a kernel without such rules is told of now
+        self._router.ip(f"rule add {rule}", f"rule delete {rule}")  # fail early if the kernel lacks such rules
         asyncio.get_running_loop().add_reader(self._detour, self._arrived)
 
     async def add(self, name: str, *, listens: tuple[str, int], known_as: tuple[str, int]) -> None:
@@ -127,7 +125,7 @@ class Router(Network):
         )
 
     async def open(self, name: str, pid: int) -> None:
-        """The kernel knows."""
+        """Nothing to do: the kernel tracks the node's sockets."""
 
     def shut(self, name: str) -> None:
         """The kernel answers for it: what is sent there is reset, connections are refused."""

@@ -1,12 +1,10 @@
-"""One run: a cluster, clients, nemeses, healing, a last look, verdicts.
+"""Runs workloads and faults against a real cluster.
 
-Phases: start, set up, attack for the time given, mend everything and demand that the cluster recovers, read everything
-a last time, write to each shard, judge. Each workload has clients and a history of its own; the faults are written into
-all of them.
+The phases are setup, fault injection, healing, recovery, final reads, one write per shard, and checking. Each workload
+has its own clients and history. Faults are recorded in every history.
 
-Invariant: a run is good only if every history is judged valid, the cluster recovered, no node ended by itself, each
-    shard takes a write in the end, and every workload changed something during the attack: a run in which nothing
-    happened shows nothing.
+Invariant: a run passes only if all histories are valid, the cluster recovers, no node exits unexpectedly and each shard
+    accepts a write. Every workload must also have changed data during the fault phase, so that an idle run cannot pass.
 """
 
 from __future__ import annotations
@@ -33,19 +31,19 @@ from jepsen.real.nemeses.base import Attack, Nemesis
 from jepsen.real.outcome import Options, Outcome
 from jepsen.real.router import Router
 from jepsen.real.switch import Switch
-from jepsen.recorder import Recorder
 from jepsen.workloads import WORKLOADS
 from jepsen.workloads.base import Workload
+from jepsen.workloads.recorder import Recorder
 from jepsen.workloads.rest import OverRest
 from kvstore.base.errors import KVError
 
 CALL_SECONDS_MAX = 3.0
 RECOVERY_SECONDS_MAX = 60.0
-MEND_SECONDS_MAX = 90.0
+HEAL_SECONDS_MAX = 90.0
 FINAL_ATTEMPTS = 20
 PROGRESS_SECONDS = 5.0
-IN_VAIN_SECONDS = 0.2
-"""Before the next one is tried, when one could do nothing."""
+RETRY_SECONDS = 0.2
+"""The pause after a no-op injection."""
 
 
 class Run:
@@ -74,7 +72,7 @@ class Run:
         return self._options.out / f"{name}.jsonl"
 
     async def run(self) -> Outcome:
-        """Raises nothing that the cluster does: that is in the outcome."""
+        """Run to completion. Failures of the store are returned, not raised."""
         try:
             nemeses = await asyncio.to_thread(self._nemeses)
             async with self._cluster:
@@ -96,7 +94,7 @@ class Run:
         return self._outcome
 
     def _nemeses(self) -> list[Nemesis]:
-        """Those that this machine can have, prepared."""
+        """Prepare the faults that this machine supports."""
         chosen = []
         for name in self._options.nemeses:
             nemesis = NEMESES[name](self._attack.of(random.Random(f"{self._options.seed} {name}")))
@@ -120,21 +118,21 @@ class Run:
                     stack.push_async_callback(workload.close)
                 async with self._cluster.client(timeout=30.0) as client:
                     await workload.setup(client)
-                self._say(f"workload {name} begins with {self._options.clients} clients")
+                self._say(f"starting workload {name} with {self._options.clients} clients")
             nemeses = [one for one in nemeses if not self._is_skipped(one, await one.store_lacks())]
             async with asyncio.TaskGroup() as group:
                 for name, workload in self._workloads.items():
                     for _ in range(self._options.clients):
                         group.create_task(self._client(workload, self._recorders[name]))
-                deck = self._deck(nemeses)
-                strikes = [group.create_task(self._slot(deck)) for _ in range(deck.slots)]
+                scheduler = self._scheduler(nemeses)
+                slots = [group.create_task(self._slot(scheduler)) for _ in range(scheduler.slots)]
                 progress = group.create_task(self._progress())
                 await asyncio.sleep(self._options.seconds)
                 self._stopped.set()
-                await self._wait_mended(strikes)
+                await self._wait_healed(slots)
                 progress.cancel()
             idle = [name for name, recorder in self._recorders.items() if not recorder.changes()]
-            self._outcome.problems += [f"{name} changed nothing during the attack" for name in idle]
+            self._outcome.problems += [f"{name} completed no write during the fault phase" for name in idle]
             await self._recover()
             for name, workload in self._workloads.items():
                 await self._final(workload, self._recorders[name])
@@ -142,7 +140,7 @@ class Run:
             self._check_crashes()
 
     async def _client(self, workload: Workload, recorder: Recorder) -> None:
-        """One operation after the other, until the attack is over."""
+        """Run operations sequentially until the fault phase ends."""
         options = self._options
         process = recorder.process()
         pause = options.clients / options.rate
@@ -152,10 +150,10 @@ class Run:
                 process = await recorder.run(process, workload.next(), lambda op: workload.apply(client, op))
                 await asyncio.sleep(pause * rng.uniform(0.0, 2.0))
 
-    def _deck(self, nemeses: Sequence[Nemesis]) -> FaultScheduler:
+    def _scheduler(self, nemeses: Sequence[Nemesis]) -> FaultScheduler[Nemesis]:
         options = self._options
-        rng = random.Random(f"{options.seed} deck")
-        deck = FaultScheduler(
+        rng = random.Random(f"{options.seed} deck")  # changing this label changes every seed's schedule
+        scheduler = FaultScheduler(
             nemeses,
             rng,
             seconds=options.seconds,
@@ -163,41 +161,41 @@ class Run:
             minority=(options.nodes - 1) // 2,
             first=options.first,
         )
-        self._outcome.strikes = deck.strikes
-        return deck
+        self._outcome.strikes = scheduler.strikes
+        return scheduler
 
-    async def _slot(self, deck: FaultScheduler) -> None:
-        """One fault after the other; each is mended, the last, too."""
-        await self._pause(deck.pause_seconds())
+    async def _slot(self, scheduler: FaultScheduler[Nemesis]) -> None:
+        """Inject and heal faults sequentially."""
+        await self._pause(scheduler.pause_seconds())
         while not self._stopped.is_set():
-            nemesis = deck.take()
-            struck = False
+            nemesis = scheduler.take()
+            injected = False
             if nemesis is not None:
                 self._at_work.append(nemesis)
                 try:
-                    struck = await self._strike(nemesis, deck)
+                    injected = await self._inject(nemesis, scheduler)
                 finally:
                     self._at_work.remove(nemesis)
-                    deck.put_back(nemesis, struck=struck)
-            await self._pause(deck.pause_seconds() if struck else IN_VAIN_SECONDS)
+                    scheduler.put_back(nemesis, injected=injected)
+            await self._pause(scheduler.pause_seconds() if injected else RETRY_SECONDS)
 
-    async def _strike(self, nemesis: Nemesis, deck: FaultScheduler) -> bool:
-        """Whether there was something to do."""
-        strikes = deck.strikes[nemesis.name]
+    async def _inject(self, nemesis: Nemesis, scheduler: FaultScheduler[Nemesis]) -> bool:
+        """Inject and heal one fault. Return False for a no-op."""
+        stats = scheduler.strikes[nemesis.name]
         began = time.monotonic()
         what = None
         try:
-            what = await nemesis.strike()
+            what = await nemesis.inject()
             if what is None:
-                strikes.in_vain += 1
+                stats.in_vain += 1
             else:
-                strikes.struck += 1
+                stats.struck += 1
                 self._tell(nemesis.name, begin=True, value=what, seconds_ago=time.monotonic() - began)
-                await self._pause(deck.fault_seconds(nemesis))
+                await self._pause(scheduler.fault_seconds(nemesis))
         finally:
-            await nemesis.mend()
+            await nemesis.heal()
         if what is not None:
-            strikes.seconds += time.monotonic() - began
+            stats.seconds += time.monotonic() - began
             self._tell(nemesis.name, begin=False)
         return what is not None
 
@@ -206,19 +204,19 @@ class Run:
             recorder.fault("nemesis", name, begin=begin, value=value, ago_ns=int(seconds_ago * 1e9))
 
     async def _pause(self, seconds: float) -> None:
-        """Shorter when the attack ends."""
+        """Sleep, waking early if the fault phase ends."""
         try:
             async with asyncio.timeout(seconds):
                 await self._stopped.wait()
         except TimeoutError:
             pass
 
-    async def _wait_mended(self, strikes: Sequence[asyncio.Task[None]]) -> None:
-        if strikes:
-            _, late = await asyncio.wait(strikes, timeout=MEND_SECONDS_MAX)
+    async def _wait_healed(self, slots: Sequence[asyncio.Task[None]]) -> None:
+        if slots:
+            _, late = await asyncio.wait(slots, timeout=HEAL_SECONDS_MAX)
             if late:
                 names = ", ".join(nemesis.name for nemesis in self._at_work)
-                raise ClusterError(f"not mended within {MEND_SECONDS_MAX:.0f} s: {names}")
+                raise ClusterError(f"not healed within {HEAL_SECONDS_MAX:.0f} s: {names}")
 
     async def _recover(self) -> None:
         await self._cluster.network.heal()
@@ -226,15 +224,15 @@ class Run:
         self._outcome.recovery_seconds = await self._cluster.wait_ready(seconds=RECOVERY_SECONDS_MAX)
         await self._cluster.wait_covered()
         await self._attack.wait_whole("every shard has all its replicas, and none has failed")
-        self._say(f"all faults are mended; every node is ready after {self._outcome.recovery_seconds:.1f} s")
+        self._say(f"all faults healed; all nodes ready after {self._outcome.recovery_seconds:.1f} s")
 
     def _check_crashes(self) -> None:
         crashed = self._cluster.crashed()
         if crashed:
-            raise ClusterError("a node has ended by itself: " + "; ".join(crashed))
+            raise ClusterError("a node exited unexpectedly: " + "; ".join(crashed))
 
     async def _final(self, workload: Workload, recorder: Recorder) -> None:
-        """Each last read must be answered: the cluster is whole."""
+        """Run the final reads, which must all succeed."""
         process = recorder.process()
         async with self._cluster.client(timeout=CALL_SECONDS_MAX) as client:
             for op in workload.final():
@@ -244,16 +242,16 @@ class Run:
                     if recorder.counts[op.f, "ok"] > before:
                         break
                 else:
-                    raise ClusterError(f"the last {op.f} of {workload.name} is not answered in a whole cluster")
+                    raise ClusterError(f"the final {op.f} of {workload.name} failed after recovery")
 
     async def _write_to_each_shard(self) -> None:
-        """To its first key: everything has been read, so nobody misses what was there."""
+        """Overwrite each shard's first key. This is safe after the final reads."""
         async with self._cluster.client(timeout=RECOVERY_SECONDS_MAX) as client:
             for row in of_users(await self._cluster.shards()):
                 try:
                     await client.put(bound(row, "start") or b"\0", b"last")
                 except KVError as error:
-                    raise ClusterError(f"shard {row['id']} takes no write in a whole cluster: {error}") from None
+                    raise ClusterError(f"shard {row['id']} accepts no writes after recovery: {error}") from None
 
     # -- telling and judging ---------------------------------------------------------------------------------------
 
@@ -263,8 +261,8 @@ class Run:
             await asyncio.sleep(PROGRESS_SECONDS)
             counts = {kind: self._count(kind) for kind in ("ok", "fail", "info")}
             self._say(
-                f"{time.monotonic() - began:5.0f} s  {counts['ok']} answered, {counts['fail']} refused, "
-                f"{counts['info']} unknown, {self._outcome.faults} faults"
+                f"{time.monotonic() - began:5.0f} s  {counts['ok']} ok, {counts['fail']} failed, {counts['info']} "
+                f"unknown, {self._outcome.faults} faults"
             )
 
     def _count(self, kind: str) -> int:
@@ -276,7 +274,7 @@ class Run:
         )
 
     def _clean(self) -> None:
-        """What nobody will look at: the nodes' data."""
+        """Delete the nodes' data."""
         for folder in ("data", "disks", "preload"):
             shutil.rmtree(self._options.out / folder, ignore_errors=True)
 

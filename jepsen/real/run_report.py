@@ -1,7 +1,6 @@
-"""The folder of a run: verdict.json, a page for each workload, plots, and an index that leads to all of it.
+"""Writes a run's verdict.json, workload reports, plots and index page.
 
-Invariant: the pages are self-contained but for the plots and logs beside them, and what they show is data: every text
-    is escaped.
+Invariant: pages refer only to files in the run's directory, and all text in them is escaped.
 """
 
 from __future__ import annotations
@@ -58,26 +57,30 @@ def _index(options: Options, outcome: Outcome) -> str:
         "</dl></header><main>",
         *_section("Problems", _list(outcome.problems, "bad")),
         *_section("Workloads", _workloads(outcome)),
-        *_section("What happened", [_plot(OVERALL) if plots.available() else _paragraph(plots.LACKING)]),
+        *_section("Latency and throughput", [_plot(OVERALL) if plots.available() else _paragraph(plots.LACKING)]),
         *_section("Faults", _faults(outcome)),
-        *_section("Nobody was answered", _outages(outcome)),
+        *_section("Outages", _outages(outcome)),
         *_section("Nodes", _nodes(options.out, outcome)),
-        *_section("Again", [f"<pre>{escape(options.command())}</pre>", _paragraph("judges the answers anew:")]),
+        *_section("Reproduce", [f"<pre>{escape(options.command())}</pre>", _paragraph("To check a history again:")]),
         f"<pre>{escape(_check_command(outcome))}</pre></main>",
     ]
     style = resources.files("jepsen").joinpath("page", "index.css").read_text(encoding="utf-8")
-    head = f'<meta charset="utf-8"><meta name="viewport" content="width=device-width, initial-scale=1"><meta name="color-scheme" content="light dark"><link rel="icon" href="data:,"><title>{word}: seed {options.seed}</title><style>{style}</style>'
+    head = (
+        '<meta charset="utf-8"><meta name="viewport" content="width=device-width, initial-scale=1">'
+        '<meta name="color-scheme" content="light dark"><link rel="icon" href="data:,">'
+        f"<title>{word}: seed {options.seed}</title><style>{style}</style>"
+    )
     return f'<!doctype html>\n<html lang="en"><head>{head}</head><body>\n' + "\n".join(body) + "\n</body></html>\n"
 
 
 def _facts(options: Options, outcome: Outcome) -> Iterable[tuple[str, str]]:
     yield "nodes", str(options.nodes)
-    yield "attacked for", f"{options.seconds:g} s"
+    yield "fault phase", f"{options.seconds:g} s"
     yield "operations", f"{outcome.operations:,}"
     yield "faults", str(outcome.faults)
     yield "recovered", "no" if outcome.recovery_seconds is None else f"in {outcome.recovery_seconds:.1f} s"
     if outcome.outages:
-        yield "longest without an answer", f"{outcome.outages[0].seconds:.1f} s"
+        yield "longest outage", f"{outcome.outages[0].seconds:.1f} s"
 
 
 def _section(title: str, lines: Iterable[str]) -> list[str]:
@@ -95,7 +98,7 @@ def _list(lines: Iterable[str], kind: str) -> list[str]:
 
 
 def _workloads(outcome: Outcome) -> Iterable[str]:
-    yield "<table><tr><th>workload<th>verdict<th>answered<th>refused<th>unknown<th>found<th></tr>"
+    yield "<table><tr><th>workload<th>verdict<th>ok<th>failed<th>unknown<th>findings<th></tr>"
     for name, judgement in outcome.judgements.items():
         counts = outcome.counts.get(name, {})
         word = WORDS[judgement.valid]
@@ -132,20 +135,20 @@ def _plot(name: str) -> str:
 
 def _faults(outcome: Outcome) -> Iterable[str]:
     if outcome.strikes:
-        yield "<table><tr><th>fault<th>strikes<th>seconds<th>in vain</tr>"
+        yield "<table><tr><th>fault<th>injected<th>seconds<th>no-ops</tr>"
         for name, one in sorted(outcome.strikes.items(), key=lambda item: (-item[1].struck, item[0])):
             yield f'<tr><td><ul class="chips"><li style="--dot: {plots.colour_of(name)}">{escape(name)}</ul>'
             numbers = (str(one.struck), f"{one.seconds:.1f}", str(one.in_vain))
             yield "".join(f'<td class="number">{number}' for number in numbers) + "</tr>"
         yield "</table>"
     if outcome.never_struck:
-        yield _paragraph(f"There was no time or no occasion for {', '.join(outcome.never_struck)}.")
-    yield from _list((f"{name} was left out: {why}" for name, why in outcome.skipped.items()), "open")
+        yield _paragraph(f"Never injected (no time or opportunity): {', '.join(outcome.never_struck)}.")
+    yield from _list((f"{name} was skipped: {why}" for name, why in outcome.skipped.items()), "open")
 
 
 def _outages(outcome: Outcome) -> Iterable[str]:
     lines = (
-        f"{one.seconds:.1f} s from second {one.begin_ns / 1e9:.1f} on: {', '.join(one.faults) or 'WITHOUT A FAULT'}"
+        f"{one.seconds:.1f} s from second {one.begin_ns / 1e9:.1f}: {', '.join(one.faults) or 'WITHOUT A FAULT'}"
         for one in outcome.outages[:LINES_MAX]
     )
     return _list(lines, "open")
@@ -155,7 +158,7 @@ def _nodes(folder: Path, outcome: Outcome) -> Iterable[str]:
     yield "<ul>"
     for log in sorted(folder.glob("*.log")):
         errors = outcome.errors.get(log.stem, [])
-        more = f", {len(errors)} lines tell of errors" if errors else ""
+        more = f", {len(errors)} error lines" if errors else ""
         yield f'<li><a href="{log.name}">{escape(log.name)}</a> {log.stat().st_size // 1024:,} KiB{more}</li>'
     yield f'<li><a href="{VERDICT_FILE}">{VERDICT_FILE}</a></li></ul>'
     for name, lines in outcome.errors.items():

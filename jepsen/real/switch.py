@@ -1,14 +1,12 @@
-"""The network between real nodes, without root: everything they send each other passes through here.
+"""Connects real nodes through loopback proxies, without root.
 
-A node listens at one loopback address and is known to the others by another one, at which the switch listens. A TCP
-connection to it comes from whichever process owns its other end (Linux tells), a datagram from the address
-that its sender listens at; so each is put on the link (from, to), and a link can be cut, one way too, made slow, lossy.
-Clients are the source CLIENT, and can be cut off as well.
+Each node advertises the address of its proxy. The sender of a TCP connection is identified by the process that owns the
+socket, and that of a datagram by its source address. Traffic is thus assigned to a directed link that can be cut,
+delayed or made lossy. Clients are the source CLIENT.
 
-Invariant: while a node's process does not run, its address refuses connections, as a dead process's does.
-Invariant: what a cut holds back of a TCP connection is delivered when the link is healed, as TCP itself would do; a
-    datagram on a cut link is gone.
-Invariant: each connection and each link holds back a bounded number of bytes; past it the sender is not read from.
+Invariant: a node's address refuses connections while its process is down.
+Invariant: TCP data sent over a cut link is delivered after healing; datagrams are dropped.
+Invariant: buffers are bounded per connection and per link. When one is full, the proxy stops reading from the sender.
 """
 
 from __future__ import annotations
@@ -26,7 +24,7 @@ from typing import cast
 from jepsen.real.links import CLIENT, PORT, Link, Network
 
 KNOWN_AS = 100
-"""From the number in the address where a node listens to the one where it is known to be."""
+"""The offset from a node's listen address to its advertised address."""
 READ_BYTES = 64 * 1024
 HELD_BYTES_MAX = 1 << 20
 DATAGRAMS_HELD_MAX = 4_096
@@ -75,7 +73,7 @@ class Switch(Network):
         self.datagrams_dropped = 0
 
     def addresses(self, number: int) -> tuple[str, str]:
-        assert number < KNOWN_AS, "the addresses are used up"
+        assert number < KNOWN_AS, "no loopback addresses left"
         return f"{self._net}.{number}:{PORT}", f"{self._net}.{number + KNOWN_AS}:{PORT}"
 
     async def changed(self) -> None:
@@ -96,7 +94,7 @@ class Switch(Network):
         port.datagrams = transport
 
     async def open(self, name: str, pid: int) -> None:
-        """The node's process has been started."""
+        """Called when the node's process has started."""
         port = self._ports[name]
         assert port.server is None, f"{name} is open already"
         port.pid = pid

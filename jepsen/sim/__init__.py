@@ -1,10 +1,8 @@
-"""The whole store in one thread on virtual time, decided by a seed: production code on a simulated loop and network.
+"""Runs the production store in one thread on a simulated event loop, network and disk.
 
-Read in this order: loop (time, processes), weather, network, http and wire (what speaks on it), node (what is replaced,
-and that little is), machine, cluster (kill, pause, join), faults, swarm (what a seed decides), plan (what is done, as
-data), simulation (phases, verdict), watch, ranges, whole and end (what must hold), shrink (a failing plan made small).
+Read loop.py, network.py, node.py and cluster.py for the environment; swarm.py, plan.py and faults/ for what a seed
+does; simulation.py for the phases; invariants.py and end.py for the checks; shrink.py for reducing a failure.
 
-Invariant: the same seed gives the same history to the byte, in any process and under any PYTHONHASHSEED. So nothing
-    here asks a clock, a socket or a thread, takes chance from elsewhere than from the seed, or walks over a set of
-    strings.
+Invariant: a seed gives a byte-identical history in any process and under any PYTHONHASHSEED. Code here must not use
+    real clocks, sockets, threads or unseeded randomness, or iterate over a set of strings.
 """

@@ -1,7 +1,6 @@
-"""A simulated cluster: machines with disks and clocks, the nodes that live on them, and what may be done to them.
+"""Starts, stops, kills and administers the nodes of a simulated cluster.
 
-Invariant: a node that ends by itself is a failure of the run (`crashes`): nothing that a network or a power cut does
-    may bring a node to that.
+Invariant: an unexpected exit fails the run (`crashes`). Network faults and power loss must never cause one.
 Invariant: a machine's disk and clock outlive its processes.
 """
 
@@ -33,8 +32,8 @@ PORT = 7_001
 START_SECONDS_MAX = 120.0
 STOP_SECONDS_MAX = 30.0
 STOPPED_SECONDS = 0.1
-WATCH = "watch "
-"""What the tasks of observers are called, which are no part of the node."""
+CHECKER_TASK_PREFIX = "invariants "
+"""Marks the invariant checker's tasks, so that they are not reported as leaked by a node."""
 ADMINISTRATION = "administration"
 ADMIN_SECONDS_MAX = 10.0
 POLL_SECONDS = 0.05
@@ -53,11 +52,11 @@ class Forget(Enum):
 
 
 class SimulationError(Exception):
-    """The cluster did not do what every cluster must: start, recover, go on."""
+    """The cluster failed to start, recover or stop."""
 
 
 async def until(missing: Callable[[], str | None], *, seconds: float) -> None:
-    """Until it says None. Raises SimulationError with what it said last."""
+    """Poll until the callback returns None. Raises SimulationError with its last message on timeout."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + seconds
     while (why := missing()) is not None:
@@ -102,12 +101,12 @@ class SimCluster:
     # -- life ------------------------------------------------------------------------------------------------------
 
     async def begin(self) -> None:
-        """All nodes at once, until they have founded their cluster. Raises SimulationError."""
+        """Start all nodes and wait for bootstrap. Raises SimulationError."""
         self.start(*self.machines)
         await self.wait_started()
 
     def start(self, *names: str) -> None:
-        """Those of them that do not run."""
+        """Start the named nodes unless they are running."""
         for name in names:
             machine = self.machines[name]
             if not machine.running and not machine.retired:
@@ -148,11 +147,11 @@ class SimCluster:
         return node
 
     def _others(self, machine: Machine) -> tuple[str, ...]:
-        """Whom a node that is new may ask."""
+        """Return the addresses that a new node can join through."""
         return tuple(self.machines[name].address for name in self.names if name != machine.name)
 
     def _rng(self, machine: Machine, what: str) -> random.Random:
-        """Of this life of the node."""
+        """Return a random generator for this incarnation of the node."""
         return random.Random(f"{self.swarm.seed} {machine.name} {machine.lives} {what}")
 
     def _on_started(self, machine: Machine, process: Process, task: asyncio.Task[None]) -> None:
@@ -165,10 +164,10 @@ class SimCluster:
 
     def _on_fatal(self, machine: Machine, process: Process, fatal: asyncio.Future[BaseException]) -> None:
         if machine.process is process and not fatal.cancelled():
-            self._on_end(machine, f"{process.name} ended by itself: {fatal.result()!r}")
+            self._on_end(machine, f"{process.name} exited unexpectedly: {fatal.result()!r}")
 
     def _on_end(self, machine: Machine, text: str) -> None:
-        """Not at once: what is going on in the process comes to its end before it is gone."""
+        """Defer the exit until the current callback has finished."""
         if machine.may_end or machine.retired:
             machine.gave_up = True
             self.loop.call_soon(self.kill, machine.name, context=CONTEXT_OF_NOBODY.copy())
@@ -180,7 +179,7 @@ class SimCluster:
         self.on_broken()
 
     def kill(self, *names: str) -> None:
-        """SIGKILL or a power cut, all at the same moment: what was not synced is lost, or not, as chance has it."""
+        """Crash the nodes at once. Unsynced writes may or may not survive."""
         for name in names:
             machine = self.machines[name]
             if machine.process is None:
@@ -209,7 +208,7 @@ class SimCluster:
         if process.dead:
             return  # it was killed over it
         if not done:
-            raise SimulationError(f"{process.name} does not stop")
+            raise SimulationError(f"{process.name} did not stop")
         stopping.result()
         machine.stopped = True
         for task in self.loop.tasks_of(process):
@@ -218,7 +217,11 @@ class SimCluster:
         await asyncio.sleep(STOPPED_SECONDS)
         if process.dead:
             return
-        if left := [task.get_name() for task in self.loop.tasks_of(process) if not task.get_name().startswith(WATCH)]:
+        if left := [
+            task.get_name()
+            for task in self.loop.tasks_of(process)
+            if not task.get_name().startswith(CHECKER_TASK_PREFIX)
+        ]:
             self._crashed(f"{process.name} has stopped and left tasks: {', '.join(left)}")
         process.kill()
         machine.disk.crash(self._rng(machine, "crash"))
@@ -230,21 +233,21 @@ class SimCluster:
         self.kill(name)
 
     def join(self) -> str:
-        """A machine that was not there before, with a node that wants to belong to the cluster."""
+        """Add a new node and return its name."""
         machine = self._build(joins=True)
         machine.may_end = True  # it gives up if nobody answers for long
         self.start(machine.name)
         return machine.name
 
     async def start_until_it_serves(self, name: str, *, forget: Forget) -> None:
-        """Of a node that may be refused at first. Raises SimulationError."""
+        """Restart a node until the cluster accepts it. Raises SimulationError."""
         machine = self.machines[name]
         machine.may_end = True
         deadline = self.loop.time() + START_AGAIN_SECONDS_MAX
         tries = 0
         while not machine.serves:
             if self.loop.time() >= deadline:
-                raise SimulationError(f"{name} does not come back")
+                raise SimulationError(f"{name} did not restart")
             if not machine.running:
                 if forget is Forget.AT_ONCE or (forget is Forget.ONCE_IT_ENDS and machine.gave_up):
                     await self.remove_member(name, unknown_is_fine=True)
@@ -255,7 +258,7 @@ class SimCluster:
         machine.may_end = False
 
     async def remove_member(self, name: str, *, unknown_is_fine: bool = False) -> None:
-        """Until it is done: whoever can be asked is asked. Raises SimulationError."""
+        """Retry the removal through any available node. Raises SimulationError."""
         enough = ("done", "refused NOT_FOUND") if unknown_is_fine else ("done",)
         for _ in range(REMOVALS_MAX):
             through = next((other for other in self.serving if other != name), "")
@@ -263,7 +266,7 @@ class SimCluster:
             if node is not None and await self.administer(through, node.admin.remove_node(name)) in enough:
                 return
             await asyncio.sleep(REMOVAL_PAUSE_SECONDS)
-        raise SimulationError(f"{name} can't be removed from the members")
+        raise SimulationError(f"cannot remove member {name}")
 
     def pause(self, name: str) -> None:
         """SIGSTOP: it keeps its connections, and says nothing on them."""
@@ -277,7 +280,7 @@ class SimCluster:
 
     def resume(self, name: str, *, run: bool = True) -> None:
         machine = self.machines[name]
-        self.network.mend(machine.silence)
+        self.network.heal(machine.silence)
         machine.silence = []
         if machine.process is not None and run:
             machine.process.resume()
@@ -286,7 +289,7 @@ class SimCluster:
 
     @property
     def names(self) -> list[str]:
-        """Of all that are not gone for good."""
+        """The nodes that are not retired."""
         return [name for name, machine in self.machines.items() if not machine.retired]
 
     @property
@@ -298,7 +301,7 @@ class SimCluster:
         return [name for name, machine in self.machines.items() if machine.serves]
 
     def ends(self) -> list[str]:
-        """Of links: the ids of the nodes that run."""
+        """Return the link endpoints: the ids of the running nodes."""
         return [end for name in self.machines if (end := self.end_of(name)) is not None]
 
     def end_of(self, name: str) -> str | None:
@@ -311,11 +314,11 @@ class SimCluster:
         return [self.machines[name].address for name in self.names]
 
     def client(self, rng: random.Random, *, timeout: float) -> Client:
-        """Not open yet."""
+        """Return an unopened client."""
         return Client(self.addresses, connector=SimConnector(self.network), rng=rng, timeout=timeout)
 
     def leader(self, shard: int) -> str | None:
-        """The one of the highest term, as it believes itself."""
+        """Return the node that claims to lead the shard in the highest term."""
         best, found = 0, None
         for name, machine in self.machines.items():
             if machine.serves and machine.node is not None:
@@ -344,7 +347,7 @@ class SimCluster:
         ]
 
     async def administer(self, name: str, work: Coroutine[Any, Any, Any]) -> str:
-        """What the node's administration says, as a word; it may be killed over it."""
+        """Run an administrative call and summarise its result. The node may be killed meanwhile."""
         process = self.machines[name].process
         assert process is not None
         task = process.spawn(work, ADMINISTRATION)
@@ -365,7 +368,7 @@ class SimCluster:
 
         def missing() -> str | None:
             self.check()
-            return None if all(self.machines[name].serves for name in self.names) else "the nodes do not start"
+            return None if all(self.machines[name].serves for name in self.names) else "the nodes did not start"
 
         await until(missing, seconds=START_SECONDS_MAX)
 
@@ -376,7 +379,7 @@ class SimCluster:
 
 
 def _ended_late(task: asyncio.Task[Any]) -> None:
-    """Nobody waits for its answer any more. A refusal is one; anything else is a bug, and the loop tells of it."""
+    """Handle an abandoned call: ignore a rejection and let the loop report any other exception."""
     error = None if task.cancelled() else task.exception()
     if error is not None and not isinstance(error, KVError):
         raise error

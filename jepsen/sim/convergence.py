@@ -1,6 +1,6 @@
-"""Whether the cluster is whole: what is lost has been made anew elsewhere, and nothing is left over.
+"""Checks that lost replicas have been rebuilt and removed ones deleted.
 
-Looked at from outside, in the nodes' own state: nobody is asked, so nothing is changed by it.
+It reads node state directly, so checking does not affect the run.
 """
 
 from __future__ import annotations
@@ -14,22 +14,18 @@ from kvstore.storage import records
 from kvstore.storage.keys import LogKind, log_key
 
 WHOLE_SECONDS_MAX = LEADERLESS_SECONDS + 100.0
-"""A replica that was removed while it was away, and that nobody tells, asks only then; another may wait for its end."""
+"""Long enough for a replica that missed its removal to discover it, which another replica may be waiting for."""
 FACTOR = 3
 Floors = dict[int, tuple[int, int]]
 """By shard: what was applied when its members were first seen as they are (by `conf`)."""
 
 
 def missing(cluster: SimCluster, floors: Floors, *, exact: bool = False) -> str | None:
-    """What keeps it from being whole, for people; None: nothing.
-
-    All nodes serve; each shard has a leader and all its voters, none damaged, and each has all that was applied when it
-    was first asked about these members (`floors`). `exact`: there is nothing else either, no learner, no voter too
-    many.
-    """
+    """Return why the cluster has not converged, or None. All nodes must serve, and each shard needs a leader and all
+    its voters, healthy and caught up to `floors`. `exact` also rejects learners and surplus voters."""
     away = [name for name in cluster.names if not cluster.machines[name].serves]
     if away:  # with it, a shard of which nothing can be seen
-        return f"{away[0]} does not serve"
+        return f"{away[0]} is not serving"
     replicas = cluster.replicas()
     running = {end for name in cluster.serving if (end := cluster.end_of(name)) is not None}
     members = len(cluster.names)
@@ -46,15 +42,15 @@ def missing(cluster: SimCluster, floors: Floors, *, exact: bool = False) -> str 
         if _is_left_behind(replicas, replica):
             continue
         if not _known_for_good(cluster, name, replica, floors.get(replica.group, (0, 0))[1]):
-            return f"after a crash {name} would not know that shard {replica.group} is whole"
+            return f"{name} has not persisted the recovery of shard {replica.group}"
         if replica.healing.damaged or replica.failed:
             return f"{name} has a damaged replica of shard {replica.group}: {replica.failed}"
     return None
 
 
 def _known_for_good(cluster: SimCluster, name: str, replica: Replica, index: int) -> bool:
-    """Whether it would know after a crash that so much is committed. Before the end of a joint configuration is, those
-    count who were to leave, and are gone."""
+    """Whether the commit index would survive a crash. Until leaving a joint configuration is durable, removed voters
+    still count towards its quorum."""
     image = replica.environment.state_store.shards().get(replica.group)
     if index <= (0 if image is None else image.applied_index):
         return True
@@ -74,13 +70,13 @@ def _missing_of(leader: Replica, running: set[str], wanted: int, floors: Floors,
     progress = leader.raw.status().progress
     voters = [one for one in state.descriptor.replicas if one.replica_id in leader.raw.conf_state.voters]
     if any(one.node not in running for one in voters):
-        return "a voter is on a node that does not run"
+        return "a voter is on a stopped node"
     if any(one.replica_id not in progress or progress[one.replica_id].match < floor for one in voters):
         return "a voter has not caught up"
     if len(voters) < min(wanted, len(running)):
         return f"{len(voters)} voters of {wanted}"
     if exact and len(state.descriptor.replicas) != wanted:
-        return f"{len(state.descriptor.replicas)} replicas where {wanted} are wanted"
+        return f"{len(state.descriptor.replicas)} replicas, expected {wanted}"
     return None
 
 
@@ -90,16 +86,16 @@ def _leader(replicas: list[tuple[str, Replica]], shard: int) -> Replica | None:
 
 
 def _is_left_behind(replicas: list[tuple[str, Replica]], replica: Replica) -> bool:
-    """Its shard's leader does not have it as a member. It has not been told yet, and nothing depends on it."""
+    """Whether the replica has been removed but has not learned of it. Nothing depends on such a replica."""
     leader = _leader(replicas, replica.group)
     state = None if leader is None else leader.state
     return state is not None and all(one.replica_id != replica.replica_id for one in state.descriptor.replicas)
 
 
 def too_much(cluster: SimCluster) -> str | None:
-    """A replica that its shard's leader does not know, so it was removed and is still there; None: there is none."""
+    """Describe a removed replica that still exists, or return None."""
     replicas = cluster.replicas()
     for name, replica in replicas:
         if _is_left_behind(replicas, replica):
-            return f"replica {replica.replica_id} of shard {replica.group} on {name} was removed and is still there"
+            return f"removed replica {replica.replica_id} of shard {replica.group} still exists on {name}"
     return None

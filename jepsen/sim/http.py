@@ -1,7 +1,7 @@
-"""HTTP over the simulated network: aiohttp's own server on streams of bytes, and a client that asks once a connection.
+"""HTTP over simulated streams: aiohttp's server, and a client that sends one request per connection.
 
-Invariant: bytes arrive in order, whole or not at all; a connection that is reset ends both sides, and what was asked on
-    it without an answer has an unknown outcome.
+Invariant: writes arrive in order and intact, or not at all. A reset closes both ends and leaves the outcome of a
+    pending request unknown.
 """
 
 from __future__ import annotations
@@ -151,9 +151,9 @@ def _parse(data: bytes) -> tuple[int, dict[str, str], bytes]:
     """Raises ConnectionResetError when it is not all there."""
     head, blank, body = data.partition(b"\r\n\r\n")
     if not blank:
-        raise ConnectionResetError("the connection ended before an answer")
+        raise ConnectionResetError("the connection closed before the response")
     status, *lines = head.decode("latin-1").split("\r\n")
     headers = dict(line.lower().split(": ", 1) for line in lines)
     if len(body) < int(headers.get("content-length", "0")):
-        raise ConnectionResetError("the connection ended within an answer")
+        raise ConnectionResetError("the connection closed during the response")
     return int(status.split(" ")[1]), headers, body

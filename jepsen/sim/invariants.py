@@ -1,16 +1,15 @@
-"""What must hold in every state of the whole cluster, looked at from outside after each turn of each node.
+"""Checks cluster-wide invariants after each Ready loop iteration, by reading node state directly.
 
-Invariant of the store, each named by what is broken:
-    two-leaders   a term of a shard has one leader.
-    state         replicas of a shard that have applied up to the same index are the same: position, revision, stamp,
-                  floor, sessions, descriptor, members; and, looked at now and then, every record and every answer.
-    consistency   the store's own consistency check never finds different hashes.
-    ranges        the newest descriptors of all shards cover each keyspace without gap or overlap; on a node no two
-                  ranges overlap; a descriptor's range and members follow from its epoch and its index.
-    risen         a replica that was removed never rises again: a node's replica ids of a shard rise.
-    bounds        nothing that waits grows beyond its bound.
+Violations are reported under these names:
 
-Nothing is asked of anybody: the nodes' objects are read, and nothing is changed.
+    two-leaders  a shard has at most one leader per term
+    state        replicas at the same applied index agree on position, revision, timestamp, floor, sessions,
+                 descriptor and members; all records and stored results are compared periodically
+    consistency  the store's own consistency check finds no hash mismatch
+    ranges       the newest descriptors cover each keyspace without gaps or overlaps; ranges on a node do not
+                 overlap; a descriptor's epoch and index determine its range and members
+    risen        a removed replica never reappears: a node's replica ids for a shard only increase
+    bounds       every queue stays within its limit
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ import hashlib
 from collections.abc import Callable, Iterable
 from typing import cast
 
-from jepsen.sim.cluster import WATCH, SimCluster
+from jepsen.sim.cluster import CHECKER_TASK_PREFIX, SimCluster
 from jepsen.sim.node import SimNode
 from jepsen.sim.ranges import Broken, Ranges
 from kvstore.base.errors import DamagedRecord
@@ -40,8 +39,8 @@ TASKS_MAX = 1_000
 """Of all processes: some dozens a node, a few for each client."""
 
 
-class Watch:
-    """`check` raises what was seen first."""
+class InvariantChecker:
+    """Observes all nodes. `check` raises the first violation."""
 
     def __init__(self, cluster: SimCluster) -> None:
         self._cluster = cluster
@@ -68,10 +67,10 @@ class Watch:
     def _on_node(self, name: str, node: SimNode) -> None:
         process = self._cluster.machines[name].process
         assert process is not None
-        process.spawn(self._after_each_turn(name, node), f"{WATCH}{name}")
-        process.spawn(self._now_and_then(name, node), f"{WATCH}{name}")
+        process.spawn(self._after_each_iteration(name, node), f"{CHECKER_TASK_PREFIX}{name}")
+        process.spawn(self._periodically(name, node), f"{CHECKER_TASK_PREFIX}{name}")
 
-    async def _after_each_turn(self, name: str, node: SimNode) -> None:
+    async def _after_each_iteration(self, name: str, node: SimNode) -> None:
         def look() -> bool:
             try:
                 self._look(name, node)
@@ -81,8 +80,8 @@ class Watch:
 
         _Looker(node.host, look).set_result(None)
 
-    async def _now_and_then(self, name: str, node: SimNode) -> None:
-        """Records and answers, where they have changed."""
+    async def _periodically(self, name: str, node: SimNode) -> None:
+        """Compare records and sessions of the replicas that have changed."""
         looked: dict[Replica, int] = {}
         while self._broken is None and not node.stopping:
             for replica in list(node.host.core.replicas.values()):
@@ -103,7 +102,7 @@ class Watch:
             place = node.net.node, group
             if buried > self._buried.get(place, 0) and self._is_durable(name, group):
                 self._buried[place] = buried
-        ranges_anew = False
+        ranges_changed = False
         for replica in core.replicas.values():
             raw, state = replica.raw, replica.state
             if raw.role == Role.LEADER:
@@ -122,8 +121,8 @@ class Watch:
             self._same_state(name, replica)
             target = None if state.merging is None else state.merging.target
             self._ranges.freeze(replica.group, state.applied_index, target)
-            ranges_anew |= self._ranges.see(name, state.descriptor, state.applied_index)
-        if ranges_anew:
+            ranges_changed |= self._ranges.see(name, state.descriptor, state.applied_index)
+        if ranges_changed:
             self._ranges.check()
             self._ranges.check_node(name, [one.state.descriptor for one in core.replicas.values() if one.state])
 
@@ -153,7 +152,7 @@ class Watch:
             raise Broken("state", f"shard {key[0]} at {key[1]}: {before} on {other}, {seen} on {name}")
 
     def compare(self, name: str, node: SimNode, replica: Replica) -> None:
-        """All that the replica holds with what another one held at the same index. Raises Broken."""
+        """Compare the replica's full state with another's at the same index. Raises Broken."""
         state = replica.state
         assert state is not None
         try:
@@ -164,9 +163,9 @@ class Watch:
         before, other = self._digests.setdefault(key, (digest, name))
         self.digests += other != name
         if before != digest:
-            raise Broken("state", f"shard {key[0]} at {key[1]}: {other} and {name} hold different records or answers")
+            raise Broken("state", f"shard {key[0]} at {key[1]}: {other} and {name} hold different records or sessions")
 
-    def look_at_bounds(self) -> None:
+    def check_bounds(self) -> None:
         """Raises Broken."""
         for name, replica in self._cluster.replicas():
             proposals, reads = replica.proposals, replica.reads
@@ -177,14 +176,13 @@ class Watch:
                 ("log bytes", replica.log.bytes_behind(replica.raw.commit), UNCOMMITTED_BYTES_MAX),
             ):
                 if size > bound:
-                    raise Broken("bounds", f"{what} of shard {replica.group} on {name}: {size}, {bound} at most")
+                    raise Broken("bounds", f"{what} of shard {replica.group} on {name}: {size}, limit {bound}")
         if (tasks := sum(not task.done() for task in asyncio.all_tasks())) > TASKS_MAX:
             raise Broken("bounds", f"{tasks} tasks")
 
 
 class _Looker:
-    """What a host takes for somebody who waits for its next turn, each time anew: it looks within the turn. A task that
-    waits would be one callback more for each."""
+    """Poses as a future waiting for the host's next iteration, so that checks run inline without an extra callback."""
 
     def __init__(self, host: HostDriver, look: Callable[[], bool]) -> None:
         """`look` says whether to go on."""

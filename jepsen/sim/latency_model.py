@@ -1,10 +1,8 @@
-"""What the network does to what sets out now, and how long a disk takes: drawn from the seed, the place and the moment.
+"""Seeded network delay, packet loss and disk latency.
 
-Not from a generator that everybody shares, whose numbers would depend on how many were drawn before: so a run in which
-one operation or one fault is left out has the same weather as the run that it was left out of, which is what makes a
-failing run small.
+With a shared random generator, removing one operation would change every later delay and defeat shrinking.
 
-Invariant: chance depends on nothing but the seed, the name and the millisecond (and the attempt, where there are some).
+Invariant: each draw depends only on the seed, a name, the current millisecond and the attempt number.
 """
 
 from __future__ import annotations
@@ -43,7 +41,7 @@ class Chance:
 
 
 class ModelledNetwork(MemoryNetwork):
-    """Of Raft's connections; what else there is asks it for its weather."""
+    """Applies the latency and loss model to Raft connections. Other traffic queries it for the same conditions."""
 
     def __init__(
         self, chance: Chance, rng: random.Random, *, latency_model: LatencyModel, settings: TransportSettings
@@ -78,7 +76,7 @@ class ModelledNetwork(MemoryNetwork):
             self._lossier.setdefault(pair, {})[who] = loss
 
     def clear(self, who: object) -> None:
-        """What this one wanted is over."""
+        """Remove the delay and loss added by this fault."""
         for links in (self._slower, self._lossier):
             for pair in [pair for pair, desired in links.items() if who in desired]:
                 del links[pair][who]
@@ -87,5 +85,5 @@ class ModelledNetwork(MemoryNetwork):
 
     @property
     def fair(self) -> bool:
-        """Whether no link is worse than the others."""
+        """Whether no link is degraded."""
         return not self._slower and not self._lossier

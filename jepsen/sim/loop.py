@@ -1,11 +1,11 @@
-"""An event loop whose time passes only while everybody waits, and whose callbacks belong to simulated processes.
+"""An event loop with virtual time, whose callbacks belong to simulated processes.
 
-Invariant: time never goes back, and jumps exactly to the next timer; timers of the same instant run in the order in
-    which they were set. So a run depends on nothing but what its callbacks do.
-Invariant: what waits for something that can't happen any more fails at once (NothingToWaitFor) instead of hanging.
-Invariant: a callback, timer or task belongs to the process in whose context it was made. While that process is paused
-    or dead none of them runs; resumed, they run in the order in which they were due.
-Invariant: tasks are hashed by their number, so that a set of tasks has the same order in every run.
+Invariant: time advances only when nothing is runnable, and jumps to the next timer. Simultaneous timers run in creation
+    order.
+Invariant: a deadlock raises NothingToWaitFor instead of hanging.
+Invariant: callbacks, timers and tasks belong to the process that created them. They do not run while it is paused or
+    dead, and run in their original order when it resumes.
+Invariant: tasks hash by sequence number, so sets of tasks iterate deterministically.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class NothingToWaitFor(Exception):
 
 
 class Process:
-    """Whom callbacks belong to. What is called by `run`, and all that follows from it, is the process's."""
+    """Owns the callbacks started through `run`, and all that they schedule."""
 
     def __init__(self, loop: VirtualLoop, name: str) -> None:
         self.name = name
@@ -50,19 +50,19 @@ class Process:
     def pause(self) -> None:
         if not self.dead:
             self.paused = True
-            self._loop.watched[self] = None
+            self._loop.suspended[self] = None
 
     def resume(self) -> None:
         if self.paused and not self.dead:
             self.paused = False
-            del self._loop.watched[self]
+            del self._loop.suspended[self]
             self._loop.undo(self.held)
 
     def kill(self) -> None:
-        """Not one of its callbacks runs any more. They are kept until the loop is closed: what is freed runs `finally`
-        clauses, at a moment that the collector chooses."""
+        """Stop running callbacks, but keep them until the loop closes: freeing them would run `finally` clauses at an
+        unpredictable time."""
         self.dead = True
-        self._loop.watched[self] = None
+        self._loop.suspended[self] = None
 
 
 class NumberedTask(asyncio.Task[Any]):
@@ -139,7 +139,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
     def __init__(self) -> None:
         super().__init__()
         self.complaints: list[dict[str, Any]] = []
-        self.watched: dict[Process, None] = {}  # those that are paused or dead
+        self.suspended: dict[Process, None] = {}  # those that are paused or dead
         self._now = 1_000.0
         self._timers: list[tuple[float, int, Any]] = []  # timer handles
         self._timer_count = 0
@@ -211,11 +211,11 @@ class VirtualLoop(asyncio.BaseEventLoop):
         """Nobody sleeps in a selector."""
 
     def _run_once(self) -> None:
-        """A turn: what is due, and what was ready before."""
-        ready, timers, watched = self._ready, self._timers, self.watched
+        """Run one iteration: the due timers and ready callbacks."""
+        ready, timers, suspended = self._ready, self._timers, self.suspended
         if ready:
             self._turns += 1
-            assert self._turns < TURNS_AN_INSTANT_MAX, "callbacks follow each other without time passing"
+            assert self._turns < TURNS_AN_INSTANT_MAX, "livelock: callbacks keep running without time advancing"
         else:
             while timers and timers[0][2]._cancelled:
                 heapq.heappop(timers)
@@ -231,9 +231,9 @@ class VirtualLoop(asyncio.BaseEventLoop):
             handle = ready.popleft()
             if handle._cancelled:
                 continue
-            if watched:
+            if suspended:
                 owner = handle._context.get(_OWNER)
-                if owner in watched:
+                if owner in suspended:
                     owner.held.append(handle)
                     continue
             try:
@@ -244,12 +244,11 @@ class VirtualLoop(asyncio.BaseEventLoop):
                 self.complaints.append({"message": f"Exception in callback {handle!r}", "exception": error})
 
     def end(self) -> None:
-        """After the run: every task, of dead processes too, is cancelled and comes to its end; what they do and say
-        on the way is of no interest any more."""
-        for process in list(self.watched):
+        """Cancel and finish every task, including those of dead processes, ignoring their errors."""
+        for process in list(self.suspended):
             process.paused = process.dead = False
             self.undo(process.held)
-        self.watched.clear()
+        self.suspended.clear()
         left = [task for task in asyncio.all_tasks(self) if not task.done()]
         for task in sorted(left, key=hash):
             task.cancel()
@@ -261,7 +260,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
 
 def simulated(body: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
-    """Makes a test of a coroutine: runs it on a virtual loop, and checks that it leaves no task and no complaint."""
+    """Run an async test on a virtual loop, and check that it leaks no task and leaves no unhandled exception."""
 
     @functools.wraps(body)
     def test(*args: Any, **arguments: Any) -> None:

@@ -1,11 +1,10 @@
-"""The simulated network: Raft's connections, gossip's datagrams, client streams, questions between nodes; and its cuts.
+"""The simulated network for Raft, gossip, client streams and peer requests.
 
-Invariant: all time is the loop's, all chance the given generator's.
-Invariant: what arrives at a process runs as a part of it (loop.Process), so that it waits while the process is paused
-    and is lost when it is dead.
-Invariant: a stream delivers in order, whole or not at all, as TCP does: what is sent into a cut is held, and arrives if
-    the cut ends before somebody gives the connection up; a dead process resets its connections.
-Invariant: a cut is one way, and counted: it ends when everybody who made it has mended it.
+Invariant: time comes from the loop and randomness from the seed.
+Invariant: deliveries run in the receiving loop.Process, so they wait while it is paused and are lost if it is dead.
+Invariant: streams behave like TCP. Data arrives in order and intact, and is held during a partition until it heals or
+    the connection closes. A dead process resets its connections.
+Invariant: cuts are directed and reference-counted, so overlapping faults heal independently.
 """
 
 from __future__ import annotations
@@ -102,7 +101,7 @@ class Network:
             if self._cuts[source, target] == 1:
                 self.raft.cut([source], [target])
 
-    def mend(self, pairs: Iterable[Pair]) -> None:
+    def heal(self, pairs: Iterable[Pair]) -> None:
         for source, target in pairs:
             self._cuts[source, target] -= 1
             if self._cuts[source, target] == 0:
@@ -189,7 +188,11 @@ class Network:
     async def _answer(self, source: str, target: Host, path: str, body: Any, answer: asyncio.Future[Any]) -> None:
         """Lost if the way back is cut: whoever asks gives it up by its own time."""
         try:
-            result = await target.answer(path, body) if target.answer is not None else Unavailable("it begins or stops")
+            result = (
+                await target.answer(path, body)
+                if target.answer is not None
+                else Unavailable("the node is starting or stopping")
+            )
         except KVError as error:
             result = error
         if not self.is_cut(target.node, source) and not self.is_cut(source, target.node):

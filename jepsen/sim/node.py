@@ -1,13 +1,13 @@
-"""A node of the store on simulated ground: the production composition (kvstore.node), with another disk and network.
+"""The production node (kvstore.node) with its disk and network replaced.
 
-    LMDB                     MemoryLogStore, MemoryStateStore on a MemoryDisk
-    WebSockets to peers      MemoryTransport
-    HTTP                     http: connections; wire: what stands between them and the production server, client, hop
-    UDP, push-pull           Network.send_datagram, Network.ask
+    LMDB                 MemoryLogStore and MemoryStateStore on a MemoryDisk
+    peer WebSockets      MemoryTransport
+    HTTP                 http.py for connections, wire.py for the adapters
+    UDP, push-pull       Network.send_datagram, Network.ask
 
-Everything else runs as it is: founding, Raft, state, router, gossip's core and driver, placement, administration.
+Bootstrap, Raft, the state machine, routing, gossip, placement and administration run unchanged.
 
-Invariant: what outlives a process is the disk alone.
+Invariant: only the disk outlives a process.
 """
 
 from __future__ import annotations
@@ -50,11 +50,8 @@ LOOK_SECONDS = 0.0002  # on the clock for work
 
 
 class SimClock:
-    """A machine's clocks. The rate is the loop's; the wall clock may be wrong, and jump.
-
-    Work takes no time of the loop's. But each look at `perf` does, so that a turn that may work for so long ends after
-    some entries, and in every run after the same.
-    """
+    """A machine's clocks, driven by the loop. The wall clock can be skewed. Computation takes no virtual time, but
+    `perf` advances on each read so that time-limited iterations end deterministically."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, offset_ms: int) -> None:
         self._loop = loop
@@ -84,7 +81,7 @@ class Ground(Protocol):
 
 
 class SimNode(Node):
-    """One life of a node."""
+    """One incarnation of a node."""
 
     def __init__(
         self,
@@ -218,7 +215,7 @@ class SimEndpoint:
 
 
 class SimPushPull(PushPull):
-    """The exchange of push_pull in two questions: tale for tale, cargo for cargo."""
+    """Push-pull as two requests: one exchanges membership state, the other the piggybacked payload."""
 
     def __init__(
         self,

@@ -1,9 +1,9 @@
-"""What is done in a run, as data: the operations of each client and the faults, each with its moment.
+"""A run's schedule of client operations and faults.
 
-It is drawn from the seed before anything begins, so that anything can be left out of it and all the rest stays as it
-was: a strike has a generator of its own, by its number; an operation is the same one whoever else is silent.
+The plan is drawn before the run starts and each injection has its own random generator, so the shrinker can remove an
+item without changing the others.
 
-Invariant: the plan and the code decide the run to the byte, whether the plan came from a seed or from a file.
+Invariant: a plan determines the run exactly, whether it came from a seed or from a file.
 """
 
 from __future__ import annotations
@@ -16,21 +16,21 @@ from typing import Any
 
 import orjson
 
-from jepsen.recorder import Op
 from jepsen.sim import swarm
 from jepsen.sim.swarm import Swarm
 from jepsen.workloads.base import Workload
+from jepsen.workloads.recorder import Op
 
 FORMAT = 1
 RATE_SPREAD = 2.0
-"""The longest pause between two operations of a client, in the mean one."""
+"""A client's longest pause between operations, as a multiple of the mean."""
 TIME_DIGITS = 4
 LAST = -1
-"""The client that asks when all is over."""
+"""The client number of the final reads."""
 
 
 @dataclass(frozen=True, slots=True)
-class Strike:
+class Injection:
     """One fault. Times are seconds; `at` counts from the beginning of the attack."""
 
     number: int
@@ -59,7 +59,7 @@ class Step:
 
 @dataclass(frozen=True, slots=True)
 class Excerpt:
-    """What is left of a plan, for whoever has the seed that it is drawn from: far shorter than the plan itself."""
+    """A compact description of a shrunk plan, relative to its seed's full plan."""
 
     seconds: float
     strikes: str  # numbers, as "0-3,7"
@@ -72,7 +72,7 @@ class Excerpt:
         )
 
     def cut(self, plan: Plan) -> Plan:
-        """Of the whole one."""
+        """Apply this excerpt to the full plan."""
         strikes, steps = _numbers(self.strikes), _numbers(self.steps)
         return plan.keeping(
             strikes=[one for one in plan.strikes if one.number in strikes],
@@ -103,24 +103,24 @@ def _numbers(spans: str) -> set[int]:
 class Plan:
     swarm: Swarm
     seconds: float  # of the attack
-    strikes: tuple[Strike, ...]  # by their time, in each slot
+    strikes: tuple[Injection, ...]  # by their time, in each slot
     steps: tuple[Step, ...]  # by their time, for each client
     finals: tuple[Step, ...]  # what is asked last, in this order
 
     @property
     def size(self) -> str:
-        """For people."""
+        """A one-line summary."""
         clients = len({(step.workload, step.client) for step in self.steps})
-        nemeses = len({strike.fault for strike in self.strikes})
+        nemeses = len({injection.fault for injection in self.strikes})
         return (
             f"{len(self.strikes)} faults of {nemeses} kinds, {len(self.steps)} operations of {clients} clients, "
             f"{self.seconds:.1f} s"
         )
 
     def keeping(
-        self, *, strikes: Iterable[Strike] | None = None, steps: Iterable[Step] | None = None, seconds: float = 0.0
+        self, *, strikes: Iterable[Injection] | None = None, steps: Iterable[Step] | None = None, seconds: float = 0.0
     ) -> Plan:
-        """With these alone; `seconds` 0: as long as before."""
+        """Return a plan with only the given items. If `seconds` is 0, keep the duration."""
         return dataclasses.replace(
             self,
             seconds=seconds or self.seconds,
@@ -141,7 +141,7 @@ class Plan:
     # -- files
 
     def encode(self, **more: object) -> bytes:
-        """As JSON. `more` is for people: it is not read again."""
+        """Encode as JSON. `decode` ignores the extra fields in `more`."""
         return orjson.dumps(
             {
                 "simulation": FORMAT,
@@ -165,15 +165,15 @@ class Plan:
             return cls(
                 swarm=swarm.from_json(read["swarm"]),
                 seconds=float(read["seconds"]),
-                strikes=tuple(Strike(*one) for one in read["strikes"]),
+                strikes=tuple(Injection(*one) for one in read["strikes"]),
                 steps=tuple(Step(*one) for one in read["steps"]),
                 finals=tuple(Step(*one) for one in read["finals"]),
             )
         except (KeyError, TypeError, orjson.JSONDecodeError) as error:
-            raise ValueError(f"no plan of a simulation: {error!r}") from error
+            raise ValueError(f"not a simulation plan: {error!r}") from error
 
 
-def _fields(row: Strike | Step) -> list[object]:
+def _fields(row: Injection | Step) -> list[object]:
     return [getattr(row, field.name) for field in dataclasses.fields(row)]
 
 
@@ -184,9 +184,9 @@ def draw(
 ) -> Plan:
     """`seconds_of`: how long a fault lasts, from and to, by its name."""
     strikes = [
-        strike
+        injection
         for slot in range(options.faults_at_once)
-        for strike in _slot(options, slot, seconds_of)
+        for injection in _slot(options, slot, seconds_of)
         if options.nemeses
     ]
     steps: list[Step] = []
@@ -204,17 +204,17 @@ def draw(
     )
 
 
-def _slot(options: Swarm, slot: int, seconds_of: Mapping[str, tuple[float, float]]) -> list[Strike]:
+def _slot(options: Swarm, slot: int, seconds_of: Mapping[str, tuple[float, float]]) -> list[Injection]:
     """One fault after the other."""
     rng = random.Random(f"{options.seed} slot {slot}")
-    strikes: list[Strike] = []
+    strikes: list[Injection] = []
     at = 0.0
     while options.nemeses:
         at += rng.uniform(*options.pause_seconds)
         if at >= options.fault_seconds:
             break
         fault, share = rng.choice(options.nemeses), round(rng.random(), TIME_DIGITS)
-        strikes.append(Strike(0, slot, fault, round(at, TIME_DIGITS), share))
+        strikes.append(Injection(0, slot, fault, round(at, TIME_DIGITS), share))
         low, high = seconds_of[fault]
         at += low + (high - low) * share
     return strikes

@@ -1,4 +1,4 @@
-"""The ranges of all shards, as the newest descriptors that any node has ever applied tell them."""
+"""Checks shard ranges against the newest descriptors that any node has applied."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from kvstore.base.shards import ShardDescriptor, keyspace_range
 
 
 class Broken(Exception):
-    """Something that must hold at every moment did not."""
+    """An invariant was violated."""
 
     def __init__(self, invariant: str, text: str) -> None:
         super().__init__(f"{invariant}: {text}")
@@ -24,7 +24,7 @@ class Ranges:
         self._over: dict[int, None] = {}  # shards that were
 
     def see(self, name: str, descriptor: ShardDescriptor, index: int) -> bool:
-        """Whether a range is another one than before. Raises Broken."""
+        """Record a descriptor and return whether a range changed. Raises Broken."""
         epoch = descriptor.id, descriptor.version, descriptor.conf
         known, other = self._by_epoch.setdefault(epoch, (descriptor, name))
         if known is not descriptor and (known.start, known.end) != (descriptor.start, descriptor.end):
@@ -37,7 +37,7 @@ class Ranges:
         return before is None or before.version != descriptor.version
 
     def freeze(self, shard: int, index: int, target: int | None) -> None:
-        """At this index of its log it stands frozen, to be taken in by its left neighbour, or does not."""
+        """Record whether the shard is frozen for a merge at this log index."""
         if index > self._frozen.get(shard, (0, None))[0]:
             self._frozen[shard] = index, target
 

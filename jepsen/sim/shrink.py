@@ -1,10 +1,9 @@
-"""Makes a failing plan small: what can be left out without the failure going away is left out.
+"""Shrinks a failing plan by delta debugging (Zeller and Hildebrandt).
 
-It tries large pieces first: the end of the attack, all faults, halves, quarters and so on of them (delta debugging:
-Zeller and Hildebrandt), all of one kind, then the same with operations and clients, and ends when nothing can go any
-more, or the time is over. So what it gives is no proof of the least, but each fault that is left was needed.
+It shortens the fault phase, then removes ever smaller groups of faults, whole kinds of fault, operations and clients.
+It stops when nothing can be removed or its budget is spent, so the result need not be minimal.
 
-Invariant: what is given fails in a way in which the plan that was given failed, and was run.
+Invariant: the returned plan was run and shares a kind of failure with the original.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from jepsen.sim.simulation import Result
 Run = Callable[[Plan], Result]
 Item = TypeVar("Item")
 CUTS = (0.1, 0.25, 0.4, 0.5, 0.6, 0.7, 0.8, 0.9)
-"""Parts of the attack's time after which it might end."""
+"""Fractions of the fault phase at which to try ending it."""
 RUNS_MAX = 10_000
 SECONDS_MIN = 0.5
 """An attack that is shorter still shows nothing more."""
@@ -35,12 +34,12 @@ class Shrunk:
 
     @property
     def text(self) -> str:
-        return f"from {self.before.size} to {self.result.plan.size}, by {self.runs} runs"
+        return f"from {self.before.size} to {self.result.plan.size} in {self.runs} runs"
 
 
 class Shrinker:
     def __init__(self, failed: Result, run: Run, *, seconds_max: float = math.inf, runs_max: int = RUNS_MAX) -> None:
-        """`seconds_max`: of this machine's time; the run under way is finished."""
+        """`seconds_max` is wall-clock time. A run in progress is allowed to finish."""
         self._kinds = failed.kinds
         self._run = run
         self._deadline = time.monotonic() + seconds_max
@@ -51,7 +50,9 @@ class Shrinker:
 
     def shrink(self) -> Shrunk:
         before = self._best.plan
-        while self._shorten() | self._drop_strikes() | self._drop_kinds() | self._drop_steps() | self._drop_clients():
+        while (
+            self._shorten() | self._drop_injections() | self._drop_kinds() | self._drop_steps() | self._drop_clients()
+        ):
             if self._over:
                 break
         return Shrunk(self._best, before, self.runs)
@@ -61,7 +62,7 @@ class Shrinker:
         return self.runs >= self._runs_max or time.monotonic() >= self._deadline
 
     def _fails(self, plan: Plan) -> bool:
-        """Whether it does, in time and in the same way; then it is the best so far."""
+        """Run the plan if budget remains, and keep it if it fails in the same way."""
         key = plan.seconds, tuple(one.number for one in plan.strikes), tuple(one.number for one in plan.steps)
         if self._over or key in self._tried:
             return False
@@ -87,7 +88,7 @@ class Shrinker:
             dropped |= self._fails(plan.keeping(strikes=[one for one in plan.strikes if one.fault != name]))
         return dropped
 
-    def _drop_strikes(self) -> bool:
+    def _drop_injections(self) -> bool:
         return self._drop(
             lambda: self._best.plan.strikes, lambda kept: self._fails(self._best.plan.keeping(strikes=kept))
         )

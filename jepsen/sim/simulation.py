@@ -1,9 +1,8 @@
-"""One plan: a cluster is founded, attacked while clients work, healed; it must go on; what clients saw is judged.
+"""Runs one plan: bootstraps a cluster, injects faults under load, heals them and checks the results.
 
-Invariant: a run is good only if the history is valid, no node ended by itself, nothing raised where nobody listens, no
-    invariant of the whole cluster was broken in any state that was seen (watch), and the healed cluster answers
-    everything that is asked last within PROGRESS_SECONDS_MAX, takes a write in each shard, becomes whole, and stops
-    without leaving a task behind.
+Invariant: a run passes only with valid histories and no unexpected exit, unhandled exception or invariant violation.
+    The healed cluster must also complete the final operations within PROGRESS_SECONDS_MAX, accept a write in each
+    shard, converge, and stop without leaking a task.
 """
 
 from __future__ import annotations
@@ -21,17 +20,17 @@ from aiohttp import web_app
 
 from jepsen.checker.formats import jsonl
 from jepsen.checker.history import History, pair
-from jepsen.recorder import Recorder
 from jepsen.sim.cluster import SimCluster, SimulationError
 from jepsen.sim.end import at_the_end
 from jepsen.sim.faults import FAULTS, Attack, Fault
 from jepsen.sim.faults.administration import split_into
-from jepsen.sim.invariants import Watch
+from jepsen.sim.invariants import InvariantChecker
 from jepsen.sim.loop import NothingToWaitFor, VirtualLoop
-from jepsen.sim.plan import LAST, Plan, Step, Strike
+from jepsen.sim.plan import LAST, Injection, Plan, Step
 from jepsen.sim.ranges import Broken
 from jepsen.sim.workloads import SIMULATED, lend
 from jepsen.workloads.base import Workload
+from jepsen.workloads.recorder import Recorder
 from kvstore.base.errors import KVError
 from kvstore.base.ids import META_SHARD
 from kvstore.base.shards import user_bounds
@@ -39,15 +38,15 @@ from kvstore.base.shards import user_bounds
 CALL_SECONDS_MAX = 3.0
 SETUP_SECONDS_MAX = 60.0
 PROGRESS_SECONDS_MAX = 60.0
-MEND_SECONDS_MAX = 500.0
+HEAL_SECONDS_MAX = 500.0
 LATE_SECONDS_MAX = 1.0
-"""An operation whose client was busy for so much longer is left out: nobody waits in a queue for ever."""
+"""An operation is skipped if its client is this far behind schedule."""
 COMPLAINTS_SHOWN_MAX = 5
 
 
 @dataclass(slots=True)
 class Result:
-    """`valid` None: not known. `problems` tell a person what is wrong, `kinds` which sorts of wrong there are."""
+    """`valid` is None if unknown. `problems` describes the failures and `kinds` classifies them."""
 
     plan: Plan
     valid: bool | None
@@ -67,15 +66,15 @@ class Result:
 
 
 def run_plan(plan: Plan) -> Result:
-    """Raises nothing that the store does: that is in the result. Nothing of the world outlives it."""
+    """Run to completion. Failures of the store are returned, not raised."""
     with _collected():
         return Simulation(plan).run()
 
 
 @contextlib.contextmanager
 def _collected() -> Iterator[None]:
-    """A collection on the way would run `finally` clauses at a moment of its own choice. At the end all that was made
-    is young still, so one collection of the young frees it: that is cheap, and no world waits for one of the old."""
+    """Defer garbage collection, which would run `finally` clauses at unpredictable times. Afterwards all of the run's
+    objects are still young, so one cheap collection frees them."""
     gc.disable()
     try:
         yield
@@ -100,7 +99,7 @@ class Simulation:
         self._stop = asyncio.Event()
         self._began = 0.0  # the attack, by the loop's clock
         self._faults: dict[str, int] = {}
-        self._watch: Watch | None = None
+        self._invariants: InvariantChecker | None = None
 
     def _recorder(self, name: str, workload: Workload) -> Recorder:
         header: dict[str, object] = {"workload": name, "seed": self._swarm.seed, "nodes": self._swarm.nodes}
@@ -120,7 +119,7 @@ class Simulation:
         except Broken as error:
             self._problems.append((error.invariant, str(error)))
         except NothingToWaitFor:
-            self._problems.append(("waits", "everybody waits for ever"))
+            self._problems.append(("waits", "deadlock: every task is blocked"))
         finally:
             seconds = self._loop.time() - began
             self._problems += [("complaint", _told(one)) for one in self._loop.complaints[:COMPLAINTS_SHOWN_MAX]]
@@ -138,61 +137,61 @@ class Simulation:
             problems=[text for _, text in self._problems] + unknown,
             kinds={kind for kind, _ in self._problems},
             histories=histories,
-            states=0 if self._watch is None else self._watch.states,
-            digests=0 if self._watch is None else self._watch.digests,
+            states=0 if self._invariants is None else self._invariants.states,
+            digests=0 if self._invariants is None else self._invariants.digests,
         )
 
     # -- the phases ------------------------------------------------------------------------------------------------
 
     async def _phases(self) -> None:
         cluster = SimCluster(self._loop, self._swarm, self._plan.rng("cluster"))
-        watch = self._watch = Watch(cluster)
+        invariants = self._invariants = InvariantChecker(cluster)
         await cluster.begin()
         for name, workload in self._workloads.items():
             lend(workload, cluster.network, cluster.addresses)
             async with cluster.client(self._plan.rng(f"setup {name}"), timeout=SETUP_SECONDS_MAX) as client:
                 await workload.setup(client)
         await split_into(cluster, self._swarm.shards, self._plan.rng("shards"))
-        await self._attack(cluster, watch)
-        assert cluster.network.whole, "a cut is left"
-        assert cluster.network.raft.fair, "a link is left worse than the others"
+        await self._attack(cluster, invariants)
+        assert cluster.network.whole, "a partition was not healed"
+        assert cluster.network.raft.fair, "a slow or lossy link was not healed"
         cluster.start(*cluster.names)
         await cluster.wait_started()
         for name, workload in self._workloads.items():
             lend(workload, cluster.network, cluster.addresses)
             await self._final(cluster, workload, self._recorders[name])
         await self._write_to_each_shard(cluster)
-        watch.check()
-        await at_the_end(cluster, watch)
+        invariants.check()
+        await at_the_end(cluster, invariants)
         cluster.check()
 
-    async def _attack(self, cluster: SimCluster, watch: Watch) -> None:
+    async def _attack(self, cluster: SimCluster, invariants: InvariantChecker) -> None:
         loop = asyncio.get_running_loop()
         self._began = loop.time()
         attack = Attack(cluster)
-        slots: dict[int, list[Strike]] = {}
-        for strike in self._plan.strikes:
-            slots.setdefault(strike.slot, []).append(strike)
+        slots: dict[int, list[Injection]] = {}
+        for injection in self._plan.strikes:
+            slots.setdefault(injection.slot, []).append(injection)
         clients: dict[tuple[str, int], list[Step]] = {}
         for step in self._plan.steps:
             clients.setdefault((step.workload, step.client), []).append(step)
         tasks = [
             loop.create_task(self._client(cluster, name, number, steps)) for (name, number), steps in clients.items()
         ]
-        tasks += [loop.create_task(self._slot(attack, strikes)) for strikes in slots.values()]
+        tasks += [loop.create_task(self._slot(attack, injections)) for injections in slots.values()]
         try:
             await self._until_over(cluster)
             self._stop.set()
-            watch.check()
+            invariants.check()
             cluster.check()
-            await self._until_done(tasks, watch)
+            await self._until_done(tasks, invariants)
         finally:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _until_over(self, cluster: SimCluster) -> None:
-        """What is broken already is attacked no further: that would only cost time."""
+        """Wait for the fault phase to end, or stop early on a failure."""
         over = self._loop.create_future()
 
         def end() -> None:
@@ -203,17 +202,17 @@ class Simulation:
         self._loop.call_later(self._plan.seconds, end)
         await over
 
-    async def _until_done(self, tasks: Sequence[asyncio.Task[None]], watch: Watch) -> None:
-        done, late = await asyncio.wait(tasks, timeout=MEND_SECONDS_MAX) if tasks else (set(), set())
+    async def _until_done(self, tasks: Sequence[asyncio.Task[None]], invariants: InvariantChecker) -> None:
+        done, late = await asyncio.wait(tasks, timeout=HEAL_SECONDS_MAX) if tasks else (set(), set())
         for task in tasks:
             if task in done:
                 task.result()
-        watch.check()
+        invariants.check()
         if late:
-            raise SimulationError(f"{len(late)} clients or faults do not come to their end")
+            raise SimulationError(f"{len(late)} clients or faults did not finish")
 
     async def _client(self, cluster: SimCluster, name: str, number: int, steps: Sequence[Step]) -> None:
-        """One operation after the other, until the attack is over."""
+        """Run operations sequentially until the fault phase ends."""
         workload, recorder = self._workloads[name], self._recorders[name]
         process = recorder.process()
         async with cluster.client(self._plan.rng(f"client {name} {number}"), timeout=CALL_SECONDS_MAX) as client:
@@ -224,23 +223,24 @@ class Simulation:
                 if self._loop.time() <= self._began + step.at + LATE_SECONDS_MAX:
                     process = await recorder.run(process, step.op, lambda op: workload.apply(client, op))
 
-    async def _slot(self, attack: Attack, strikes: Sequence[Strike]) -> None:
-        """One fault after the other; each is mended, the last, too."""
-        for strike in strikes:
-            await self._until(strike.at)
+    async def _slot(self, attack: Attack, injections: Sequence[Injection]) -> None:
+        """Inject and heal faults sequentially."""
+        for injection in injections:
+            await self._until(injection.at)
             if self._stop.is_set():
                 return
-            fault = FAULTS[strike.fault](attack, self._plan.rng(f"strike {strike.number}"))
-            await self._strike(fault, strike)
+            # The label seeds the generator: saved plans replay only while it stays the same.
+            fault = FAULTS[injection.fault](attack, self._plan.rng(f"strike {injection.number}"))
+            await self._inject(fault, injection)
 
-    async def _strike(self, fault: Fault, strike: Strike) -> None:
-        what = await fault.strike()
+    async def _inject(self, fault: Fault, injection: Injection) -> None:
+        what = await fault.inject()
         if what is not None:
             self._faults[fault.name] = self._faults.get(fault.name, 0) + fault.took_effect
             self._tell(fault.name, begin=True, value=what)
             low, high = fault.seconds
-            await self._pause(low + (high - low) * strike.share)
-        await fault.mend()
+            await self._pause(low + (high - low) * injection.share)
+        await fault.heal()
         if what is not None:
             self._tell(fault.name, begin=False)
 
@@ -253,7 +253,7 @@ class Simulation:
         await self._pause(self._began + at - self._loop.time())
 
     async def _pause(self, seconds: float) -> None:
-        """Shorter when the attack ends."""
+        """Sleep, waking early if the fault phase ends."""
         if seconds <= 0:
             return
         try:
@@ -263,7 +263,7 @@ class Simulation:
             pass
 
     async def _final(self, cluster: SimCluster, workload: Workload, recorder: Recorder) -> None:
-        """Whatever is asked last is answered: the cluster is whole."""
+        """Run the final reads, which must all succeed."""
         process = recorder.process()
         deadline = self._loop.time() + PROGRESS_SECONDS_MAX
         rng = self._plan.rng(f"client {workload.name} {LAST}")
@@ -274,11 +274,11 @@ class Simulation:
                 before = recorder.counts[step.f, "ok"]
                 while recorder.counts[step.f, "ok"] == before:
                     if self._loop.time() > deadline:
-                        raise SimulationError(f"no answer in a whole cluster: the last {step.f} of {workload.name}")
+                        raise SimulationError(f"the final {step.f} of {workload.name} failed after recovery")
                     process = await recorder.run(process, step.op, lambda op: workload.apply(client, op))
 
     async def _write_to_each_shard(self, cluster: SimCluster) -> None:
-        """To its first key: everything has been read, so nobody misses what was there."""
+        """Overwrite each shard's first key. This is safe after the final reads."""
         states = [replica.state for _, replica in cluster.replicas() if replica.group != META_SHARD]
         starts = {user_bounds(state.descriptor)[0] for state in states if state is not None}
         async with cluster.client(self._plan.rng("last writes"), timeout=PROGRESS_SECONDS_MAX) as client:
@@ -287,11 +287,11 @@ class Simulation:
                     await client.put(start or b"\0", b"last")
                 except KVError as error:
                     raise SimulationError(
-                        f"the shard from {start!r} on takes no write in a whole cluster: {error}"
+                        f"the shard starting at {start!r} accepts no writes after recovery: {error}"
                     ) from None
 
     def _judge(self, histories: dict[str, bytes]) -> list[str]:
-        """Adds to the problems; what could not be judged."""
+        """Check the histories, record violations, and return the checks that were inconclusive."""
         unknown = []
         for name, workload in self._workloads.items():
             judgement = workload.judge(_history(histories[name]))

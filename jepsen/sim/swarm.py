@@ -1,8 +1,8 @@
-"""What a seed decides before anything begins: how large, how fast, how reliable, and what will go wrong.
+"""Draws a run's cluster size, timing, reliability and kinds of fault.
 
-Each seed turns some features off altogether, so that rare combinations come to be (swarm testing: Groce et al.).
+Each seed disables some features, which makes rare combinations more likely (swarm testing, Groce et al.).
 
-Invariant: all of it follows from the seed and from what the user asked for.
+Invariant: the result depends only on the seed and the requested workloads and faults.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class Swarm:
     of_nemeses: tuple[str, ...] = ()
 
     def text(self) -> str:
-        """One line for people."""
+        """A one-line summary."""
         latency_ms = self.latency_seconds[1] * 1_000
         return (
             f"{self.nodes} nodes, {self.shards} shards, {'+'.join(self.workloads)} under "

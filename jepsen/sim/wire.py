@@ -1,6 +1,6 @@
-"""A client's way to a node: the connector on its side, the server on the node's, with the real protocol in between.
+"""Connects production clients and servers over the simulated network.
 
-Invariant: messages pass as bytes, so that no object is shared, and both codecs are the production ones.
+Invariant: messages pass as bytes through the production codecs, so the two sides share no objects.
 """
 
 from __future__ import annotations

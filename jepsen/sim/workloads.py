@@ -1,4 +1,4 @@
-"""The workloads that run on virtual time: those of real processes; who needs no client gets another way to send."""
+"""Adapts the workloads to the simulator by replacing their REST transport."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class SimRest(OverRest):
                 self.network, node, method, path, body or b"", headers=headers or {}, seconds=SECONDS_MAX
             )
         except ConnectionRefusedError as error:
-            raise Unavailable(f"nobody listens: {error}") from None
+            raise Unavailable(f"connection refused: {error}") from None
         except (ConnectionError, TimeoutError) as error:
             raise Timeout(f"no answer: {error!r}") from None
         return accepted(Answered(status, received, data))
@@ -46,7 +46,7 @@ class SimRegisterRest(SimRest, RegisterRest):
 
 
 def lend(workload: Workload, network: Network, addresses: list[str]) -> None:
-    """What it needs of the world beside a client."""
+    """Give the workload access to the simulated network."""
     if isinstance(workload, SimRest):
         workload.network, workload.endpoints = network, addresses
 

@@ -1,4 +1,9 @@
-"""The workloads, by the names that `--workload` takes."""
+"""The workloads that `--workload` accepts, shared by real and simulated runs.
+
+Read base.py for the interface and recorder.py for how histories are written.
+
+Invariant: an operation is recorded as failed only if it definitely had no effect.
+"""
 
 from __future__ import annotations
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from jepsen.checker.history import History
-from jepsen.recorder import Answer, Op
 from jepsen.workloads.base import Complaint, Judgement, NotDone, Workload
+from jepsen.workloads.recorder import Answer, Op
 from kvstore.base.errors import Conflict
 from kvstore.base.operations import Found
 from kvstore.client import Client
@@ -21,7 +21,7 @@ class Bank(Workload):
     """The accounts are one key group, so they stay in one shard for ever."""
 
     name = "bank"
-    promise = "without a cent lost or made"
+    promise = "balanced"
 
     async def setup(self, client: Client) -> None:
         batch = client.batch()
@@ -61,7 +61,7 @@ class Bank(Workload):
             balances = read.output
             assert isinstance(balances, tuple)
             if sum(balances) != ACCOUNTS * BALANCE or min(balances) < 0:
-                text = f"the read of line {read.line} has the sum {sum(balances)}: {list(balances)}"
+                text = f"the read at line {read.line} sums to {sum(balances)}: {list(balances)}"
                 complaints.append(Complaint(text, [read]))
         transfers = sum(one.f == "transfer" and one.known for one in history.operations)
         return self.told(history, complaints, {"reads": len(reads), "transfers": transfers})

@@ -1,9 +1,8 @@
-"""What a workload is: operations for clients, how they are done, and how the history of them is judged.
+"""The workload interface: generate operations, execute them and check their history.
 
-Invariant: `next` and `final` depend on the generator they were given and on nothing else, so a seed gives the same
-    operations, though not the same answers.
-Invariant: `apply` sends one operation through the client; its KVErrors say what is known of the outcome, and are not
-    caught but to be weakened.
+Invariant: `next` and `final` depend only on their random generator, so a seed fixes the operations.
+Invariant: `apply` sends one operation. Its KVErrors state what is known of the outcome, and may be caught only to
+    weaken that claim.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from jepsen.checker.model import Model, State
 from jepsen.checker.models import model_named
 from jepsen.checker.search import Answer as Found
 from jepsen.checker.search import Result
-from jepsen.recorder import Answer, Op
+from jepsen.workloads.recorder import Answer, Op
 from kvstore.base.errors import KVError
 from kvstore.client import Client
 
@@ -31,7 +30,7 @@ COMPLAINTS_SHOWN_MAX = 20
 
 @dataclass(slots=True)
 class Complaint:
-    """Something that must not have happened, and the operations that show it."""
+    """A violation and the operations that show it."""
 
     text: str
     operations: list[Operation]
@@ -39,7 +38,7 @@ class Complaint:
 
 @dataclass(slots=True)
 class Judgement:
-    """`valid` None: not known. `lines` tell a person what was found, the worst first; `verdict` is for the page."""
+    """`valid` is None if unknown. `lines` lists the findings, worst first. `verdict` feeds the HTML report."""
 
     valid: bool | None
     lines: list[str] = field(default_factory=list)
@@ -48,17 +47,17 @@ class Judgement:
     examples: list[Counterexample] = field(default_factory=list)
 
     def explain(self) -> None:
-        """Finds the contradictions of what was judged by a search: that takes longer than the verdict."""
+        """Compute counterexamples, which takes longer than the verdict."""
         if self.verdict is not None and not self.examples and self.verdict.illegal:
             self.examples = explain_all(self.verdict.model, self.verdict.illegal)
 
 
 class NotDone(KVError):
-    """Certainly without effect, and it says nothing about the value: a compare-and-set by revision that came late."""
+    """The operation had no effect and observed no value, as when a compare-and-set has an outdated revision."""
 
 
 class Promise(Model):
-    """What a workload judges by counting, in the form of a model, so that a page can show it. Nobody searches it."""
+    """A placeholder model that lets the report display a custom check. It is never searched."""
 
     def __init__(self, name: str, promise: str) -> None:
         self.name = name
@@ -77,21 +76,21 @@ class Promise(Model):
 class Workload:
     name = "?"
     model: str | None = None
-    """The sequential object whose operations these are; None if `judge` knows better."""
+    """The model to check against, or None if `judge` is overridden."""
     promise = "linearizable"
-    """What a valid history is called, where `judge` counts."""
+    """How reports describe a valid history."""
 
     def __init__(self, rng: random.Random) -> None:
         self.rng = rng
 
     async def setup(self, client: Client) -> None:
-        """Before the clients begin."""
+        """Prepare data before the clients start."""
 
     def next(self) -> Op:
         raise NotImplementedError
 
     async def apply(self, client: Client, op: Op) -> Answer:
-        """Do it; the answer for the history. Raises KVError."""
+        """Execute the operation and return its result. Raises KVError."""
         raise NotImplementedError
 
     def final(self) -> Sequence[Op]:
@@ -106,7 +105,7 @@ class Workload:
         return Judgement(verdict.valid, [verdict.why] if verdict.why else [], numbers, verdict)
 
     def told(self, history: History, complaints: Sequence[Complaint], numbers: dict[str, object]) -> Judgement:
-        """Valid if there is nothing to complain of; each complaint is a contradiction on the page."""
+        """Build a judgement with one counterexample per complaint. It is valid if there are none."""
         operations = [one for one in history.operations if one.outcome is not Outcome.FAILED]
         parts = [] if complaints else [Part(None, operations, Result(Found.LEGAL))]
         examples = []

@@ -1,7 +1,6 @@
-"""Objects that clients read, change and write back under the condition that nobody has changed them meanwhile.
+"""Set and counter workloads built on read-modify-write with compare-and-set.
 
-A write-back that comes late fails without an effect; one that comes through twice, or without its condition having
-held, loses or doubles somebody's change for ever: that is what these look for.
+A write that is applied twice, or despite a failed condition, permanently duplicates or loses an update.
 """
 
 from __future__ import annotations
@@ -14,8 +13,8 @@ import orjson
 
 from jepsen.checker import set_check
 from jepsen.checker.history import History
-from jepsen.recorder import Answer, Op
 from jepsen.workloads.base import Judgement, NotDone, Workload
+from jepsen.workloads.recorder import Answer, Op
 from kvstore.base.errors import Conflict
 from kvstore.client import Client
 

@@ -1,4 +1,4 @@
-"""One operation sent many times, over plain REST with an Idempotency-Key, has one effect and one answer."""
+"""Checks that REST requests with the same Idempotency-Key apply once and return the same result."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from collections.abc import Iterator, Sequence
 import orjson
 
 from jepsen.checker.history import History, Operation, Outcome
-from jepsen.recorder import Answer, Op
 from jepsen.workloads.base import Complaint, Judgement
+from jepsen.workloads.recorder import Answer, Op
 from jepsen.workloads.rest import OverRest
 from kvstore.base.errors import KVError, Timeout
 from kvstore.client import Client
@@ -21,11 +21,11 @@ SENDINGS_MAX = 4
 
 
 class Idempotence(OverRest):
-    """`put` is sent to several nodes, some of them at once, each to a key of its own: there nobody else's change hides
-    a second one. `read` tells how often each key of a folder was changed."""
+    """`put` sends one request to several nodes. Each put has its own key, so other writes cannot hide a duplicate.
+    `read` returns how often each key under a prefix changed."""
 
     name = "idempotence"
-    promise = "done once, with one answer"
+    promise = "applied exactly once"
 
     def __init__(self, rng: random.Random) -> None:
         super().__init__(rng)
@@ -43,7 +43,7 @@ class Idempotence(OverRest):
         answers = await asyncio.gather(*(self._put(node, op.key) for node in nodes))
         revisions = [answer for answer in answers if answer is not None]
         if not revisions:
-            raise Timeout("no sending was answered")
+            raise Timeout("no attempt received a response")
         return revisions
 
     async def _put(self, node: str, number: int) -> int | None:
@@ -76,7 +76,7 @@ def _different(puts: Sequence[Operation]) -> Iterator[Complaint]:
         if put.known:
             assert isinstance(put.output, tuple)
             if len(set(put.output)) > 1:
-                text = f"the put of line {put.line} was answered with revisions {sorted(set(put.output))}"
+                text = f"the put at line {put.line} returned revisions {sorted(set(put.output))}"
                 yield Complaint(text, [put])
 
 
@@ -87,6 +87,8 @@ def _repeated(read: Operation, puts: Sequence[Operation]) -> Iterator[Complaint]
     for put in puts:
         times = changes.pop(put.key, 0)
         if times > 1 or (put.known and put.ret < read.call and not times):
-            yield Complaint(f"the put of line {put.line} was done {times} times", [put, read])
+            yield Complaint(f"the put at line {put.line} was applied {times} times", [put, read])
     if changes:
-        yield Complaint(f"the read of line {read.line} has keys that nobody had put: {min(changes)} for one", [read])
+        yield Complaint(
+            f"the read at line {read.line} returned keys that were never written, such as {min(changes)}", [read]
+        )

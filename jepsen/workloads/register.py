@@ -1,7 +1,4 @@
-"""Registers with compare-and-set: the plainest question to a store that claims to be linearizable.
-
-Asked in two ways, with the same operations: through the client library, and over plain REST as an HTTP user would.
-"""
+"""Compare-and-set registers, accessed through the client library or through REST."""
 
 from __future__ import annotations
 
@@ -9,15 +6,15 @@ import random
 from collections.abc import Sequence
 from urllib.parse import quote
 
-from jepsen.recorder import Answer, Op, Refused
 from jepsen.workloads.base import NotDone, Workload
+from jepsen.workloads.recorder import Answer, Op, Refused
 from jepsen.workloads.rest import OverRest
 from kvstore.base.errors import Conflict, KVError, NotFound, Unavailable
 from kvstore.client import Client
 
 KEYS_AT_ONCE = 6
 OPERATIONS_PER_KEY = 150
-"""Then another key takes its place: a search over one key's operations grows faster than their number."""
+"""Keys are rotated because search time grows faster than the number of operations per key."""
 VALUES = 5
 SENDINGS_MAX = 3
 

@@ -1,9 +1,8 @@
-"""Plain REST, as any HTTP library speaks it, and what its answers mean for a history.
+"""A plain REST client that maps responses to history outcomes.
 
-Invariant: an operation has certainly not happened only if the store says so, or if nothing can have been sent. One
-    whose answer did not come, or was cut off, or tells of a bug of the node, is unknown.
-Invariant: nothing is sent again but by `send`, which is told how often: aiohttp would repeat a PUT by itself when its
-    connection ends, and a write that is done twice is another operation than one that is done once.
+Invariant: an operation has definitely failed only if the store says so or nothing was sent. A missing or truncated
+    response, or an internal error, is unknown.
+Invariant: only `send` retries, and only as often as requested. aiohttp's automatic retry of a PUT could apply it twice.
 """
 
 from __future__ import annotations
@@ -56,10 +55,8 @@ class OverRest(Workload):
         headers: Mapping[str, str] | None = None,
         times: int = 1,
     ) -> Answered:
-        """Its answer of a 2xx or 304. Sent up to so often, to one node after the other, until an answer says how it
-        ended; more than once only with an Idempotency-Key, or where repeating does not matter.
-
-        Raises KVError: definite if no sending can have had an effect."""
+        """Return a 2xx or 304 response, trying nodes in turn until the outcome is known. Retry only idempotent
+        requests. Raises KVError, which is definite only if no attempt can have taken effect."""
         maybe_done = False
         for left in reversed(range(times)):
             try:
@@ -71,7 +68,7 @@ class OverRest(Workload):
             except KVError as error:
                 if isinstance(error, Conflict) or not maybe_done:
                     raise  # a conflict is the first sending's answer, or nothing was done before it
-                raise Timeout(f"an earlier sending may have been done; then {error.message}") from None
+                raise Timeout(f"an earlier attempt may have been applied; last error: {error.message}") from None
         raise AssertionError("nothing was sent")
 
     async def send_to(
@@ -87,14 +84,14 @@ class OverRest(Workload):
                     await response.read(),
                 )
         except aiohttp.ClientConnectorError as error:
-            raise Unavailable(f"nobody listens: {error.strerror}") from None
+            raise Unavailable(f"cannot connect: {error.strerror}") from None
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
             raise Timeout(f"no answer: {error!r}") from None
         return accepted(answer)
 
 
 def accepted(answer: Answered) -> Answered:
-    """The same, if it is no problem document (RFC 9457). Raises what that says; a conflict tells what is there."""
+    """Return the response, or raise the error in its problem document (RFC 9457)."""
     if answer.status >= 400:
         raise _refusal(answer)
     return answer

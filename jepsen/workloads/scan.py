@@ -1,5 +1,7 @@
-"""Scans while keys are written and ranges of them deleted: what was there all the time is seen once, in order, and what
-was deleted is gone for good, whatever shards do meanwhile."""
+"""Scans concurrent with puts, range deletes and shard changes.
+
+A scan must return each key that existed throughout it exactly once, in order, and no deleted key.
+"""
 
 from __future__ import annotations
 
@@ -9,8 +11,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from jepsen.checker.history import NEVER, History, Operation, Outcome, Value
-from jepsen.recorder import Answer, Op
 from jepsen.workloads.base import Complaint, Judgement, Workload
+from jepsen.workloads.recorder import Answer, Op
 from kvstore.client import Client
 
 PREFIX = "scan/"
@@ -28,7 +30,7 @@ class Scan(Workload):
     """Puts, deletes of ranges, scans of all, forward and reverse, by pages. Some 200 keys are there at a time."""
 
     name = "scan"
-    promise = "without a gap, a key twice, or one that was deleted"
+    promise = "free of missing, duplicate and deleted keys"
 
     def __init__(self, rng: random.Random) -> None:
         super().__init__(rng)
@@ -122,21 +124,21 @@ def _covers(delete: Operation, number: Value) -> bool:
 
 def _complaints(scan: Operation, by_key: Mapping[Value, Sequence[Life]], there: Sequence[Life]) -> Iterator[Complaint]:
     """`there`: those whose put had returned before, and that no delete threatened then."""
-    keys, the_scan = scan.output, f"the scan of line {scan.line}"
+    keys, the_scan = scan.output, f"the scan at line {scan.line}"
     assert isinstance(keys, tuple)
     if list(keys) != sorted(set(keys), reverse=scan.input == "reverse"):
-        yield Complaint(f"{the_scan} is out of order or has a key twice", [scan])
+        yield Complaint(f"{the_scan} is out of order or has a duplicate key", [scan])
     seen = set(keys)
     missing = [life.put for life in there if scan.ret < life.threatened and life.put.input not in seen]
     if missing:
-        yield Complaint(f"{the_scan} lacks {len(missing)} keys, {missing[0].input} for one", [scan, missing[0]])
+        yield Complaint(f"{the_scan} lacks {len(missing)} keys, such as {missing[0].input}", [scan, missing[0]])
     begun = {key: [life for life in by_key.get(key, ()) if life.put.call < scan.ret] for key in keys}
     early = [key for key in keys if not begun[key]]
     if early:
-        yield Complaint(f"{the_scan} has keys that nobody had put: {early[0]} for one", [scan])
+        yield Complaint(f"{the_scan} has keys that had not been written, such as {early[0]}", [scan])
     risen = [lives[-1] for lives in begun.values() if lives and all(life.is_over(scan.call) for life in lives)]
     if risen:
         put, killer = risen[0].put, risen[0].killer
         assert killer is not None
-        text = f"{the_scan} has {len(risen)} keys that had been deleted, {put.input} for one"
+        text = f"{the_scan} has {len(risen)} keys that had been deleted, such as {put.input}"
         yield Complaint(text, [scan, put, killer])

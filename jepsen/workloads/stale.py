@@ -1,4 +1,4 @@
-"""Stale reads: any replica answers, but never with more than the asked age, and never from the future."""
+"""Checks that stale reads respect their staleness bound and return only values already written."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from itertools import pairwise
 
 from jepsen.checker.history import History, Operation
-from jepsen.recorder import Answer, Op
 from jepsen.workloads.base import Complaint, Judgement, Workload
+from jepsen.workloads.recorder import Answer, Op
 from kvstore.client import Client
 
 KEYS = 4
@@ -19,7 +19,7 @@ class Stale(Workload):
     """Each write of a key is a larger number; a read says how old its answer may be."""
 
     name = "stale"
-    promise = "no older than was asked for"
+    promise = "within the staleness bound"
 
     def __init__(self, rng: random.Random) -> None:
         super().__init__(rng)
@@ -67,17 +67,19 @@ def _judge_key(reads: Sequence[Operation], writes: Sequence[Operation]) -> list[
         value, _, age = read.output
         took = (read.ret_ns or read.call_ns) - read.call_ns
         if age > read.input + took / 1e9:  # a round that began after the call is fresh enough, however long it took
-            complaints.append(Complaint(f"the read of line {read.line} says itself that it is {age} s old", [read]))
+            complaints.append(Complaint(f"the read at line {read.line} reports an age of {age} s", [read]))
         seen = by_value.get(value)
         if value and seen is None:
-            complaints.append(Complaint(f"the read of line {read.line} has a value that nobody wrote: {value}", [read]))
+            complaints.append(
+                Complaint(f"the read at line {read.line} returned a value that was never written: {value}", [read])
+            )
             continue
         oldest_ns = read.call_ns - int(read.input * 1e9)
         for write in writes:
             if not write.known or write.ret_ns is None or write.ret_ns > oldest_ns:
                 continue
             if seen is None or (seen.known and seen.ret < write.call):
-                text = f"the read of line {read.line} is older than {read.input} s: it misses {write.input}"
+                text = f"the read at line {read.line} is older than {read.input} s: it misses {write.input}"
                 complaints.append(Complaint(text, [write, read]))
                 break
     complaints += _backwards(reads)

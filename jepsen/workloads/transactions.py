@@ -1,8 +1,7 @@
-"""Transactions on lists: reads of some, appends to others, all at one moment. Judged by cycles (jepsen.checker.list_append).
+"""List-append transactions, checked by jepsen.checker.list_append.
 
-A transaction is an atomic batch: an append writes the whole list under the condition that it still has the revision at
-which it was read before, a read is part of the batch. So it is done as a whole in one moment, or late and not at all.
-Each group of lists is a key group, which stays in one shard for ever; different groups may lie in different shards.
+A transaction is an atomic batch of reads and appends. An append rewrites the list, conditional on the revision read
+earlier. Each group of lists is a key group, so it stays in one shard; different groups may be in different shards.
 """
 
 from __future__ import annotations
@@ -15,8 +14,8 @@ import orjson
 
 from jepsen.checker import list_append
 from jepsen.checker.history import History
-from jepsen.recorder import Answer, Op
 from jepsen.workloads.base import Judgement, NotDone, Workload
+from jepsen.workloads.recorder import Answer, Op
 from kvstore.base.errors import Conflict
 from kvstore.base.operations import Found
 from kvstore.client import Client

@@ -29,9 +29,9 @@ from jepsen.real.nemeses import NEMESES
 from jepsen.real.nemeses.administration import keys_to_cut_at
 from jepsen.real.nemeses.base import VOTERS, Attack, Nemesis
 from jepsen.real.switch import Switch
-from jepsen.recorder import Recorder
 from jepsen.workloads import WORKLOADS
 from jepsen.workloads.base import Workload
+from jepsen.workloads.recorder import Recorder
 
 NODES = 5
 FLAGS = ("--flush-interval-ms", "500")
@@ -100,37 +100,37 @@ class Changes:
         if kind == "kill-placement":
             await self.kill_placement(nemesis)
             return
-        what = await self.strike(nemesis)
+        what = await self.inject(nemesis)
         if kind == "drain":
             await self.drained(str(what))
         await asyncio.sleep(min(FAULT_SECONDS, nemesis.seconds[1]))
-        await nemesis.mend()
+        await nemesis.heal()
 
-    async def strike(self, nemesis: Nemesis) -> object:
+    async def inject(self, nemesis: Nemesis) -> object:
         """Until it is certain that something was done: another change may be under way just then."""
         for _ in range(TRIES):
-            what = await nemesis.strike()
+            what = await nemesis.inject()
             if what is not None and not (isinstance(what, list) and what[-1] == 0):
                 self.done.append((nemesis.name, what))
                 return what
-            await nemesis.mend()
+            await nemesis.heal()
             await asyncio.sleep(TRY_SECONDS)
         raise AssertionError(f"{nemesis.name} finds nothing to do")
 
     async def kill_placement(self, nemesis: Nemesis) -> None:
         """While it carries out a drain, which the next one has to end."""
         drain = NEMESES["drain"](self.attack)
-        drained = str(await self.strike(drain))
+        drained = str(await self.inject(drain))
         while not await self.works():
             if await self.is_empty(drained):  # a node that has just joined has nothing to give up; others may be quick
-                await drain.mend()
+                await drain.heal()
                 self.done.pop()
-                drained = str(await self.strike(drain))
-        await self.strike(nemesis)
+                drained = str(await self.inject(drain))
+        await self.inject(nemesis)
         await asyncio.sleep(FAULT_SECONDS)
-        await nemesis.mend()
+        await nemesis.heal()
         await self.drained(drained)
-        await drain.mend()
+        await drain.heal()
 
     async def works(self) -> bool:
         status, rows = await self.cluster.ask(self.rng.choice(self.cluster.running), "/v1/operators")

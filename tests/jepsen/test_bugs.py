@@ -67,7 +67,7 @@ def test_a_patch_of_code_that_has_moved_on_fails_loudly() -> None:
         pass
 
 
-def test_the_command_tells_what_was_found_and_what_was_not() -> None:
+def test_the_command_reports_what_was_found_and_what_was_not() -> None:
     good = CliRunner().invoke(jepsen, ["bugs", "--only", "batch-not-atomic,old-term-counted", "--seeds-max", "20"])
     assert good.exit_code == 0, good.output
     assert orjson.loads(good.output.splitlines()[-1]).items() >= {"valid": True, "bugs": 2, "found": 2}.items()

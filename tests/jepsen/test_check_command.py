@@ -47,7 +47,7 @@ def test_the_last_line_and_the_exit_code_say_the_verdict(name: str, valid: bool,
     assert (last["valid"], last["ops"]) == (valid, ops)
     assert 0 <= last["seconds"] < 5
     assert set(last) == {"valid", "ops", "seconds"}
-    assert ("linearizable" in result.stdout) and ("cannot be put in order" in result.stdout) is not valid
+    assert ("linearizable" in result.stdout) and ("counterexample" in result.stdout) is not valid
 
 
 def test_format_and_model_may_be_named() -> None:
@@ -58,7 +58,7 @@ def test_format_and_model_may_be_named() -> None:
     assert "line 1: " in result.stderr
     result, last = _run(DATA / "porcupine/etcd/etcd_005.log", "--model", "queue")
     assert (result.exit_code, last) == (2, {})
-    assert "a queue knows" in result.stderr
+    assert "a queue supports" in result.stderr
 
 
 def test_the_file_may_name_its_model(tmp_path: Path) -> None:
@@ -71,7 +71,7 @@ def test_the_file_may_name_its_model(tmp_path: Path) -> None:
     path.write_text(path.read_text().replace("counter", "heap"))
     result, _ = _run(path)
     assert result.exit_code == 2
-    assert "no model is called 'heap'" in result.stderr
+    assert "unknown model 'heap'" in result.stderr
 
 
 def _lines(path: Path, *fields: dict[str, Any]) -> Path:
@@ -79,7 +79,7 @@ def _lines(path: Path, *fields: dict[str, Any]) -> Path:
     return path
 
 
-def test_transactions_on_lists_are_told_by_their_cycles(tmp_path: Path) -> None:
+def test_transactions_on_lists_are_reported_by_their_cycles(tmp_path: Path) -> None:
     txn = {"f": "txn"}
     path = _lines(
         tmp_path / "lists.jsonl",
@@ -94,13 +94,13 @@ def test_transactions_on_lists_are_told_by_their_cycles(tmp_path: Path) -> None:
     assert "-realtime->" in result.stdout
     page = (tmp_path / "page.html").read_text()
     assert "G-single-realtime" in page
-    assert '"edges":[[1,0,"rw","read x as [], without 1 of"],[0,1,"realtime",' in page
+    assert '"edges":[[1,0,"rw","read x as [], missing 1 from"],[0,1,"realtime",' in page
     good = _lines(path, {**txn, "type": "invoke", "value": [["append", "x", 1]]}, {**txn, "type": "info"})
     result, last = _run(good, "--html", tmp_path / "page.html", "--model", "list-append")
     assert (result.exit_code, last["valid"]) == (0, True)
 
 
-def test_a_set_is_told_by_what_became_of_its_elements(tmp_path: Path) -> None:
+def test_a_set_is_reported_by_what_became_of_its_elements(tmp_path: Path) -> None:
     path = _lines(
         tmp_path / "set.jsonl",
         {"f": "add", "type": "invoke", "value": 1},

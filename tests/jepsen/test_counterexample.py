@@ -113,9 +113,9 @@ def test_a_stale_read_in_words() -> None:
     assert (found.begin, found.cut) == (5, 8)
     assert list(verdict_lines(history, verdict))[1].startswith("key k: not linearizable: ")
     words = "\n".join(counterexample_lines(model, found))
-    assert "put in order, whatever was before and whatever became of all else (2 of 6):" in words
+    assert "(2 of 6 operations), regardless of the earlier state and other outcomes:" in words
     assert "  line 8      process 2    read -> 1\n" in words
-    assert "leads to 2; then" in words
+    assert "leads to 2; one of" in words
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Goal: a gap and an overlap between shards are told, and nothing else is. Method: tables of shards."""
+"""Goal: a gap and an overlap between shards are expected, and nothing else is. Method: tables of shards."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ BINARY = {"id": 6, "keyspace": "default", "start": "", "end_base64": "/w=="}
 
 
 @pytest.mark.parametrize(
-    ("rows", "told"),
+    ("rows", "expected"),
     [
         ([shard(1, "", "")], ""),
         ([shard(2, "", "m"), shard(3, "m", ""), shard(1, "", "", "_system")], ""),
         ([shard(3, "m", ""), shard(2, "", "m"), shard(4, "", "x", "other"), shard(5, "x", "", "other")], ""),
         ([{"id": 7, "keyspace": "default", "start_base64": "/w==", "end": ""}, BINARY], ""),
         ([shard(7, "/w==", ""), BINARY], "overlap: shard 6"),
-        ([shard(2, "a", "")], "nobody has the keys before b'a'"),
+        ([shard(2, "a", "")], "no shard covers the keys before b'a'"),
         ([shard(2, "", "m"), shard(3, "n", "")], "gap: shard 2 ends at b'm', the next one begins at b'n'"),
         ([shard(2, "", "n"), shard(3, "m", "")], "overlap: shard 2"),
         ([shard(2, "", ""), shard(3, "m", "")], "overlap: shard 2"),
@@ -32,7 +32,7 @@ BINARY = {"id": 6, "keyspace": "default", "start": "", "end_base64": "/w=="}
         ([shard(2, "", "m"), shard(3, "c", "m"), shard(4, "m", "")], "overlap: shard 2"),
     ],
 )  # fmt: skip
-def test_what_is_told(rows: list[dict[str, Any]], told: str) -> None:
+def test_what_is_reported(rows: list[dict[str, Any]], expected: str) -> None:
     found = list(complaints(rows))
-    assert len(found) == (1 if told else 0), found
-    assert all(told in one for one in found)
+    assert len(found) == (1 if expected else 0), found
+    assert all(expected in one for one in found)

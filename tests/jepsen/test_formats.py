@@ -102,7 +102,7 @@ def test_an_empty_file_is_an_empty_history(tmp_path: Path, suffix: str) -> None:
 
 
 def test_text_of_no_format_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(HistoryError, match="cannot be guessed"):
+    with pytest.raises(HistoryError, match="cannot detect"):
         formats.read(_file(tmp_path, "<html>"))
 
 
@@ -110,22 +110,22 @@ def test_text_of_no_format_is_refused(tmp_path: Path) -> None:
     ("name", "text", "line", "why"),
     [
         ("porcupine-etcd", "INFO  jepsen.util - 1 :invoke :read nil\nWARN what\n", 2, "not a line of an etcd log"),
-        ("porcupine-etcd", "INFO  jepsen.util - 1 :start :read nil\n", 1, "type is one of"),
-        ("porcupine-etcd", "INFO  jepsen.util - 1 :invoke :cas [1 2\n", 1, "ends inside"),
+        ("porcupine-etcd", "INFO  jepsen.util - 1 :start :read nil\n", 1, "type must be one of"),
+        ("porcupine-etcd", "INFO  jepsen.util - 1 :invoke :cas [1 2\n", 1, "unterminated"),
         ("porcupine-etcd", "INFO  jepsen.util - 1 :ok :read 1\n", 1, "never invoked"),
         ("porcupine-kv", KV + '{:process 1, :type :info, :f :get, :key "9"}\n', 5, "only :invoke and :ok"),
-        ("porcupine-kv", KV + "{:process 1, :type :ok\n", 5, "ends inside"),
+        ("porcupine-kv", KV + "{:process 1, :type :ok\n", 5, "unterminated"),
         ("knossos", "[{:process 1, :type :invoke}\n]", 1, "lacks :f"),
         ("knossos", "[\n{:process 1, :type :invoke, :f :read} 7]", 2, "list of maps"),
-        ("knossos", "[\n{:process 1, :type :invoke, :f :read}", 1, "ends inside"),
-        ("knossos", '[{:process 1, :type :invoke, :f "re', 1, "a string without an end"),
+        ("knossos", "[\n{:process 1, :type :invoke, :f :read}", 1, "unterminated"),
+        ("knossos", '[{:process 1, :type :invoke, :f "re', 1, "unterminated string"),
         ("knossos", "[{:process 1 :type}]", 1, "a key and no value"),
         ("knossos", "[)]", 1, "unexpected"),
         ("knossos", b"[\n\xff\xfe]", 2, "not UTF-8"),
-        ("jsonl", '{"process": 1}\n', 1, "type is one of"),
-        ("jsonl", '{"process": 1.5, "type": "invoke", "f": "read"}\n', 1, "process is"),
-        ("jsonl", '{"process": true, "type": "invoke", "f": "read"}\n', 1, "process is"),
-        ("jsonl", '{"process": 1, "type": "invoke", "f": ""}\n', 1, "f is the name"),
+        ("jsonl", '{"process": 1}\n', 1, "type must be one of"),
+        ("jsonl", '{"process": 1.5, "type": "invoke", "f": "read"}\n', 1, "process must be"),
+        ("jsonl", '{"process": true, "type": "invoke", "f": "read"}\n', 1, "process must be"),
+        ("jsonl", '{"process": 1, "type": "invoke", "f": ""}\n', 1, "f must be"),
         ("jsonl", '{"process": 1, "type": "invoke", "f": "read", "time": "now"}\n', 1, "nanoseconds"),
         ("jsonl", "\n[1]\n", 2, "one JSON object"),
         ("jsonl", '{"process": 1, "type": "in\n{}\n', 1, "no JSON"),

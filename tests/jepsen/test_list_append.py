@@ -110,13 +110,13 @@ def test_a_cycle_is_printed_with_its_reasons() -> None:
     assert lines[1:] == [
         "not strictly serializable",
         "G-single:",
-        "  T1 (line 1, process 1) r x [1] r y []\n    -rw-> read y as [], without 1 of",
+        "  T1 (line 1, process 1) r x [1] r y []\n    -rw-> read y as [], missing 1 from",
         "  T0 (line 0, process 0) append x 1 append y 1\n    -wr-> appended 1 to x, which was read by",
         "  T1 (line 1, process 1) r x [1] r y []",
     ]
 
 
-def test_what_a_failed_transaction_appended_is_told_and_goes_into_no_cycle() -> None:
+def test_what_a_failed_transaction_appended_is_reported_and_goes_into_no_cycle() -> None:
     history = _one_by_one(
         (FAIL, [("append", "x", 1), ("append", "y", 1)]),
         (OK, [("append", "x", 2)]),
@@ -211,7 +211,7 @@ def _with_last_reads(history: History) -> History:
     return History([*history.operations, last], events=history.events + 2)
 
 
-def test_anomalies_are_told_exactly_when_no_order_exists() -> None:
+def test_anomalies_are_reported_exactly_when_no_order_exists() -> None:
     """If all that was appended is read at the end and no outcome is unknown, there is nothing that cannot be seen."""
     verdicts: Counter[bool] = Counter()
     for seed in range(CASES):

@@ -119,10 +119,10 @@ def test_the_model_is_guessed_from_what_is_called(used: set[str], name: str) -> 
     assert guess(History(operations=[operation(f) for f in sorted(used)])) == name
 
 
-def test_a_counter_is_told_from_a_set_by_its_reads() -> None:
+def test_a_counter_is_distinguished_from_a_set_by_its_reads() -> None:
     assert guess(History(operations=[operation("add", 1), operation("read", output=1)])) == "counter"
     assert guess(History(operations=[operation("add", 1), operation("read", output=(1,))])) == "set"
-    with pytest.raises(ValueError, match="no model knows all of"):
+    with pytest.raises(ValueError, match="no model supports all of"):
         guess(History(operations=[operation("read"), operation("enqueue", 1)]))
 
 

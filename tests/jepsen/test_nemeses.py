@@ -172,17 +172,17 @@ async def test_a_node_that_goes_on_after_a_failed_sync_spoils_the_run(
     cluster.kill = cluster.start = kill
     cluster.nodes["n1"].running = True
     nemesis = FailedFsync(shared)
-    assert await nemesis.strike() == ["n1"]
-    await nemesis.mend()  # it had nothing to sync
+    assert await nemesis.inject() == ["n1"]
+    await nemesis.heal()  # it had nothing to sync
     assert killed == ["n1", "n1"]
-    assert await nemesis.strike() == ["n1"]
+    assert await nemesis.inject() == ["n1"]
     library.faults["sync_failed"] = 1.0
-    with pytest.raises(ClusterError, match="n1 has ended"):
-        await nemesis.mend()
+    with pytest.raises(ClusterError, match="n1 has exited"):
+        await nemesis.heal()
     cluster.nodes["n1"].running = False
     shared.release(["n1"])
-    assert await nemesis.strike() == ["n1"]
-    await nemesis.mend()
+    assert await nemesis.inject() == ["n1"]
+    await nemesis.heal()
     assert library.faults == {"sync_fails": 0.0, "sync_failed": 0.0}
 
 
@@ -232,7 +232,7 @@ async def test_merges_are_skipped_where_the_store_has_none(tmp_path: Path, paths
 
 
 def test_who_takes_nodes_says_so(tmp_path: Path) -> None:
-    """The deck relies on it."""
+    """The scheduler relies on it."""
     taking = {name for name, kind in NEMESES.items() if kind.takes_nodes}
     assert taking == {
         "kill", "kill-all", "kill-placement", "pause", "restart", "wipe", "bit-flip", "truncate", "disk-full",
@@ -267,13 +267,13 @@ async def test_a_link_that_two_faults_have_cut_is_whole_when_both_are_over(tmp_p
     cluster: Any = shared.cluster
     cluster.network = Linked()
     one, other = PartitionOne(shared), PartitionOneWay(shared)
-    await one.strike()
-    (both,) = [tuple(link.split(">")) for link in await other.strike()]  # type: ignore[attr-defined]
+    await one.inject()
+    (both,) = [tuple(link.split(">")) for link in await other.inject()]  # type: ignore[attr-defined]
     assert cluster.network.link(*both).cut
-    await other.mend()
+    await other.heal()
     assert cluster.network.link(*both).cut
-    await one.mend()
-    await one.mend()
+    await one.heal()
+    await one.heal()
     assert cluster.network.link(*both).plain
 
 
@@ -292,4 +292,4 @@ class Restarting(Nodes):
 async def test_a_rolling_restart_passes_over_who_was_removed_meanwhile(tmp_path: Path) -> None:
     cluster: Any = Restarting(tmp_path, 3)
     machine: Any = None
-    assert await Restart(Attack(cluster, machine, random.Random(1))).strike() == ["n1", "n2"]
+    assert await Restart(Attack(cluster, machine, random.Random(1))).inject() == ["n1", "n2"]

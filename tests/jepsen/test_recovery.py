@@ -1,4 +1,4 @@
-"""Goal: a cluster that is mended and does not work again is no good one, whatever its clients saw. Method: the phases
+"""Goal: a cluster that is healed and does not work again is no good one, whatever its clients saw. Method: the phases
 behind the attack, on a cluster that only says how it is."""
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ async def test_each_shard_of_the_users_has_to_take_a_write(tmp_path: Path) -> No
     await run._write_to_each_shard()
     assert cluster.written == [b"\0", b"m"]
     cluster.refuses = b"m"
-    with pytest.raises(ClusterError, match="shard 3 takes no write"):
+    with pytest.raises(ClusterError, match="shard 3 accepts no writes"):
         await run._write_to_each_shard()
 
 
@@ -90,7 +90,7 @@ async def test_a_replica_that_a_broken_invariant_has_stopped_spoils_the_run(
         await run._recover()
 
 
-async def test_a_node_that_had_ended_before_it_was_killed_and_removed_is_told(tmp_path: Path) -> None:
+async def test_a_node_that_had_ended_before_it_was_killed_and_removed_is_reported(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, 2, network=Linked())
 
     async def wait() -> int:

@@ -159,7 +159,7 @@ def test_a_browser_shows_the_verdict_and_the_contradiction(tmp_path: Path) -> No
     assert "<title>the &lt;title&gt;: not linearizable</title>" in document
     assert document.count('class="dot"') >= 10
     assert "Contradiction · 2 of" in document
-    assert "Where it ends" in document
+    assert "Longest legal order" in document
     assert ">Operation<" in document, "the address chose one"
 
 

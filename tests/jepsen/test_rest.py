@@ -12,8 +12,8 @@ import orjson
 import pytest
 from aiohttp import web
 
-from jepsen.recorder import Op, Refused
 from jepsen.workloads.base import NotDone
+from jepsen.workloads.recorder import Op, Refused
 from jepsen.workloads.register import SENDINGS_MAX, RegisterRest
 from kvstore.base.errors import Code, KVError
 

@@ -17,7 +17,7 @@ import orjson
 import pytest
 from click.testing import CliRunner
 
-from jepsen import run_command
+from jepsen.commands import run as run_command
 from jepsen.real import namespaces
 from jepsen.real.cluster import Cluster
 from jepsen.real.nemeses import NEMESES
@@ -109,13 +109,13 @@ def test_a_folder_with_an_old_run_is_not_used_again(tmp_path: Path) -> None:
 def test_what_an_earlier_run_left_is_read_from_its_folder(tmp_path: Path) -> None:
     done = run("--time", "1", "--after", str(tmp_path), "--out", str(tmp_path / "out"))
     assert done.returncode == 2
-    assert "is no run that has ended" in done.stderr
+    assert "does not contain a finished run" in done.stderr
     assert not (tmp_path / "out").exists()
     (tmp_path / "verdict.json").write_bytes(orjson.dumps({"never_struck": ["kill", "merge"]}))
     assert run_command._left_by(tmp_path) == ["kill", "merge"]
 
 
-def test_unknown_names_are_told_with_the_known_ones() -> None:
+def test_unknown_names_are_reported_with_the_known_ones() -> None:
     done = run("--workload", "registr")
     assert done.returncode == 2
     assert all(name in done.stderr for name in WORKLOADS)
@@ -145,7 +145,7 @@ def test_however_it_is_ended_nothing_is_left(tmp_path: Path, number: signal.Sign
         lines = []
         for line in process.stdout:
             lines.append(line)
-            if "begins" in line:
+            if "starting workload" in line:
                 break
         assert _left_of(out), "there is nothing that could be left"
         process.send_signal(number)
@@ -189,7 +189,7 @@ def _processes_of(folder: Path) -> list[str]:
 
 
 @pytest.mark.slow
-async def test_a_node_that_ends_by_itself_is_told(tmp_path: Path) -> None:
+async def test_a_node_that_ends_by_itself_is_reported(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1, network=Switch(random.Random(7))) as cluster:
         assert cluster.crashed() == []
         cluster.nodes["n1"].send(signal.SIGKILL)  # by nobody's order

@@ -13,7 +13,7 @@ import pytest
 from jepsen.checker.history import Event, History, freeze, pair
 from jepsen.real import outages, plots, run_report
 from jepsen.real.outages import NS
-from jepsen.real.outcome import Options, Outcome, Strikes
+from jepsen.real.outcome import FaultStats, Options, Outcome
 from jepsen.workloads import WORKLOADS
 
 
@@ -46,12 +46,12 @@ def report(folder: Path, one: History, **more: Any) -> str:
     return (folder / run_report.INDEX_FILE).read_text()
 
 
-def test_a_wrong_history_is_told_and_explained(tmp_path: Path) -> None:
+def test_a_wrong_history_is_reported_and_explained(tmp_path: Path) -> None:
     (tmp_path / "n1.log").write_text("started\n")
     index = report(
         tmp_path,
         WRONG,
-        strikes={"kill": Strikes(2, 1, 3.25), "pause": Strikes(0, 4)},
+        strikes={"kill": FaultStats(2, 1, 3.25), "pause": FaultStats(0, 4)},
         skipped={"clock": "no libfaketime"},
     )
     assert 'class="badge invalid"' in index
@@ -64,7 +64,7 @@ def test_a_wrong_history_is_told_and_explained(tmp_path: Path) -> None:
     assert verdict["faults"] == {"kill": 2, "pause": 0}
     assert verdict["strikes"]["kill"] == {"struck": 2, "in_vain": 1, "seconds": 3.2}
     assert verdict["never_struck"] == ["pause"]
-    assert "no occasion for pause" in index
+    assert "opportunity): pause" in index
     page = (tmp_path / "register.html").read_text()
     data = orjson.loads(page.split('type="application/json">')[1].split("</script>")[0])
     (part,) = data["parts"]

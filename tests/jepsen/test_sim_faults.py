@@ -1,6 +1,6 @@
 """Faults on the simulated cluster, done by hand: what each of them does, and that the cluster becomes whole again.
 
-Method: a cluster without weather; the very moment and place of the fault is chosen by the test, not by a seed.
+Method: a cluster without delay or loss; the very moment and place of the fault is chosen by the test, not by a seed.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from jepsen.sim.cluster import ADMIN_SECONDS_MAX, Forget, SimCluster, Simulation
 from jepsen.sim.convergence import missing
 from jepsen.sim.end import at_the_end
 from jepsen.sim.faults import FAULTS, Attack
-from jepsen.sim.invariants import Watch
+from jepsen.sim.invariants import InvariantChecker
 from jepsen.sim.loop import VirtualLoop
 from jepsen.sim.plan import Plan
 from jepsen.sim.wire import dial
@@ -36,12 +36,12 @@ def in_cluster(body: Callable[[SimCluster, Attack], Awaitable[None]], *, seed: i
     cluster = SimCluster(loop, options, Plan(options, 1.0, (), (), ()).rng("cluster"))
 
     async def run() -> None:
-        watch = Watch(cluster)
+        invariants = InvariantChecker(cluster)
         await cluster.begin()
         await body(cluster, Attack(cluster))
-        await at_the_end(cluster, watch)
-        watch.check()
-        assert watch.states > 0
+        await at_the_end(cluster, invariants)
+        invariants.check()
+        assert invariants.states > 0
 
     try:
         loop.run_until_complete(run())
@@ -133,12 +133,12 @@ def test_nobody_loses_anything_before_a_move_is_whole() -> None:
         fault, other = FAULTS["move"](attack, random.Random(1)), FAULTS["wipe"](attack, random.Random(2))
         moved = None
         while moved is None:  # a shard is drawn, and the meta group is everywhere
-            moved = await fault.strike()
+            moved = await fault.inject()
         assert isinstance(moved, list)
         assert moved[3] == ["done", "done"]
         assert [*attack.losing] == [moved[2]]
         assert other.lose() is None
-        await fault.mend()
+        await fault.heal()
         assert not attack.losing
         assert not attack.busy
 
@@ -149,11 +149,11 @@ def test_nobody_loses_anything_before_a_move_is_whole() -> None:
 def test_who_was_killed_under_another_fault_runs_when_that_is_over(name: str) -> None:
     async def overlap(cluster: SimCluster, attack: Attack) -> None:
         fault, everybody = FAULTS[name](attack, random.Random(1)), FAULTS["kill-all"](attack, random.Random(2))
-        await fault.strike()
-        assert fault.struck
-        await everybody.strike()
-        await everybody.mend()
-        await fault.mend()
+        await fault.inject()
+        assert fault.targets
+        await everybody.inject()
+        await everybody.heal()
+        await fault.heal()
         assert cluster.running == cluster.names
         await cluster.wait_started()
 
@@ -187,7 +187,7 @@ def test_a_cut_hides_only_as_long_as_it_lasts_that_a_process_has_died() -> None:
         receiving = asyncio.create_task(connection.receive())
         await asyncio.sleep(1.0)
         assert not receiving.done()
-        cluster.network.mend([way])
+        cluster.network.heal([way])
         with pytest.raises(ConnectionLost):
             await asyncio.wait_for(receiving, 1.0)
 
@@ -199,12 +199,12 @@ def test_a_node_that_has_joined_must_not_end_by_itself() -> None:
 
     async def end(cluster: SimCluster, attack: Attack) -> None:
         fault = FAULTS["membership"](attack, random.Random(1))
-        joined = str(await fault.strike())
+        joined = str(await fault.inject())
         cluster.machines[joined].disk.failure = StorageFault("by nobody's order")
         await flushed(cluster)
-        await fault.mend()
+        await fault.heal()
 
-    with pytest.raises(SimulationError, match=r"n4\.1 ended by itself"):
+    with pytest.raises(SimulationError, match=r"n4\.1 exited unexpectedly"):
         in_cluster(end)
 
 
@@ -214,7 +214,7 @@ def test_nothing_is_whole_while_nobody_can_be_seen() -> None:
     async def darken(cluster: SimCluster, attack: Attack) -> None:
         await write(cluster, 5)
         cluster.kill(*cluster.names)
-        assert missing(cluster, {}) == "n1 does not serve"
+        assert missing(cluster, {}) == "n1 is not serving"
         cluster.start(*cluster.names)
 
     in_cluster(darken)

@@ -9,10 +9,10 @@ from collections.abc import Callable
 
 import pytest
 
+from jepsen.commands.simulate import plan_of
 from jepsen.sim.plan import Plan
 from jepsen.sim.shrink import Shrinker
 from jepsen.sim.simulation import Result
-from jepsen.simulate_command import plan_of
 
 SEED = 17
 

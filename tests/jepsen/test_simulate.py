@@ -25,6 +25,7 @@ from click.testing import CliRunner
 from jepsen.bugs import BUGS
 from jepsen.bugs.bug import SHORT
 from jepsen.commands import jepsen
+from jepsen.commands.simulate import run_seed
 from jepsen.sim import plan, simulation, swarm
 from jepsen.sim.faults import SECONDS
 from jepsen.sim.loop import VirtualLoop
@@ -32,7 +33,6 @@ from jepsen.sim.plan import Plan
 from jepsen.sim.shrink import Shrinker
 from jepsen.sim.simulation import Result, Simulation, run_plan
 from jepsen.sim.workloads import SIMULATED
-from jepsen.simulate_command import run_seed
 from kvstore.base.clock import SystemClock
 from kvstore.base.errors import Code
 from kvstore.base.ids import META_SHARD
@@ -61,7 +61,7 @@ def test_a_seed_is_one_history_in_any_process() -> None:
     """To the byte: in this process, and in another one with another hash seed, where another seed has run before.
     Between them they have the faults that make nodes anew, and the workload that speaks REST."""
     code = (
-        "from jepsen.simulate_command import run_seed\n"
+        "from jepsen.commands.simulate import run_seed\n"
         "from tests.jepsen.test_simulate import RUNS, digest\n"
         "print(*[digest(run_seed(*run)) for run in reversed(RUNS)])"
     )
@@ -134,7 +134,7 @@ def test_clients_find_a_cluster_of_whose_founders_none_is_left() -> None:
 @pytest.mark.parametrize("seed", [2, 3])
 def test_founders_whose_clocks_are_far_apart_agree(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """A founder's clock must not be a part of the state: one replica refused as too old what others did."""
-    from jepsen import simulate_command
+    from jepsen.commands import simulate as simulate_command
 
     drawn = swarm.draw
 
@@ -176,7 +176,7 @@ def test_a_shard_that_takes_no_write_any_more_is_found(monkeypatch: pytest.Monke
     monkeypatch.setattr(ShardState, "_refusal", refuse)
     result = run_seed(1, ("register",), ())
     assert result.kinds == {"cluster"}, result.problems
-    assert "takes no write" in result.problems[0]
+    assert "accepts no writes" in result.problems[0]
 
 
 # -- a bug
@@ -202,7 +202,7 @@ def test_a_plan_that_shows_a_bug_is_shrunk_and_replays() -> None:
 # -- the command
 
 
-def test_the_command_tells_shrinks_and_replays(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_command_reports_shrinks_and_replays(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     arguments = ["simulate", "--seeds", "3..4", "--workload", "register,idempotence", "--nemesis", "kill,partition"]
     good = CliRunner().invoke(jepsen, arguments)
     assert good.exit_code == 0, good.output

@@ -124,7 +124,7 @@ async def test_a_slow_link_takes_its_time_and_keeps_the_order(rig: Rig) -> None:
     writer.close()
 
 
-async def test_a_nodes_own_connections_are_told_from_those_of_clients(rig: Rig) -> None:
+async def test_a_nodes_own_connections_are_distinguished_from_those_of_clients(rig: Rig) -> None:
     """Only the child's link is cut; this process's goes on."""
     await rig.switch.open("echo", 1)
     child = await asyncio.create_subprocess_exec(

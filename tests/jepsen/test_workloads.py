@@ -45,11 +45,11 @@ def scan(found: list[int], direction: str = "forward") -> list[tuple[Any, ...]]:
     [
         ([1, 2, 3], "forward", None),
         ([3, 2, 1], "reverse", None),
-        ([1, 3], "forward", "lacks 1 keys, 2"),
-        ([1, 2, 2, 3], "forward", "a key twice"),
+        ([1, 3], "forward", "lacks 1 keys, such as 2"),
+        ([1, 2, 2, 3], "forward", "a duplicate key"),
         ([1, 3, 2], "forward", "out of order"),
         ([3, 1, 2], "reverse", "out of order"),
-        ([1, 2, 3, 4], "forward", "nobody had put: 4"),
+        ([1, 2, 3, 4], "forward", "not been written, such as 4"),
     ],
 )
 def test_scans(found: list[int], direction: str, complaint: str | None) -> None:
@@ -78,13 +78,16 @@ def delete(start: int, end: int, kind: str = "ok") -> list[tuple[Any, ...]]:
     ("steps", "complaint"),
     [
         ([*put(1, 1), *put(1, 2), *put(1, 3), *delete(2, 3), *scan([1, 3])], None),
-        ([*put(1, 1), *put(1, 2), *put(1, 3), *delete(2, 3), *scan([1, 2, 3])], "1 keys that had been deleted, 2"),
-        ([*put(1, 1), *put(1, 2), *put(1, 3), *delete(2, 3), *scan([1])], "lacks 1 keys, 3"),
-        ([*put(1, 1), *put(1, 2), *put(1, 3), *delete(2, 3), *scan([3])], "lacks 1 keys, 1"),
+        (
+            [*put(1, 1), *put(1, 2), *put(1, 3), *delete(2, 3), *scan([1, 2, 3])],
+            "1 keys that had been deleted, such as 2",
+        ),
+        ([*put(1, 1), *put(1, 2), *put(1, 3), *delete(2, 3), *scan([1])], "lacks 1 keys, such as 3"),
+        ([*put(1, 1), *put(1, 2), *put(1, 3), *delete(2, 3), *scan([3])], "lacks 1 keys, such as 1"),
         ([*delete(1, 9), *put(1, 1), *scan([1])], None),
-        ([*delete(1, 9), *put(1, 1), *scan([])], "lacks 1 keys, 1"),
-        ([*put(1, 1), *delete(1, 9, "fail"), *scan([])], "lacks 1 keys, 1"),
-        ([*put(1, 1), *scan([]), *delete(1, 9)], "lacks 1 keys, 1"),
+        ([*delete(1, 9), *put(1, 1), *scan([])], "lacks 1 keys, such as 1"),
+        ([*put(1, 1), *delete(1, 9, "fail"), *scan([])], "lacks 1 keys, such as 1"),
+        ([*put(1, 1), *scan([]), *delete(1, 9)], "lacks 1 keys, such as 1"),
     ],
 )
 def test_deleted_ranges(steps: list[tuple[Any, ...]], complaint: str | None) -> None:
@@ -105,7 +108,7 @@ def test_a_delete_with_an_unknown_outcome_or_beside_a_put_leaves_open_what_is_th
 def test_a_key_that_is_put_again_is_there_again() -> None:
     twice = [*put(1, 1), *delete(1, 9), *put(1, 1)]
     assert judge("scan", *twice, *scan([1]))[0]
-    assert judge("scan", *twice, *scan([])) == (False, ["the scan of line 7 lacks 1 keys, 1 for one"])
+    assert judge("scan", *twice, *scan([])) == (False, ["the scan at line 7 lacks 1 keys, such as 1"])
     assert judge("scan", *twice, *delete(1, 9), *scan([]))[0]
     assert not judge("scan", *twice, *delete(1, 9), *scan([1]))[0]
 
@@ -152,9 +155,9 @@ def test_an_operation_that_is_sent_again_has_one_answer_and_one_effect() -> None
     assert judge("idempotence", *once, *read([5, 1]))[0]
     assert judge("idempotence", *once, *unknown, *read([5, 1]))[0]
     assert judge("idempotence", *once, *unknown, *read([5, 1], [10, 1]))[0]
-    assert judge("idempotence", *once, *unknown, *read([5, 2])) == (False, ["the put of line 1 was done 2 times"])
-    assert judge("idempotence", *once, *unknown, *read([5, 1], [10, 2]))[1] == ["the put of line 3 was done 2 times"]
-    assert judge("idempotence", *once, *unknown, *read([10, 1]))[1] == ["the put of line 1 was done 0 times"]
+    assert judge("idempotence", *once, *unknown, *read([5, 2])) == (False, ["the put at line 1 was applied 2 times"])
+    assert judge("idempotence", *once, *unknown, *read([5, 1], [10, 2]))[1] == ["the put at line 3 was applied 2 times"]
+    assert judge("idempotence", *once, *unknown, *read([10, 1]))[1] == ["the put at line 1 was applied 0 times"]
     assert not judge("idempotence", *once, *read([5, 1], [15, 1]))[0]
     answers = (1, "ok", "put", 5, [7, 8])
     assert not judge("idempotence", once[0], answers, *read([5, 1]))[0]
@@ -175,9 +178,9 @@ def stale(value: int, revision: int, age: float, begin: int, end: int, asked: fl
         (stale(1, 10, 0.4, 1_400, 1_401), None),  # the write of 2 returned 300 ms before
         (stale(1, 10, 0.4, 1_700, 1_701), "misses 2"),
         (stale(0, 0, 0.4, 3_000, 3_001), "misses"),
-        (stale(2, 20, 0.6, 3_000, 3_001), "says itself"),
+        (stale(2, 20, 0.6, 3_000, 3_001), "reports an age"),
         (stale(2, 20, 0.6, 3_000, 3_200), None),  # it asked the leader first, which took 200 ms
-        (stale(9, 20, 0.1, 3_000, 3_001), "nobody wrote: 9"),
+        (stale(9, 20, 0.1, 3_000, 3_001), "never written: 9"),
         ([*stale(2, 20, 0.1, 3_000, 3_001), *stale(1, 20, 0.1, 3_002, 3_003, 5.0)], "revision 20"),
         ([*stale(2, 20, 0.1, 3_000, 3_001), *stale(2, 21, 0.1, 3_002, 3_003)], "at revisions 20 and 21"),
     ],
@@ -205,7 +208,7 @@ def test_the_same_seed_asks_for_the_same() -> None:
         assert first != [third.next() for _ in range(200)], name
 
 
-def test_a_set_that_loses_an_element_is_told_in_counts() -> None:
+def test_a_set_that_loses_an_element_is_reported_in_counts() -> None:
     def add(element: int) -> list[tuple[Any, ...]]:
         return [(1, "invoke", "add", 0, element), (1, "ok", "add", 0, element)]
 

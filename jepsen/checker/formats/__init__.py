@@ -1,7 +1,7 @@
-"""History files: which format it is, and a History from it.
+"""Detects the format of a history file and reads it.
 
-Invariant: what a format means (is a failed compare-and-set an observation? is a nil read a constraint?) is decided in
-           its reader and nowhere else; models and checkers see operations only.
+Invariant: only a format's reader knows its semantics, such as whether a failed compare-and-set is an observation.
+    Models and checkers see only operations.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def guess(path: Path) -> str:
         return "porcupine-kv" if re.match(r"[^\n]*:key\b", text) else "knossos"
     if re.match(r'\{\s*"', text) or text.startswith("{}"):
         return "jsonl"
-    raise HistoryError(1, f"the format cannot be guessed from {text[:40]!r}; name it with --format")
+    raise HistoryError(1, f"cannot detect the format from {text[:40]!r}; specify it with --format")
 
 
 def read(path: Path, format: str | None = None) -> History:

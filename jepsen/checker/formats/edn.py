@@ -39,7 +39,7 @@ def read_elements(text: str) -> Iterator[tuple[object, int]]:
         else:
             yield _value(token, line, tokens, 0), line
     if inside:
-        raise HistoryError(inside[-1][1], "the text ends inside of the list that began here")
+        raise HistoryError(inside[-1][1], "unterminated list")
 
 
 def _kept(tokens: Tokens, depth: int) -> Tokens:
@@ -63,7 +63,7 @@ def _tokens(text: str) -> Tokens:
 def _next(tokens: Tokens, line: int) -> tuple[str, int]:
     following = next(tokens, None)
     if following is None:
-        raise HistoryError(line, "the text ends inside of a value that began here")
+        raise HistoryError(line, "unterminated value")
     return following
 
 
@@ -74,7 +74,7 @@ def _value(token: str, line: int, tokens: Tokens, depth: int) -> object:
         return _collection(token, line, tokens, depth)
     if token[0] == '"':
         if len(token) == 1:
-            raise HistoryError(line, "a string without an end")
+            raise HistoryError(line, "unterminated string")
         return re.sub(r"\\(.)", lambda found: ESCAPES.get(found.group(1), found.group(1)), token[1:-1])
     if token[0] == ":":
         return token[1:]
@@ -104,7 +104,7 @@ def _collection(opening: str, line: int, tokens: Tokens, depth: int) -> object:
             break
         items.append(_value(token, at, tokens, depth + 1))
     else:
-        raise HistoryError(line, "the text ends inside of a value that began here")
+        raise HistoryError(line, "unterminated value")
     if opening == "{":
         if len(items) % 2:
             raise HistoryError(line, "a map with a key and no value")

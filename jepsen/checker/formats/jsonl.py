@@ -1,12 +1,13 @@
-"""The project's own history format: one JSON object a line. docs/testing.md describes it for writers in any language.
+"""The native history format: one JSON object per line, specified in docs/testing.md.
 
-An event:  {"process": 3, "type": "invoke", "f": "cas", "key": "k1", "value": [1, 2], "time": 1234567}
-A header (optional, the first line):  {"history": 1, "model": "register", "seed": 7, ...}
+    optional header: {"history": 1, "model": "register", "seed": 7}
+    event: {"process": 3, "type": "invoke", "f": "cas", "key": "k1", "value": [1, 2], "time": 1234567}
 
-`type` is invoke, ok, fail (certainly not done) or info (unknown). A refusal that tells what was seen is a `fail` with
-`"observed": value`, or `"error": "CONFLICT"` if only the disagreement is known: both are judged as observations.
-Invariant: a line is complete when it ends in a newline. A last line without one that does not parse was cut off by a
-           crash: it is left out, and History.truncated says so. Anything else that is malformed is an error.
+`type` is invoke, ok, fail (not applied) or info (unknown). A `fail` with `"observed": value` or `"error": "CONFLICT"`
+is checked as an observation.
+
+Invariant: an unparsable last line without a newline is treated as truncated by a crash: it is ignored and
+    History.truncated is set. Any other malformed line is an error.
 """
 
 from __future__ import annotations
@@ -64,7 +65,7 @@ class Reader:
             if not line.strip():
                 continue
             if len(line) > LINE_BYTES_MAX:
-                raise HistoryError(number, f"a line of {len(line)} bytes; at most {LINE_BYTES_MAX}")
+                raise HistoryError(number, f"the line has {len(line)} bytes; the limit is {LINE_BYTES_MAX}")
             try:
                 fields = orjson.loads(line)
             except orjson.JSONDecodeError as error:
@@ -73,7 +74,7 @@ class Reader:
                 self.truncated = True
                 return
             if not isinstance(fields, dict):
-                raise HistoryError(number, f"a line is one JSON object, not {fields!r:.80}")
+                raise HistoryError(number, f"each line must be one JSON object, not {fields!r:.80}")
             if number == 1 and "history" in fields and "type" not in fields:
                 self._header(fields)
             else:
@@ -81,21 +82,21 @@ class Reader:
 
     def _header(self, fields: dict[str, object]) -> None:
         if fields["history"] != VERSION:
-            raise HistoryError(1, f"version {fields['history']!r} of the format; this reader knows {VERSION}")
+            raise HistoryError(1, f"unsupported format version {fields['history']!r}; expected {VERSION}")
         self.meta = {name: value for name, value in fields.items() if name != "history"}
 
 
 def _event(fields: dict[str, object], line: int) -> Event:
     process, kind, f = fields.get("process"), fields.get("type"), fields.get("f")
     if isinstance(process, bool) or not isinstance(process, int | str):
-        raise HistoryError(line, f"process is an integer (a client) or a string (a nemesis), not {process!r}")
+        raise HistoryError(line, f"process must be an integer (a client) or a string (a nemesis), not {process!r}")
     if kind not in TYPES:
-        raise HistoryError(line, f"type is one of {', '.join(sorted(TYPES))}, not {kind!r}")
+        raise HistoryError(line, f"type must be one of {', '.join(sorted(TYPES))}, not {kind!r}")
     if not isinstance(f, str) or not f:
-        raise HistoryError(line, f"f is the name of the operation, not {f!r}")
+        raise HistoryError(line, f"f must be an operation name, not {f!r}")
     time = fields.get("time")
     if time is not None and (isinstance(time, bool) or not isinstance(time, int)):
-        raise HistoryError(line, f"time is in integer nanoseconds, not {time!r}")
+        raise HistoryError(line, f"time must be integer nanoseconds, not {time!r}")
     error = fields.get("error")
     return Event(
         line=line,

@@ -1,7 +1,7 @@
-"""Histories of Jepsen's knossos: one EDN vector or list of maps.
+"""Reads Knossos histories: one EDN vector or list of maps.
 
-Meaning of a completion: `:fail` did not happen, a compare-and-set that failed included; `:info` is unknown;
-`:ok :read nil` carries no information and is always legal. Processes that are no integers are the nemesis.
+`:fail` means not applied, even for compare-and-set. `:info` means unknown. `:ok :read nil` carries no information and
+is always legal. A non-integer process is the nemesis.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ TYPES = {"invoke", "ok", "fail", "info"}
 def events(text: str) -> Iterator[Event]:
     for value, line in edn.read_elements(text):
         if not isinstance(value, dict):
-            raise HistoryError(line, f"a history is a list of maps, not of {value!r:.60}")
+            raise HistoryError(line, f"a history must be a list of maps; found {value!r:.60}")
         yield _event(value, line)
 
 
@@ -27,7 +27,7 @@ def _event(fields: dict[object, object], line: int) -> Event:
         raise HistoryError(line, f"{fields!r} lacks :{', :'.join(missing)}")
     kind, f = str(fields["type"]), str(fields["f"])
     if kind not in TYPES:
-        raise HistoryError(line, f"{fields!r}: type is one of {', '.join(sorted(TYPES))}")
+        raise HistoryError(line, f"{fields!r}: type must be one of {', '.join(sorted(TYPES))}")
     process = fields["process"]
     time = fields.get("time")
     error = fields.get("error")

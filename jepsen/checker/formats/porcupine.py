@@ -1,8 +1,10 @@
-"""The two formats of porcupine's test data: Jepsen's log of an etcd register, and EDN maps of an append-only store.
+"""Reads the two formats of Porcupine's test data.
 
-etcd: `INFO  jepsen.util - 4 :invoke :cas [2 4]`, separated by any white space. `:ok :read nil` says that the key was
-absent, a real constraint. `:fail :cas [a b]` says that the value was not a at its moment. `:fail :read :timed-out`
-tells nothing; `:info` is unknown.   kv: one map a line, only `:invoke` and `:ok`.
+etcd: whitespace-separated Jepsen log lines such as `INFO jepsen.util - 4 :invoke :cas [2 4]`. `:ok :read nil` means
+that the key was absent, and `:fail :cas [a b]` that the value was not a. A failed read carries no information. `:info`
+means unknown.
+
+kv: an append-only store, with one EDN map per line and only `:invoke` and `:ok`.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ def etcd_events(lines: Iterable[str]) -> Iterator[Event]:
             raise HistoryError(number, f"not a line of an etcd log: {text.strip()[:80]!r}")
         process, kind, f, rest = found.groups()
         if kind not in knossos.TYPES:
-            raise HistoryError(number, f"type is one of {', '.join(sorted(knossos.TYPES))}, not {kind!r}")
+            raise HistoryError(number, f"type must be one of {', '.join(sorted(knossos.TYPES))}, not {kind!r}")
         value = _value(rest, number)
         yield Event(
             line=number,

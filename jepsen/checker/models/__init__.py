@@ -1,6 +1,6 @@
-"""The objects whose histories can be judged, by name, and which one a history seems to be of.
+"""Looks up models by name and detects the model of a history.
 
-A new model: subclass jepsen.checker.model.Model with `initial` and `step`, and add it to MODELS. docs/testing.md shows one.
+To add one, subclass jepsen.checker.model.Model, implement `initial` and `step`, and list it in MODELS.
 """
 
 from __future__ import annotations
@@ -41,4 +41,4 @@ def guess(history: History) -> str:
     for name in MODELS:
         if used <= MODELS[name](None).functions:
             return name
-    raise ValueError(f"no model knows all of {', '.join(sorted(used))}; name one with --model")
+    raise ValueError(f"no model supports all of {', '.join(sorted(used))}; specify one with --model")

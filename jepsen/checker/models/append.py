@@ -1,4 +1,4 @@
-"""A string that grows: get, put, append. The store of porcupine's test data; a key starts as the empty string."""
+"""A string with get, put and append, initially empty, as in Porcupine's test data."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class AppendStore(Model):
         if operation.f == "get":
             return state if state == operation.output else ILLEGAL
         if not isinstance(operation.input, str) or operation.f not in self.functions:
-            raise ModelError(operation, "an append-only store knows get, put and append of strings")
+            raise ModelError(operation, "an append-only store supports only get, put and append of strings")
         assert isinstance(state, str)
         return operation.input if operation.f == "put" else state + operation.input
 
@@ -41,8 +41,8 @@ class AppendStore(Model):
         for one in useful:
             if not isinstance(one.output if one.f == "get" else one.input, str):
                 if one.f != "get":
-                    raise ModelError(one, "an append-only store knows strings only")
-                return Bound(self, useful, Impossible(one, f"{one.output!r} is no string"))
+                    raise ModelError(one, "an append-only store supports only strings")
+                return Bound(self, useful, Impossible(one, f"{one.output!r} is not a string"))
         if _tell_apart(useful):
             return _bind_decoded(self, useful)
         return Bound(_Prefixes(sorted({str(one.output) for one in useful if one.f == "get"})), useful)
@@ -94,10 +94,10 @@ def _bind_decoded(model: AppendStore, operations: list[Operation]) -> Bound:
         while rest not in decoded:
             value = next((rest[-length:] for length in lengths if rest[-length:] in makers), None)
             if value is None:
-                return Bound(model, operations, Impossible(get, f"nothing wrote the end of {rest!r}"))
+                return Bound(model, operations, Impossible(get, f"no operation wrote the end of {rest!r}"))
             maker, before = makers[value], rest[: -len(value)]
             if needs.setdefault(value, before) != before or (maker.f == "put" and before):
-                return Bound(model, operations, Impossible(get, f"{value!r} was seen after something else, too"))
+                return Bound(model, operations, Impossible(get, f"{value!r} was also observed after a different value"))
             intervals.before(maker, later)
             decoded.add(rest)
             rest, later = before, maker
@@ -105,7 +105,7 @@ def _bind_decoded(model: AppendStore, operations: list[Operation]) -> Bound:
             intervals.before(makers[_last(rest, lengths, makers)], later)
     wrong = intervals.contradiction()
     if wrong is not None:
-        return Bound(model, operations, Impossible(wrong, "it was seen before it was called"))
+        return Bound(model, operations, Impossible(wrong, "its effect was observed before it was invoked"))
     useful = [one for one in intervals.narrowed() if one.ret < NEVER or one.input in needs]
     return Bound(_Decoded(needs), useful)
 

@@ -1,4 +1,4 @@
-"""Objects whose operations add up: a set, a counter, a queue."""
+"""Set, counter and queue models."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class SetModel(Model):
             case "read":
                 return state if state == elements(operation) else ILLEGAL
             case _:
-                raise ModelError(operation, "a set knows add, remove, contains and read")
+                raise ModelError(operation, "a set supports only add, remove, contains and read")
 
     def effect(self, operation: Operation) -> Hashable:
         match operation.f:
@@ -54,7 +54,7 @@ class SetModel(Model):
 def elements(operation: Operation) -> frozenset[Value]:
     """What a read of a set answered. A duplicate is no linearizability matter: set_check counts them."""
     if not isinstance(operation.output, tuple | frozenset):
-        raise ModelError(operation, f"a set is read as a list, not as {operation.output!r}")
+        raise ModelError(operation, f"a read of a set must return a list, not {operation.output!r}")
     return frozenset(operation.output)
 
 
@@ -87,7 +87,7 @@ def _bind_growing(model: Model, operations: list[Operation]) -> Bound:
         for element in present:
             makers = adds.get(element)
             if not makers or makers[0].call > read.ret:
-                return Bound(model, operations, Impossible(read, f"nobody had added {element!r} yet"))
+                return Bound(model, operations, Impossible(read, f"{element!r} had not been added yet"))
             intervals.after_one_of(makers, read)
         for element, makers in adds.items():
             if element not in present:
@@ -97,7 +97,7 @@ def _bind_growing(model: Model, operations: list[Operation]) -> Bound:
                     intervals.before(read, maker)
     wrong = intervals.contradiction()
     if wrong is not None:
-        return Bound(model, operations, Impossible(wrong, "it must lie before one read and after another"))
+        return Bound(model, operations, Impossible(wrong, "the reads place it at incompatible times"))
     return Bound(model, [one for one in intervals.narrowed() if one.ret < NEVER or one.input in seen])
 
 
@@ -118,7 +118,7 @@ class CounterModel(Model):
         if operation.f == "read":
             return state if state == operation.output else ILLEGAL
         if operation.f not in self.functions or not isinstance(operation.input, int):
-            raise ModelError(operation, "a counter knows add and incr of an integer, and read")
+            raise ModelError(operation, "a counter supports only read, and add and incr of an integer")
         after = state + operation.input
         if operation.f == "incr" and operation.known and operation.output != after:
             return ILLEGAL
@@ -169,7 +169,7 @@ class QueueModel(Model):
         if operation.f == "enqueue":
             return (*state, operation.input)
         if operation.f != "dequeue":
-            raise ModelError(operation, "a queue knows enqueue and dequeue")
+            raise ModelError(operation, "a queue supports only enqueue and dequeue")
         if not operation.known:
             return state[1:] if state else ILLEGAL
         if operation.output is None:
@@ -193,7 +193,7 @@ class QueueModel(Model):
         for one in takes.values():
             put = puts.get(one.output)
             if put is None or (counts[one.output] == 1 and put.call > one.ret):
-                return Bound(self, useful, Impossible(one, f"nobody had enqueued {one.output!r} yet"))
+                return Bound(self, useful, Impossible(one, f"{one.output!r} had not been enqueued yet"))
             if counts[one.output] == 1:
                 intervals.before(put, one)
                 pairs.append((put, one))
@@ -204,7 +204,7 @@ class QueueModel(Model):
         intervals.same_order(pairs)
         wrong = intervals.contradiction()
         if wrong is not None:
-            return Bound(self, useful, Impossible(wrong, "it would lie before its own call, by the order of the queue"))
+            return Bound(self, useful, Impossible(wrong, "the queue order places it before its own invocation"))
         all_known = all(one.known for one in useful if one.f == "dequeue")
         useful = [one for one in intervals.narrowed() if one.ret < NEVER or one.f == "dequeue" or one.input in takes]
         return Bound(_Ordered(takes, all_known=all_known), useful)

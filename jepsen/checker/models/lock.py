@@ -1,4 +1,4 @@
-"""A lock, and a group of registers that transactions read and write at once."""
+"""Lock and transactional multi-register models."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Lock(Model):
         if operation.f == "acquire":
             return owner if state is None else ILLEGAL
         if operation.f != "release":
-            raise ModelError(operation, "a lock knows acquire and release")
+            raise ModelError(operation, "a lock supports only acquire and release")
         return None if state == owner else ILLEGAL
 
     def effect(self, operation: Operation) -> Hashable:
@@ -77,7 +77,7 @@ class MultiRegister(Model):
     def _steps(self, operation: Operation) -> Iterator[tuple[str, Value, Value]]:
         steps = operation.output if operation.known else operation.input
         if operation.f != "txn" or not isinstance(steps, tuple):
-            raise ModelError(operation, "a multi-register knows txn with a list of steps")
+            raise ModelError(operation, "a multi-register supports only txn with a list of steps")
         for step in steps:
             if not isinstance(step, tuple) or len(step) != 3 or step[0] not in ("read", "r", "write", "w"):
                 raise ModelError(operation, f"{step!r} is neither [read, key, value] nor [write, key, value]")

@@ -19,7 +19,7 @@ class _Other:
     """All values that no operation of the part asks for, as one."""
 
     def __repr__(self) -> str:
-        return "(a value that nobody saw)"
+        return "(a value that was never read)"
 
 
 OTHER = _Other()
@@ -58,7 +58,7 @@ class Register(Model):
         if operation.f == "delete":
             return ("write", None)
         if operation.f != "cas" or not isinstance(operation.input, tuple) or len(operation.input) != 2:
-            raise ModelError(operation, "a register knows read, write, delete and cas [from, to]")
+            raise ModelError(operation, "a register supports only read, write, delete and cas [from, to]")
         expected, new = operation.input
         if operation.refused is None or not operation.known:
             return ("read", expected) if expected == new else ("cas", expected, new)
@@ -112,13 +112,13 @@ class _Binding:
                 break
         wrong = intervals.contradiction()
         if impossible is None and wrong is not None:
-            impossible = Impossible(wrong, "what was seen by others leaves no moment for it")
+            impossible = Impossible(wrong, "other operations' results leave it no linearization point")
         if impossible is not None:
             return Bound(self.model, self.operations, impossible)
         useful = self._useful(intervals.narrowed())
         made = Count([self._made(one) for one in useful if not self.model.observer(one)])
         once = frozenset(value for value in self.asked if made[value] + (value == self.initial) == 1)
-        return Bound(_Told(self.initial, frozenset(self.asked), once), useful)
+        return Bound(_BoundRegister(self.initial, frozenset(self.asked), once), useful)
 
     def _seen(self, intervals: Intervals) -> Impossible | None:
         """What made a value lies before what saw it; what saw it before what led out of it, if it came only once."""
@@ -126,7 +126,7 @@ class _Binding:
             makers = self.makers[value]
             if value != self.initial:
                 if not makers or makers[0].call > reader.ret:
-                    return Impossible(reader, f"nobody had written {value!r} yet")
+                    return Impossible(reader, f"{value!r} had not been written yet")
                 intervals.after_one_of(makers, reader)
             out = self.ways_out.get(value) if value in self.members else None
             if out is not None and out is not reader:
@@ -174,7 +174,7 @@ class _Binding:
         return self.model.effect(operation)[-1]
 
 
-class _Told(Register):
+class _BoundRegister(Register):
     """A register that keeps apart only the values that somebody asks for."""
 
     def __init__(self, initial: Value, asked: frozenset[Value], once: frozenset[Value]) -> None:

@@ -1,9 +1,11 @@
-"""When a register certainly held a value: an operation of another value lies outside of that time.
+"""Narrows operation intervals using the periods in which a register must have held a value.
 
-For a value that was made only once, the register holds it in one stretch of time, and whatever made or saw it lies in
-that stretch. So it holds the value from the first return among them to the last call, if that comes later: a zone.
-Two zones cannot overlap, and other operations can be narrowed to what is left of their intervals outside of all zones.
-Invariant: nothing is narrowed that an order could need.   Source: Gibbons & Korach 1997.
+A value written only once is held for one contiguous period, which includes its write and all its reads. Its zone runs
+from the first return among them to the last call, if that is later. Zones cannot overlap, and operations on other
+values must take effect outside them.
+
+Invariant: narrowing never excludes a legal order.
+Source: Gibbons & Korach 1997.
 """
 
 from __future__ import annotations
@@ -43,7 +45,7 @@ def narrow(
     for number, zone in enumerate(zones[1:]):
         earlier = zones[number]
         if zone.begin < earlier.end:
-            return Impossible(earlier.last, f"{zone.value!r} had been there by then, after {earlier.value!r}")
+            return Impossible(earlier.last, f"{zone.value!r} had already replaced {earlier.value!r}")
     begins = [zone.begin for zone in zones]
     for operation, values in touched:
         place = bisect_right(begins, intervals.call(operation)) - 1

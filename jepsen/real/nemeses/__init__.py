@@ -1,7 +1,11 @@
-"""The nemeses, by the names that `--nemesis` takes."""
+"""Implements the fault catalogue for real processes. Read base.py first for the interface and its invariants.
+
+To add a fault, subclass Nemesis and list it below and in jepsen/faults/catalogue.py.
+"""
 
 from __future__ import annotations
 
+from jepsen.faults import catalogue
 from jepsen.real.nemeses.administration import (
     Drain,
     KillPlacement,
@@ -29,9 +33,9 @@ from jepsen.real.nemeses.network import (
 from jepsen.real.nemeses.processes import Clock, Kill, KillAll, Pause, Restart
 from jepsen.real.nemeses.storage import BitFlip, DiskFull, FailedFsync, LostWrites, SlowFsync, Truncate, Wipe
 
-NEMESES: dict[str, type[Nemesis]] = {
-    one.name: one
-    for one in (
+NEMESES: dict[str, type[Nemesis]] = catalogue.register(
+    "real",
+    (
         Kill,
         KillAll,
         KillPlacement,
@@ -63,9 +67,6 @@ NEMESES: dict[str, type[Nemesis]] = {
         Drain,
         Membership,
         LoseNode,
-    )
-}
-PARTITIONS = tuple(name for name in NEMESES if name.startswith(("partition", Flapping.name)))
-DISKS = tuple(one.name for one in (Wipe, BitFlip, Truncate, DiskFull, SlowFsync, FailedFsync, LostWrites))
-GROUPS = {"none": (), "partition": PARTITIONS, "disk": DISKS, "all": tuple(NEMESES)}
-"""Names that stand for several."""
+    ),
+)
+GROUPS = catalogue.groups("real", NEMESES)

@@ -1,4 +1,4 @@
-"""What operators do while the cluster works: move leaderships, add and remove nodes, kill the placement driver."""
+"""Administrative operations under load, permanent node loss and placement driver crashes."""
 
 from __future__ import annotations
 
@@ -19,23 +19,21 @@ MERGE_PATH = "/v1/shards/{id}/merge"
 MERGE_SECONDS_MAX = 20.0  # the replicas of one may have to be moved
 CHANGE_SECONDS_MAX = 10.0
 DEAD_AFTER_SECONDS = 3.0
-"""In place of minutes."""
+"""Shortened from the production default of minutes."""
 NEWCOMER = "a newcomer"
 """Stands for the node that joins, whose name is not known before."""
 
 
-def told(status: int, *what: object) -> list[object] | None:
-    """What was done, with the status (0: no answer, so perhaps). None if it was refused: nothing was struck."""
+def history_details(status: int, *what: object) -> list[object] | None:
+    """Return the action and its status (0 if unknown) for the history, or None if it was rejected."""
     return [*what, status] if status < 400 else None
 
 
 class Transfer(Nemesis):
-    """The leadership of a shard is handed to another replica."""
-
     name = "transfer"
     seconds = (0.0, 0.0)
 
-    async def strike(self) -> object:
+    async def inject(self) -> object:
         rows = [row for row in await self.cluster.shards() if row["leader"] is not None]
         if not rows:
             return None
@@ -48,7 +46,7 @@ class Transfer(Nemesis):
         status, _ = await self.cluster.ask(
             through, f"/v1/shards/{row['id']}/transfer", method="POST", body={"node": target}
         )
-        return told(status, row["id"], target)
+        return history_details(status, row["id"], target)
 
 
 class Move(Nemesis):
@@ -57,7 +55,7 @@ class Move(Nemesis):
     name = "move"
     seconds = (0.0, 0.0)
 
-    async def strike(self) -> object:
+    async def inject(self) -> object:
         async with self.attack.moving() as may:
             return await self._move() if may else None
 
@@ -69,11 +67,11 @@ class Move(Nemesis):
         row, newcomer = self.rng.choice(free)
         leaver = self.rng.choice(sorted(_nodes(row)))
         status = await move(self.cluster, row["id"], leaver, newcomer)
-        return told(status, row["id"], leaver, newcomer)
+        return history_details(status, row["id"], leaver, newcomer)
 
 
 async def move(cluster: Cluster, shard: int, leaver: str, newcomer: str) -> int:
-    """The status of the last answer. A leader that is to leave hands the leadership over first, and says so."""
+    """Move a replica and return the last status. A leader transfers leadership before it is removed."""
     path = f"/v1/shards/{shard}/replicas"
     status, _ = await cluster.ask(newcomer, path, method="POST", body={"node": newcomer}, seconds=CHANGE_SECONDS_MAX)
     for _ in range(LOOKS_MAX if status == 200 else 0):
@@ -94,15 +92,15 @@ class Membership(Nemesis):
         super().__init__(attack)
         self._joined: str | None = None
 
-    async def strike(self) -> object:
-        """Its replicas are lost when it is removed, so nothing else may be lost as long as it is there."""
+    async def inject(self) -> object:
+        """Removing the node loses its replicas, so no other data loss is allowed while it is a member."""
         if len(self.cluster.names) >= NODES_MAX or not self.attack.lose_new(NEWCOMER):
             return None
         self._joined = await self.cluster.join()
         return self._joined
 
-    async def mend(self) -> None:
-        """Away with it again, for good; its replicas are made anew elsewhere."""
+    async def heal(self) -> None:
+        """Remove the node; its replicas are rebuilt elsewhere."""
         joined, self._joined = self._joined, None
         if joined is None:
             return
@@ -118,7 +116,7 @@ class Split(Nemesis):
     name = "split"
     seconds = (0.0, 0.0)
 
-    async def strike(self) -> object:
+    async def inject(self) -> object:
         rows = of_users(await self.cluster.shards())
         if not 0 < len(rows) < SHARDS_MAX or not self.cluster.running:
             return None
@@ -131,12 +129,11 @@ class Split(Nemesis):
     async def _split(self, shard: int, body: dict[str, str]) -> list[object] | None:
         through = self.rng.choice(self.cluster.running)
         status, _ = await self.cluster.ask(through, f"/v1/shards/{shard}/split", method="POST", body=body)
-        return told(status, shard, body.get("at"))
+        return history_details(status, shard, body.get("at"))
 
 
 class Merge(Split):
-    """A shard takes in its right neighbour: rather one that has its replicas on the same nodes, since others have to be
-    moved first. Where there is but one shard, it is split before."""
+    """Merges adjacent shards, preferring those on the same nodes. A single shard is split first."""
 
     name = "merge"
 
@@ -144,14 +141,14 @@ class Merge(Split):
         for name in self.cluster.running:
             status, document = await self.cluster.ask(name, "/openapi.json")
             if status == 200:
-                return None if MERGE_PATH in document["paths"] else "the store does not merge shards yet"
-        return "no node tells what the store can do"
+                return None if MERGE_PATH in document["paths"] else "this cluster does not support shard merges"
+        return "no node reported its supported operations"
 
-    async def strike(self) -> object:
+    async def inject(self) -> object:
         rows = await self.cluster.shards()
         pairs = neighbours(rows) or neighbours(rows, apart=True)
         if not pairs:
-            await super().strike()
+            await super().inject()
             pairs = await self._halves()
         if not pairs or not self.cluster.running:
             return None
@@ -164,10 +161,10 @@ class Merge(Split):
         status, answer = await self.cluster.ask(through, path, method="POST", body={}, seconds=MERGE_SECONDS_MAX)
         if status == 200 and answer["absorbed"] != other:
             other = answer["absorbed"]  # they had been merged or split meanwhile
-        return told(status, shard, other)
+        return history_details(status, shard, other)
 
     async def _halves(self) -> list[tuple[int, int]]:
-        """Of what has just been split, as soon as it is told of."""
+        """Wait for the two halves of the latest split to be reported."""
         for _ in range(LOOKS_MAX):
             pairs = neighbours(await self.cluster.shards())
             if pairs:
@@ -181,7 +178,7 @@ def of_users(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
 
 
 def keys_to_cut_at(rng: random.Random) -> list[str]:
-    """In the middle of what the workloads write."""
+    """Return split keys that divide the workloads' data."""
     number = rng.randrange(1 << 32)
     return [
         f"register/{number:08x}",
@@ -205,8 +202,7 @@ def cuts(rows: list[dict[str, Any]], keys: list[str]) -> list[tuple[int, str]]:
 
 
 def neighbours(rows: list[dict[str, Any]], *, apart: bool = False) -> list[tuple[int, int]]:
-    """Shards of one keyspace, on the same nodes unless `apart`, of which the second begins where the first ends. Not
-    those with learners, which are not merged."""
+    """Return adjacent shards without learners, on the same nodes unless `apart`."""
 
     def place(row: dict[str, Any], which: str) -> tuple[object, ...]:
         return row["keyspace"], bound(row, which), None if apart else _nodes(row)
@@ -231,19 +227,19 @@ class Drain(Nemesis):
         super().__init__(attack)
         self._drained: str | None = None
 
-    async def strike(self) -> object:
+    async def inject(self) -> object:
         name = self.rng.choice(self.cluster.names)
         if await self._ask(name, "POST"):
             self._drained = name
         return self._drained
 
-    async def mend(self) -> None:
+    async def heal(self) -> None:
         drained, self._drained = self._drained, None
         if drained is not None and drained in self.cluster.names:
             await self._ask(drained, "DELETE")
 
     async def _ask(self, name: str, method: str) -> bool:
-        """Whether it was done, by whichever node can."""
+        """Try each node and return whether one succeeded."""
         for through in self.cluster.running * 5:
             status, _ = await self.cluster.ask(through, f"/v1/members/{name}/drain", method=method)
             if status in (200, 404):
@@ -252,8 +248,7 @@ class Drain(Nemesis):
 
 
 class LoseNode(Nemesis):
-    """SIGKILL of a node that never comes back. The store is to find that out, and to make its replicas anew elsewhere;
-    then its name is taken off the list, and another node joins in its place."""
+    """Kills a node permanently, waits for automatic repair, then removes it and adds a replacement."""
 
     name = "lose-node"
     seconds = (0.0, 0.0)
@@ -263,7 +258,7 @@ class LoseNode(Nemesis):
         super().__init__(attack)
         self._lost: str | None = None
 
-    async def strike(self) -> object:
+    async def inject(self) -> object:
         cluster = self.cluster
         if len(cluster.running) <= VOTERS or not await self._set_dead_after(DEAD_AFTER_SECONDS):
             return None
@@ -273,11 +268,13 @@ class LoseNode(Nemesis):
             await cluster.retire(name)
         return self._lost
 
-    async def mend(self) -> None:
+    async def heal(self) -> None:
         lost, self._lost = self._lost, None
         if lost is None:
             return
-        await until(lambda: self._replaced(lost), seconds=WHOLE_SECONDS_MAX, what=f"what {lost} had is elsewhere")
+        await until(
+            lambda: self._replaced(lost), seconds=WHOLE_SECONDS_MAX, what=f"the replicas of {lost} are replaced"
+        )
         await self.cluster.remove_member(lost)
         self.cluster.forget(lost)
         await self.cluster.join()
@@ -285,12 +282,12 @@ class LoseNode(Nemesis):
         await until(lambda: self._set_dead_after(None), seconds=WHOLE_SECONDS_MAX, what="a setting is changed")
 
     async def _replaced(self, lost: str) -> bool:
-        """The cluster's own records may have no other place to go to, until another node has joined."""
+        """The meta group may have no spare node until the replacement joins."""
         rows = of_users(await self.cluster.shards())
         return bool(rows) and not any(lost in _nodes(row) for row in rows)
 
     async def _set_dead_after(self, seconds: float | None) -> bool:
-        """None: as it was."""
+        """None restores the original setting."""
         change = {"dead_after_seconds": seconds}
         for through in self.cluster.running:
             status, _ = await self.cluster.ask(through, "/v1/settings", method="PATCH", body=change)
@@ -310,7 +307,7 @@ class KillPlacement(Nemesis):
         super().__init__(attack)
         self._down: str | None = None
 
-    async def strike(self) -> object:
+    async def inject(self) -> object:
         leader = await self._leader()
         if leader is None or self.attack.busy:
             return None
@@ -320,7 +317,7 @@ class KillPlacement(Nemesis):
         return leader
 
     async def _leader(self) -> str | None:
-        """The first that is there: an election may be under way."""
+        """Wait for a meta leader; an election may be in progress."""
         for _ in range(LOOKS_MAX):
             leader = await self.cluster.leader(META_SHARD)
             if leader is not None:
@@ -328,7 +325,7 @@ class KillPlacement(Nemesis):
             await asyncio.sleep(LOOK_SECONDS)
         return None
 
-    async def mend(self) -> None:
+    async def heal(self) -> None:
         down, self._down = self._down, None
         if down is not None:
             await self.cluster.start(down)

@@ -1,10 +1,9 @@
-"""What a nemesis is: it breaks something for a while, and mends it.
+"""The nemesis interface, and the shared state that keeps concurrent faults survivable.
 
-Invariant: after `mend` nothing of the fault is left; `mend` may be called again, and after a `strike` that failed.
-Invariant: what to do, to whom and for how long is drawn from the generator alone; only who leads is asked.
-Invariant: at most one node at a time has lost something that it had acknowledged (`lose`), or is removed with what it
-    has (`lose_new`), and all are whole again before the next one may: the store promises to survive the loss of a
-    minority, not of one after the other faster than it can copy.
+Invariant: `heal` removes the fault completely. It is idempotent and safe after a failed `inject`.
+Invariant: actions, targets and durations come from the random generator; only leadership is queried.
+Invariant: at most one node at a time loses acknowledged data (`lose`) or is removed (`lose_new`), and the cluster
+    recovers fully in between. The store cannot survive losing replicas faster than it rebuilds them.
 """
 
 from __future__ import annotations
@@ -18,14 +17,14 @@ from jepsen.real.cluster import Cluster, until
 from jepsen.real.machine import Machine
 
 VOTERS = 3
-"""Of a shard, where there are so many nodes."""
+"""Voters per shard, given enough nodes."""
 WHOLE_SECONDS_MAX = 300.0
 MOVE = "a move"
 
 
 @dataclass(slots=True)
 class Attack:
-    """What nemeses share: the cluster, and which nodes are under a fault, so that they do not take turns at one."""
+    """State shared by all nemeses, so that two faults never target the same node."""
 
     cluster: Cluster
     machine: Machine
@@ -35,11 +34,11 @@ class Attack:
     damaged: list[str] = field(default_factory=list)
 
     def of(self, rng: random.Random) -> Attack:
-        """The same for a nemesis with a generator of its own."""
+        """Return a view of the same state with another random generator."""
         return Attack(self.cluster, self.machine, rng, self.busy, self.losing, self.damaged)
 
     def pick(self, count: int = 1, among: list[str] | None = None) -> list[str]:
-        """So many running nodes that nobody has struck, at most a minority of all in all; maybe none."""
+        """Reserve up to `count` running nodes, keeping the total under fault to a minority."""
         cluster = self.cluster
         room = (len(cluster.names) - 1) // 2 - len(self.busy)
         names = cluster.running if among is None else [name for name in cluster.running if name in among]
@@ -49,20 +48,20 @@ class Attack:
         return chosen
 
     def damaged_node(self, names: list[str]) -> str:
-        """The one whose files may be damaged in this run; the first that is asked for is drawn."""
+        """Return the only node whose files this run may corrupt, chosen on first use."""
         if not self.damaged:
             self.damaged.append(self.rng.choice(names))
         return self.damaged[0]
 
     def pick_all(self, names: list[str]) -> list[str]:
-        """All of them, if nobody is under a fault."""
+        """Reserve all the nodes, or none if any is under a fault."""
         if self.busy:
             return []
         self.busy.update(names)
         return names
 
     def lose(self, among: list[str] | None = None) -> list[str]:
-        """One node that may lose what it has, if no other one has and is not whole yet."""
+        """Reserve a node for data loss, unless another loss is still being repaired."""
         if self.losing:
             return []
         chosen = self.pick(1, among)
@@ -70,7 +69,7 @@ class Attack:
         return chosen
 
     def lose_new(self, name: str) -> bool:
-        """Whether a node that is not there yet may be removed later, replicas and all."""
+        """Reserve the right to remove a node that has yet to join, along with its replicas."""
         if self.losing:
             return False
         self.losing.add(name)
@@ -78,34 +77,31 @@ class Attack:
 
     @asynccontextmanager
     async def moving(self) -> AsyncIterator[bool]:
-        """Whether replicas may be moved by hand now; what is then looked at stays so. Two moves at a time that add the
-        same replica, and remove another one each, would leave a shard with two, one of which might be lost next. So
-        does one beside the placement driver, which takes one off as well where there are too many: until that is made
-        good, nobody may lose anything."""
+        """Yield whether a manual move is allowed, and block data loss until it settles. Two concurrent moves, or a move
+        racing the placement driver, can each remove a replica and leave only two."""
         may = self.lose_new(MOVE)
         try:
             yield may
             if may:
-                await self.wait_whole("what was moved is whole")
+                await self.wait_whole("the moved shard is fully replicated")
         finally:
             if may:
                 self.losing.discard(MOVE)
 
     async def regain(self, names: list[str]) -> None:
-        """Until these, which may have lost something, and all others are whole."""
+        """Wait for full replication, then allow the next data loss."""
         if names:
-            await self.wait_whole(f"{names} are whole again")
+            await self.wait_whole(f"{names} have recovered")
             self.losing.difference_update(names)
             self.release(names)
 
     async def wait_whole(self, what: str) -> None:
-        """Until all nodes are. Raises ClusterError, with `what` did not come true."""
+        """Wait for full replication. Raises ClusterError, mentioning `what`, on timeout."""
         floors: dict[int, int] = {}
         await until(lambda: self._whole(floors), seconds=WHOLE_SECONDS_MAX, what=what)
 
     async def _whole(self, floors: dict[int, int]) -> bool:
-        """Each shard has all its voters, none of them damaged or stopped by a broken invariant, and each has all that
-        was applied when first asked."""
+        """Whether each shard has all its voters, healthy and caught up to the applied index first observed."""
         rows = await self.cluster.shards()
         for row in rows:
             voters = [one for one in row["replicas"] if one["role"] == "voter"]
@@ -126,7 +122,7 @@ class Attack:
         self.busy.difference_update(names)
 
     async def user_shard(self) -> int | None:
-        """Some shard of the users, of those that exist now."""
+        """Return a random shard outside the system keyspace."""
         shards = [row["id"] for row in await self.cluster.shards() if row["keyspace"] != "_system"]
         return self.rng.choice(shards) if shards else None
 
@@ -134,11 +130,11 @@ class Attack:
 class Nemesis:
     name = "?"
     seconds = (1.0, 6.0)
-    """How long a fault lasts, at least and at most."""
+    """Minimum and maximum fault duration."""
     takes_nodes = False
-    """Whether it strikes nodes of which only a minority may be struck at a time."""
+    """Whether the fault counts towards the minority of nodes that may be down."""
     alone = False
-    """Whether it can do so only while no other one does."""
+    """Whether it excludes all other faults that take nodes down."""
 
     def __init__(self, attack: Attack) -> None:
         self.attack = attack
@@ -146,20 +142,31 @@ class Nemesis:
         self.rng = attack.rng
 
     def lacking(self) -> str | None:
-        """Why this machine can't have this fault; None if it can."""
+        """Return why this is unavailable on this machine, or None."""
         return None
 
     def prepare(self) -> str | None:
-        """What must be there before the nodes start; why it can't be."""
+        """Set up before the nodes start. Return the reason on failure."""
         return None
 
     async def store_lacks(self) -> str | None:
-        """Why this store can't have this fault, asked once its nodes run."""
+        """Return why the running cluster does not support this fault, or None."""
         return None
 
-    async def strike(self) -> object:
-        """Begin the fault; what it is, for the history. None: nothing was done this time."""
+    async def inject(self) -> object:
+        """Start the fault and return its details for the history, or None if it could not be injected."""
         raise NotImplementedError
 
-    async def mend(self) -> None:
-        """End it."""
+    async def heal(self) -> None:
+        """End the fault."""
+
+    strike = inject
+    mend = heal
+
+    def __init_subclass__(cls) -> None:
+        """Let subclasses define and call `inject` and `heal` by their 0.2 names, `strike` and `mend`."""
+        super().__init_subclass__()
+        for name, alias in (("inject", "strike"), ("heal", "mend")):
+            if method := vars(cls).get(name) or vars(cls).get(alias):
+                setattr(cls, name, method)
+                setattr(cls, alias, method)

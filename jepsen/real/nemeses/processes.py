@@ -1,4 +1,4 @@
-"""Faults of processes: killed, paused, stopped, their wall clock moved."""
+"""Process faults: kills, pauses, restarts and clock skew."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ class Kill(Nemesis):
         super().__init__(attack)
         self._down: list[str] = []
 
-    async def strike(self) -> object:
+    async def inject(self) -> object:
         self._down = self.attack.pick(self.rng.randint(1, 2))
         await self.cluster.kill(*self._down)
         return self._down or None
 
-    async def mend(self) -> None:
+    async def heal(self) -> None:
         down, self._down = self._down, []
         for name in down:
             for _ in range(self.rng.choice((0, 0, 0, KILL_LOOPS_MAX))):
@@ -41,8 +41,6 @@ class Kill(Nemesis):
 
 
 class KillAll(Nemesis):
-    """All nodes at the same moment."""
-
     name = "kill-all"
     seconds = (0.0, 2.0)
     takes_nodes = True
@@ -52,12 +50,12 @@ class KillAll(Nemesis):
         super().__init__(attack)
         self._down: list[str] = []
 
-    async def strike(self) -> object:
+    async def inject(self) -> object:
         self._down = self.attack.pick_all(list(self.cluster.running))
         await self.cluster.kill(*self._down)
         return self._down or None
 
-    async def mend(self) -> None:
+    async def heal(self) -> None:
         down, self._down = self._down, []
         await self.cluster.start(*down)
         self.attack.release(down)
@@ -76,12 +74,12 @@ class Pause(Nemesis):
         super().__init__(attack)
         self._paused: list[str] = []
 
-    async def strike(self) -> object:
+    async def inject(self) -> object:
         self._paused = self.attack.pick(1)
         self.cluster.pause(*self._paused)
         return self._paused or None
 
-    async def mend(self) -> None:
+    async def heal(self) -> None:
         paused, self._paused = self._paused, []
         self.cluster.resume(*paused)
         self.attack.release(paused)
@@ -95,7 +93,7 @@ class Restart(Nemesis):
     takes_nodes = True
     alone = True
 
-    async def strike(self) -> object:
+    async def inject(self) -> object:
         done = []
         for name in list(self.cluster.running):
             if self.attack.busy:
@@ -106,7 +104,7 @@ class Restart(Nemesis):
             try:
                 code = await self.cluster.stop(name)
                 if code not in (0, -signal.SIGTERM):  # the signal itself ends one that has only just begun to start
-                    raise ClusterError(f"{name} ended with {code} at a graceful stop")
+                    raise ClusterError(f"{name} exited with {code} during a graceful stop")
                 await self.cluster.start(name)
                 await self.cluster.wait_ready()
             finally:
@@ -127,7 +125,7 @@ class Clock(Nemesis):
     def prepare(self) -> str | None:
         return self.attack.machine.want_preload()
 
-    async def strike(self) -> object:
+    async def inject(self) -> object:
         clocks = self.attack.machine.preload
         name = self.rng.choice(clocks.nodes)
         how = self.rng.choice(("jump", "jump", "drift", "strobe"))
@@ -146,7 +144,7 @@ class Clock(Nemesis):
             await asyncio.sleep(self.rng.uniform(0.001, 0.05))
         return [name, how]
 
-    async def mend(self) -> None:
+    async def heal(self) -> None:
         """A jump sometimes stays: nothing promises that a clock is ever set right."""
         clocks = self.attack.machine.preload
         for name in clocks.nodes:

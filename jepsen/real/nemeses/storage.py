@@ -1,7 +1,7 @@
-"""Faults of disks: wiped, damaged, cut off, full, slow, and without what was written and not synced.
+"""Disk faults: wipes, corruption, truncation, full disks, slow or failed fsync, and power loss.
 
-An old copy of a disk that is put back is none of them: a node that has forgotten an entry or a vote that it had
-acknowledged, and does not know it, can undo what was decided. No store of this kind survives that, none promises to.
+Restoring an old disk image is not injected: Raft does not tolerate a node that silently forgets a vote or an
+acknowledged entry.
 """
 
 from __future__ import annotations
@@ -16,21 +16,21 @@ from jepsen.real.cluster import Cluster, ClusterError, until
 from jepsen.real.nemeses.base import Attack, Nemesis
 
 DAMAGED_EXIT_CODE = 2
-"""Of a node that finds that its directory has lost what it can't be without: it has set it aside."""
+"""The exit code of a node that has set aside an unrecoverable data directory."""
 END_SECONDS_MAX = 20.0
-"""Of a node that must not go on."""
+"""How long a node may take to exit after a fatal error."""
 FOLDERS = ("log", "state")
 FLIPS_MAX = 8
 VALUE = re.compile(rb"\[\d{1,9}(?:,\d{1,9}){2,}\]")
-"""What the workloads write that is found neither in a key nor in a page's own structure: a list of numbers. LMDB has no
-checksums of its pages, the store has them of its records; only damage inside of a record is told and healed."""
+"""Matches workload values, never keys or LMDB page structure. Only records have checksums, so only corruption inside a
+record is detected and repaired."""
 MIB = 1 << 20
 FULL_BYTES = (600 * MIB, 100 * MIB, 0)
-"""Left over: less than what a node wants to keep free, less than its reserve, nothing: then it ends."""
+"""Free space to leave: below the node's minimum, below its reserve, or none (the node exits)."""
 
 
 class Loss(Nemesis):
-    """One node ends and loses something; if it can't go on with what is left, it begins anew under the same name."""
+    """Stops a node and destroys data. If it cannot recover, it rejoins empty under the same name."""
 
     takes_nodes = True
 
@@ -39,14 +39,14 @@ class Loss(Nemesis):
         self._down: list[str] = []
 
     def lose(self, name: str) -> object:
-        """Of a node that does not run; what, for the history. None: there was nothing to lose."""
+        """Destroy data on a stopped node. Return details for the history, or None if there was no data."""
         raise NotImplementedError
 
     def among(self) -> list[str] | None:
-        """Who may lose it; None: everybody."""
+        """Return the eligible nodes, or None for all."""
         return None
 
-    async def strike(self) -> object:
+    async def inject(self) -> object:
         self._down = self.attack.lose(self.among())
         lost = None
         for name in self._down:
@@ -55,7 +55,7 @@ class Loss(Nemesis):
             lost = None if what is None else [name, what]
         return lost
 
-    async def mend(self) -> None:
+    async def heal(self) -> None:
         down, self._down = self._down, []
         for name in down:
             await start_or_replace(self.cluster, name)
@@ -74,8 +74,7 @@ class Wipe(Loss):
 
 
 class Damage(Loss):
-    """Damage may be found long after it was done, so a run damages the files of one node only: else two nodes could
-    come to lack the same record before anybody has looked at it."""
+    """Corrupts only one node per run: detection can be late, so two nodes could otherwise lose the same record."""
 
     def among(self) -> list[str] | None:
         return [self.attack.damaged_node(self.cluster.names)]
@@ -87,8 +86,6 @@ class Damage(Loss):
 
 
 class BitFlip(Damage):
-    """Bits flip inside of records of the log or the state."""
-
     name = "bit-flip"
     seconds = (0.0, 2.0)
 
@@ -115,8 +112,6 @@ class BitFlip(Damage):
 
 
 class Truncate(Damage):
-    """A file loses its end."""
-
     name = "truncate"
     seconds = (0.0, 2.0)
 
@@ -155,7 +150,7 @@ class DiskFull(OnDisk):
         super().__init__(attack)
         self._full: list[str] = []
 
-    async def strike(self) -> object:
+    async def inject(self) -> object:
         self._full = self.attack.pick(1, self.with_disks())
         leave = self.rng.choice(FULL_BYTES)
         for name in self._full:
@@ -166,7 +161,7 @@ class DiskFull(OnDisk):
                 pass  # the last blocks were taken by the file's own description: it is full all the same
         return [*self._full, leave // MIB] if self._full else None
 
-    async def mend(self) -> None:
+    async def heal(self) -> None:
         full, self._full = self._full, []
         for name in full:
             self.disk(name).empty()
@@ -187,7 +182,7 @@ class LostWrites(OnDisk):
         super().__init__(attack)
         self._down: list[str] = []
 
-    async def strike(self) -> object:
+    async def inject(self) -> object:
         everybody = self.with_disks()
         if self.rng.random() < 0.3 and len(everybody) == len(self.cluster.running):
             self._down = self.attack.pick_all(everybody)
@@ -199,7 +194,7 @@ class LostWrites(OnDisk):
         await self.cluster.kill(*self._down)
         return self._down or None
 
-    async def mend(self) -> None:
+    async def heal(self) -> None:
         down, self._down = self._down, []
         for name in down:
             await asyncio.to_thread(self._remount, name)
@@ -222,7 +217,7 @@ class Sync(Nemesis):
 
 
 class FailedFsync(Sync):
-    """A node's syncs fail: it must end, since it can't know what is on the disk, and is started anew."""
+    """After a failed fsync the disk's contents are unknown, so the node must exit. It is then restarted."""
 
     name = "failed-fsync"
     seconds = (0.5, 3.0)
@@ -232,14 +227,14 @@ class FailedFsync(Sync):
         super().__init__(attack)
         self._failing: list[str] = []
 
-    async def strike(self) -> object:
+    async def inject(self) -> object:
         self._failing = self.attack.pick(1, self.attack.machine.preload.nodes)
         for name in self._failing:
             self.cluster.nodes[name].wanted = False
             self.attack.machine.preload.set(name, "sync_fails", 1.0)
         return self._failing or None
 
-    async def mend(self) -> None:
+    async def heal(self) -> None:
         failing, self._failing = self._failing, []
         preload = self.attack.machine.preload
         for name in failing:
@@ -256,12 +251,10 @@ class FailedFsync(Sync):
         async def ended() -> bool:
             return not self.cluster.nodes[name].running
 
-        await until(ended, seconds=END_SECONDS_MAX, what=f"{name} has ended, since a sync of it has failed")
+        await until(ended, seconds=END_SECONDS_MAX, what=f"{name} has exited after its failed fsync")
 
 
 class SlowFsync(Sync):
-    """A node's syncs take longer, one's or all nodes'."""
-
     name = "slow-fsync"
     seconds = (2.0, 8.0)
 
@@ -269,7 +262,7 @@ class SlowFsync(Sync):
         super().__init__(attack)
         self._slow: list[str] = []
 
-    async def strike(self) -> object:
+    async def inject(self) -> object:
         names = self.attack.machine.preload.nodes
         self._slow = names if self.rng.random() < 0.3 else [self.rng.choice(names)]
         seconds = self.rng.choice((0.01, 0.05, 0.3, 1.0, 3.0))
@@ -277,14 +270,14 @@ class SlowFsync(Sync):
             self.attack.machine.preload.set(name, "sync_seconds", seconds)
         return [self._slow, seconds]
 
-    async def mend(self) -> None:
+    async def heal(self) -> None:
         slow, self._slow = self._slow, []
         for name in slow:
             self.attack.machine.preload.set(name, "sync_seconds", 0.0)
 
 
 async def start_or_replace(cluster: Cluster, name: str) -> None:
-    """A node that lost what it can't be without says so and ends; an operator removes it, and starts it anew."""
+    """Start a node. If it exits because its data is unrecoverable, remove the member and rejoin it empty."""
     node = cluster.nodes[name]
     if not node.data.exists():
         await cluster.remove_member(name)
@@ -294,11 +287,11 @@ async def start_or_replace(cluster: Cluster, name: str) -> None:
     async def up_or_ended() -> bool:
         return not node.running or (await cluster.ask(name, "/readyz"))[0] == 200
 
-    await until(up_or_ended, seconds=120.0, what=f"{name} is up, or has ended")
+    await until(up_or_ended, seconds=120.0, what=f"{name} has started or exited")
     if not node.running:
         code = await node.ended()
         if code != DAMAGED_EXIT_CODE:
-            raise ClusterError(f"{name} ended with {code} after it had lost something: {node.last_words()}")
+            raise ClusterError(f"{name} exited with {code} after losing data: {node.last_words()}")
         await cluster.kill(name)
         await cluster.remove_member(name)
         await cluster.start(name)

@@ -1,35 +1,27 @@
-"""What goes wrong in a simulation, by the names that the nemeses of real processes have.
+"""Implements the fault catalogue for the simulator. Read base.py first for the interface and its invariants.
 
-Read base first: what a fault is, and what keeps the sum of them survivable. A fault of your own is a class there or in
-a file beside it, with a line in FAULTS; of what the store does not have yet, LACKING says so.
+To add a fault, subclass Fault and list it in its module's FAULTS and in jepsen/faults/catalogue.py.
 """
 
 from __future__ import annotations
 
+from jepsen.faults import catalogue
 from jepsen.sim.faults import administration, disks, elections, membership, network, processes
 from jepsen.sim.faults.base import Attack, Fault
 
-FAULTS: dict[str, type[Fault]] = {
-    one.name: one
-    for one in (
+FAULTS: dict[str, type[Fault]] = catalogue.register(
+    "sim",
+    (
         *processes.FAULTS,
         *network.FAULTS,
         *disks.FAULTS,
         *administration.FAULTS,
         *membership.FAULTS,
         *elections.FAULTS,
-    )
-}
-LACKING: dict[str, str] = {}
-"""Names that are skipped, and why."""
-GROUPS = {
-    "none": (),
-    "partition": tuple(name for name in FAULTS if name.startswith("partition")),
-    "disk": tuple(one.name for one in disks.FAULTS),
-    "all": tuple(FAULTS),
-}
-"""Names that stand for several."""
+    ),
+)
+GROUPS = catalogue.groups("sim", FAULTS)
 SECONDS = {name: fault.seconds for name, fault in FAULTS.items()}
-"""How long each lasts, at least and at most."""
+"""Minimum and maximum fault duration."""
 
-__all__ = ["FAULTS", "GROUPS", "LACKING", "SECONDS", "Attack", "Fault"]
+__all__ = ["FAULTS", "GROUPS", "SECONDS", "Attack", "Fault"]

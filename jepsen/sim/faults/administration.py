@@ -1,4 +1,4 @@
-"""What operators do while the cluster works, and the end of whoever carries it out."""
+"""Administrative operations under load, and placement driver crashes."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ Work = Callable[[SimNode], Coroutine[Any, Any, Any]]
 
 
 class Administration(Fault):
-    """Asked of some node."""
+    """An administrative request sent to a random node."""
 
     seconds = (0.0, 0.0)
 
     async def ask(self, work: Work) -> str | None:
-        """What it says; None if nobody can be asked."""
+        """Return the request's result, or None if no node is serving."""
         through = self.through()
         if through is None:
             return None
@@ -43,7 +43,7 @@ class Administration(Fault):
 class Transfer(Administration):
     name = "transfer"
 
-    async def strike(self) -> object:
+    async def inject(self) -> object:
         shard = self.rng.choice([META_SHARD, *self.cluster.shards()])
         target = self.rng.choice(self.cluster.names)
         said = await self.ask(lambda node: node.admin.transfer(shard, target))
@@ -55,7 +55,7 @@ class Split(Administration):
 
     name = "split"
 
-    async def strike(self) -> object:
+    async def inject(self) -> object:
         shards = list(self.cluster.shards())
         if not shards or len(shards) >= SHARDS_MAX:
             return None
@@ -67,7 +67,7 @@ class Split(Administration):
 
 
 def keys_of_clients(rng: random.Random) -> list[str]:
-    """In the middle of what each workload uses, or before it."""
+    """Return split keys that divide the workloads' data."""
     number = rng.randrange(1 << 32)
     return [
         f"register/{number:08x}",
@@ -82,7 +82,7 @@ def keys_of_clients(rng: random.Random) -> list[str]:
 
 
 async def split_into(cluster: SimCluster, count: int, rng: random.Random) -> None:
-    """Before anything goes wrong. Raises SimulationError."""
+    """Create the initial shards before the fault phase. Raises SimulationError."""
     for _ in range(SPLITS_MAX):
         shards = list(cluster.shards())
         if len(shards) >= count:
@@ -97,11 +97,9 @@ async def split_into(cluster: SimCluster, count: int, rng: random.Random) -> Non
 
 
 class Merge(Administration):
-    """A shard takes its right neighbour in."""
-
     name = "merge"
 
-    async def strike(self) -> object:
+    async def inject(self) -> object:
         pairs = self._pairs()
         if not pairs:
             return None
@@ -119,21 +117,18 @@ class Merge(Administration):
 
 
 class Scatter(Administration):
-    """All shards are spread over all nodes, leaders, too."""
-
     name = "scatter"
 
-    async def strike(self) -> object:
+    async def inject(self) -> object:
         return await self.ask(lambda node: node.admin.placement.scatter(list(self.cluster.shards()), None))
 
 
 class Move(Administration):
-    """A replica goes to a node that has none of its shard, and another one leaves. The placement driver may have taken
-    one off as well by then, and two are left: who loses its replica so has lost something, like others."""
+    """Counts as data loss, because the placement driver may remove another replica concurrently and leave two."""
 
     name = "move"
 
-    async def strike(self) -> object:
+    async def inject(self) -> object:
         shards = list(self.cluster.shards())
         shard = self.rng.choice([META_SHARD, *shards])
         there = {name for name, replica in self.cluster.replicas() if replica.group == shard}
@@ -146,8 +141,8 @@ class Move(Administration):
             said.append(await self.ask(lambda node: node.admin.remove_replica(shard, leaver)))
         return [shard, newcomer, leaver, said]
 
-    async def mend(self) -> None:
-        for name in self.struck:
+    async def heal(self) -> None:
+        for name in self.targets:
             await self.attack.regain(name)
         self.release()
 
@@ -156,14 +151,14 @@ class Drain(Administration):
     name = "drain"
     seconds = (2.0, 10.0)
 
-    async def strike(self) -> object:
+    async def inject(self) -> object:
         name = self.rng.choice(self.cluster.names)
         said = await self.ask(lambda node: node.admin.placement.drain(name))
-        self.struck = [name]
+        self.targets = [name]
         return None if said is None else [name, said]
 
-    async def mend(self) -> None:
-        struck, self.struck = self.struck, []
+    async def heal(self) -> None:
+        struck, self.targets = self.targets, []
         for name in struck:
             await self._undrain(name)
 
@@ -175,12 +170,12 @@ class Drain(Administration):
 
 
 class KillPlacement(Fault):
-    """Whoever leads the meta group, in the middle of an operator if there comes one soon."""
+    """Kills the meta leader, during an operator if one starts soon."""
 
     name = "kill-placement"
     seconds = (0.0, 5.0)
 
-    async def strike(self) -> object:
+    async def inject(self) -> object:
         operators: list[str] = []
         for _ in range(OPERATOR_POLLS):
             if operators := self._operators():
@@ -192,8 +187,8 @@ class KillPlacement(Fault):
         self.took_effect = bool(operators)
         return [*names, operators] if names else None
 
-    async def mend(self) -> None:
-        self.cluster.start(*self.struck)
+    async def heal(self) -> None:
+        self.cluster.start(*self.targets)
         self.release()
 
     def _operators(self) -> list[str]:

@@ -1,11 +1,9 @@
-"""What a fault is, and what all of them share so that the sum of them stays survivable.
+"""The simulated fault interface, and the shared state that keeps concurrent faults survivable.
 
-Invariant: after `mend` nothing of the fault is left; what to do, to whom and for how long is drawn from its generator.
-Invariant: nodes are struck so that a majority is left alone, but by what strikes all of them; so there is work to see.
-Invariant: one node at a time has lost something that it had acknowledged, or is removed with what it has, and all are
-    whole again before the next one may; once the files of a node are damaged no other one loses anything in that run,
-    since damage may be found late. The store promises to survive the loss of a minority, not of one after the other
-    faster than it can copy.
+Invariant: `heal` removes the fault completely. All choices come from the fault's own random generator.
+Invariant: unless a fault targets all nodes, a majority stays unaffected, so clients make progress.
+Invariant: at most one node at a time loses acknowledged data or is removed, and the cluster recovers fully in between.
+    Once a node's files are corrupted no other node loses data, because corruption may be detected late.
 """
 
 from __future__ import annotations
@@ -20,7 +18,7 @@ from kvstore.base.ids import META_SHARD
 
 
 class Attack:
-    """What the faults of a run share. Dicts for their order."""
+    """State shared by a run's faults. Dicts serve as ordered sets."""
 
     def __init__(self, cluster: SimCluster) -> None:
         self.cluster = cluster
@@ -33,57 +31,57 @@ class Attack:
         return not self.losing and self.damaged in (None, name)
 
     async def regain(self, name: str) -> None:
-        """Until it, which has lost something, and all others are whole. Raises SimulationError."""
+        """Wait for full replication, then allow the next data loss."""
         floors: Floors = {}
 
         def lacking() -> str | None:
             self.cluster.check()
             self.cluster.start(name)  # somebody else may have killed it meanwhile, and leaves it to this fault
             why = missing(self.cluster, floors)
-            return None if why is None else f"what {name} has lost is not made anew: {why}"
+            return None if why is None else f"the replicas lost on {name} were not rebuilt: {why}"
 
         await until(lacking, seconds=WHOLE_SECONDS_MAX)
         self.losing.pop(name, None)
 
 
 class Fault:
-    """One strike."""
+    """One injection of a fault."""
 
     name = "?"
     seconds = (0.5, 6.0)
-    """How long it lasts."""
+    """Minimum and maximum fault duration."""
 
     def __init__(self, attack: Attack, rng: random.Random) -> None:
         self.attack = attack
         self.cluster = attack.cluster
         self.rng = rng
-        self.struck: list[str] = []
+        self.targets: list[str] = []
         self.took_effect = True  # False: it was refused, or got no answer, or came when there was nothing to break
 
-    async def strike(self) -> object:
-        """What was done, as JSON; None if nothing could be."""
+    async def inject(self) -> object:
+        """Start the fault and return JSON details for the history, or None if it could not be injected."""
         raise NotImplementedError
 
-    async def mend(self) -> None:
+    async def heal(self) -> None:
         self.release()
 
     def release(self) -> None:
-        """Whoever kills all leaves those that are under another fault to that one: they run when it is over."""
-        for name in self.struck:
+        """Release and start the targets. `kill-all` leaves restarting a reserved node to the fault that reserved it."""
+        for name in self.targets:
             self.attack.busy.pop(name, None)
-        self.cluster.start(*self.struck)
-        self.struck = []
+        self.cluster.start(*self.targets)
+        self.targets = []
 
     def pick(self, count: int = 1, among: Iterable[str] | None = None) -> list[str]:
         busy = self.attack.busy
         room = (len(self.cluster.names) - 1) // 2 - len(busy)
         free = [name for name in (self.cluster.running if among is None else among) if name not in busy]
-        self.struck = self.rng.sample(free, max(0, min(count, room, len(free))))
-        busy.update(dict.fromkeys(self.struck))
-        return self.struck
+        self.targets = self.rng.sample(free, max(0, min(count, room, len(free))))
+        busy.update(dict.fromkeys(self.targets))
+        return self.targets
 
     def lose(self, among: Iterable[str] | None = None) -> str | None:
-        """One that may lose what it has, if no other one has and is not whole yet."""
+        """Reserve a node for data loss, unless another loss is still being repaired."""
         names = self.cluster.running if among is None else among
         picked = self.pick(1, [name for name in names if self.attack.may_lose(name)])
         self.attack.losing.update(dict.fromkeys(picked))
@@ -94,7 +92,7 @@ class Fault:
         return self.cluster.leader(shard)
 
     def through(self) -> tuple[str, SimNode] | None:
-        """Some node that can be asked."""
+        """Return a random serving node."""
         serving = self.cluster.serving
         name = self.rng.choice(serving) if serving else ""
         node = self.cluster.machines[name].node if name else None

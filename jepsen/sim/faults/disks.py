@@ -1,8 +1,7 @@
-"""Faults of disks: slow, full, failing, damaged, wiped.
+"""Disk faults: slow, full, failing, corrupt and wiped disks.
 
-A crash loses what was not synced, or only some of it (processes.Kill, KillAll): that needs no fault of its own here.
-An old copy of a disk that is put back is none of them: a node that has forgotten an entry or a vote that it had
-acknowledged, and does not know it, can undo what was decided. No store of this kind survives that, none promises to.
+Unsynced writes are lost by the kill faults in processes.py. Restoring an old disk image is not injected: Raft does not
+tolerate a node that silently forgets a vote or an acknowledged entry.
 """
 
 from __future__ import annotations
@@ -19,14 +18,14 @@ FLIPS_MAX = 8
 class SlowDisk(Fault):
     name = "slow-disk"
 
-    async def strike(self) -> object:
+    async def inject(self) -> object:
         names = self.rng.sample(self.cluster.names, self.rng.randint(1, len(self.cluster.names)))
         seconds = self.rng.choice((0.05, 0.2, 0.5))
         for name in names:
             self.cluster.machines[name].disk_seconds = (seconds / 10, seconds)
         return [names, seconds]
 
-    async def mend(self) -> None:
+    async def heal(self) -> None:
         for machine in self.cluster.machines.values():
             machine.disk_seconds = self.cluster.swarm.disk_seconds
 
@@ -37,13 +36,13 @@ class DiskFull(Fault):
     name = "disk-full"
     seconds = (2.0, 8.0)
 
-    async def strike(self) -> object:
+    async def inject(self) -> object:
         names = self.cluster.names if self.rng.random() < 0.2 else [self.rng.choice(self.cluster.names)]
         for name in names:
             self.cluster.machines[name].full = True
         return names
 
-    async def mend(self) -> None:
+    async def heal(self) -> None:
         for machine in self.cluster.machines.values():
             machine.full = False
 
@@ -53,15 +52,15 @@ class Ending(Fault):
 
     text = "?"
 
-    async def strike(self) -> object:
+    async def inject(self) -> object:
         for name in self.pick(1, self.cluster.serving):
             machine = self.cluster.machines[name]
             machine.may_end = True
             machine.disk.failure = StorageFault(self.text)
-        return list(self.struck) or None
+        return list(self.targets) or None
 
-    async def mend(self) -> None:
-        for name in self.struck:
+    async def heal(self) -> None:
+        for name in self.targets:
             machine = self.cluster.machines[name]
             machine.disk.failure = None
             self.cluster.kill(name)
@@ -71,39 +70,37 @@ class Ending(Fault):
 
 
 class NoRoom(Ending):
-    """A commit finds no room."""
-
     name = "disk-over-full"
     text = f"the commit failed: {errno.errorcode[errno.ENOSPC]}"
 
 
 class FailedFsync(Ending):
-    """What is on the disk can't be known after it."""
+    """After a failed fsync the disk's contents are unknown, so the node must exit. It is then restarted."""
 
     name = "failed-fsync"
     text = f"the sync failed: {errno.errorcode[errno.EIO]}"
 
 
 class Loss(Fault):
-    """One node ends and loses something; if it can't go on with what is left, it begins anew under the same name."""
+    """Stops a node and destroys data. If it cannot recover, it rejoins empty under the same name."""
 
     forget = Forget.ONCE_IT_ENDS
 
-    async def strike(self) -> object:
+    async def inject(self) -> object:
         name = self.lose()
         if name is None:
             return None
         self.cluster.kill(name)
         return [name, self.damage(name)]
 
-    async def mend(self) -> None:
-        for name in list(self.struck):
+    async def heal(self) -> None:
+        for name in list(self.targets):
             await self.cluster.start_until_it_serves(name, forget=self.forget)
             await self.attack.regain(name)
         self.release()
 
     def damage(self, name: str) -> object:
-        """Of a node that does not run; what, for the history."""
+        """Destroy data on a stopped node and return details for the history."""
         raise NotImplementedError
 
 
@@ -120,8 +117,6 @@ class Wipe(Loss):
 
 
 class BitFlip(Loss):
-    """Bits flip in records of the log or the state, of whatever kind they are."""
-
     name = "bit-flip"
     seconds = (0.0, 2.0)
 

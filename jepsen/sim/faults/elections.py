@@ -1,13 +1,13 @@
-"""What a vote is kept on the disk for: the crash of a voter that has just made a leader."""
+"""Crashes voters right after an election, to test that votes are durable."""
 
 from __future__ import annotations
 
 import asyncio
 import random
 
+from jepsen.faults.network import both_ways
 from jepsen.sim.cluster import POLL_SECONDS
 from jepsen.sim.faults.base import Attack, Fault
-from jepsen.sim.faults.network import both_ways
 from jepsen.sim.latency_model import Pair
 from kvstore.base.ids import META_SHARD
 
@@ -16,9 +16,8 @@ LOOKS_A_POLL = 50
 
 
 class KillVoter(Fault):
-    """A leader is cut off; as soon as another one is elected, power fails for those who voted for it, and it is cut off
-    in its turn, while the first one and the voters, who are back at once, elect somebody. Strikes all of them, so not
-    while anything else is wrong."""
+    """Isolates a leader. Once a successor wins, crashes its voters and isolates it, so that the restarted voters hold
+    another election with the old leader. This affects all nodes, so it runs alone."""
 
     name = "kill-voter"
     seconds = (0.5, 3.0)
@@ -27,14 +26,14 @@ class KillVoter(Fault):
         super().__init__(attack, rng)
         self._cut: list[Pair] = []
 
-    async def strike(self) -> object:
+    async def inject(self) -> object:
         cluster = self.cluster
         shard = self.rng.choice([META_SHARD, *cluster.shards()])
         before = cluster.leader(shard)
         if before is None or self.attack.busy or self.attack.losing or len(cluster.serving) < len(cluster.names):
             return None
         self.attack.busy.update(dict.fromkeys(cluster.names))
-        self.struck = list(cluster.names)
+        self.targets = list(cluster.names)
         first = self._cut_off(before)
         try:
             after = await self._elected(shard, before)
@@ -42,13 +41,13 @@ class KillVoter(Fault):
             self._cut = [] if after is None else self._cut_off(after)  # from those who are about to be killed, too
             cluster.kill(*voters)
         finally:
-            cluster.network.mend(first)
+            cluster.network.heal(first)
         cluster.start(*voters)
         return [shard, before, after, voters]
 
-    async def mend(self) -> None:
+    async def heal(self) -> None:
         cut, self._cut = self._cut, []
-        self.cluster.network.mend(cut)
+        self.cluster.network.heal(cut)
         self.release()
 
     def _cut_off(self, name: str) -> list[Pair]:

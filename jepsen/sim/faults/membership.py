@@ -1,4 +1,4 @@
-"""Nodes come and go for good."""
+"""Adds nodes and removes them permanently."""
 
 from __future__ import annotations
 
@@ -22,26 +22,26 @@ class Membership(Fault):
     name = "membership"
     seconds = (2.0, 10.0)
 
-    async def strike(self) -> object:
-        """Its replicas are lost when it is removed, so nothing else may be lost as long as it is there."""
+    async def inject(self) -> object:
+        """Removing the node loses its replicas, so no other data loss is allowed while it is a member."""
         if len(self.cluster.names) >= NODES_MAX or not self.attack.may_lose():
             return None
         joined = self.cluster.join()
         self.attack.losing[joined] = None
-        self.struck = [joined]
+        self.targets = [joined]
         await self.joined(joined)
         return joined
 
     async def joined(self, name: str) -> None:
-        """Waits some time for it; it may be refused, and gives up then. Once it serves it has to live."""
+        """Wait a bounded time for the join, which may be rejected. Once the node serves, it must not exit."""
         machine = self.cluster.machines[name]
         with contextlib.suppress(SimulationError):
             await until(lambda: None if machine.serves or not machine.running else name, seconds=JOIN_SECONDS_MAX)
         if machine.serves and machine.disk.failure is None:  # or else another fault lets it end
             machine.may_end = False
 
-    async def mend(self) -> None:
-        for name in self.struck:
+    async def heal(self) -> None:
+        for name in self.targets:
             self.cluster.retire(name)
             await self.cluster.remove_member(name, unknown_is_fine=True)
             await self.attack.regain(name)
@@ -49,13 +49,12 @@ class Membership(Fault):
 
 
 class KillForever(Administration, Membership):
-    """A node dies for good and another one comes: what was lost is made anew, unasked, once it has been dead for long
-    enough. Sometimes it is removed by somebody who knows, and sometimes never."""
+    """The cluster must rebuild the dead node's replicas by itself. Only sometimes is the member removed explicitly."""
 
     name = "kill-for-ever"
     seconds = (1.0, 6.0)
 
-    async def strike(self) -> object:
+    async def inject(self) -> object:
         if len(self.cluster.names) >= NODES_MAX or not self.attack.may_lose():
             return None
         for _ in range(SETTINGS_MAX):
@@ -71,8 +70,8 @@ class KillForever(Administration, Membership):
         self.cluster.retire(name)
         return name
 
-    async def mend(self) -> None:
-        for name in self.struck:
+    async def heal(self) -> None:
+        for name in self.targets:
             newcomer = self.cluster.join()
             await self.cluster.start_until_it_serves(newcomer, forget=Forget.NEVER)
             removed = self.rng.random() < 0.5

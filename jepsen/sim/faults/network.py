@@ -1,50 +1,44 @@
-"""Faults of the network: links that carry nothing, or late, or not all of it."""
+"""Network faults: partitions, latency and packet loss."""
 
 from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Iterable
-from itertools import permutations, product
+from itertools import permutations
 
+from jepsen.faults.network import LOSS_RATES, Pair, both_ways, bridge, flaps, halves, isolate, one_way, ring
 from jepsen.sim.faults.base import Attack, Fault
-from jepsen.sim.latency_model import Pair
 from jepsen.sim.network import CLIENTS
 
 
 class Cut(Fault):
-    """Some links carry nothing. Subclasses choose them."""
+    """Cuts the directed links that a subclass chooses."""
 
     def __init__(self, attack: Attack, rng: random.Random) -> None:
         super().__init__(attack, rng)
         self._cut: list[Pair] = []
 
     def choose(self, ends: list[str]) -> list[Pair]:
-        """`ends`: of all that run, shuffled."""
+        """Return the links to cut, given the shuffled endpoints of the running nodes."""
         raise NotImplementedError
 
-    async def strike(self) -> object:
+    async def inject(self) -> object:
         ends = self.cluster.ends()
         self._cut = self.choose(self.rng.sample(ends, len(ends))) if len(ends) > 1 else []
         self.cluster.network.cut(self._cut)
         names = {self.cluster.end_of(name): name for name in self.cluster.names} | {CLIENTS: CLIENTS}
         return [f"{names[source]}>{names[target]}" for source, target in self._cut] or None
 
-    async def mend(self) -> None:
+    async def heal(self) -> None:
         cut, self._cut = self._cut, []
-        self.cluster.network.mend(cut)
-
-
-def both_ways(ones: Iterable[str], others: Iterable[str]) -> list[Pair]:
-    pairs = [(one, other) for one, other in product(list(ones), list(others)) if one != other]
-    return [*pairs, *((other, one) for one, other in pairs)]
+        self.cluster.network.heal(cut)
 
 
 class PartitionOne(Cut):
     name = "partition-one"
 
     def choose(self, ends: list[str]) -> list[Pair]:
-        return both_ways(ends[:1], ends[1:])
+        return isolate(ends)
 
 
 class PartitionHalves(Cut):
@@ -53,9 +47,9 @@ class PartitionHalves(Cut):
     name = "partition-halves"
 
     def choose(self, ends: list[str]) -> list[Pair]:
-        middle = (len(ends) - 1) // 2 or 1
-        clients = self.rng.choice(([], ends[:middle], ends[middle:]))
-        return both_ways(ends[:middle], ends[middle:]) + both_ways([CLIENTS], clients)
+        minority, majority = halves(ends, at_least=1)
+        clients = self.rng.choice(([], minority, majority))
+        return both_ways(minority, majority) + both_ways([CLIENTS], clients)
 
 
 class PartitionLeader(Cut):
@@ -74,38 +68,24 @@ class PartitionLeader(Cut):
 
 
 class PartitionRing(Cut):
-    """Each sees a majority, and no two the same one."""
-
     name = "partition-ring"
 
     def choose(self, ends: list[str]) -> list[Pair]:
-        count = len(ends)
-        if count < 5:
-            return both_ways(ends[:1], ends[1:2])
-        near = {(place, (place + step) % count) for place in range(count) for step in (-1, 1)}
-        return [(ends[i], ends[j]) for i, j in permutations(range(count), 2) if (i, j) not in near]
+        return ring(ends)
 
 
 class PartitionOneWay(Cut):
-    """One is not heard, or does not hear."""
-
     name = "partition-one-way"
 
     def choose(self, ends: list[str]) -> list[Pair]:
-        one, *others = ends
-        heard = self.rng.random() < 0.5
-        return [(one, other) if heard else (other, one) for other in others]
+        return one_way(ends, self.rng)
 
 
 class PartitionBridge(Cut):
-    """Two sides that both see one node."""
-
     name = "partition-bridge"
 
     def choose(self, ends: list[str]) -> list[Pair]:
-        _, *rest = ends
-        middle = len(rest) // 2
-        return both_ways(rest[:middle], rest[middle:])
+        return bridge(ends)
 
 
 class PartitionClients(Cut):
@@ -119,21 +99,20 @@ class Flapping(PartitionOne):
     name = "flapping"
     seconds = (0.0, 0.0)
 
-    async def strike(self) -> object:
-        said = await super().strike()
-        period = self.rng.choice((0.05, 0.3, 1.2))
-        for _ in range(self.rng.randint(3, 8)):
+    async def inject(self) -> object:
+        details = await super().inject()
+        for period in flaps(self.rng):
             await asyncio.sleep(period)
-            self.cluster.network.mend(self._cut)
+            self.cluster.network.heal(self._cut)
             await asyncio.sleep(period)
             self.cluster.network.cut(self._cut)
-        return said
+        return details
 
 
-class Worse(Fault):
+class Degraded(Fault):
     """All links are worse, or those of one node, or one link one way."""
 
-    async def strike(self) -> object:
+    async def inject(self) -> object:
         ends = self.cluster.ends()
         everybody = [*ends, CLIENTS]
         one = self.rng.choice(ends) if ends else CLIENTS
@@ -148,31 +127,31 @@ class Worse(Fault):
         }[how]
         names = {self.cluster.end_of(name): name for name in self.cluster.names} | {CLIENTS: CLIENTS}
         where = {"all": [], "node": [names[one]]}.get(how, [names[one], names[other]])
-        return [how, *where, self.worsen(pairs)]
+        return [how, *where, self.degrade(pairs)]
 
-    def worsen(self, pairs: list[Pair]) -> float:
-        """By how much."""
+    def degrade(self, pairs: list[Pair]) -> float:
+        """Degrade the links and return the delay or loss rate."""
         raise NotImplementedError
 
-    async def mend(self) -> None:
+    async def heal(self) -> None:
         self.cluster.network.raft.clear(self)
         self.release()
 
 
-class Slow(Worse):
+class Slow(Degraded):
     name = "slow"
 
-    def worsen(self, pairs: list[Pair]) -> float:
+    def degrade(self, pairs: list[Pair]) -> float:
         seconds = self.rng.choice((0.02, 0.1, 0.3))
         self.cluster.network.raft.slow_down(self, pairs, seconds)
         return seconds
 
 
-class Lossy(Worse):
+class Lossy(Degraded):
     name = "lossy"
 
-    def worsen(self, pairs: list[Pair]) -> float:
-        loss = self.rng.choice((0.02, 0.1, 0.3))
+    def degrade(self, pairs: list[Pair]) -> float:
+        loss = self.rng.choice(LOSS_RATES)
         self.cluster.network.raft.make_lossy(self, pairs, loss)
         return loss
 

@@ -1,4 +1,4 @@
-"""Faults of processes: killed, paused, stopped; wall clocks that jump."""
+"""Process faults: kills, pauses, restarts and clock jumps."""
 
 from __future__ import annotations
 
@@ -12,24 +12,24 @@ class Kill(Fault):
 
     name = "kill"
 
-    async def strike(self) -> object:
+    async def inject(self) -> object:
         leader = self.some_leader() if self.rng.random() < 0.5 else None
         names = self.pick(1, None if leader is None else [leader])
         self.cluster.kill(*names)
         return list(names) or None
 
-    async def mend(self) -> None:
-        self.cluster.start(*self.struck)
+    async def heal(self) -> None:
+        self.cluster.start(*self.targets)
         self.release()
 
 
 class KillOften(Kill):
-    """A minority goes again and again, back after no time."""
+    """Kills a minority repeatedly, restarting it immediately."""
 
     name = "kill-often"
     seconds = (0.0, 0.1)
 
-    async def strike(self) -> object:
+    async def inject(self) -> object:
         names = list(self.pick(2))
         for _ in range(self.rng.randint(2, 6)):
             self.cluster.kill(*names)
@@ -40,16 +40,14 @@ class KillOften(Kill):
 
 
 class KillAll(Fault):
-    """A power cut for everybody, and everybody back, not all at once."""
-
     name = "kill-all"
     seconds = (0.0, 1.0)
 
-    async def strike(self) -> object:
+    async def inject(self) -> object:
         self.cluster.kill(*self.cluster.names)
         return self.cluster.names
 
-    async def mend(self) -> None:
+    async def heal(self) -> None:
         names = self.rng.sample(self.cluster.names, len(self.cluster.names))
         for name in names:
             if name not in self.attack.busy:
@@ -58,19 +56,17 @@ class KillAll(Fault):
 
 
 class Pause(Fault):
-    """SIGSTOP, SIGCONT."""
-
     name = "pause"
 
-    async def strike(self) -> object:
+    async def inject(self) -> object:
         leader = self.some_leader() if self.rng.random() < 0.7 else None
         names = self.pick(1, None if leader is None else [leader])
         for name in names:
             self.cluster.pause(name)
         return list(names) or None
 
-    async def mend(self) -> None:
-        for name in self.struck:
+    async def heal(self) -> None:
+        for name in self.targets:
             self.cluster.resume(name)
         self.release()
 
@@ -81,14 +77,14 @@ class Restart(Fault):
     name = "restart"
     seconds = (0.0, 2.0)
 
-    async def strike(self) -> object:
+    async def inject(self) -> object:
         names = [name for name in self.pick(1) if self.cluster.machines[name].serves]
         for name in names:
             await self.cluster.stop(name)
         return names or None
 
-    async def mend(self) -> None:
-        self.cluster.start(*self.struck)
+    async def heal(self) -> None:
+        self.cluster.start(*self.targets)
         self.release()
 
 
@@ -97,12 +93,12 @@ class Clock(Fault):
 
     name = "clock"
 
-    async def strike(self) -> object:
+    async def inject(self) -> object:
         machine = self.cluster.machines[self.rng.choice(self.cluster.names)]
         machine.clock.offset_ms += self.rng.choice((-3_600_000, -2_000, -100, 100, 2_000, 3_600_000))
         return [machine.name, machine.clock.offset_ms]
 
-    async def mend(self) -> None:
+    async def heal(self) -> None:
         for machine in self.cluster.machines.values():
             if self.rng.random() < 0.7:
                 machine.clock.offset_ms = 0

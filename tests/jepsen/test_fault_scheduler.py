@@ -1,5 +1,5 @@
 """Goal: every fault that was asked for strikes before one strikes again, whatever the seed, and none that cannot strike
-keeps the others from it. Method: decks of nemeses that do nothing."""
+keeps the others from it. Method: schedule nemeses that do nothing."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def nemesis(name: str, seconds: tuple[float, float] = (1.0, 6.0), **more: bool) 
     return made
 
 
-def deck(seed: int, *, seconds: float = 1_000.0, slots: int = 2) -> FaultScheduler:
+def scheduler(seed: int, *, seconds: float = 1_000.0, slots: int = 2) -> FaultScheduler:
     nemeses = [nemesis(f"kind-{n}") for n in range(KINDS)]
     return FaultScheduler(nemeses, random.Random(seed), seconds=seconds, slots=slots, minority=1)
 
@@ -39,14 +39,14 @@ def play(one: FaultScheduler, strikes: int, cannot: str = "") -> list[str]:
         else:
             had.struck += 1
             done.append(ended.name)
-        one.put_back(ended, struck=ended.name != cannot)
+        one.put_back(ended, injected=ended.name != cannot)
         held.append(one.take())
     return done
 
 
 @pytest.mark.parametrize("seed", range(20))
 def test_all_strike_equally_often(seed: int) -> None:
-    done = play(deck(seed), 3 * KINDS)
+    done = play(scheduler(seed), 3 * KINDS)
     assert len(set(done[: KINDS + 1])) >= KINDS - 1, "one may still be at work when the next round begins"
     assert all(done[: KINDS + 2].count(name) <= 2 for name in done)
     assert all(3 - 1 <= done.count(name) <= 3 + 1 for name in done)
@@ -54,15 +54,15 @@ def test_all_strike_equally_often(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", range(5))
 def test_one_that_never_can_is_tried_and_keeps_nobody_from_striking(seed: int) -> None:
-    one = deck(seed)
+    one = scheduler(seed)
     done = play(one, 3 * (KINDS - 1), cannot="kind-3")
     assert set(done) == set(one.strikes) - {"kind-3"}
     assert 4 <= one.strikes["kind-3"].in_vain <= 16
 
 
 def test_the_seed_decides() -> None:
-    assert play(deck(7), 40) == play(deck(7), 40)
-    assert play(deck(7), 40) != play(deck(8), 40)
+    assert play(scheduler(7), 40) == play(scheduler(7), 40)
+    assert play(scheduler(7), 40) != play(scheduler(8), 40)
 
 
 @pytest.mark.parametrize("seed", range(10))
@@ -77,12 +77,12 @@ def test_no_more_nodes_are_taken_than_may_be_and_who_takes_all_is_alone_and_not_
     one = FaultScheduler([*takers, *loners, *others], rng, seconds=1_000.0, slots=slots, minority=minority)
     held: list[Nemesis] = []
     for _ in range(200):
-        if len(held) < slots and (dealt := one.take()) is not None:
-            held.append(dealt)
+        if len(held) < slots and (picked := one.take()) is not None:
+            held.append(picked)
         elif held:
             ended = held.pop(rng.randrange(len(held)))
             one.strikes[ended.name].struck += 1
-            one.put_back(ended, struck=True)
+            one.put_back(ended, injected=True)
         taking = [each for each in held if each.takes_nodes]
         assert len(taking) <= minority
         assert len(taking) <= 1 or not any(each.alone for each in taking)
@@ -101,21 +101,21 @@ def test_it_stays_first_until_it_has_struck() -> None:
     nemeses = [nemesis(f"kind-{n}", takes_nodes=n < 4) for n in range(KINDS)]
     for seed in range(20):
         one = FaultScheduler(nemeses, random.Random(seed), seconds=60.0, slots=1, minority=1, first={"kind-2"})
-        dealt = one.take()
-        assert dealt is not None
-        assert dealt.name == "kind-2"
+        picked = one.take()
+        assert picked is not None
+        assert picked.name == "kind-2"
         one.strikes["kind-2"].in_vain += 1
-        one.put_back(dealt, struck=False)
+        one.put_back(picked, injected=False)
         others = [one.take() for _ in range(3)]  # it waits a little
         assert one.slots == 1
-        assert dealt not in others[:2]
+        assert picked not in others[:2]
         for other in others[:2]:
             assert other is not None
-            one.put_back(other, struck=True)
-        assert dealt in (others[2], one.take()), "it is not the next one"
+            one.put_back(other, injected=True)
+        assert picked in (others[2], one.take()), "it is not the next one"
 
 
-def test_nobody_is_dealt_twice_at_once_and_none_from_an_empty_deck() -> None:
+def test_an_active_fault_is_not_picked_again() -> None:
     one = FaultScheduler([nemesis("kill"), nemesis("pause")], random.Random(1), seconds=60.0, slots=5, minority=1)
     assert one.slots == 2
     first, second = one.take(), one.take()
@@ -126,7 +126,7 @@ def test_nobody_is_dealt_twice_at_once_and_none_from_an_empty_deck() -> None:
 
 @pytest.mark.parametrize(("seconds", "pace"), [(1_000.0, 1.0), (24.0, 0.5), (1.0, PACE_MIN)])
 def test_faults_and_pauses_are_shorter_where_there_is_little_time(seconds: float, pace: float) -> None:
-    one = deck(1, seconds=seconds)
+    one = scheduler(1, seconds=seconds)
     assert one.pace == pytest.approx(pace)
     fault = nemesis("kill", (2.0, 10.0))
     assert all(2.0 <= one.fault_seconds(fault) <= 2.0 + 8.0 * pace for _ in range(100))

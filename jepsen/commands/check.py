@@ -1,4 +1,4 @@
-"""`python -m jepsen check FILE`: judges a recorded history."""
+"""`python -m jepsen check FILE`: checks a recorded history."""
 
 from __future__ import annotations
 
@@ -15,26 +15,24 @@ from jepsen.checker.linearizability import Verdict
 from jepsen.checker.model import ModelError
 from jepsen.checker.models import ALIASES, MODELS, guess, model_named
 from jepsen.checker.narration import counterexample_lines, verdict_lines
+from jepsen.commands.options import EXIT_CODES
 
 NAMES = (*MODELS, list_append.NAME, *ALIASES)
-EXIT_CODES = {True: 0, False: 1, None: 2}
 EXIT_WRONG = 2
 
 
 @click.command()
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
-@click.option(
-    "--format", "format_name", type=click.Choice(formats.FORMATS), help="Guessed from the content if not given."
-)
-@click.option("--model", "model_name", type=click.Choice(NAMES), help="Told by the file, or guessed.")
-@click.option("--html", type=click.Path(dir_okay=False, path_type=Path), help="Write a page that shows the history.")
+@click.option("--format", "format_name", type=click.Choice(formats.FORMATS), help="File format.  [default: detected]")
+@click.option("--model", "model_name", type=click.Choice(NAMES), help="Model.  [default: from the header, or detected]")
+@click.option("--html", type=click.Path(dir_okay=False, path_type=Path), help="Write an HTML report to this file.")
 @click.option(
     "--time-limit",
     type=click.FloatRange(min=0),
     default=linearizability.SECONDS_MAX,
     show_default=True,
     metavar="SECONDS",
-    help="Past it the verdict is unknown.",
+    help="Time limit for the search. If it is exceeded, the verdict is unknown.",
 )
 @click.option(
     "--memory-limit",
@@ -42,7 +40,7 @@ EXIT_WRONG = 2
     default=linearizability.MEMORY_BYTES_MAX >> 20,
     show_default=True,
     metavar="MIB",
-    help="What the search may remember; past it the verdict is unknown.",
+    help="Memory limit for the search. If it is exceeded, the verdict is unknown.",
 )
 @click.pass_context
 def check(
@@ -54,10 +52,10 @@ def check(
     time_limit: float,
     memory_limit: int,
 ) -> None:
-    """Says whether the history in FILE is linearizable, and if not, why.
+    """Check whether the history in FILE is linearizable.
 
     The last line of the output is JSON: {"valid": true|false|"unknown", "ops": N, "seconds": S}.
-    Exit code: 0 valid, 1 not, 2 not known or the file cannot be judged.
+    Exit code: 0 valid, 1 invalid, 2 unknown or unreadable file.
     """
     try:
         history = formats.read(file, format_name)
@@ -73,7 +71,7 @@ def check(
         click.echo(line)
     if html is not None:
         report.write(html, history, found.verdict, found.examples, title=file.name)
-        click.echo(f"the page is {html}")
+        click.echo(f"report: {html}")
     click.echo(orjson.dumps(found.verdict.summary()))
     context.exit(EXIT_CODES[found.verdict.valid])
 
@@ -90,7 +88,7 @@ def _model_name(history: History, name: str | None) -> str:
     if named is None:
         return list_append.NAME if list_append.is_of(history) else guess(history)
     if named not in NAMES:
-        raise ValueError(f"no model is called {named!r}; there are {', '.join(NAMES)}")
+        raise ValueError(f"unknown model {named!r}; choose from {', '.join(NAMES)}")
     return str(named)
 
 

@@ -11,7 +11,7 @@ import pytest
 
 from jepsen.sim import swarm
 from jepsen.sim.cluster import SimCluster
-from jepsen.sim.invariants import Watch
+from jepsen.sim.invariants import InvariantChecker
 from jepsen.sim.loop import VirtualLoop
 from jepsen.sim.plan import Plan
 from jepsen.sim.ranges import Broken, Ranges
@@ -51,7 +51,7 @@ def test_ranges_that_cover_their_keyspace_are_fine(descriptors: tuple[ShardDescr
         ((LEFT, shard(3, START + b"l", END, 2)), "an overlap"),
     ],
 )
-def test_gaps_and_overlaps_are_told(descriptors: tuple[ShardDescriptor, ...], text: str) -> None:
+def test_gaps_and_overlaps_are_reported(descriptors: tuple[ShardDescriptor, ...], text: str) -> None:
     with pytest.raises(Broken, match=text):
         seen(*descriptors).check()
 
@@ -78,23 +78,23 @@ def test_ranges_of_a_node_do_not_overlap() -> None:
         Ranges().check_node("n1", [WHOLE, RIGHT])
 
 
-def watched(body: Callable[[SimCluster, Watch], Awaitable[None]]) -> None:
+def checked(body: Callable[[SimCluster, InvariantChecker], Awaitable[None]]) -> None:
     loop = VirtualLoop()
     options = dataclasses.replace(swarm.draw(1, ("register",), ()), nodes=3, loss=0.0, shards=1)
     plan = Plan(options, 1.0, (), (), ())
     cluster = SimCluster(loop, options, plan.rng("cluster"))
 
     async def run() -> None:
-        watch = Watch(cluster)
+        invariants = InvariantChecker(cluster)
         await cluster.begin()
         async with cluster.client(plan.rng("client"), timeout=20.0) as client:
             for number in range(10):
                 await client.put(f"key/{number}", "x")
         await asyncio.sleep(2.0)
-        watch.check()
-        assert watch.states
-        assert watch.digests
-        await body(cluster, watch)
+        invariants.check()
+        assert invariants.states
+        assert invariants.digests
+        await body(cluster, invariants)
 
     try:
         loop.run_until_complete(run())
@@ -108,74 +108,74 @@ async def write(cluster: SimCluster) -> None:
     await asyncio.sleep(3.0)
 
 
-def test_a_record_that_differs_is_told() -> None:
-    async def differ(cluster: SimCluster, watch: Watch) -> None:
+def test_a_record_that_differs_is_reported() -> None:
+    async def differ(cluster: SimCluster, invariants: InvariantChecker) -> None:
         node = cluster.machines["n2"].node
         assert node is not None
         node.host.environment.state_store.delete(START + b"key/3")
         await write(cluster)
         with pytest.raises(Broken, match="different records"):
-            watch.check()
+            invariants.check()
 
-    watched(differ)
+    checked(differ)
 
 
 def test_a_mismatch_in_the_consistency_check_fails_the_run() -> None:
-    async def differ(cluster: SimCluster, watch: Watch) -> None:
+    async def differ(cluster: SimCluster, invariants: InvariantChecker) -> None:
         node = cluster.machines["n2"].node
         assert node is not None
         node.host.environment.state_store.delete(START + b"key/3")
         await asyncio.sleep(10.0)
         with pytest.raises(Broken, match="different hashes"):
-            watch.check()
+            invariants.check()
 
-    watched(differ)
+    checked(differ)
 
 
-def test_a_revision_that_differs_is_told() -> None:
-    async def differ(cluster: SimCluster, watch: Watch) -> None:
+def test_a_revision_that_differs_is_reported() -> None:
+    async def differ(cluster: SimCluster, invariants: InvariantChecker) -> None:
         replica = next(one for name, one in cluster.replicas() if name == "n2" and one.group == DEFAULT_SHARD)
         assert replica.state is not None
         replica.state._executor.revision += 1
         await write(cluster)
         with pytest.raises(Broken, match="state: shard 2"):
-            watch.check()
+            invariants.check()
 
-    watched(differ)
+    checked(differ)
 
 
-def test_two_leaders_of_one_term_are_told() -> None:
-    async def usurp(cluster: SimCluster, watch: Watch) -> None:
+def test_two_leaders_of_one_term_are_reported() -> None:
+    async def usurp(cluster: SimCluster, invariants: InvariantChecker) -> None:
         leader = cluster.leader(META_SHARD)
         replica = next(one for name, one in cluster.replicas() if one.group == META_SHARD and name != leader)
-        watch._leaders[META_SHARD, replica.raw.term] = replica.replica_id
+        invariants._leaders[META_SHARD, replica.raw.term] = replica.replica_id
         await write(cluster)
         with pytest.raises(Broken, match="two-leaders"):
-            watch.check()
+            invariants.check()
 
-    watched(usurp)
+    checked(usurp)
 
 
-def test_a_task_that_a_node_leaves_behind_is_told() -> None:
-    async def leave(cluster: SimCluster, watch: Watch) -> None:
+def test_a_task_that_a_node_leaves_behind_is_reported() -> None:
+    async def leave(cluster: SimCluster, invariants: InvariantChecker) -> None:
         process = cluster.machines["n2"].process
         assert process is not None
         process.spawn(asyncio.sleep(1_000.0), "forgotten")
         await cluster.stop("n2")
         assert cluster.crashes == ["n2.1 has stopped and left tasks: forgotten"]
 
-    watched(leave)
+    checked(leave)
 
 
 def test_a_request_of_an_operator_ends_with_the_node_that_was_asked() -> None:
-    async def ask(cluster: SimCluster, watch: Watch) -> None:
+    async def ask(cluster: SimCluster, invariants: InvariantChecker) -> None:
         asked = asyncio.ensure_future(cluster.administer("n2", asyncio.sleep(1_000.0)))
         await asyncio.sleep(1.0)
         await cluster.stop("n2")
         assert await asked == "no answer"
         assert not cluster.crashes
 
-    watched(ask)
+    checked(ask)
 
 
 def test_a_plan_of_another_format_is_refused() -> None:

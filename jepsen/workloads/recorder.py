@@ -1,8 +1,8 @@
-"""Writes down what clients and nemeses do, in the order in which it happens here.
+"""Records client operations and faults in a history.
 
-Invariant: an invocation is written before anything is sent, a completion after everything has come back: so an
-    operation took effect, if at all, between its two lines (or after the second, if that says `info`).
-Invariant: a process whose last outcome is unknown never speaks again; its client goes on under a new number.
+Invariant: an invocation is recorded before sending and a completion after receiving. An operation therefore takes
+    effect between its two events, or possibly later if the second is `info`.
+Invariant: after an unknown outcome, the client continues under a new process number.
 """
 
 from __future__ import annotations
@@ -57,12 +57,12 @@ class Recorder:
         return self._clock() - self._began
 
     def process(self) -> int:
-        """A number for a client that begins anew."""
+        """Allocate a new process number."""
         self._processes += 1
         return self._processes - 1
 
     async def run(self, process: int, op: Op, apply: Apply) -> int:
-        """Do it and write down both ends; the number under which the client goes on."""
+        """Execute and record an operation. Return the process number for the client's next one."""
         self._writer.write(process, "invoke", op.f, key=op.key, value=op.value, time=self.now())
         more: dict[str, Any] = {}
         value = op.value
@@ -87,7 +87,7 @@ class Recorder:
         return sum(count for (f, kind), count in self.counts.items() if kind == "ok" and f not in READS)
 
     def fault(self, nemesis: str, f: str, *, begin: bool, value: object = None, ago_ns: int = 0) -> None:
-        """A fault begins, or is over. `ago_ns`: it began so long ago, but what it is was not known before."""
+        """Record the start or end of a fault. `ago_ns` backdates a start whose details were not yet known."""
         self._writer.write(nemesis, "invoke" if begin else "info", f, value=value, time=max(0, self.now() - ago_ns))
         if begin:
             self.faults[f] += 1

@@ -1,4 +1,4 @@
-"""`python -m jepsen simulate`: many seeds of the whole store on virtual time; a failing one is printed and replays."""
+"""`python -m jepsen simulate`: runs seeds on virtual time, then shrinks and saves those that fail."""
 
 from __future__ import annotations
 
@@ -14,11 +14,10 @@ from pathlib import Path
 import click
 import orjson
 
+from jepsen.commands.options import EXIT_CODES, Names, fault_help
 from jepsen.processors import pool, processors
-from jepsen.run_command import EXIT_CODES, Names
 from jepsen.sim import plan, swarm
 from jepsen.sim.faults import FAULTS, GROUPS, SECONDS
-from jepsen.sim.faults import LACKING as LACKING_FAULTS
 from jepsen.sim.plan import Plan
 from jepsen.sim.shrink import Shrinker
 from jepsen.sim.simulation import Result, run_plan
@@ -28,7 +27,7 @@ from jepsen.workloads import WORKLOADS
 KEPT = Path("jepsen-runs") / "simulated"
 PROGRESS_SECONDS = 10.0
 AHEAD = 4
-"""Seeds that are handed to each process in advance."""
+"""Seeds queued per worker."""
 
 
 class Seeds(click.ParamType[range]):
@@ -41,36 +40,34 @@ class Seeds(click.ParamType[range]):
             return value
         shape = re.fullmatch(r"(\d+)(?:\.\.(\d+))?", str(value))
         if shape is None:
-            self.fail(f"{value!r} is not A..B", param, context)
+            self.fail(f"expected a number or a range A..B, not {value!r}", param, context)
         first, last = int(shape[1]), int(shape[2] or shape[1])
         if first > last:
-            self.fail(f"there is no seed in {value}", param, context)
+            self.fail(f"the range {value} is empty", param, context)
         return range(first, last + 1)
 
 
-@click.command()
-@click.option("--seeds", type=Seeds(), help="Both ends are included; one number is one seed.")
-@click.option(
-    "--replay", type=click.Path(exists=True, dir_okay=False, path_type=Path), help="Run a plan that --out has kept."
-)
+@click.command(epilog=fault_help("sim"))
+@click.option("--seeds", type=Seeds(), help="An inclusive range of seeds, or a single seed.")
+@click.option("--replay", type=click.Path(exists=True, dir_okay=False, path_type=Path), help="Replay a saved plan.")
 @click.option(
     "--workload", "workloads", type=Names(tuple(WORKLOADS), {"all": tuple(WORKLOADS)}), default="all",
-    show_default=True, help=f"A seed takes one. Of {', '.join(WORKLOADS)}; all.",
+    show_default=True, help=f"Each seed picks one of these workloads: {', '.join(WORKLOADS)}, or all.",
 )  # fmt: skip
 @click.option(
-    "--nemesis", "nemeses", type=Names((*FAULTS, *LACKING_FAULTS), GROUPS), default="all", show_default=True,
-    help=f"A seed takes some. Of {', '.join(FAULTS)}; {', '.join(GROUPS)}.",
+    "--nemesis", "nemeses", type=Names(tuple(FAULTS), GROUPS), default="all", show_default=True,
+    help="Faults or groups, listed below. Each seed picks a subset.",
 )  # fmt: skip
-@click.option("--jobs", type=click.IntRange(1, 64), help="Processes.  [default: one a processor]")
+@click.option("--jobs", type=click.IntRange(1, 64), help="Worker processes.  [default: one per CPU]")
 @click.option(
     "--out",
     type=click.Path(file_okay=False, path_type=Path),
-    help="Folder for what is bad: plan, history; the default is jepsen-runs/simulated.",
+    help="Directory for the plans and histories of failing seeds.  [default: jepsen-runs/simulated]",
 )
-@click.option("--keep", is_flag=True, help="Write the histories of good seeds, too.")
+@click.option("--keep", is_flag=True, help="Also save passing seeds (needs --out).")
 @click.option(
     "--shrink-seconds", type=click.FloatRange(0.0), default=60.0, show_default=True,
-    help="How long a bad seed is made smaller; 0: it is kept as it is.",
+    help="Time to spend on shrinking each failing seed; 0 disables shrinking.",
 )  # fmt: skip
 @click.pass_context
 def simulate(
@@ -84,34 +81,34 @@ def simulate(
     keep: bool,
     shrink_seconds: float,
 ) -> None:
-    """Runs the whole store in one thread on virtual time, once a seed, and judges what its clients saw.
+    """Simulate a cluster on virtual time, once per seed.
 
     The last line of the output is JSON: {"valid": true|false|"unknown", "seeds": N, "ops": N, "seconds": S}.
-    Exit code: 0 valid, 1 not, 2 not known.
+    Exit code: 0 valid, 1 invalid, 2 unknown.
     """
     if (seeds is None) == (replay is None):
-        raise click.UsageError("give --seeds A..B, or --replay FILE")
+        raise click.UsageError("specify either --seeds A..B or --replay FILE")
     results: Generator[Result]
     if replay is not None:
         results, shrink_seconds = (run_plan(one) for one in (_read(replay),)), 0.0
     else:
         assert seeds is not None
-        results = _results(seeds, *_possible(workloads, nemeses), jobs or processors())
-    began = told = time.monotonic()
+        results = _results(seeds, workloads, nemeses, jobs or processors())
+    began = last_report = time.monotonic()
     total = Total()
     with closing(results):
         for result in results:
             total.add(result)
             if result.valid is not True:
-                _tell(result)
+                _report_failure(result)
                 smallest = _smaller(result, shrink_seconds)
                 if out is not None or replay is None:
-                    _keep(smallest, out or KEPT, tell=True)
+                    _keep(smallest, out or KEPT, announce=True)
             elif out is not None and keep:
-                _keep(result, out, tell=False)
-            if time.monotonic() - told > PROGRESS_SECONDS:
-                told = time.monotonic()
-                click.echo(f"{told - began:5.0f} s  {total.text()}")
+                _keep(result, out, announce=False)
+            if time.monotonic() - last_report > PROGRESS_SECONDS:
+                last_report = time.monotonic()
+                click.echo(f"{last_report - began:5.0f} s  {total.text()}")
     spent = time.monotonic() - began
     click.echo(f"{total.text()}; {total.speed(spent)}")
     valid = total.valid
@@ -123,14 +120,6 @@ def simulate(
     }
     click.echo(orjson.dumps(report))
     context.exit(EXIT_CODES[valid])
-
-
-def _possible(workloads: Sequence[str], nemeses: Sequence[str]) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Those of them that there are; of the others a line says why not."""
-    for name in nemeses:
-        if name in LACKING_FAULTS:
-            click.echo(f"nemesis {name} is skipped: {LACKING_FAULTS[name]}")
-    return tuple(workloads), tuple(name for name in nemeses if name in FAULTS)
 
 
 def _read(file: Path) -> Plan:
@@ -169,15 +158,15 @@ class Total:
 
     def text(self) -> str:
         return (
-            f"{self.seeds} seeds, {self.bad} bad, {self.unknown} unknown; {self.operations} operations, "
+            f"{self.seeds} seeds, {self.bad} failed, {self.unknown} unknown; {self.operations} operations, "
             f"{self.faults.total()} faults, {self.compared} states compared, {self.virtual:.0f} simulated seconds"
         )
 
     def speed(self, spent: float) -> str:
-        """`spent`: seconds by the clock on the wall."""
+        """Describe the simulation speed, given the elapsed wall-clock seconds."""
         return (
-            f"{self.virtual / max(spent, 1e-9):.0f} times real time, "
-            f"{self.virtual / max(self.processor, 1e-9):.0f} times the time of the processor"
+            f"{self.virtual / max(spent, 1e-09):.0f} times real time, "
+            f"{self.virtual / max(self.processor, 1e-09):.0f} times CPU time"
         )
 
 
@@ -204,8 +193,8 @@ def _results(seeds: range, workloads: tuple[str, ...], nemeses: tuple[str, ...],
             waiting += [processes.submit(run, seed) for seed in islice(left, 1)]
 
 
-def _tell(result: Result) -> None:
-    verdict = "is not valid" if result.valid is False else "could not be judged"
+def _report_failure(result: Result) -> None:
+    verdict = "is not valid" if result.valid is False else "has an unknown verdict"
     swarm = result.plan.swarm
     click.echo(f"SEED {result.seed} {verdict}: {swarm.text()}")
     for problem in result.problems:
@@ -220,15 +209,15 @@ def _smaller(result: Result, seconds_max: float) -> Result:
     if result.valid is None or not seconds_max:
         return result
     shrunk = Shrinker(result, run_plan, seconds_max=seconds_max).shrink()
-    click.echo(f"    smaller: {shrunk.text}")
+    click.echo(f"    shrunk: {shrunk.text}")
     return shrunk.result
 
 
-def _keep(result: Result, out: Path, *, tell: bool) -> None:
+def _keep(result: Result, out: Path, *, announce: bool) -> None:
     out.mkdir(parents=True, exist_ok=True)
     for name, history in result.histories.items():
         (out / f"seed-{result.seed}-{name}.jsonl").write_bytes(history)
     file = out / f"seed-{result.seed}.plan.json"
     file.write_bytes(result.plan.encode(problems=result.problems, size=result.plan.size))
-    if tell:
-        click.echo(f"    kept: python -m jepsen simulate --replay {file}")
+    if announce:
+        click.echo(f"    saved: python -m jepsen simulate --replay {file}")

@@ -1,4 +1,4 @@
-"""`python -m jepsen bugs`: puts known bugs back, one at a time, and looks for the first seed that shows each."""
+"""`python -m jepsen bugs`: plants known bugs one at a time and finds the first seed that exposes each."""
 
 from __future__ import annotations
 
@@ -12,19 +12,21 @@ import orjson
 from jepsen.bugs import BUGS, hints
 from jepsen.bugs.patch import StalePatch
 from jepsen.bugs.search import Verdict, search, smallest
+from jepsen.commands.options import EXIT_CODES, Names
 from jepsen.processors import pool, processors
-from jepsen.run_command import EXIT_CODES, Names
 from jepsen.sim.plan import Excerpt
 
 
 @click.command()
-@click.option("--only", type=Names(tuple(BUGS), {"all": tuple(BUGS)}), default="all", help="Names, by comma.")
-@click.option("--seeds-max", type=click.IntRange(1), help="For each, from 1 on.  [default: its own bound]")
-@click.option("--jobs", type=click.IntRange(1, 64), help="Processes.  [default: one a processor]")
-@click.option("--save", is_flag=True, help="Keep the seeds for the tests, made small, and the table for the docs.")
+@click.option(
+    "--only", type=Names(tuple(BUGS), {"all": tuple(BUGS)}), default="all", help="Bugs to plant, comma-separated."
+)
+@click.option("--seeds-max", type=click.IntRange(1), help="Seeds to try per bug.  [default: the bug's own limit]")
+@click.option("--jobs", type=click.IntRange(1, 64), help="Worker processes.  [default: one per CPU]")
+@click.option("--save", is_flag=True, help="Save the failing seeds for the tests and update the docs table.")
 @click.option(
     "--shrink-runs", type=click.IntRange(0), default=40, show_default=True,
-    help="By how many runs each is made small before it is kept; 0: it is kept whole.",
+    help="Runs to spend on shrinking each seed before saving it; 0 disables shrinking.",
 )  # fmt: skip
 @click.pass_context
 def bugs(
@@ -35,10 +37,10 @@ def bugs(
     save: bool,
     shrink_runs: int,
 ) -> None:
-    """Looks for known bugs that are put back into the store, each by seeds from 1 on until one shows it.
+    """Plant known bugs and find the first seed that exposes each.
 
     The last line of the output is JSON: {"valid": true|false, "bugs": N, "found": N, "seconds": S}. Exit code: 0 if
-    every one was found, and its seed passes without it; else 1.
+    every bug is found by a seed that passes without it, otherwise 1.
     """
     began = time.monotonic()
     click.echo(hints.HEAD)
@@ -52,13 +54,14 @@ def bugs(
                     range(1, (seeds_max or BUGS[name].seeds_max) + 1),
                     jobs=jobs,
                     pool=processes if jobs > 1 else None,
-                    tell=lambda seed, name=name: _progress(f"{name}: {seed} seeds"),  # type: ignore[misc]
+                    progress=lambda seed, name=name: _progress(f"{name}: {seed} seeds"),  # type: ignore[misc]
                 )
             except StalePatch as error:
-                click.echo(f"{name}: the patch must follow the code: {error}")
+                click.echo(f"{name}: the patch no longer matches the code: {error}")
                 continue
             _progress("")
             click.echo(_row(verdict))
+            click.echo(f"    {BUGS[name].says} Origin: {BUGS[name].seen}")
             if verdict.good:
                 good[name] = verdict
                 if save:
@@ -72,13 +75,13 @@ def bugs(
 
 
 def _save(verdicts: list[Verdict], processes: Executor, shrink_runs: int) -> None:
-    """Where they are is kept already; as much of each as is enough comes beside it."""
+    """Shrink the saved seeds and update the docs table."""
     small: dict[str, Future[Excerpt | None]] = {}
     for verdict in verdicts if shrink_runs else ():
         assert verdict.found is not None
         small[verdict.name] = processes.submit(smallest, verdict.name, verdict.found.seed, shrink_runs)
     for verdict in verdicts:
-        _progress(f"{verdict.name} is made small")
+        _progress(f"shrinking {verdict.name}")
         hints.save(verdict, small[verdict.name].result() if shrink_runs else None)
     _progress("")
     hints.write_docs()

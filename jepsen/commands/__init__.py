@@ -1,8 +1,8 @@
-"""The command line, `python -m jepsen`: one subcommand a file, named in COMMANDS.
+"""`python -m jepsen`: one module per subcommand, listed in COMMANDS. check.py is the simplest.
 
-Invariant: the last line on standard output is one JSON object, the exit code 0 (valid), 1 (a violation) or 2 (not
-           known, or the question was wrong); all else that is said goes before it, or to standard error.
-Invariant: a command is imported when it is used, so that `check` needs nothing of the store.
+Invariant: a finished command prints one JSON object as its last line. The exit code is 0 (valid), 1 (violation) or 2
+    (unknown, or bad input).
+Invariant: subcommands are imported on demand, so `check` does not load the store.
 """
 
 from __future__ import annotations
@@ -15,25 +15,25 @@ CONTEXT = {"help_option_names": ["-h", "--help"], "max_content_width": 110}
 
 
 def _check() -> click.Command:
-    from jepsen.check_command import check
+    from jepsen.commands.check import check
 
     return check
 
 
 def _run() -> click.Command:
-    from jepsen.run_command import run
+    from jepsen.commands.run import run
 
     return run
 
 
 def _simulate() -> click.Command:
-    from jepsen.simulate_command import simulate
+    from jepsen.commands.simulate import simulate
 
     return simulate
 
 
 def _bugs() -> click.Command:
-    from jepsen.bugs_command import bugs
+    from jepsen.commands.bugs import bugs
 
     return bugs
 
@@ -57,4 +57,4 @@ class LazyGroup(click.Group):
 
 @click.group(cls=LazyGroup, context_settings=CONTEXT)
 def jepsen() -> None:
-    """Attacks the store, judges what its clients saw, and shows why."""
+    """Test kvstore under faults and check the histories that its clients record."""

@@ -1,0 +1,93 @@
+"""Every fault that `--nemesis` accepts, with its description, its group and the injectors that implement it.
+
+Invariant: an injector implements exactly the faults listed for it here; `register` checks this on import.
+Invariant: registries and groups keep the injector's own order, because seeds select faults by position.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from typing import Literal, Protocol, TypeVar
+
+Injector = Literal["real", "sim"]
+
+
+@dataclass(frozen=True, slots=True)
+class FaultSpec:
+    description: str
+    group: Literal["partition", "disk"] | None = None
+    only: Injector | None = None  # None if both injectors implement it
+
+
+CATALOGUE = {
+    "kill": FaultSpec("Kill a minority of the nodes, then restart them."),
+    "kill-often": FaultSpec("Kill and restart a minority repeatedly.", only="sim"),
+    "kill-all": FaultSpec("Kill all nodes at once, then restart them."),
+    "kill-placement": FaultSpec("Kill the meta leader, which runs the placement driver."),
+    "kill-voter": FaultSpec("Isolate a leader, then crash its successor's voters.", only="sim"),
+    "pause": FaultSpec("Suspend a minority of the nodes, as SIGSTOP does."),
+    "restart": FaultSpec("Restart nodes gracefully."),
+    "clock": FaultSpec("Shift a node's wall clock by up to an hour."),
+    "wipe": FaultSpec("Erase a node's disk.", group="disk"),
+    "bit-flip": FaultSpec("Flip bits in log or state records.", group="disk"),
+    "truncate": FaultSpec("Truncate a data file.", group="disk", only="real"),
+    "disk-full": FaultSpec("Fill a disk, then free the space.", group="disk"),
+    "disk-over-full": FaultSpec("Fail a commit with ENOSPC; the node must exit.", group="disk", only="sim"),
+    "slow-fsync": FaultSpec("Delay fsync on one node or all.", group="disk", only="real"),
+    "slow-disk": FaultSpec("Delay disk writes on one node or all.", group="disk", only="sim"),
+    "failed-fsync": FaultSpec("Fail fsync; the node must exit.", group="disk"),
+    "lost-writes": FaultSpec("Cut the power, discarding unsynced writes.", group="disk", only="real"),
+    "partition-one": FaultSpec("Isolate one node.", group="partition"),
+    "partition-halves": FaultSpec("Separate a minority from the majority.", group="partition"),
+    "partition-leader": FaultSpec("Isolate a shard's leader.", group="partition"),
+    "partition-ring": FaultSpec("Let each node reach only its neighbours in a ring.", group="partition"),
+    "partition-bridge": FaultSpec("Separate two groups that both reach one node.", group="partition"),
+    "partition-one-way": FaultSpec("Drop one node's incoming or outgoing traffic.", group="partition"),
+    "partition-clients": FaultSpec("Separate the clients from one or more nodes.", group="partition"),
+    "flapping": FaultSpec("Isolate and reconnect one node repeatedly.", group="partition"),
+    "vanish": FaultSpec("Kill a host without closing connections (--net netns).", only="real"),
+    "slow": FaultSpec("Add latency to links."),
+    "lossy": FaultSpec("Drop a fraction of the packets."),
+    "transfer": FaultSpec("Transfer a shard's leadership."),
+    "split": FaultSpec("Split a shard."),
+    "merge": FaultSpec("Merge two adjacent shards."),
+    "scatter": FaultSpec("Spread all replicas and leaders over the nodes.", only="sim"),
+    "move": FaultSpec("Move a replica to another node."),
+    "drain": FaultSpec("Drain a node, then return it to service."),
+    "membership": FaultSpec("Add a node, then remove one."),
+    "lose-node": FaultSpec("Kill a node permanently, await repair, then replace it.", only="real"),
+    "kill-for-ever": FaultSpec("Kill a node permanently and add a replacement.", only="sim"),
+}
+UNGROUPED = {("sim", "flapping")}
+"""Exceptions to the groups above. Adding a fault to a group would change the runs that existing seeds produce."""
+
+
+class Named(Protocol):
+    name: str
+
+
+F = TypeVar("F", bound=Named)
+
+
+def descriptions(injector: Injector) -> dict[str, str]:
+    """Return the injector's faults by name."""
+    return {name: spec.description for name, spec in CATALOGUE.items() if spec.only in (None, injector)}
+
+
+def register(injector: Injector, classes: Sequence[type[F]]) -> dict[str, type[F]]:
+    """Index an injector's classes by fault name. Raises ValueError unless they match the catalogue."""
+    names = [cls.name for cls in classes]
+    duplicates = {name for name in names if names.count(name) > 1}
+    if wrong := duplicates | (set(names) ^ set(descriptions(injector))):
+        raise ValueError(f"{injector} faults need one class and one catalogue entry each: {', '.join(sorted(wrong))}")
+    return dict(zip(names, classes, strict=True))
+
+
+def groups(injector: Injector, names: Collection[str]) -> dict[str, tuple[str, ...]]:
+    """Return the members of each group, in the order of `names`."""
+
+    def members(group: str) -> tuple[str, ...]:
+        return tuple(name for name in names if CATALOGUE[name].group == group and (injector, name) not in UNGROUPED)
+
+    return {"none": (), "partition": members("partition"), "disk": members("disk"), "all": tuple(names)}

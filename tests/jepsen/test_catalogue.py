@@ -1,0 +1,56 @@
+"""Both injectors, `--help` and the manual agree with the fault catalogue; partitions have the stated shapes."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+from click.testing import CliRunner
+
+from jepsen.bugs.hints import DOCS
+from jepsen.commands import jepsen
+from jepsen.faults import catalogue, network
+from jepsen.real import nemeses
+from jepsen.sim import faults
+
+
+@pytest.mark.parametrize(("command", "implemented"), [("run", nemeses.NEMESES), ("simulate", faults.FAULTS)])
+def test_help_describes_exactly_the_implemented_faults(command: str, implemented: dict[str, type]) -> None:
+    output = CliRunner().invoke(jepsen, [command, "--help"]).output
+    assert {name for name, spec in catalogue.CATALOGUE.items() if spec.description in output} == set(implemented)
+
+
+def test_the_manual_names_every_fault() -> None:
+    page = DOCS.read_text()
+    assert [name for name in catalogue.CATALOGUE if f"`{name}`" not in page] == []
+
+
+def test_missing_unlisted_and_duplicate_classes_are_rejected() -> None:
+    kill, *rest = faults.FAULTS.values()
+    unlisted = nemeses.NEMESES["vanish"]
+    for classes, name in ((rest, "kill"), ([kill, unlisted, *rest], "vanish"), ([kill, kill, *rest], "kill")):
+        with pytest.raises(ValueError, match=f": {name}$"):
+            catalogue.register("sim", classes)
+
+
+def test_groups_keep_their_released_members_and_order() -> None:
+    shapes = ("one", "halves", "leader", "ring", "one-way", "bridge", "clients")
+    assert faults.GROUPS["partition"] == tuple(f"partition-{shape}" for shape in shapes)
+    assert set(nemeses.GROUPS["partition"]) == {*faults.GROUPS["partition"], "flapping"}
+    assert " ".join(faults.GROUPS["disk"]) == "slow-disk disk-full disk-over-full failed-fsync wipe bit-flip"
+    assert " ".join(nemeses.GROUPS["disk"]) == "wipe bit-flip truncate disk-full slow-fsync failed-fsync lost-writes"
+
+
+def test_partition_shapes() -> None:
+    nodes = "abcde"
+
+    def reachable(cut: list[network.Pair]) -> str:
+        return " ".join("".join(target for target in nodes if (source, target) not in cut) for source in nodes)
+
+    assert reachable(network.isolate(nodes)) == "a bcde bcde bcde bcde"
+    assert reachable(network.both_ways(*network.halves(nodes))) == "ab ab cde cde cde"
+    assert reachable(network.ring(nodes)) == "abe abc bcd cde ade"
+    assert reachable(network.bridge(nodes)) == "abcde abc abc ade ade"
+    one_way = {reachable(network.one_way(nodes, random.Random(seed))) for seed in range(10)}
+    assert one_way == {"a abcde abcde abcde abcde", "abcde bcde bcde bcde bcde"}
+    assert network.ring("abc") == [("a", "b"), ("b", "a")]
