@@ -14,11 +14,12 @@ from pathlib import Path
 
 import pytest
 
+from jepsen.raft_sim.profiles import PROFILES
+from jepsen.raft_sim.swarm import options_of
+from jepsen.raft_sim.violation import EXIT_LIVENESS, EXIT_SAFETY
+from jepsen.raft_sim.world import run_world
 from tests.raft.sim.mutations import MUTATIONS
-from tests.raft.sim.profiles import PROFILES
-from tests.raft.sim.runner import Summary, run_many, run_seeds, run_world, tail_of
-from tests.raft.sim.swarm import options_of
-from tests.raft.sim.violation import EXIT_LIVENESS, EXIT_SAFETY
+from tests.raft.sim.runner import Summary, run_many, run_seeds, tail_of
 
 ROOT = Path(__file__).parents[2]
 SEEDS = 1_000
