@@ -60,7 +60,7 @@ def simple(conf: ConfState, changes: Iterable[ConfChangeSingle]) -> ConfState:
 def enter_joint(conf: ConfState, changes: Iterable[ConfChangeSingle], *, auto_leave: bool) -> ConfState:
     """The joint state with the present voters as outgoing half. Raises ConfChangeRefused."""
     if is_joint(conf):
-        raise ConfChangeRefused("the configuration is joint already")
+        raise ConfChangeRefused("the configuration is already joint")
     if not conf.voters:
         raise ConfChangeRefused("a configuration without voters cannot become joint")
     joint = replace(conf, voters_outgoing=conf.voters, auto_leave=auto_leave)
@@ -91,7 +91,7 @@ def _alter(conf: ConfState, changes: Iterable[ConfChangeSingle]) -> ConfState:
             # As a voter of the outgoing half it cannot be a learner at the same time.
             (learners_next if replica_id in conf.voters_outgoing else learners).add(replica_id)
     if not voters:
-        raise ConfChangeRefused("no voter would be left")
+        raise ConfChangeRefused("the change would remove all voters")
     return replace(
         conf,
         voters=tuple(sorted(voters)),
@@ -130,10 +130,10 @@ def encode_change(change: ConfChange) -> bytes:
 def decode_change(data: bytes) -> ConfChange:
     """The change that a CONF_CHANGE entry carries. Raises ValueError."""
     if len(data) < _HEAD_BYTES or data[0] != FORMAT:
-        raise ValueError("not a configuration change of a known format")
+        raise ValueError("unknown configuration change format")
     end = _HEAD_BYTES + _SINGLE_BYTES * int.from_bytes(data[2:4], "big")
     if len(data) < end:
-        raise ValueError("the configuration change is cut off")
+        raise ValueError("the configuration change is truncated")
     changes = tuple(
         ConfChangeSingle(ConfChangeKind(data[at]), int.from_bytes(data[at + 1 : at + _SINGLE_BYTES], "big"))
         for at in range(_HEAD_BYTES, end, _SINGLE_BYTES)

@@ -61,7 +61,9 @@ class Config:
         if not 0 < self.heartbeat_ticks < self.election_ticks:
             raise ValueError("heartbeat_ticks must be at least 1 and less than election_ticks")
         if self.lease_reads and not self.check_quorum:
-            raise ValueError("lease_reads needs check_quorum: else voters do not stand by a leader that they hear")
+            raise ValueError(
+                "lease_reads needs check_quorum: without it, voters may elect a new leader during the lease"
+            )
         if self.commit_lag_max < 0:
             raise ValueError("commit_lag_max must not be negative")
         for name in (

@@ -224,7 +224,7 @@ class Core:
 
     def become_follower(self, term: int, leader_id: int) -> None:
         """Also from follower: a new term, or a leader found."""
-        assert term >= self.term, "the term fell"
+        assert term >= self.term, "the term decreased"
         if term > self.term:
             self._enter_term(term, vote=NO_REPLICA)
         self._change_role(Role.FOLLOWER)

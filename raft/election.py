@@ -39,10 +39,10 @@ def maybe_campaign(core: Core, *, pre_vote: bool, transfer: bool = False) -> boo
 def inherit(core: Core) -> None:
     """Lead a new group in the term that it begins with, without a vote; see `RawNode.inherit`."""
     log = core.log
-    assert core.vote == core.id, "the leadership was left to another replica"
+    assert core.vote == core.id, "the first term is reserved for another replica"
     assert core.role == Role.FOLLOWER
-    assert log.last_index == log.commit, "the group has begun without it"
-    assert log.last_term < core.term, "there are entries of the term already"
+    assert log.last_index == log.commit, "the group has already left its initial state"
+    assert log.last_term < core.term, "the log already has entries of this term"
     core.role = Role.CANDIDATE
     core.become_leader()
 

@@ -19,7 +19,7 @@ def on_append(core: Core, message: Message) -> None:
     entries = message.entries
     index = message.index
     if entries and (entries[0].index != index + 1 or entries[-1].index != index + len(entries)):
-        raise StepRefused("the entries of an append do not follow its index")
+        raise StepRefused("the entries of an append are not contiguous with its index")
     if index < log.commit:
         _acknowledge(core, message.from_id, log.commit)  # old; all of that is here
         return
@@ -93,7 +93,7 @@ def say_lost(core: Core, message: Message) -> None:
 def on_snapshot(core: Core, message: Message) -> None:
     meta = message.snapshot
     if meta is None:
-        raise StepRefused("a snapshot message without a snapshot")
+        raise StepRefused("the snapshot message has no snapshot")
     if _restore(core, meta):
         _acknowledge(core, message.from_id, meta.index)
     else:

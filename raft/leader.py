@@ -275,7 +275,7 @@ def on_append_reply(core: Core, message: Message, progress: Progress) -> None:
         _on_append_rejected(core, message, progress)
         return
     if message.index > log.last_index:
-        raise StepRefused("the peer acknowledges what this leader does not have")
+        raise StepRefused("the peer acknowledged an index past the leader's last index")
     lead = leading(core)
     news = progress.maybe_update(message.index)
     state = progress.state
@@ -467,7 +467,7 @@ def propose_change(core: Core, change: ConfChange) -> int:
     """The index of the entry. Raises ConfChangeRefused."""
     lead = leading(core)
     if lead.pending_conf_index > core.log.applied:
-        raise ConfChangeRefused("another change of the membership may be under way")
+        raise ConfChangeRefused("another membership change may be in progress")
     apply_change(core.tracker.conf, change)  # refuses what would not be possible
     index = core.append_own([encode_change(change)], EntryKind.CONF_CHANGE)
     lead.pending_conf_index = index

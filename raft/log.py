@@ -30,7 +30,7 @@ class RaftLog:
 
     def __init__(self, reader: LogReader, *, commit: int, applied: int) -> None:
         last_index = reader.last_index()
-        assert reader.first_index() - 1 <= applied <= last_index, "the applied index lies outside the log"
+        assert reader.first_index() - 1 <= applied <= last_index, "the applied index is outside the log"
         self._reader = reader
         self.unstable = UnstableTail(offset=last_index + 1)
         self.commit = min(max(commit, applied), last_index)
@@ -70,14 +70,14 @@ class RaftLog:
         position = index - unstable.offset
         if position >= 0:
             if position >= len(unstable.entries):
-                raise LogUnavailable(f"index {index} lies behind the last one, {self.last_index}")
+                raise LogUnavailable(f"index {index} is past the last index {self.last_index}")
             return unstable.entries[position].term
         snapshot = unstable.snapshot
         if snapshot is None:
             return self._reader.term(index)
         if index == snapshot.index:
             return snapshot.term
-        raise LogCompacted(f"index {index} lies before the snapshot at {snapshot.index}")
+        raise LogCompacted(f"index {index} precedes the snapshot at {snapshot.index}")
 
     def matches(self, *, index: int, term: int) -> bool:
         """The log has an entry with this index and term (or knows that it had: at first_index - 1)."""
@@ -119,7 +119,7 @@ class RaftLog:
         size = 0
         if low < offset:
             if unstable.snapshot is not None:
-                raise LogCompacted(f"index {low} lies before the snapshot at {unstable.snapshot.index}")
+                raise LogCompacted(f"index {low} precedes the snapshot at {unstable.snapshot.index}")
             stop = min(high, offset)
             found = list(self._reader.entries(low=low, high=stop, bytes_max=bytes_max))
             assert found
@@ -178,7 +178,7 @@ class RaftLog:
         )
 
     def restore(self, meta: SnapshotMeta) -> None:
-        assert meta.index > self.commit, "a snapshot would take back what is committed"
+        assert meta.index > self.commit, "a snapshot would roll back committed entries"
         self.unstable.restore(meta)
         self.commit = meta.index
         self.applying = meta.index
@@ -187,7 +187,7 @@ class RaftLog:
         """True when that moved the commit index; it never falls."""
         if index <= self.commit:
             return False
-        assert index <= self.last_index, "the log ends before what is committed: acknowledged entries are lost"
+        assert index <= self.last_index, "the log ends before the commit index: acknowledged entries are lost"
         self.commit = index
         return True
 
@@ -216,7 +216,7 @@ class RaftLog:
     def applied_to(self, index: int) -> None:
         if index <= self.applied:
             return
-        assert index <= self.applying, "applied what was never handed out"
+        assert index <= self.applying, "applied entries that no Ready returned"
         self.applied = index
         batches = self._batches
         while batches and batches[0][0] <= index:

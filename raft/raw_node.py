@@ -72,7 +72,7 @@ class RawNode:
         """At most once in tick_ms of real time. `now_ms`: a clock that never goes back (CLOCK_BOOTTIME).
         `may_campaign`: False puts off a campaign whose time has come, and nothing else."""
         core = self._core
-        assert now_ms >= core.now_ms, "the clock went back"
+        assert now_ms >= core.now_ms, "the clock moved backwards"
         core.now_ms = now_ms
         if core.asleep:
             return
@@ -97,11 +97,11 @@ class RawNode:
         if lead is None:
             raise NotLeader(core.leader_id)
         if lead.transfer_target != NO_REPLICA:
-            raise TransferInProgress("the leadership is being handed over")
+            raise TransferInProgress("a leadership transfer is in progress")
         size = sum([len(data) for data in payloads])
         # An entry larger than the limit passes when it is alone, else it never could.
         if lead.uncommitted_bytes > 0 and lead.uncommitted_bytes + size > core.config.uncommitted_bytes_max:
-            raise UncommittedLimit(f"{lead.uncommitted_bytes} bytes are proposed and not committed yet")
+            raise UncommittedLimit(f"too many uncommitted proposals: {lead.uncommitted_bytes} bytes")
         hibernation.wake(core)
         first = core.append_own(list(payloads), EntryKind.NORMAL)
         lead.add_uncommitted(last_index=first + len(payloads) - 1, size=size)
@@ -114,7 +114,7 @@ class RawNode:
         if lead is None:
             raise NotLeader(core.leader_id)
         if lead.transfer_target != NO_REPLICA:
-            raise TransferInProgress("the leadership is being handed over")
+            raise TransferInProgress("a leadership transfer is in progress")
         index = leader.propose_change(core, change)
         hibernation.wake(core)
         return core.term, index

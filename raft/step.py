@@ -40,10 +40,10 @@ _FOLLOWER = Role.FOLLOWER
 def step(core: Core, message: Message) -> None:
     """Raises StepRefused."""
     if message.to_id != core.id:
-        raise StepRefused(f"the message is for replica {message.to_id}, this is {core.id}")
+        raise StepRefused(f"the message is for replica {message.to_id}, but this is replica {core.id}")
     sender = message.from_id
     if sender == NO_REPLICA or sender == core.id:
-        raise StepRefused("the message has no sender")
+        raise StepRefused("the message has no valid sender")
     kind = message.type
     if kind is _WAKE and message.term < core.term:
         return  # of a leader, or to one, whose time is over
@@ -126,7 +126,7 @@ def _on_leader(core: Core, message: Message) -> None:
 def _on_peer(core: Core, message: Message) -> None:
     """To the leader of our term."""
     if core.leading is None:
-        raise StepRefused("this replica does not lead")
+        raise StepRefused("this replica is not the leader")
     kind = message.type
     progress = core.tracker.progress.get(message.from_id)
     if kind is _APPEND_REPLY and progress is not None:
@@ -144,4 +144,4 @@ def _on_peer(core: Core, message: Message) -> None:
     elif kind == MessageType.SLEEP_REPLY:
         hibernation.on_sleep_reply(core, message, progress)
     else:
-        raise StepRefused(f"unknown type {kind}")
+        raise StepRefused(f"unknown message type {kind}")

@@ -70,14 +70,14 @@ class MemoryLog:
         if index < self._start:
             raise LogCompacted(f"index {index} is compacted")
         if index > self.last_index():
-            raise LogUnavailable(f"index {index} lies behind the last one, {self.last_index()}")
+            raise LogUnavailable(f"index {index} is past the last index {self.last_index()}")
         return self._entries[index - self._start - 1].term
 
     def entries(self, *, low: int, high: int, bytes_max: int) -> Sequence[Entry]:
         if low <= self._start:
             raise LogCompacted(f"index {low} is compacted")
         if high > self.last_index() + 1:
-            raise LogUnavailable(f"index {high - 1} lies behind the last one, {self.last_index()}")
+            raise LogUnavailable(f"index {high - 1} is past the last index {self.last_index()}")
         found = self._entries[low - self._start - 1 : high - self._start - 1]
         size = 0
         for count, entry in enumerate(found, 1):

@@ -45,12 +45,12 @@ SEEDS_AT_ONCE = 4
 CARGO_PACKET_BYTES = 64 * 1_024
 CARGO_PACKETS_MAX = 32  # 2 MiB of cargo in one exchange; what is left comes with the next one
 _TOLD = {
-    Refusal.CLUSTER: "it is of another cluster; check --join and --initial-cluster of the node there",
-    Refusal.OWN: "it bears this node's own id; does a copy of the data directory run elsewhere?",
-    Refusal.UNSIGNED: "it is not signed; the node there has no --cluster-secret-file",
+    Refusal.CLUSTER: "the sender belongs to another cluster; check its --join and --initial-cluster",
+    Refusal.OWN: "the sender has this node's id; check whether a copy of this data directory is running elsewhere",
+    Refusal.UNSIGNED: "it is not signed; set --cluster-secret-file on the sender",
     Refusal.SIGNED: "it is signed, and this node has no --cluster-secret-file",
-    Refusal.FORGED: "it is signed with another secret; check --cluster-secret-file there",
-    Refusal.VERSION: "it is of another version of the protocol",
+    Refusal.FORGED: "it is signed with a different secret; check --cluster-secret-file on the sender",
+    Refusal.VERSION: "it uses an unsupported protocol version",
 }
 
 
@@ -191,7 +191,7 @@ class GossipDriver:
         now = self.now()
         if now - self._refusal_told.get(reason, -REPEAT_SECONDS) >= REPEAT_SECONDS:
             self._refusal_told[reason] = now
-            log.warning("a datagram from %s is refused: %s", text_of(source), _TOLD[reason])
+            log.warning("rejected a datagram from %s: %s", text_of(source), _TOLD[reason])
 
     # -- the core --------------------------------------------------------------------------------------------------
 
@@ -242,14 +242,14 @@ class GossipDriver:
         try:
             self._on_event(event)
         except Exception as error:
-            _report_bug("an event of gossip could not be handled", error)
+            _report_bug("failed to handle a gossip event", error)
 
     def _warn_of_conflict(self, event: NameConflict) -> None:
         one, other = event.one, event.other
         self._quiet.warn(
             f"conflict {one.node} {other.node}",
-            f"DUPLICATE_NAME: two nodes are called {one.name}: {one.node[:8]} at {one.address} and {other.node[:8]} at "
-            f"{other.address}; start one of them with another --name",
+            f"DUPLICATE_NAME: two nodes are named {one.name}: {one.node[:8]} at {one.address} and "
+            f"{other.node[:8]} at {other.address}; start one of them with a different --name",
             now=self.now(),
         )
 
@@ -267,7 +267,10 @@ class GossipDriver:
 
     def hear(self, tale: FullState) -> None:
         if self._seal.hear(tale.seen):
-            log.warning("others have seen a later start of this node than its directory tells: was it restored?")
+            log.warning(
+                "peers have seen a higher boot count than this data directory records; it may have been restored "
+                "from a copy"
+            )
         self._swim.pull_state(tale.members, self.now())
         self._flush()
 

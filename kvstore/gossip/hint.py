@@ -113,13 +113,13 @@ def encode(hint: Hint) -> Raw:
 def decode(item: Raw) -> Hint:
     """Raises BadHint."""
     if len(item) > HINT_BYTES_MAX:
-        raise BadHint("too long")
+        raise BadHint("the leader hint is too long")
     try:
         hint = _decode(item)
     except (msgspec.MsgspecError, ValueError, RecursionError):  # ValueError: a text that is not UTF-8
         raise BadHint("malformed") from None
     if not is_sound(hint):
-        raise BadHint("its range is not one of its keyspace")
+        raise BadHint("the leader hint's range is not valid for its keyspace")
     return hint
 
 

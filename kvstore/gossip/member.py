@@ -82,15 +82,15 @@ def overrides(new: Member, old: Member) -> bool:
 def check(member: Member) -> str | None:
     """What is wrong with a record that this process made or that came from elsewhere; None when nothing is."""
     if not _NODE.fullmatch(member.node):
-        return "node is not 32 hexadecimal digits"
+        return "node id must be 32 hexadecimal digits"
     if not 1 <= len(member.name) <= NAME_LENGTH_MAX or not member.name.isprintable():
-        return f"name is not 1 to {NAME_LENGTH_MAX} printable characters"
+        return f"name must be 1 to {NAME_LENGTH_MAX} printable characters"
     if not is_address(member.address):
-        return f"address is not HOST:PORT of at most {ADDRESS_LENGTH_MAX} characters"
+        return f"address must be HOST:PORT, at most {ADDRESS_LENGTH_MAX} characters"
     if not 0 <= member.incarnation <= INCARNATION_MAX:
         return "incarnation is out of range"
     if len(member.version) > VERSION_LENGTH_MAX or not member.version.isprintable():
-        return f"version is not at most {VERSION_LENGTH_MAX} printable characters"
+        return f"version must be at most {VERSION_LENGTH_MAX} printable characters"
     if len(member.labels) > LABELS_MAX:
         return f"more than {LABELS_MAX} labels"
     for key, value in member.labels.items():
@@ -99,7 +99,7 @@ def check(member: Member) -> str | None:
         if not key.isprintable() or not value.isprintable():
             return "a label is not printable"
     if len(msgspec.msgpack.encode(member)) > RECORD_BYTES_MAX:
-        return f"name, address, labels and version together are over {RECORD_BYTES_MAX} bytes"
+        return f"name, address, labels and version together exceed {RECORD_BYTES_MAX} bytes"
     return None
 
 

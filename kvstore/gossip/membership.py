@@ -51,7 +51,7 @@ class Membership:
         """Raises Invalid for a record that would not be taken elsewhere."""
         wrong = check(me)
         if wrong is not None:
-            raise Invalid(f"This node cannot be told to others: {wrong}.")
+            raise Invalid(f"This node's member record is invalid: {wrong}.")
         self.me = me
         self.my_id = bytes.fromhex(me.node)
         self.since = now

@@ -55,9 +55,11 @@ EXCHANGES_MAX = 16  # of these; each may hold a tale of some MiB
 DIALS_MAX = 8
 CARGO_ITEMS_MAX = 65_536
 _ADVICE = {
-    Fault.DUPLICATE_NAME: "start one of the two with another --name; `kvctl node remove NAME` frees the name of a node "
-    "that is gone for good",
-    Fault.CLUSTER_MISMATCH: "that address is another cluster's: check --join and --initial-cluster",
+    Fault.DUPLICATE_NAME: (
+        "start one of them with a different --name, or free the name of a permanently lost node with `kvctl node "
+        "remove NAME`"
+    ),
+    Fault.CLUSTER_MISMATCH: "that address belongs to another cluster: check --join and --initial-cluster",
     Fault.SECRET_MISMATCH: "check --cluster-secret-file on both nodes",
 }
 _ORDINARY = (Fault.NODE_MISMATCH, Fault.OWN_NODE, Fault.LEAVING, Fault.BUSY)
@@ -144,7 +146,7 @@ class PushPull:
         except HelloError as error:
             self._log_refusal(error, address)
         except (ConnectionError, aiohttp.ClientError, TimeoutError) as error:
-            log.debug("no exchange with %s: %s", address, error or type(error).__name__)
+            log.debug("push-pull with %s failed: %s", address, error or type(error).__name__)
         else:
             self.done += 1
             self._quiet.forget(address)
@@ -166,7 +168,7 @@ class PushPull:
     @asynccontextmanager
     async def _dialed(self, address: str, node: str) -> AsyncIterator[WebSocket]:
         if self._dialing >= DIALS_MAX:
-            raise ConnectionError("too many exchanges at once")
+            raise ConnectionError("too many concurrent push-pull exchanges")
         self._dialing += 1
         try:
             async with dial(
@@ -185,7 +187,7 @@ class PushPull:
 
     async def _serve(self, request: web.Request) -> web.StreamResponse:
         if not self._open or len(self._served) >= SERVED_MAX:
-            raise web.HTTPServiceUnavailable(text="the node does not take part in gossip now")
+            raise web.HTTPServiceUnavailable(text="the node is not accepting gossip connections")
         websocket = web.WebSocketResponse(
             compress=False, max_msg_size=WEBSOCKET_BYTES_MAX, timeout=SETTINGS.farewell_seconds_max
         )
@@ -202,7 +204,7 @@ class PushPull:
                 )
                 await self._answer(websocket)
         except TimeoutError:
-            await self._refuse(websocket, request, HelloError(Fault.TOO_SLOW, "the exchange took too long"))
+            await self._refuse(websocket, request, HelloError(Fault.TOO_SLOW, "the push-pull exchange timed out"))
         except HelloError as error:
             await self._refuse(websocket, request, error)
         except (ConnectionError, aiohttp.ClientError):
@@ -216,7 +218,7 @@ class PushPull:
     async def _answer(self, websocket: WebSocket) -> None:
         part = await _receive_part(websocket)  # more than this is not taken until it is its turn
         if self._exchanging >= EXCHANGES_MAX:
-            raise HelloError(Fault.BUSY, "too many exchanges at once")
+            raise HelloError(Fault.BUSY, "too many concurrent push-pull exchanges")
         self._exchanging += 1
         try:
             tale = await _receive_tale(websocket, part)
@@ -231,7 +233,7 @@ class PushPull:
 
     def _admit(self, _: PeerHello) -> None:
         if not self._open:
-            raise HelloError(Fault.LEAVING, "the node stops")
+            raise HelloError(Fault.LEAVING, "the node is shutting down")
 
     async def _refuse(self, websocket: web.WebSocketResponse, request: web.Request, error: HelloError) -> None:
         self._log_refusal(error, f"a connection from {request.remote}")
@@ -286,9 +288,9 @@ async def _receive_tale(websocket: WebSocket, part: bytes | None = None) -> Full
     try:
         tale = _decode_tale(await _receive(websocket, part))
     except _MALFORMED as error:
-        raise HelloError(Fault.MALFORMED, f"not a tale: {error}"[:100]) from None
+        raise HelloError(Fault.MALFORMED, f"malformed push-pull state: {error}"[:100]) from None
     if tale.version != TALE_VERSION:
-        raise HelloError(Fault.PROTOCOL_MISMATCH, f"a tale of version {tale.version}")
+        raise HelloError(Fault.PROTOCOL_MISMATCH, f"unsupported push-pull state version {tale.version}")
     return tale
 
 
@@ -296,7 +298,7 @@ async def _receive_cargo(websocket: WebSocket) -> list[msgspec.Raw]:
     try:
         items: list[msgspec.Raw] = _decode_cargo(await _receive(websocket))
     except _MALFORMED as error:
-        raise HelloError(Fault.MALFORMED, f"not cargo: {error}"[:100]) from None
+        raise HelloError(Fault.MALFORMED, f"malformed push-pull payload: {error}"[:100]) from None
     return items
 
 

@@ -100,7 +100,7 @@ class Resolver:
             ]
             target = next((one for one in targets if one is not None), None)
         except (OSError, UnicodeError, StartRefused) as error:
-            logger.debug("%s can't be resolved: %s", address, error)
+            logger.debug("can't resolve %s: %s", address, error)
             target = None
         finally:
             self._lookups.pop(address, None)

@@ -45,12 +45,14 @@ from kvstore.state.reads import next_key
 from kvstore.state.shard_meta import StateLimits
 from kvstore.storage.protocol import ABSENT, BlindPut, Held, Record
 
-STALE_ROUTE: Final = Failure(int(Code.STALE_ROUTE), "The shard's range has changed since the route was learned.")
+STALE_ROUTE: Final = Failure(int(Code.STALE_ROUTE), "The route is out of date: the shard's range has changed.")
 ANSWERS_TOO_LARGE: Final = Failure(
-    int(Code.OVERLOADED), "Too many large values were asked for at once; this operation was not executed."
+    int(Code.OVERLOADED), "Too many large values were requested at once; this operation was not executed."
 )
 _OF_ONE_KEY: Final = (Put, Delete, Cas, Get)  # a union written where it is asked for would be made each time
-BATCH_TOO_LARGE: Final = Failure(int(Code.TOO_LARGE), "The values that this batch reads are too large for one answer.")
+BATCH_TOO_LARGE: Final = Failure(
+    int(Code.TOO_LARGE), "The values that this batch reads are too large for one response."
+)
 
 
 class Executor:

@@ -123,19 +123,21 @@ def encode_payload(stamp: int, commands: Sequence[Command]) -> bytes:
 def decode_payload(data: bytes) -> Payload:
     """Raises DamagedRecord: the replica that meets it stops."""
     if data[:1] != _FORMAT_BYTE:
-        raise DamagedRecord(f"entry of unknown format {data[:1].hex() or 'nothing'}; this program reads {FORMAT}")
+        raise DamagedRecord(
+            f"entry has unknown format {data[:1].hex() or '(empty)'}; this version reads format {FORMAT}"
+        )
     try:
         payload = _payloads.decode(memoryview(data)[1:])
     except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
         raise DamagedRecord(f"entry cannot be decoded: {error}") from None
     if payload.stamp < 0:
-        raise DamagedRecord(f"entry has the stamp {payload.stamp}")
+        raise DamagedRecord(f"entry has a negative timestamp: {payload.stamp}")
     for command in payload.commands:
         if not isinstance(command, Write):
             if len(payload.commands) > 1:
-                raise DamagedRecord("entry has a split or a merge beside other commands")
+                raise DamagedRecord("entry combines a split or merge with other commands")
         elif len(command.session) not in (0, SESSION_BYTES):
-            raise DamagedRecord(f"entry has a session of {len(command.session)} bytes")
+            raise DamagedRecord(f"entry has an invalid session id length: {len(command.session)} bytes")
     return payload
 
 
@@ -174,4 +176,4 @@ class DecodedWrite(msgspec.Struct, gc=False, eq=False, frozen=True):
 
 def _check_key(key: bytes) -> None:
     if not 0 < len(key) <= KEY_BYTES_MAX:
-        raise DamagedRecord(f"entry has a key of {len(key)} bytes")
+        raise DamagedRecord(f"entry has an invalid key length: {len(key)} bytes")

@@ -42,15 +42,15 @@ from kvstore.state.command import CommitMerge, PrepareMerge
 from kvstore.state.shard_meta import ABSORBED_MAX, Absorbed, Merging
 from raft.types import ConfState
 
-MOVED: Final = Failure(int(Code.STALE_ROUTE), "The shard has another epoch than the one that the merge was made for.")
+MOVED: Final = Failure(int(Code.STALE_ROUTE), "The shard epoch changed after the merge was requested.")
 UNSETTLED: Final = Failure(
     int(Code.CONFLICT),
-    "A change of the shard's replicas is under way, or one of them is no voter yet; merge it after that.",
+    "The shard has a membership change in progress or a learner; retry the merge when all its replicas are voters.",
 )
-FROZEN: Final = Failure(int(Code.CONFLICT), "The shard is being taken in by its left neighbour.")
+FROZEN: Final = Failure(int(Code.CONFLICT), "The shard is being merged into its left neighbour.")
 APART: Final = Failure(int(Code.CONFLICT), "The two shards do not have their replicas on the same nodes.")
-NO_NEIGHBOURS: Final = Failure(int(Code.INVALID), "The two shards are not neighbours in one keyspace.")
-NOT_FROZEN: Final = Failure(int(Code.CONFLICT), "The shard is not being merged, or by another attempt.")
+NO_NEIGHBOURS: Final = Failure(int(Code.INVALID), "The two shards are not adjacent in the same keyspace.")
+NOT_FROZEN: Final = Failure(int(Code.CONFLICT), "The shard is not frozen by this merge attempt.")
 
 
 def nodes_of(descriptor: ShardDescriptor) -> frozenset[str]:

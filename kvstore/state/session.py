@@ -100,7 +100,9 @@ class Session(msgspec.Struct, gc=False, eq=False):
     def load(self, data: bytes) -> Iterator[None]:
         """Take up in the new session what was stored, in steps: there may be 200,000 answers. Raises DamagedRecord."""
         if data[:1] != _FORMAT_BYTE:
-            raise DamagedRecord(f"session of unknown format {data[:1].hex() or 'nothing'}; this program reads {FORMAT}")
+            raise DamagedRecord(
+                f"session has unknown format {data[:1].hex() or '(empty)'}; this version reads format {FORMAT}"
+            )
         is_large = len(data) > _DECODED_AT_ONCE
         try:
             record = _decode_parts(memoryview(data)[1:])
@@ -114,7 +116,7 @@ class Session(msgspec.Struct, gc=False, eq=False):
         except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
             raise DamagedRecord(f"session cannot be decoded: {error}") from None
         if not len(seqs) == len(ages) == len(results):
-            raise DamagedRecord("session has lists of unlike lengths")
+            raise DamagedRecord("session has lists of different lengths")
         self.low, self.newest, self.fingerprint = record.low, record.newest, record.fingerprint
         for at in range(0, len(seqs), _LOADED_AT_ONCE):
             if is_large:

@@ -49,10 +49,12 @@ from kvstore.storage.protocol import ShardChange, ShardImage
 from raft.types import ConfState
 
 SESSION_EXPIRED: Final = Failure(
-    int(Code.SESSION_EXPIRED), "The shard no longer knows whether this mutation was done; this attempt did nothing."
+    int(Code.SESSION_EXPIRED),
+    "The shard no longer records whether this mutation was applied; this attempt changed nothing.",
 )
 ISSUED_AHEAD: Final = Failure(
-    int(Code.INVALID), "issued_at lies too far ahead of the shard's stamp; count it from the stamp of the last answer."
+    int(Code.INVALID),
+    "issued_at is too far ahead of the shard's timestamp; derive it from the stamp field of the latest response.",
 )
 KEY_REUSED: Final = Failure(
     int(Code.INVALID), "This Idempotency-Key was already used for a different request. Use a new key for each request."
@@ -294,7 +296,7 @@ class ShardState:
         whole = merged(self.descriptor, self.conf_state, commit)
         if isinstance(whole, Failure):
             return whole
-        assert source is not None, f"group {self.group}: shard {commit.source.id} is not here"
+        assert source is not None, f"group {self.group}: merge source {commit.source.id} is missing"
         merging = source.merging
         assert merging is not None, f"shard {source.group} is not frozen"
         assert (merging.index, merging.target) == (commit.index, self.group)
@@ -332,7 +334,7 @@ class ShardState:
         assert (descriptor.id, descriptor.keyspace) == (old.id, old.keyspace)
         assert (descriptor.start, descriptor.end, descriptor.version) == (old.start, old.end, old.version)
         assert descriptor.conf >= old.conf
-        assert self.merging is None, "the membership of a frozen shard changes"
+        assert self.merging is None, "membership change on a frozen shard"
         self._check_next(index, term)
         self._advance(index, term)
         self.conf_state = conf_state

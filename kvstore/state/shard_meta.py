@@ -99,11 +99,13 @@ def encode_meta(meta: ShardMeta) -> bytes:
 def decode_meta(data: bytes) -> ShardMeta:
     """Raises DamagedRecord."""
     if data[:1] != _FORMAT_BYTE:
-        raise DamagedRecord(f"shard meta of unknown format {data[:1].hex() or 'nothing'}; this program reads {FORMAT}")
+        raise DamagedRecord(
+            f"shard metadata has unknown format {data[:1].hex() or '(empty)'}; this version reads format {FORMAT}"
+        )
     try:
         return _metas.decode(memoryview(data)[1:])
     except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError, AssertionError) as error:
-        raise DamagedRecord(f"shard meta cannot be decoded: {error}") from None
+        raise DamagedRecord(f"shard metadata cannot be decoded: {error}") from None
 
 
 def conf_to_tuple(conf: ConfState) -> ConfTuple:

@@ -31,10 +31,12 @@ from raft.types import ConfState
 BORN_CONF = 1
 """Of a founded group, and of a child."""
 
-MOVED: Final = Failure(int(Code.STALE_ROUTE), "The shard has another epoch than the one that the split was made for.")
-JOINT: Final = Failure(int(Code.CONFLICT), "A change of the shard's replicas is under way; split it after that.")
-OUTSIDE: Final = Failure(int(Code.INVALID), "The key does not divide the shard in two.")
-PARTS_GROUP: Final = Failure(int(Code.INVALID), "The key lies inside a key group, which stays in one shard.")
+MOVED: Final = Failure(int(Code.STALE_ROUTE), "The shard epoch changed after the split was requested.")
+JOINT: Final = Failure(
+    int(Code.CONFLICT), "The shard has a membership change in progress; retry the split when it ends."
+)
+OUTSIDE: Final = Failure(int(Code.INVALID), "The split key must be strictly inside the shard's range.")
+PARTS_GROUP: Final = Failure(int(Code.INVALID), "The split key is inside a key group, which must stay in one shard.")
 
 
 def divide(

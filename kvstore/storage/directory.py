@@ -96,7 +96,7 @@ class DataDirectory:
             finally:
                 os.close(lock)
         except OSError as error:
-            raise StartRefused(f"can't move the lost directory {path} aside: {error}") from error
+            raise StartRefused(f"can't move the unusable data directory {path} aside: {error}") from error
 
     def begins(self, part: str) -> None:
         """`part`, LOG or STATE, is in use: from here on it may hold what an older program would not find."""
@@ -146,7 +146,9 @@ def _check(path: Path, map_bytes: int) -> str:
         return stamp
     foreign = names - {LOG, STATE, _FORMAT_NEW, "REASON"}
     if foreign:
-        raise StartRefused(f"{path} is no directory of kvstore: it holds {sorted(foreign)[0]!r}; choose another --data")
+        raise StartRefused(
+            f"{path} is not a kvstore data directory: it contains {sorted(foreign)[0]!r}; choose another --data"
+        )
     for part in (LOG, STATE):
         _remove_unfinished(path / part, map_bytes)
     return _create(path, map_bytes)
@@ -155,12 +157,14 @@ def _check(path: Path, map_bytes: int) -> str:
 def _read_format(path: Path) -> str:
     found = _FORMAT_TEXT.fullmatch(path.read_bytes().decode("ascii", "replace"))
     if found is None:
-        raise StartRefused(f"{path} is damaged: restore it from a copy, or move the directory aside and join anew")
+        raise StartRefused(
+            f"{path} is damaged: restore it from a copy, or move the directory aside and join as a new node"
+        )
     version = int(found[1])
     if not FORMAT_VERSION_AT_REST <= version <= FORMAT_VERSION:
         raise StartRefused(
-            f"{path.parent} has format {version}, this program reads and writes format {FORMAT_VERSION}: "
-            "start it with the program that wrote it"
+            f"{path.parent} has format {version}, but this version of kvstore uses format {FORMAT_VERSION}: "
+            "start the node with the version that wrote it"
         )
     return found[2]
 
@@ -180,7 +184,8 @@ def _check_stamp(folder: Path, stamp: str, part: str, map_bytes: int) -> None:
         environment.close()
     if found != stamp:
         raise DirectoryLost(
-            f"{folder / DATA_FILE} does not belong to this directory (stamp {found}, not {stamp}): its {part} is lost"
+            f"{folder / DATA_FILE} does not belong to this directory (directory id {found}, expected {stamp}): "
+            f"its {part} is lost"
         )
 
 
@@ -194,7 +199,7 @@ def _remove_unfinished(folder: Path, map_bytes: int) -> None:
         environment.close()
         if entries > 1:
             raise DirectoryLost(
-                f"{folder.parent / FORMAT} is missing beside an environment with data: it was wiped in part"
+                f"{folder.parent / FORMAT} is missing but LMDB data exists: the directory was partly deleted"
             )
     shutil.rmtree(folder)
 

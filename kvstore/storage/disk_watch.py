@@ -73,7 +73,7 @@ class DiskWatch:
             self.full = False
         if self.free_bytes < min(self._reserve_bytes, bound):
             if self._reserve.exists():
-                logger.warning("the disk is full: the reserve of %d bytes is given up", self._reserve_bytes)
+                logger.warning("the disk is full: releasing the reserve of %d bytes", self._reserve_bytes)
                 self._reserve.unlink()
         elif self._polls_until_retry:
             self._polls_until_retry -= 1
@@ -100,6 +100,6 @@ class DiskWatch:
             finally:
                 os.close(descriptor)
         except OSError as error:
-            logger.warning("can't keep a reserve of %d bytes (--reserve-bytes): %s", self._reserve_bytes, error)
+            logger.warning("can't allocate a reserve of %d bytes (--reserve-bytes): %s", self._reserve_bytes, error)
             self._polls_until_retry = _RESERVE_RETRY_POLLS
             self._reserve.unlink(missing_ok=True)

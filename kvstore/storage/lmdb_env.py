@@ -44,7 +44,7 @@ def open_environment(folder: Path, *, map_bytes: int) -> lmdb.Environment:
             writemap=False,  # a writable map would let a stray pointer write into the file
         )
     except (lmdb.InvalidError, lmdb.CorruptedError) as error:
-        raise DirectoryLost(f"{folder / DATA_FILE} is not a sound LMDB file: {error}") from error
+        raise DirectoryLost(f"{folder / DATA_FILE} is not a valid LMDB file: {error}") from error
     except (lmdb.Error, OSError) as error:
         raise StartRefused(f"can't open {folder / DATA_FILE}: {error}") from error
 

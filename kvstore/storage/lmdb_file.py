@@ -87,11 +87,11 @@ def check_data_file(folder: Path) -> None:
         meta = _newest_meta(descriptor, file_bytes)
         if meta is None:
             _refuse_unknown_format(path, os.pread(descriptor, _META_BYTES, 0))
-            raise DirectoryLost(f"{path} has no sound LMDB meta page; its data is lost")
+            raise DirectoryLost(f"{path} has no valid LMDB meta page; its data is lost")
         _require_engine(path, meta.layout)
         if file_bytes < (meta.last_page + 1) * meta.page_bytes and not _all_pages_inside(descriptor, meta, file_bytes):
             raise DirectoryLost(
-                f"{path} is cut off: it has {file_bytes} bytes, its pages go up to byte "
+                f"{path} is truncated: it has {file_bytes} bytes, expected "
                 f"{(meta.last_page + 1) * meta.page_bytes}; its data is lost"
             )
     finally:

@@ -234,7 +234,7 @@ class MemoryLogStore(EnvLogStore):
         super().__init__(
             cast(lmdb.Environment, disk.log_env),
             disk.log_files,
-            "the log in memory",
+            "the in-memory log",
             loop=loop,
             on_fatal=on_fatal,
             writers=_Writers(disk, loop, on_commit),
@@ -265,7 +265,7 @@ class MemoryStateStore(EnvStateStore):
         disk.state_env.commits_left = None
         super().__init__(
             cast(lmdb.Environment, disk.state_env),
-            "the state in memory",
+            "the in-memory state",
             pacer=FreePacer(),
             settled_at_once=SETTLED_AT_ONCE,
             make_writer=lambda commit: MemoryWriter(

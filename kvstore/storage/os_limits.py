@@ -23,7 +23,7 @@ _THREADS = (
 )
 _MEMORY = "add memory or raise the memory limit (`ulimit -v`, `ulimit -d`, systemd LimitAS= and LimitDATA=)"
 _INODES = "the file system has no free inodes (`df -i`): delete files on it, or move --data to another volume"
-_LOCKS = "the file system grants no locks: put --data on a local file system"
+_LOCKS = "the file system does not support locks: put --data on a local file system"
 _READERS = "all LMDB reader slots are taken: stop other programs that have the files in --data open"
 _REMEDIES = {
     errno.ENOMEM: (

@@ -107,7 +107,7 @@ class PeerConnection:
         size = sum(sizes)
         if max(sizes, default=0) > PEER_MESSAGE_BYTES_MAX:
             # Raft would repeat it for ever: somebody let an entry grow beyond base.limits.
-            log.error("a message of more than %d bytes for %s can't be sent", PEER_MESSAGE_BYTES_MAX, self.hello.name)
+            log.error("can't send a message larger than %d bytes to %s", PEER_MESSAGE_BYTES_MAX, self.hello.name)
             stats.messages_dropped += len(messages)
             return False
         if self.queued_bytes + size > self._settings.queue_bytes_max:
@@ -140,7 +140,7 @@ class PeerConnection:
         if self._silent_beats >= self._settings.silent_beats_max:
             self._open = False
             self._cut()
-            self.stop(Fault.TOO_SLOW, "nothing was heard from the peer")
+            self.stop(Fault.TOO_SLOW, "timed out waiting for a heartbeat")
 
     def stop(self, fault: Fault, text: str) -> None:
         """End it; `run` says goodbye and returns soon."""
@@ -218,7 +218,7 @@ class PeerConnection:
         if (refusal := fault_of(message)) is not None:
             self.ending = refusal
         elif message.type is WSMsgType.TEXT:
-            self.stop(Fault.MALFORMED, "a text message")
+            self.stop(Fault.MALFORMED, "unexpected text message")
 
     async def _write(self) -> None:
         send_bytes = self._websocket.send_bytes

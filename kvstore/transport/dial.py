@@ -81,7 +81,9 @@ async def dial(
                         await refuse(websocket, error.fault, error.text, seconds_max=settings.farewell_seconds_max)
                     raise
         except TimeoutError:
-            raise ConnectionError(f"{address} did not finish the hello in {settings.hello_seconds_max} s") from None
+            raise ConnectionError(
+                f"the handshake with {address} timed out after {settings.hello_seconds_max} s"
+            ) from None
         except (aiohttp.ClientError, ValueError, OSError) as error:
             raise ConnectionError(f"{address}: {error}") from error
         yield Dialed(websocket, hello, sockets)

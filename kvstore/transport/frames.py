@@ -141,15 +141,15 @@ def encode(messages: Sequence[GroupMessage], removed: Sequence[Removed] = ()) ->
 def decode(data: bytes) -> Frame:
     """The frame of the bytes. Raises FrameError."""
     if len(data) > PEER_MESSAGE_BYTES_MAX:
-        raise FrameError(f"a frame of {len(data)} bytes; at most {PEER_MESSAGE_BYTES_MAX} are allowed")
+        raise FrameError(f"frame has {len(data)} bytes; at most {PEER_MESSAGE_BYTES_MAX} are allowed")
     try:
         frame = _decode_frame(data)
     except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as error:
         raise FrameError(_why_undecodable(data, error)) from None
     if frame.version != FRAME_VERSION:
-        raise FrameError(f"frame version {frame.version}; this node speaks {FRAME_VERSION}")
+        raise FrameError(f"unsupported frame version {frame.version}; this node uses {FRAME_VERSION}")
     if sum([len(wire.payloads) for wire in frame.messages]) > ENTRIES_MAX:
-        raise FrameError(f"a frame with more than {ENTRIES_MAX} entries")
+        raise FrameError(f"frame has more than {ENTRIES_MAX} entries")
     return Frame([GroupMessage(wire.group, _message(wire)) for wire in frame.messages], frame.removed)
 
 
@@ -160,7 +160,7 @@ def _why_undecodable(data: bytes, error: Exception) -> str:
     except (msgspec.DecodeError, RecursionError, UnicodeDecodeError):
         version = FRAME_VERSION
     if version != FRAME_VERSION:
-        return f"frame version {version}; this node speaks {FRAME_VERSION}"
+        return f"unsupported frame version {version}; this node uses {FRAME_VERSION}"
     return f"malformed frame: {error}"
 
 
@@ -253,18 +253,18 @@ def _entries(wire: _WireMessage) -> tuple[Entry, ...]:
         entries = tuple(map(Entry, _unfolded(terms, len(payloads)), count(first), repeat(EntryKind.NORMAL), payloads))
     for offset in wire.conf_changes:
         if offset >= len(entries):
-            raise FrameError("a configuration change lies behind the message's last entry")
+            raise FrameError("a configuration change offset is past the message's last entry")
         entries[offset].kind = EntryKind.CONF_CHANGE
     return entries
 
 
 def _unfolded(runs: Sequence[int], length: int) -> list[int]:
     if len(runs) % 2 or sum(runs[1::2]) != length:
-        raise FrameError("the terms of the entries do not match their number")
+        raise FrameError("the number of terms does not match the number of entries")
     terms: list[int] = []
     for position in range(0, len(runs), 2):
         if terms and runs[position] < terms[-1]:
-            raise FrameError("the terms of the entries fall")
+            raise FrameError("entry terms decrease")
         terms += repeat(runs[position], runs[position + 1])
     return terms
 
@@ -305,14 +305,14 @@ class Assembler:
         """The next whole frame, or None while parts are missing. Raises FrameError."""
         if not data or data[0] != _PART:
             if self._parts:
-                raise FrameError("a frame begins inside another one")
+                raise FrameError("a new frame started before the previous one was complete")
             return data
         if len(data) < 3 or data[1] > 1:
             raise FrameError("malformed part of a frame")
         self._parts.append(memoryview(data)[2:])
         self._size += len(data) - 2
         if self._size > self._bytes_max:
-            raise FrameError(f"a frame of more than {self._bytes_max} bytes")
+            raise FrameError(f"frame has more than {self._bytes_max} bytes")
         if data[1] == 0:
             return None
         whole = b"".join(self._parts)

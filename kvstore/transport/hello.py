@@ -128,16 +128,18 @@ def encode_greeting(hello: PeerHello, purpose: Purpose, nonce: bytes) -> bytes:
 def decode_greeting(data: bytes) -> tuple[PeerHello, Purpose]:
     """The checked form of a peer's greeting. Raises HelloError."""
     if len(data) > GREETING_BYTES_MAX:
-        raise HelloError(Fault.MALFORMED, f"a greeting of {len(data)} bytes")
+        raise HelloError(Fault.MALFORMED, f"the greeting is too large: {len(data)} bytes")
     try:
         version = _decode_version(data).protocol
         if version != PEER_PROTOCOL:
-            raise HelloError(Fault.PROTOCOL_MISMATCH, f"version {version}; this node speaks {PEER_PROTOCOL}")
+            raise HelloError(
+                Fault.PROTOCOL_MISMATCH, f"unsupported protocol version {version}; this node uses {PEER_PROTOCOL}"
+            )
         greeting = _decode_greeting(data)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise HelloError(Fault.MALFORMED, f"not a greeting: {error}") from None
+        raise HelloError(Fault.MALFORMED, f"malformed greeting: {error}") from None
     if len(greeting.nonce) != NONCE_BYTES or not greeting.node or not greeting.boot:
-        raise HelloError(Fault.MALFORMED, "a greeting without nonce, node or boot id")
+        raise HelloError(Fault.MALFORMED, "the greeting lacks a valid nonce, node id or boot id")
     hello = PeerHello(
         cluster=greeting.cluster,
         node=greeting.node,
@@ -159,11 +161,13 @@ def check_hello(hello: PeerHello, identity: Identity, *, expected: str) -> None:
         raise HelloError(Fault.OWN_NODE, "both ends have the same node id")
     if hello.name == identity.name:
         # Both addresses, as each side logs its own fault with what the other one tells.
-        raise HelloError(Fault.DUPLICATE_NAME, f"{hello.name} is at {identity.address} and at {hello.address}"[:100])
+        raise HelloError(
+            Fault.DUPLICATE_NAME, f"{hello.name} is used by both {identity.address} and {hello.address}"[:100]
+        )
     if expected and hello.node != expected:
         raise HelloError(Fault.NODE_MISMATCH, f"expected node {expected}, found {hello.node}"[:100])
     if hello.to_node and hello.to_node != identity.node:
-        raise HelloError(Fault.NODE_MISMATCH, f"meant for node {hello.to_node}, this is {identity.node}"[:100])
+        raise HelloError(Fault.NODE_MISMATCH, f"addressed to node {hello.to_node}, but this is {identity.node}"[:100])
 
 
 def prove(secret: bytes, role: bytes, dialer: bytes, listener: bytes) -> bytes:
@@ -185,7 +189,7 @@ def check_proof(proof: bytes, secrets: Sequence[bytes], role: bytes, dialer: byt
         raise HelloError(Fault.SECRET_MISMATCH, "the peer did not prove that it knows the cluster's secret")
     matches = [hmac.compare_digest(proof, prove(secret, role, dialer, listener)) for secret in secrets]
     if not any(matches):
-        raise HelloError(Fault.SECRET_MISMATCH, "the peer has another cluster secret")
+        raise HelloError(Fault.SECRET_MISMATCH, "the peer has a different cluster secret")
 
 
 async def greet_as_dialer(
@@ -201,7 +205,7 @@ async def greet_as_dialer(
     hello, answered = decode_greeting(theirs)
     check_hello(hello, identity, expected=node)
     if answered is not purpose:
-        raise HelloError(Fault.MALFORMED, "the greeting names another purpose")
+        raise HelloError(Fault.MALFORMED, "the greeting is for a different connection type")
     await socket.send_bytes(prove(secrets[0], b"dialer", mine, theirs) if secrets else b"")
     check_proof(await _receive(socket), secrets, b"listener", mine, theirs)
     return hello
@@ -223,7 +227,7 @@ async def greet_as_listener(
     hello, asked = decode_greeting(theirs)
     check_hello(hello, identity, expected="")
     if asked is not purpose:
-        raise HelloError(Fault.MALFORMED, "the greeting names another purpose")
+        raise HelloError(Fault.MALFORMED, "the greeting is for a different connection type")
     mine = encode_greeting(_hello(identity, to_node=hello.node), purpose, random_source.token_bytes(NONCE_BYTES))
     await socket.send_bytes(mine)
     check_proof(await _receive(socket), secrets, b"dialer", theirs, mine)
@@ -275,5 +279,5 @@ async def _receive(socket: WebSocket) -> bytes:
     if (refusal := fault_of(message)) is not None:
         raise refusal
     if message.type is WSMsgType.TEXT:
-        raise HelloError(Fault.MALFORMED, "a text message")
-    raise ConnectionResetError("the peer closed the connection during the hello")
+        raise HelloError(Fault.MALFORMED, "unexpected text message")
+    raise ConnectionResetError("the peer closed the connection during the handshake")

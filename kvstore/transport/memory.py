@@ -284,7 +284,7 @@ class MemoryTransport:
             task.cancel()
             stream.lose()  # in a simulation nothing of a dead process runs, so the task does not end
         for stream in self._sending:
-            stream.fail(ConnectionResetError("the sender is gone"))
+            stream.fail(ConnectionResetError("the sender has stopped"))
 
     # -- connections; what the network calls back
 
@@ -404,7 +404,7 @@ class MemoryTransport:
                 if attempt >= settings.snapshot_attempts_max or self._closed:
                     raise
             except BaseException:
-                stream.fail(ConnectionResetError("the sender gave up"))
+                stream.fail(ConnectionResetError("the sender aborted the snapshot"))
                 raise
             finally:
                 del self._sending[stream]
@@ -444,7 +444,7 @@ class MemoryTransport:
         if self._closed or self.network.is_cut(self.node, node) or self.network.is_cut(node, self.node):
             raise ConnectionResetError(f"node {node[:8]} can't be reached")
         if target is None or target.node != node:
-            raise ConnectionRefusedError(f"node {node[:8]} is not there")
+            raise ConnectionRefusedError(f"node {node[:8]} is not running")
         return target
 
     async def _begin_install(self, node: str, header: bytes, stream: _Stream) -> int:
@@ -514,7 +514,7 @@ class _Stream(AsyncIterator[tuple[int, bytes]]):
 
     async def _change(self) -> None:
         if self._lost:
-            raise ConnectionResetError("the receiver is gone")
+            raise ConnectionResetError("the receiver has stopped")
         self._changed.clear()
         await self._changed.wait()
 

@@ -175,7 +175,7 @@ class WebSocketTransport:
         self._closed = True
         connections = [peer.connection for peer in self._peers.values() if peer.connection is not None]
         for connection in connections:
-            connection.stop(Fault.LEAVING, "the node stops")
+            connection.stop(Fault.LEAVING, "the node is shutting down")
         for request in self._greetings.values():
             _abort(request)
         await self._snapshot_sender.close()
@@ -201,7 +201,7 @@ class WebSocketTransport:
     def _forget(self, peer: _Peer) -> None:
         del self._peers[peer.node]
         if peer.connection is not None:
-            peer.connection.stop(Fault.LEAVING, "this node no longer counts the peer as one")
+            peer.connection.stop(Fault.LEAVING, "removed from this node's peer set")
         elif peer.keeper is not None:
             peer.keeper.cancel()
         peer.address = None
@@ -284,7 +284,7 @@ class WebSocketTransport:
             if error.fault is not Fault.WRONG_DIALER:
                 peer.backoff.slow_down()
         except ConnectionError as error:
-            log.debug("no connection to node %s: %s", peer.node[:8], error)
+            log.debug("can't connect to node %s: %s", peer.node[:8], error)
         return None
 
     def _dial_for_snapshot(self, node: str) -> AbstractAsyncContextManager[Dialed]:
@@ -313,7 +313,7 @@ class WebSocketTransport:
     async def _serve(self, request: web.Request, purpose: Purpose) -> web.StreamResponse:
         settings, handler = self._settings, self._handler
         if handler is None or self._closed or len(self._greetings) >= settings.greetings_max:
-            raise web.HTTPServiceUnavailable(text="the node does not take connections of peers now")
+            raise web.HTTPServiceUnavailable(text="the node is not accepting peer connections")
         websocket = web.WebSocketResponse(
             compress=False,
             max_msg_size=WEBSOCKET_BYTES_MAX,
@@ -330,7 +330,7 @@ class WebSocketTransport:
             elif hello is not None:
                 await self._snapshot_receiver.serve(websocket, hello.node, handler)
         except AssertionError as error:
-            _report_bug("a snapshot could not be handled", error)
+            _report_bug("failed to handle a snapshot", error)
         finally:
             _abort(request)
             let_go(websocket)
@@ -350,7 +350,7 @@ class WebSocketTransport:
                     websocket, self._identity, self._secrets, purpose=purpose, admit=partial(self._admit, purpose)
                 )
         except TimeoutError:
-            refusal = HelloError(Fault.TOO_SLOW, "the hello took too long")
+            refusal = HelloError(Fault.TOO_SLOW, "the handshake timed out")
         except HelloError as error:
             refusal = error
         except (ConnectionError, aiohttp.ClientError):
@@ -366,7 +366,7 @@ class WebSocketTransport:
         """The last check of a node that has proved who it is. Raises HelloError."""
         assert self._identity is not None
         if self._closed:
-            raise HelloError(Fault.LEAVING, "the node stops")
+            raise HelloError(Fault.LEAVING, "the node is shutting down")
         if purpose is Purpose.RAFT and hello.node > self._identity.node and hello.node in self._addresses:
             raise HelloError(Fault.WRONG_DIALER, "this node has the lower id and opens the connection")
         stranger = purpose is Purpose.RAFT and hello.node not in self._peers
@@ -379,18 +379,18 @@ class WebSocketTransport:
         peer = self._peer(hello.node)
         connection = PeerConnection(websocket, hello, cut, self._settings, peer.stats)
         if peer.connection is not None:
-            peer.connection.stop(Fault.REPLACED, "the node has connected anew")
+            peer.connection.stop(Fault.REPLACED, "replaced by a new connection from the same node")
         peer.connection = connection
         peer.boot = hello.boot
         peer.stats.connects += 1
         peer.changed.set()
         self._quiet.forget(peer.node)
-        log.info("connected with %s (node %s, boot %s)", hello.name, hello.node[:8], hello.boot[:8])
+        log.info("connected to %s (node %s, boot %s)", hello.name, hello.node[:8], hello.boot[:8])
         try:
             self._handler.on_peer_up(hello.node, hello.boot, hello.wall_ms)
             await connection.run(self._handler)
         except Exception as error:
-            _report_bug("a peer's message could not be handled", error)
+            _report_bug("failed to handle a peer message", error)
         finally:
             if peer.connection is connection:
                 peer.connection = None
@@ -404,7 +404,7 @@ class WebSocketTransport:
         try:
             self._handler.on_peer_gone(peer.node)
         except Exception as error:
-            _report_bug("a peer's end could not be handled", error)
+            _report_bug("failed to handle a peer crash", error)
 
     async def _beat(self) -> None:
         while True:

@@ -64,11 +64,11 @@ class _Outgoing:
             async with asyncio.timeout(self._settings.snapshot_answer_seconds_max):
                 answer = await socket.read_from_receiver()
         except TimeoutError:
-            raise StreamBroken("the receiver does not answer") from None
+            raise StreamBroken("timed out waiting for the receiver") from None
         if type(answer) is Refused:
             raise SnapshotRefused(answer.reason)
         if type(answer) is not Resume:
-            raise StreamBroken("the receiver did not say where to begin")
+            raise StreamBroken("the receiver did not send a resume position")
         self.taken = answer.at
         reading = asyncio.create_task(self._read_answers(socket), name="snapshot-answers")
         pumping = asyncio.create_task(self._pump(socket, answer.at, answer.window), name="snapshot-chunks")
@@ -104,7 +104,7 @@ class _Outgoing:
             match await socket.read_from_receiver():
                 case Taken(next=taken):
                     if taken < self.taken:
-                        raise StreamBroken("the receiver takes back what it has taken")
+                        raise StreamBroken("the receiver's acknowledgement moved backwards")
                     self.taken = taken
                     self._progress.set()
                 case Installed():
@@ -112,7 +112,7 @@ class _Outgoing:
                 case Refused(reason=reason):
                     raise SnapshotRefused(reason)
                 case Resume():
-                    raise StreamBroken("the receiver asked twice where to begin")
+                    raise StreamBroken("the receiver sent a second resume position")
 
 
 def _failed_otherwise(pumping: asyncio.Task[None]) -> bool:
@@ -147,9 +147,9 @@ class SnapshotSender:
         """See PeerTransport.send_snapshot. What `read_chunk` raises comes out here."""
         settings = self._settings
         if len(header) > HEADER_BYTES_MAX - 64:
-            raise SnapshotRefused(f"the snapshot's header has {len(header)} bytes")
+            raise SnapshotRefused(f"the snapshot header is too large: {len(header)} bytes")
         if len(self._tasks) >= settings.snapshot_streams_max + settings.snapshot_waiting_max:
-            raise SnapshotRefused("this node sends too many snapshots already")
+            raise SnapshotRefused("this node is already sending too many snapshots")
         if self._closed:
             raise ConnectionError("the transport is closed")
         task = asyncio.create_task(self._send(node, header, read_chunk), name=f"snapshot to {node[:8]}")
@@ -189,8 +189,8 @@ class SnapshotSender:
                 attempt = 1 if outgoing.taken > best else attempt + 1
                 best = max(best, outgoing.taken)
                 if attempt >= settings.snapshot_attempts_max:
-                    raise ConnectionError(f"the snapshot was given up at chunk {best}: {error}") from error
-                log.info("a snapshot for node %s is resumed: %s", node[:8], error)
+                    raise ConnectionError(f"the snapshot transfer was abandoned at chunk {best}: {error}") from error
+                log.info("resuming the snapshot transfer to node %s: %s", node[:8], error)
             await asyncio.sleep(settings.snapshot_backoff_seconds * min(2 ** (attempt - 1), 10))
 
 
@@ -226,17 +226,19 @@ class _Incoming(AsyncIterator[tuple[int, bytes]]):
         match message:
             case Chunk(number=number, data=data):
                 if number != self._next or self._ended:
-                    raise StreamBroken(f"chunk {number} came where {self._next} was due")
+                    raise StreamBroken(f"received chunk {number}, expected {self._next}")
                 if self._next - self._taken >= self._window:
-                    raise StreamBroken("the sender exceeds the window")
+                    raise StreamBroken("the sender exceeded the flow control window")
                 self._waiting.append((number, data))
                 self._next += 1
             case End(count=count):
                 if count != self._next or self._ended:
-                    raise StreamBroken(f"the end came after chunk {self._next}, and claims {count}")
+                    raise StreamBroken(
+                        f"unexpected end of snapshot: received {self._next} chunks, the sender reports {count}"
+                    )
                 self._ended = True
             case Begin():
-                raise StreamBroken("a snapshot begins inside another one")
+                raise StreamBroken("a new snapshot started before the previous one was complete")
 
     def __aiter__(self) -> AsyncIterator[tuple[int, bytes]]:
         return self
@@ -301,13 +303,13 @@ class SnapshotReceiver:
             if type(begin) is not Begin:
                 raise StreamBroken("a snapshot must begin with its header")
             if len(self._serving) > settings.snapshot_streams_max + settings.snapshot_waiting_max:
-                await socket.send(refused("the node takes in too many snapshots already"))
+                await socket.send(refused("the node is already receiving too many snapshots"))
                 return
             if not await self._free(node, begin.header):
                 await socket.send(refused("busy with other snapshots, try later"))
                 return
         except (TimeoutError, ConnectionError) as error:
-            log.debug("a snapshot from node %s did not begin: %s", node[:8], error)
+            log.debug("a snapshot transfer from node %s failed to start: %s", node[:8], error)
             return
         try:
             await self._receive(socket, node, begin.header, handler)
@@ -320,7 +322,7 @@ class SnapshotReceiver:
             async with asyncio.timeout(self._settings.snapshot_wait_seconds_max):
                 while (older := self._active.get((node, header))) is not None:
                     incoming, installing = older
-                    incoming.fail(StreamBroken("the sender has connected anew"))
+                    incoming.fail(StreamBroken("the sender has reconnected"))
                     await asyncio.wait((installing,))
                 await self._slots.acquire()
                 return True
@@ -358,7 +360,7 @@ class SnapshotReceiver:
             await socket.send(refused(str(error)))
         elif not isinstance(error, ConnectionError):
             if not isinstance(error, AssertionError):
-                log.error("a snapshot could not be installed", exc_info=error)
+                log.error("failed to install a snapshot", exc_info=error)
             await socket.send(refused(f"the installation failed: {type(error).__name__}"))
         if isinstance(error, AssertionError):
             raise error

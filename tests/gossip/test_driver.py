@@ -193,7 +193,7 @@ async def test_two_clusters_and_other_secrets_keep_apart_and_say_so(caplog: pyte
     for line in lines:
         assert one.address in line
         assert namesake.address in line
-        assert "another --name" in line
+        assert "a different --name" in line
     await stop_all(*nodes)
 
 
@@ -204,8 +204,8 @@ async def test_two_nodes_of_one_name_that_others_know_are_told_of_in_the_log(cap
     namesake = Node("n1", node=IDS["n4"], seeds=[third.address])
     for node in (third, one, namesake):
         await node.start()
-    await until(lambda: "two nodes are called n1" in caplog.text)
-    line = next(record.getMessage() for record in caplog.records if "two nodes are called" in record.getMessage())
+    await until(lambda: "two nodes are named n1" in caplog.text)
+    line = next(record.getMessage() for record in caplog.records if "two nodes are named" in record.getMessage())
     assert one.address in line
     assert namesake.address in line
     await stop_all(third, one, namesake)
@@ -362,8 +362,8 @@ async def test_refusals_are_told_once_a_minute(caplog: pytest.LogCaptureFixture)
             one.driver._on_datagram(foreign.wrap(b"x"), ("10.0.0.9", 7001))
         lines = [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
         assert lines == [
-            "a datagram from 10.0.0.9:7001 is refused: it is of another cluster; check --join and --initial-cluster of "
-            "the node there"
+            "rejected a datagram from 10.0.0.9:7001: the sender belongs to another cluster; "
+            "check its --join and --initial-cluster"
         ]
         assert one.driver.refused() == {"cluster": 100}
 

@@ -273,7 +273,7 @@ def test_events_and_packets_are_bounded() -> None:
 def test_a_record_that_would_not_fit_is_refused_where_it_is_made() -> None:
     labels = {f"label-{number}": "v" * 50 for number in range(10)}
     large = msgspec.structs.replace(member(0), labels=labels)
-    with pytest.raises(Invalid, match=f"over {RECORD_BYTES_MAX} bytes"):
+    with pytest.raises(Invalid, match=f"exceed {RECORD_BYTES_MAX} bytes"):
         Swim(
             large,
             settings=GossipSettings(),

@@ -230,7 +230,7 @@ async def test_cut_off_files_are_refused_before_they_are_mapped(tmp_path: Path) 
     for folder, opener in ((tmp_path / "state", open_state), (tmp_path / "log", open_log)):
         path = folder / DATA_FILE
         os.truncate(path, path.stat().st_size * 2 // 3 // 4096 * 4096)
-        with pytest.raises(StartRefused, match="cut off"):
+        with pytest.raises(StartRefused, match="truncated"):
             opener(folder)
 
 

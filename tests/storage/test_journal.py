@@ -168,7 +168,7 @@ def test_files_that_are_cut_off_missing_or_foreign(tmp_path: Path) -> None:
 
     for name, content in contents.items():
         (tmp_path / name).write_bytes(content[: len(content) // 2])
-        lost("is cut off")
+        lost("is truncated")
         (tmp_path / name).write_bytes(b"")
         lost("is damaged")
     (tmp_path / "journal-3").unlink()

@@ -50,10 +50,10 @@ def test_every_cut_is_seen(tmp_path: Path, keys: int, value_bytes: int) -> None:
         if left >= pages:
             continue
         os.truncate(path, left * PAGE)
-        with pytest.raises(DirectoryLost, match=r"cut off|no sound"):
+        with pytest.raises(DirectoryLost, match=r"truncated|no valid"):
             check_data_file(path.parent)
     os.truncate(path, 100)
-    with pytest.raises(DirectoryLost, match="no sound"):
+    with pytest.raises(DirectoryLost, match="no valid"):
         check_data_file(path.parent)
 
 
@@ -96,13 +96,13 @@ def test_the_other_meta_page_serves_when_one_is_unreadable(tmp_path: Path) -> No
     check_data_file(path.parent)
     with path.open("r+b") as file:
         file.write(bytes(2 * PAGE))
-    with pytest.raises(DirectoryLost, match="no sound"):
+    with pytest.raises(DirectoryLost, match="no valid"):
         check_data_file(path.parent)
 
 
 def test_a_foreign_file(tmp_path: Path) -> None:
     (tmp_path / DATA_FILE).write_bytes(b"not a database" * 10_000)
-    with pytest.raises(DirectoryLost, match="no sound"):
+    with pytest.raises(DirectoryLost, match="no valid"):
         check_data_file(tmp_path)
 
 

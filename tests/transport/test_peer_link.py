@@ -266,7 +266,7 @@ async def test_a_message_that_can_never_be_sent_is_said_loudly(
 ) -> None:
     one, two = pair
     assert not one.transport.send(two.node, [append(1, bytes(PEER_MESSAGE_BYTES_MAX))])
-    assert "can't be sent" in caplog.text
+    assert "can't send a message" in caplog.text
     assert one.transport.stats()[two.node].messages_dropped == 1
 
 

@@ -181,7 +181,7 @@ async def read_ten(number: int) -> bytes | None:
 )
 async def test_a_receiver_that_breaks_the_rules_is_a_connection_error(messages: list[FromReceiver | bytes]) -> None:
     async with receiver_that(says(*messages)) as node:
-        with pytest.raises(ConnectionError, match="given up"):
+        with pytest.raises(ConnectionError, match="abandoned"):
             await node.transport.send_snapshot(IDS["n2"], b"h", read_ten)
 
 

@@ -117,7 +117,7 @@ async def test_a_stream_that_never_gets_on_is_given_up(proxied: Proxied) -> None
     proxy.on_forward = lambda: proxy.cut() if proxy.forwarded > 8 * KIB else None
     sending = asyncio.ensure_future(one.transport.send_snapshot(two.node, HEADER, Source(4, 64 * KIB)))
     try:
-        with pytest.raises(ConnectionError, match="given up at chunk 0"):
+        with pytest.raises(ConnectionError, match="abandoned at chunk 0"):
             await sending
     finally:
         proxy.on_forward = None
@@ -156,7 +156,7 @@ async def test_a_handler_that_fails_refuses_and_is_reported(
     two.handler.refusal = ValueError("no such column")
     with pytest.raises(SnapshotRefused, match="ValueError"):
         await one.transport.send_snapshot(two.node, HEADER, Source(3))
-    assert "could not be installed" in caplog.text
+    assert "failed to install" in caplog.text
 
 
 async def test_what_reading_a_chunk_raises_comes_out_of_send(pair: tuple[Node, Node]) -> None:

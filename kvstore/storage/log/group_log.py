@@ -78,14 +78,14 @@ class GroupLogView:
         if index < self._start:
             raise LogCompacted(f"group {self.group}: entry {index} is compacted, the log begins at {self._start + 1}")
         if index > self._last:
-            raise LogUnavailable(f"group {self.group}: entry {index} lies behind the last one, {self._last}")
+            raise LogUnavailable(f"group {self.group}: entry {index} is past the last index {self._last}")
         return self._reader.read_term(self.group, index)
 
     def entries(self, *, low: int, high: int, bytes_max: int) -> Sequence[Entry]:
         if low <= self._start:
             raise LogCompacted(f"group {self.group}: entry {low} is compacted, the log begins at {self._start + 1}")
         if high > self._last + 1:
-            raise LogUnavailable(f"group {self.group}: entry {high - 1} lies behind the last one, {self._last}")
+            raise LogUnavailable(f"group {self.group}: entry {high - 1} is past the last index {self._last}")
         if low >= high:
             return []
         cache_first = self._cache_first
@@ -170,7 +170,7 @@ class GroupLogView:
             self.hard_state = write.hard_state
             # A log that was reset because its records were lost still knows how far it was committed once.
             assert commit <= max(self._last, known), (
-                f"group {self.group}: commit {commit} would lie behind the last entry {self._last}"
+                f"group {self.group}: commit {commit} is past the last index {self._last}"
             )
         if write.compact_to > self._start:
             self._compact(write.compact_to)
@@ -194,9 +194,9 @@ class GroupLogView:
     def _append(self, entries: Sequence[Entry]) -> None:
         first = entries[0].index
         assert first > self._start, (
-            f"group {self.group}: entry {first} would overwrite what is compacted ({self._start})"
+            f"group {self.group}: entry {first} is in the compacted prefix (up to {self._start})"
         )
-        assert first <= self._last + 1, f"group {self.group}: entry {first} would leave a gap behind {self._last}"
+        assert first <= self._last + 1, f"group {self.group}: entry {first} would leave a gap after {self._last}"
         if first <= self._last:
             self._truncate(first)
         cache = self._cache
@@ -223,7 +223,7 @@ class GroupLogView:
         self._last = first - 1
 
     def _compact(self, index: int) -> None:
-        assert index <= self._last, f"group {self.group}: compaction to {index} behind the last entry {self._last}"
+        assert index <= self._last, f"group {self.group}: compaction to {index} is past the last index {self._last}"
         self._start_term = self.term(index)
         self._base += self.bytes_behind(index)
         for old in range(self._cache_first, index + 1):

@@ -233,8 +233,8 @@ def recover(files: JournalFiles, *, stamp: bytes, epoch: int, stored: int) -> li
         chain.append(record)
     if stored + len(chain) < durable_to:
         raise DirectoryLost(
-            f"the journal has lost record {stored + len(chain) + 1} of {durable_to} that were durable: "
-            "votes may be lost with it; the node must join anew"
+            f"the journal has lost record {stored + len(chain) + 1} of {durable_to} durable records, which may "
+            "have held a vote; the node must join as a new node"
         )
     return chain
 
@@ -246,7 +246,7 @@ def _segments(files: JournalFiles, stamp: bytes) -> Iterator[bytes]:
     number = 0
     while number < count:
         if number >= len(sizes):
-            raise DirectoryLost(f"segment {number} of the journal is missing; what was acknowledged may be lost")
+            raise DirectoryLost(f"segment {number} of the journal is missing; acknowledged writes may be lost")
         content = files.read(number)
         head = content[: _SEGMENT.size]
         if len(head) < _SEGMENT.size or not _is_sound(head, crc32(stamp)):
@@ -254,7 +254,8 @@ def _segments(files: JournalFiles, stamp: bytes) -> Iterator[bytes]:
         _, _, size, segments, _ = _SEGMENT.unpack(head)
         if len(content) < size:
             raise DirectoryLost(
-                f"segment {number} of the journal is cut off: it has {len(content)} bytes of {size}; its data is lost"
+                f"segment {number} of the journal is truncated: it has {len(content)} bytes, expected {size}; "
+                "its data is lost"
             )
         if number == 0:
             count = segments

@@ -156,7 +156,8 @@ class EnvLogStore(ABC):
             start, term = records.decode_struct(key, bytes(raw), tuple[int, int]) if raw is not None else (0, 0)
         except DamagedRecord as error:
             raise DirectoryLost(
-                f"{self._where}: the hard state of group {group} is damaged; its vote is lost: the node must join anew"
+                f"{self._where}: the hard state of group {group} is damaged and its vote is lost; the node must "
+                "join as a new node"
             ) from error
         return start, term
 

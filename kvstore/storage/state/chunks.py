@@ -95,9 +95,13 @@ class InstallProgress:
         """The chunk's pairs. Raises DamagedRecord; a chunk that came before is taken again (a repeated send)."""
         chunk = decode_chunk(data)
         if chunk.group != self._group:
-            raise DamagedRecord(f"a snapshot chunk of shard {chunk.group} came for shard {self._group}")
+            raise DamagedRecord(
+                f"received a snapshot chunk of shard {chunk.group} while installing shard {self._group}"
+            )
         if chunk.number > self._next:
-            raise DamagedRecord(f"snapshot chunk {chunk.number} of shard {self._group} came before chunk {self._next}")
+            raise DamagedRecord(
+                f"received snapshot chunk {chunk.number} of shard {self._group}, expected chunk {self._next}"
+            )
         pairs = chunk.pairs()
         self._check_keys(chunk.flat[::2])
         if chunk.number == self._next:
@@ -109,7 +113,7 @@ class InstallProgress:
         (data_low, data_high), (session_low, session_high) = self._ranges
         for key in keys:
             if not (data_low <= key < data_high or session_low <= key < session_high):
-                raise DamagedRecord(f"a snapshot chunk of shard {self._group} holds the foreign key {key!r}")
+                raise DamagedRecord(f"a snapshot chunk of shard {self._group} contains the out-of-range key {key!r}")
 
     def assert_complete(self) -> None:
-        assert self._last_seen, f"shard {self._group}: the install would end after chunk {self._next - 1}, not the last"
+        assert self._last_seen, f"shard {self._group}: install finished at chunk {self._next - 1}, before the last one"

@@ -174,7 +174,7 @@ def _settle_some(txn: lmdb.Transaction[bytes], count: int, checkpoint: Callable[
         try:
             part = _decode(records.unseal(key, sealed))
         except msgspec.DecodeError as error:
-            raise DamagedRecord(f"a part of a flush can't be read: {error}") from error
+            raise DamagedRecord(f"can't decode a stored flush run: {error}") from error
         for at in range(0, len(part), STEP_KEYS):
             _put_all(txn, part[at : at + STEP_KEYS])
             checkpoint()

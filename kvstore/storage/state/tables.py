@@ -55,7 +55,7 @@ class Tables:
         return below if above is ABSENT else above
 
     def freeze(self) -> None:
-        assert self.frozen is None, "freeze while a flush is under way"
+        assert self.frozen is None, "freeze while a flush is in progress"
         self.active.seal()
         self.frozen = self.active
         self.active = MemTable()
@@ -179,4 +179,4 @@ def _cut(items: Pairs, bytes_max: int) -> Pairs:
         size += len(key) + len(record.value)
         if size > bytes_max and place > 0:
             return items[:place]
-    raise AssertionError("they fit all")
+    raise AssertionError("expected the records to exceed the limit")
