@@ -1,11 +1,11 @@
-"""From one membership to the next: pure functions on ConfState, and the bytes of a change in the log.
+"""Membership changes: pure functions on ConfState, and their log encoding.
 
-Invariant: a simple change alters at most one voter, so that old and new majorities share a replica.
-Invariant: anything more goes through a joint state, in which both halves must agree.
-Invariant: no half is ever left without a voter; a replica is never voter and learner of one half.
-Invariant: a voter that is demoted in a joint state stays a voter of the outgoing half, and becomes a learner
-           (`learners_next`) only when that half is left.
-Called by: raft/leader.py before a proposal, raft/core.py when one is applied.   Paper: 6.   Thesis: 4.1-4.3.
+Invariant: a simple change alters at most one voter, so old and new majorities intersect.
+Invariant: larger changes use a joint configuration, in which both halves must agree.
+Invariant: each half has a voter, and no replica is both voter and learner in one half.
+Invariant: a demoted voter stays in the outgoing half (`learners_next`) until the joint configuration ends.
+
+Paper: 6. Thesis: 4.1-4.3.
 """
 
 from __future__ import annotations

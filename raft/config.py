@@ -1,7 +1,6 @@
-"""The settings of one replica's core. Checked once, then never changed.
+"""The immutable settings of a replica. The driver derives them from cluster settings, alike on every replica.
 
-Invariant: heartbeat_ticks < election_ticks, or every pause between two heartbeats would look like a dead leader.
-Who uses it: everything in `raft/`; the driver builds it from the cluster's settings, the same on every replica.
+Invariant: heartbeat_ticks < election_ticks, or followers would time out between heartbeats.
 """
 
 from __future__ import annotations

@@ -1,12 +1,13 @@
-"""The state of one replica, and what it becomes: follower, pre-candidate, candidate, leader.
+"""A replica's state and its transitions between follower, pre-candidate, candidate and leader.
 
-Invariant: the term never falls; in one term this replica votes for at most one candidate.
-Invariant: `leading` is there exactly while the role is LEADER.
-Invariant: a message that tells of something not yet durable here goes to `after_append`.
-Invariant: nothing here is addressed to this replica itself; what a leader or candidate owes to itself is counted when
-           `on_durable` says that it is on disk.
-The role modules (election, follower, leader, hibernation) are functions on a Core; step.py chooses among them.
-Paper: figure 2, section 5.   Thesis: 3.4, 9.6.
+The role modules (election, follower, leader, hibernation) are functions on a Core, dispatched by step.py.
+
+Invariant: the term never decreases, and the replica votes for at most one candidate per term.
+Invariant: `leading` is set exactly while the role is LEADER.
+Invariant: a message that depends on unsynced state goes to `after_append`.
+Invariant: no message is self-addressed. The replica's own vote and entries count only after `on_durable`.
+
+Paper: figure 2, section 5. Thesis: 3.4, 9.6.
 """
 
 from __future__ import annotations

@@ -1,13 +1,14 @@
 """Campaigns and votes.
 
-Invariant: a vote is given at most once a term, to a log that is at least as up to date, and is told only when it is
-           durable. The same holds for the candidate itself: it asks for votes only when its own term, vote and log
-           are durable, or votes given to a log that a crash has cut short could be counted after a restart.
-Invariant: a replica that hears a leader, or has promised it a lease, answers no candidate (unless that very leader
-           asked for the election), so that a removed or cut-off replica cannot disturb the others.
-Invariant: only voters of the candidate's configuration count. Whoever is asked answers, whatever it thinks of itself:
-           a replica may have become a voter and not know yet (thesis, 4.1).
-Called by: raft/step.py and raw_node.py.   Paper: 5.2, 5.4.1.   Thesis: 3.4, 4.2.3, 9.6.
+Invariant: a replica votes once per term, for a log at least as up to date as its own, and responds only when the vote
+           is durable. A candidate requests votes only when its term, vote and log are durable; otherwise votes for a
+           log that a crash truncated could count after a restart.
+Invariant: a replica with an active leader or a lease promise ignores candidates, unless that leader requested the
+           election. Removed or partitioned replicas therefore cannot disrupt the group.
+Invariant: only voters in the candidate's configuration count. Any replica responds, since it may not yet know that it
+           is a voter (thesis, 4.1).
+
+Paper: 5.2, 5.4.1. Thesis: 3.4, 4.2.3, 9.6.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What the Raft core refuses. Each is raised before anything has changed."""
+"""Errors of the Raft core. Each is raised before any state changes."""
 
 from __future__ import annotations
 

@@ -1,9 +1,10 @@
-"""What a replica does on the word of its leader.
+"""Handles a leader's messages on a follower.
 
-Invariant: an append is acknowledged (after it is durable) only up to the last entry that the leader is known to have.
-Invariant: an answer to a heartbeat is sent only when this term is on disk: a lease promise must outlive a restart, and
-           only a replica with a durable term refuses votes after one.
-Called by: raft/step.py.   Paper: 5.3, 7.   Thesis: 3.5, 5, 6.4, 6.4.1.
+Invariant: an append is acknowledged once durable, and only up to the last entry that the leader is known to have.
+Invariant: a heartbeat is answered only once the term is durable. A lease promise must survive a restart, and only a
+           replica with a durable term refuses votes after restarting.
+
+Paper: 5.3, 7. Thesis: 3.5, 5, 6.4, 6.4.1.
 """
 
 from __future__ import annotations

@@ -1,17 +1,15 @@
-"""A group without work stops its timers: no ticks count, no heartbeats are sent.
+"""Hibernation: an idle group stops its timers and heartbeats.
 
-Invariant: the leader falls asleep only when every member that is not known to be absent has the last index, has it
-           committed and has said that it sleeps; and those are a quorum.
-Invariant: nothing follows a SLEEP but what its round is over for: whatever else is sent would wake the peer again, and
-           its answer from before must not count any more.
-Invariant: sleep extends nothing: a lease runs on by the clock, and a promise does not run off while asleep.
-Invariant: it lets nobody vote, and forget, what it would not awake: only timers stand still. So all that sleep can cost
-           is time, and that is bounded by whoever is awake: it campaigns, and each of its messages wakes who gets it.
-Whoever is woken (by a message, a proposal, a read, the driver) starts its timers anew; a leader wakes the others with
-a round of heartbeats, and a member that somebody else has woken wakes its leader. The driver watches the nodes: it
-wakes every group whose leader's process was replaced, was stopped, or is not heard of, and every leader that could not
-find a quorum any more.
-Called by: raft/step.py and raft/raw_node.py.
+A message, proposal, read or driver call wakes a replica and restarts its timers. A leader wakes its followers with
+heartbeats, and a follower woken by another source wakes its leader. The driver monitors nodes, and wakes groups whose
+leader has restarted, stopped, gone silent or lost its quorum.
+
+Invariant: the leader sleeps only when all members not known to be absent have committed the last index and acknowledged
+           SLEEP, and they form a quorum.
+Invariant: any message sent after SLEEP ends that round, because it wakes the peer and voids its acknowledgement.
+Invariant: a leader lease keeps expiring during sleep, while a follower's promise does not.
+Invariant: voting rules are unchanged, so sleep can only cost time. Any awake replica bounds the delay by campaigning,
+           which wakes the others.
 """
 
 from __future__ import annotations

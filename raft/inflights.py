@@ -1,12 +1,11 @@
-"""The appends that are on their way to one peer and not yet acknowledged.
+"""Tracks the unacknowledged appends to one peer.
 
-Invariant: indexes rise strictly; `bytes` is the sum of what the queue holds.
-Invariant: once full, nothing is added (the leader asks first); one append may overshoot the byte limit, else an
-           entry larger than the limit could never be sent.
-Invariant: window <= messages_max. The window (messages) is halved, down to WINDOW_MIN, when the peer refuses an
-           append of the pipeline: then all that follow it are refused too, and where messages are reordered all the
-           time, a full pipeline after each refusal would be a storm of messages that brings nothing.
-Called by: raft/progress.py and raft/leader.py.   Thesis: 10.2.1 (pipelining).
+Invariant: indexes strictly increase, and `bytes` is the total size of the queue.
+Invariant: nothing is added when full. One append may exceed the byte limit, so that oversized entries can be sent.
+Invariant: window <= messages_max. A rejected append halves the window, down to WINDOW_MIN. All later appends are
+           rejected too, so refilling the pipeline would flood a network that reorders messages.
+
+Thesis: 10.2.1 (pipelining).
 """
 
 from __future__ import annotations

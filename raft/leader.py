@@ -1,12 +1,13 @@
-"""What a leader does: replicate, commit, confirm reads and its lease, hand over.
+"""The leader: replication, commitment, read confirmation, leases and leadership transfer.
 
-Invariant: it commits by counting only entries of its own term (everything from `first_index` on); older ones follow.
-Invariant: its own disk counts like any other: `match` of itself moves in `on_own_durable` only.
-Invariant: no read is answered before an entry of its term is committed, nor on answers to rounds of another term.
-Invariant: no lease is used from the start of a transfer on, and never again in a term in which TIMEOUT_NOW was sent.
-What is to be sent is noted while stepping and sent once, by `flush`, with the next Ready: so what many calls of one
-turn bring goes in one append per peer and one round of heartbeats.
-Called by: raft/step.py and raft/raw_node.py.   Paper: 5.3, 5.4, 6, 8.   Thesis: 3.10, 4, 6.4, 10.2.1.
+Sends are deferred to `flush`, so each Ready batches the work into one append per peer and one heartbeat round.
+
+Invariant: only entries of the current term (from `first_index`) commit by counting; older ones commit with them.
+Invariant: the leader's own `match` advances only in `on_own_durable`.
+Invariant: reads wait for a committed entry of the current term, and ignore responses from other terms.
+Invariant: the lease is not used during a transfer, or for the rest of a term in which TIMEOUT_NOW was sent.
+
+Paper: 5.3, 5.4, 6, 8. Thesis: 3.10, 4, 6.4, 10.2.1.
 """
 
 from __future__ import annotations

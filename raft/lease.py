@@ -1,10 +1,11 @@
-"""The leader lease: how long no other leader can have been elected.
+"""The leader lease: a period in which no other leader can be elected.
 
-Invariant: it starts when the round of heartbeats was *sent* that a quorum of voters (of both halves) answered with
-           a promise, on a clock that also counts suspended time. Each of them refuses its vote for at least one
-           election timeout after it has promised, which is later.
-Invariant: it lasts 0.8 of the smallest election timeout; the rest is for clocks that run at different speeds.
-Called by: raft/leader.py.   Thesis: 6.4.1.
+Invariant: it starts at the *send* time of a heartbeat round that a quorum (of both halves, if joint) answered with a
+           promise, on a clock that counts suspended time. Each promise withholds a vote for at least one election
+           timeout.
+Invariant: it lasts 80% of the minimum election timeout; the rest allows for clock drift.
+
+Thesis: 6.4.1.
 """
 
 from __future__ import annotations

@@ -1,9 +1,10 @@
-"""The log of one replica: the durable part, read through LogReader, and the tail that is not durable yet.
+"""A replica's log: the durable part, read through LogReader, plus the unstable tail.
 
 Invariant: applied <= applying <= commit <= last_index.
 Invariant: an entry at or below `commit` is never overwritten.
-Invariant: terms never fall along the log, which is why a position can be searched by bisection.
-Called by: core and the role modules.   Paper: 5.3.   Thesis: 3.5, 10.2.1.
+Invariant: terms never decrease along the log, which allows binary search.
+
+Paper: 5.3. Thesis: 3.5, 10.2.1.
 """
 
 from __future__ import annotations

@@ -1,13 +1,13 @@
-"""What a leader knows of one peer's log, and how fast it may send.
+"""The leader's replication progress and flow control for one peer.
 
-Invariant: match < next. Everything up to `match` is durable on the peer; [match + 1, next) is on its way.
-Invariant: `match` never falls in one term, unless the peer itself says that it lost a part of its log.
+    PROBE      `next` is a guess; send one append and wait for the response
+    REPLICATE  the logs match; pipeline appends up to the in-flight limits
+    SNAPSHOT   the peer needs compacted entries; pause until the snapshot is reported
 
-    PROBE      `next` is a guess; one append at a time, then wait for the answer
-    REPLICATE  the logs agree; appends are pipelined as far as the in-flight limits allow
-    SNAPSHOT   the peer needs what is compacted; nothing is sent until the snapshot was reported
+Invariant: match < next. Entries up to `match` are durable on the peer, and [match + 1, next) is in flight.
+Invariant: `match` never decreases within a term, unless the peer reports lost entries.
 
-Called by: raft/tracker.py, raft/leader.py.   Paper: 5.3.   Thesis: 10.2.1.
+Paper: 5.3. Thesis: 10.2.1.
 """
 
 from __future__ import annotations

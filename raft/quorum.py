@@ -1,9 +1,9 @@
-"""What a majority says: about an index that each voter acknowledged, and about a vote.
+"""Pure quorum calculations for acknowledged indexes and votes.
 
-Invariant: two quorums of one configuration, joint or not, share a voter.
-Invariant: the empty configuration agrees to everything, so that a joint configuration with an empty second half
-           behaves like its first half alone.
-Pure functions on short lists. Paper: section 6. Thesis: 4.3.
+Invariant: any two quorums of a configuration, joint or not, share a voter.
+Invariant: an empty configuration agrees to everything, so a joint one with an empty half behaves like the other half.
+
+Paper: 6. Thesis: 4.3.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
-"""The one class that a driver talks to. The package docstring says how.
+"""RawNode, the driver's interface. The package docstring defines the contract.
 
-Invariant: whatever raises a RaftError has changed nothing.
-Invariant: acks come back in the order of their Readys; a Ready has an ack whenever it has something to persist, or
-           messages that wait for something that an earlier Ready has asked to persist.
+Invariant: a call that raises RaftError changes nothing.
+Invariant: acks return in Ready order. A Ready has an ack if it has state to persist, or messages that wait for an
+           earlier Ready's writes.
+
 Thesis: 3.8, 10.2.1.
 """
 

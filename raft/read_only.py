@@ -1,10 +1,10 @@
-"""Reads that wait until a quorum confirms that this replica still leads.
+"""ReadIndex requests that wait for a quorum to confirm leadership.
 
-Invariant: the read index of a round is the commit index at the moment when the round was sent, and every read in it
-           was asked before that: so what it sees is at least what was committed when it was asked.
-Invariant: a peer that answers a round has heard from this leader after that round was sent, and so confirms all
-           older ones too. Answers belong to a term; a new leader starts anew.
-Called by: raft/leader.py.   Thesis: 6.4.
+Invariant: a round's read index is the commit index when it was sent. All its reads arrived earlier, so each sees
+           everything committed before it arrived.
+Invariant: a response confirms its round and all earlier rounds of the same term. A new leader starts with none.
+
+Thesis: 6.4.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What a replica tells of itself, for operators and tests. A copy: nothing here changes afterwards."""
+"""A point-in-time copy of a replica's status, for operators and tests."""
 
 from __future__ import annotations
 

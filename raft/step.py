@@ -1,9 +1,10 @@
-"""Where a message goes: the rules that hold for all types, then the one function for this type and role.
+"""Applies the term rules to a message, then dispatches it by type and role.
 
-Invariant: a message of a higher term makes this replica a follower of that term before anything else, except
-           requests that it refuses while it stands by a leader, and pre-votes, which bind nobody.
-Invariant: a message of a lower term changes nothing; its sender is told the newer term where it could hang otherwise.
-Called by: raft/raw_node.py.   Paper: 5.1.   Thesis: 4.2.3, 9.6.
+Invariant: a higher term first makes the replica a follower of that term, except for pre-votes and for vote requests
+           refused because a leader is active.
+Invariant: a lower term changes nothing. The sender is notified of the current term if it could otherwise get stuck.
+
+Paper: 5.1. Thesis: 4.2.3, 9.6.
 """
 
 from __future__ import annotations

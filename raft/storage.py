@@ -1,7 +1,7 @@
-"""What the core reads of the durable log: the protocol, and an in-memory log that fulfils it.
+"""The core's read-only interface to the durable log, and an in-memory implementation.
 
-Only reads. Writes are asked for by `Ready` and done by the driver; what the driver has not yet made durable
-is held by the core itself (`raft/unstable.py`), so a storage need not show it.
+The driver performs the writes that `Ready` requests. The core holds entries until they are durable
+(`raft/unstable.py`), so storage need not expose them earlier.
 """
 
 from __future__ import annotations

@@ -1,15 +1,12 @@
-"""What the replicas of one node owe, all together, to the leaders on another one.
+"""Support epochs, which confirm the leadership of many groups with one message per node.
 
-Whoever answers a read by its commit index must know that no quorum has gone over to a higher term since the read came.
-To ask the voters of each group costs a heartbeat and an answer for each group. But a node can speak for all its
-replicas at once: it counts, for each other node, how often one of them has left a term in which it followed a leader
-there. An answer to a heartbeat tells that count, the epoch; from then on it is enough that the node itself says that
-the epoch is still the same. (CockroachDB's store liveness has such epochs, too; here no clock ends them, but what
-happens.)
+A linearizable read must know that no quorum has moved to a higher term. Checking each group costs a heartbeat round per
+group. Instead, a node keeps one epoch per peer node, and increments it when a replica leaves a term in which it
+followed a leader there. Heartbeat responses carry the epoch; afterwards the leader only needs to confirm that it is
+unchanged. CockroachDB's store liveness uses similar epochs, but these end on events rather than by a clock.
 
-Invariant: while an epoch lasts, every replica that has said it is in the term in which it said so.
-Invariant: no two processes use the same epoch: each begins at a random one.
-Called by: core (withdraw), follower (the answer); the driver makes one for each node.
+Invariant: while an epoch lasts, every replica that reported it is still in the term in which it did so.
+Invariant: each process starts at a random epoch, so epochs are not reused.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
-"""The membership as this replica has applied it, the progress of each member, and the votes of a campaign.
+"""Tracks the applied membership, each member's progress and a campaign's votes.
 
-Invariant: `progress` has exactly the members (voters of both halves, learners), in the order of their ids.
-Invariant: only voters count, for commits, votes, reads, leases and the check of the quorum.
-Called by: core and the role modules.   Paper: 6.   Thesis: 4.2-4.3.
+Invariant: `progress` holds exactly the members (voters of both halves and learners), ordered by id.
+Invariant: only voters count for commits, elections, reads, leases and quorum checks.
+
+Paper: 6. Thesis: 4.2-4.3.
 """
 
 from __future__ import annotations

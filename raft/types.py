@@ -1,10 +1,8 @@
-"""The values that the Raft core takes in and gives out. They hold data and no behaviour.
+"""The input and output types of the Raft core.
 
-What is made for each message or turn, or kept by the ten thousand (entries), is a msgspec Struct: made in a third of a
-dataclass's time, and nothing that the garbage collector has to visit.
+Frequently allocated types are msgspec Structs, which are faster to create than dataclasses and need no GC tracking.
 
-Invariant: a value is never changed once it has been handed to `step` or taken from a `Ready`.
-Who uses it: everything in `raft/`, and the driver that turns messages into bytes.
+Invariant: a value is never modified after it is passed to `step` or returned in a `Ready`.
 """
 
 from __future__ import annotations

@@ -1,10 +1,11 @@
-"""The tail of the log that is not yet known to be on disk.
+"""The tail of the log that is not yet known to be durable.
 
 Invariant: entries are contiguous and entries[0].index == offset; offset - 1 is the last durable index.
-Invariant: nothing leaves the tail until an ack covers it by position *and* term: an older ack may describe bytes
-           that a later append has replaced (tests/raft/data/append_aba.txt).
-Invariant: what was handed out is a prefix of the tail; an append that replaces a part of it is handed out again.
-Called by: raft/log.py only.   Thesis: 3.8, 10.2.1.
+Invariant: an entry leaves the tail only when an ack matches by index *and* term, since an old ack may refer to entries
+           that were replaced (tests/raft/data/append_aba.txt).
+Invariant: the entries already returned in a Ready are a prefix of the tail. Their replacements are returned again.
+
+Thesis: 3.8, 10.2.1.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
-"""Who is there, and who leads: SWIM gossip with Lifeguard.
+"""Spreads node liveness and shard leadership with SWIM and Lifeguard.
 
-Gossip is a hint, always: no promise of the store depends on it. A member is known by its node id; what is told of it is
-merged by (incarnation, state), so that news wins over rumours in whatever order they come.
+Gossip is only a hint: no guarantee of the store depends on it. Updates about a node are merged by (incarnation, state),
+so the newest wins in any delivery order.
 
-Read in this order: member (what is told of a node, and the merge), swim (the pure core), hint (what is told of a shard,
-and which tale stands), leader_hints (how such tales spread), driver (UDP, push-pull, timers).
+Read first: member (records and their order), swim (the protocol core), hint and leader_hints (shard leadership), driver
+(UDP, push-pull and timers). See docs/gossip.md.
 
-Invariant: everything but driver, endpoint, resolver and push_pull is pure: time and randomness come in as arguments.
+Invariant: all modules except driver, endpoint, resolver and push_pull are pure: time and randomness are arguments.
 """

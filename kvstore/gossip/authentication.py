@@ -1,27 +1,24 @@
-"""The envelope of every datagram: whose it is, of which cluster, and that it is neither forged nor a repetition.
+"""The datagram header, HMAC and replay protection.
 
-    version (1) | form (1)   form 0 = open, 1 = signed       numbers are big-endian
-    cluster (8)   the first bytes of SHA-256 of the cluster's id
-    sender (16)   node id
-    boots (4) | counter (8)   the count of the process's starts, and of its datagrams since
+    version (1) | form (1)    form 0 = unsigned, 1 = signed; numbers are big-endian
+    cluster (8)               prefix of the SHA-256 of the cluster id
+    sender (16)               node id
+    boots (4) | counter (8)   process starts, and datagrams sent since the last start
     payload
-    mac (32)   HMAC-SHA-256 of all before it; only where the cluster has a secret
+    mac (32)                  HMAC-SHA-256 of the preceding bytes, if the cluster has a secret
 
-Other things that are signed with the same secret begin with another byte (transport/hello with 0, requests over HTTP
-with a digit), so that none of them can be passed off as one of the others.
+Other messages signed with the secret start with a different byte (0 in transport/hello, a digit in HTTP requests), so a
+signature is valid for one purpose only.
 
-Replays: each (boots, counter) is accepted once from each sender, in a window of WINDOW numbers; `boots` never goes
-back. A receiver that has just started knows no numbers. It learns them by push-pull, which carries the highest ones
-that others have seen. What is left is a gap: a recorded datagram of a sender whose latest numbers nobody has told yet.
-To play it back there changes nothing that matters. What it says of members was true once, and is merged by
-(incarnation, state), so old tales lose; what it carries is merged by version and term; an acknowledgement counts only
-for the probe whose random number it names. Without a secret no numbers are kept: anybody could use up a member's
-numbers in its name, and lock it out by the very thing that is to protect it.
+Each (boots, counter) is accepted once per sender, within a window of WINDOW numbers. A restarted receiver learns the
+current numbers by push-pull. Replays before that are harmless: old member updates and hints lose to newer ones, and an
+ack must match its probe's random ticket. Without a secret there is no replay check, because a forger could exhaust a
+member's numbers and lock it out.
 
-Invariant: `open` gives a payload only of another node of this cluster and, where there is a secret, one that was sealed
-    with an accepted secret and was never given before by this object (nor was at or below a number told to `hear`).
-Invariant: at most `senders_max` windows are kept, of 1,024 bits each; only who has the secret can make one.
-Invariant: what costs least is checked first: a look at the number comes before the signature, which costs most.
+Invariant: `open` accepts only datagrams from other nodes of this cluster. With a secret, they must also be validly
+           signed, not seen before, and above any number passed to `hear`.
+Invariant: at most `senders_max` windows of 1,024 bits are kept, and creating one requires the secret.
+Invariant: checks run cheapest first; the signature is last.
 """
 
 from __future__ import annotations
@@ -47,23 +44,23 @@ _SIGNED = 1
 _ALL_SEEN = (1 << WINDOW) - 1
 
 OVERHEAD_BYTES = _HEAD_BYTES + _MAC_BYTES
-"""Counted with the signature whether there is one or not: a record that fits now must fit when a secret is added."""
+"""Always includes the signature, so that records still fit after a secret is added."""
 PAYLOAD_BYTES_MAX = DATAGRAM_BYTES_MAX - OVERHEAD_BYTES
 
 Seen = tuple[bytes, int, int]
-"""(node id as 16 bytes, boots, counter): the highest number seen of a sender."""
+"""(16-byte node id, boots, counter): the highest number seen from a sender."""
 
 
 class Refusal(StrEnum):
     """Why a datagram is dropped."""
 
-    SIZE = "size"  # shorter than an envelope, or longer than a datagram may be
+    SIZE = "size"  # too short or too long
     VERSION = "version"
-    CLUSTER = "cluster"  # another cluster's
-    OWN = "own"  # of this very node: mirrored, or a copy of its directory is in use
+    CLUSTER = "cluster"  # from another cluster
+    OWN = "own"  # has this node's id: mirrored traffic, or a copy of its directory is running
     UNSIGNED = "unsigned"
-    SIGNED = "signed"  # and this node has no secret
-    REPLAYED = "replayed"  # seen before, too old to tell, or of an earlier start of the sender
+    SIGNED = "signed"  # signed, but this node has no secret
+    REPLAYED = "replayed"  # already seen, older than the window, or from an earlier boot
     FORGED = "forged"  # signed with none of the accepted secrets
     STRANGERS = "strangers"  # too many senders
 
@@ -85,13 +82,13 @@ class _Window:
         return behind < 0 or (behind < WINDOW and not self.seen >> behind & 1)
 
     def mark(self, boots: int, counter: int) -> None:
-        """Take a fresh number."""
+        """Record a fresh number as seen."""
         ahead = counter - self.highest
         if boots > self.boots:
             self.boots, self.highest, self.seen = boots, counter, 1
         elif ahead <= 0:
             self.seen |= 1 << -ahead
-        else:  # a shift by more than the window's width would make an integer as long as the sender likes
+        else:  # cap the shift, or the sender could make us allocate an arbitrarily large integer
             self.seen = (self.seen << ahead | 1) & _ALL_SEEN if ahead < WINDOW else 1
             self.highest = counter
 
@@ -105,7 +102,7 @@ class _Window:
 
 
 class PacketAuthenticator:
-    """Seals what one node sends, and opens what it receives."""
+    """Signs a node's outgoing datagrams and verifies incoming ones."""
 
     def __init__(
         self, *, cluster: str, node: str, boots: int, secrets: Sequence[bytes] = (), senders_max: int = 4_096
@@ -125,7 +122,7 @@ class PacketAuthenticator:
         self._secrets = tuple(secrets)
 
     def wrap(self, payload: bytes) -> bytes:
-        """The datagram; each call uses up a number."""
+        """Build a datagram with the next counter value."""
         assert len(payload) <= PAYLOAD_BYTES_MAX
         self._counter += 1
         form = _SIGNED if self._secrets else _OPEN
@@ -133,7 +130,7 @@ class PacketAuthenticator:
         return body + hmac.digest(self._secrets[0], body, "sha256") if self._secrets else body
 
     def open(self, datagram: bytes) -> bytes | Refusal:
-        """The payload, or why there is none."""
+        """Return the payload or the reason for rejecting it."""
         if not _HEAD_BYTES < len(datagram) <= DATAGRAM_BYTES_MAX:
             return Refusal.SIZE
         version, form, tag, sender, boots, counter = _HEAD.unpack_from(datagram)
@@ -177,10 +174,10 @@ class PacketAuthenticator:
         return [own, *((node, window.boots, window.highest) for node, window in self._windows.items())]
 
     def hear(self, seen: Iterable[Seen]) -> bool:
-        """Take over what another member has seen; whoever sends it is a member by its proof. What is not a number of a
-        sender is skipped. True: others have seen a later start of this node, which goes on behind it.
+        """Merge the numbers that an authenticated peer has seen, skipping invalid ones.
 
-        A node whose directory was restored from a copy counts its starts from there, and would not be heard again.
+        Returns True if the peer has seen a higher number from this node, as after a restore from a copy. The boot count
+        then skips ahead; otherwise peers would reject all our datagrams as replays.
         """
         behind = False
         for node, boots, counter in seen:
@@ -196,6 +193,5 @@ class PacketAuthenticator:
         return behind
 
     def forget(self, node: str) -> None:
-        """The member is forgotten. An old datagram of it would now be let in; it tells of a member that then does not
-        answer, and is forgotten again."""
+        """Drop the member's window. A replay can then revive it, but only until it fails probes and expires again."""
         self._windows.pop(bytes.fromhex(node), None)

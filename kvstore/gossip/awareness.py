@@ -1,7 +1,7 @@
-"""How well this node keeps up, by its own judgement: the local health multiplier.
+"""The local health multiplier: this node's estimate of its own slowness.
 
-A node that is slow sees others miss its deadlines. So it gives them more time, by as much as the signs say that the
-fault is its own: probes that nobody answered though relays were asked, suspicions of itself that it had to refute.
+To a slow node, healthy peers appear to miss deadlines. It therefore lengthens its timeouts when relays do not respond
+or when it has to refute a suspicion.
 
 Invariant: 0 <= score < `health_max`.
 
@@ -18,7 +18,7 @@ class Awareness:
         self.score = 0
 
     def shift(self, delta: int) -> None:
-        """Up is worse."""
+        """Adjust the score; higher is less healthy."""
         self.score = min(max(self.score + delta, 0), self._health_max - 1)
 
     def scaled(self, seconds: float) -> float:

@@ -1,9 +1,9 @@
-"""News that waits to be told: what was told least goes first, and nothing is told for ever.
+"""The queue of member updates to broadcast, least-sent first.
 
-Invariant: one piece of news about a node at most; a newer one replaces it and starts anew.
-Invariant: a piece is handed out `limit` times at most. So the queue never holds more than there are nodes.
+Invariant: it holds at most one update per node. A newer update replaces it and resets the send count.
+Invariant: each update is sent at most `limit` times.
 
-Source: SWIM, section 4.1 (piggyback, lambda log n times, fewest first).
+Source: SWIM, section 4.1.
 """
 
 from __future__ import annotations
@@ -11,12 +11,12 @@ from __future__ import annotations
 import msgspec
 
 MISSES_MAX = 8
-"""A packet is full after so many pieces that did not fit: to look through a long queue costs more than it wins."""
+"""Stop filling a packet after this many updates did not fit, to avoid scanning a long queue."""
 
 
 class Broadcasts:
     def __init__(self) -> None:
-        self._tiers: list[dict[str, msgspec.Raw]] = []  # by times told; in each, the oldest first
+        self._tiers: list[dict[str, msgspec.Raw]] = []  # indexed by send count; oldest first in each tier
         self._tier_of: dict[str, int] = {}
         self.bytes_waiting = 0
 
@@ -37,7 +37,7 @@ class Broadcasts:
             self.bytes_waiting -= len(self._tiers[tier].pop(node))
 
     def take(self, bytes_max: int, *, limit: int) -> list[msgspec.Raw]:
-        """What fits, each counted as told once more; forgotten when it was told `limit` times."""
+        """Return the updates that fit and count them as sent. Drop those sent `limit` times."""
         if not self._tier_of:
             return []
         picked = self._pick(bytes_max)

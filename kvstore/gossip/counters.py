@@ -1,4 +1,4 @@
-"""What the core counts about itself, since the start."""
+"""Counters of the protocol core since startup."""
 
 from __future__ import annotations
 
@@ -7,21 +7,21 @@ from dataclasses import dataclass, field
 
 @dataclass(slots=True)
 class Counters:
-    """Every refusal is counted under one of a few reasons, so that noise costs no memory."""
+    """Rejections use a fixed set of reasons, so junk traffic cannot grow memory."""
 
     packets_received: int = 0
     packets_sent: int = 0
-    bytes_received: int = 0  # payloads, without what seals them
+    bytes_received: int = 0  # excluding headers and signatures
     bytes_sent: int = 0
     refused: dict[str, int] = field(default_factory=dict)  # packets, records, datagrams and events, by reason
     probes: int = 0
-    probes_failed: int = 0  # with no answer by any way
-    indirect: int = 0  # probes that did not answer in time and were tried through others
+    probes_failed: int = 0  # no response directly, through relays or over TCP
+    indirect: int = 0  # probes that timed out and used relays
     stream_saved: int = 0  # probes that only TCP answered: UDP is blocked somewhere
-    suspicions: int = 0  # begun here, by own probes or by hearsay
-    deaths: int = 0  # declared here, when a suspicion ran out
+    suspicions: int = 0  # from local probes or from updates
+    deaths: int = 0  # suspicions that expired on this node
     refutations: int = 0
-    late_ticks: int = 0  # this process slept
+    late_ticks: int = 0  # this process was paused or starved
     syncs_sent: int = 0
     syncs_answered: int = 0
 

@@ -1,12 +1,12 @@
-"""Gossip on a real network: the pure core, a UDP socket, one timer, and push-pull over the node's HTTP port.
+"""Connects the protocol core to a UDP socket, a timer, and push-pull over the node's HTTP port.
 
-    datagram -> seal.open -> swim.receive --.                       .-> datagrams -> seal.wrap -> UDP
-    timer    -> swim.tick ------------------+--> swim.take (flush) -+-> events -> on_event
-    tale     -> swim.pull_state ------------'                       '-> probes over TCP -> swim.stream_answer
+    datagram   -> verify -> swim.receive --.                       .-> datagrams -> sign -> UDP
+    timer      -> swim.tick ---------------+--> swim.take (flush) -+-> events -> on_event
+    full state -> swim.pull_state ---------'                       '-> TCP probes -> swim.stream_answer
 
-Invariant: the core is entered by the loop's thread only, and never from inside itself; each way in ends with `_flush`.
-Invariant: nothing that comes from the network raises; an error in a handler of events is told to the loop's exception
-    handler and stops no timer. Gossip is a hint: nothing that it says, or that it is silent about, can break a promise.
+Invariant: the core runs only on the event loop and is never reentered. Every entry point ends with `_flush`.
+Invariant: network input never raises. Errors in event handlers go to the loop's exception handler and stop no timer.
+
 Called by: kvstore/node/gossip.
 """
 
@@ -38,12 +38,12 @@ from kvstore.transport.quiet_log import REPEAT_SECONDS, QuietLog
 
 log = logging.getLogger(__name__)
 
-TIMER_SECONDS_MIN = 0.001  # a core that asks for the same moment again must not keep the loop busy
+TIMER_SECONDS_MIN = 0.001  # prevents a busy loop if the core keeps returning the same deadline
 JOIN_SECONDS_MIN = 0.1
 JOIN_SECONDS_MAX = 5.0
 SEEDS_AT_ONCE = 4
 CARGO_PACKET_BYTES = 64 * 1_024
-CARGO_PACKETS_MAX = 32  # 2 MiB of cargo in one exchange; what is left comes with the next one
+CARGO_PACKETS_MAX = 32  # 2 MiB per exchange; the rest waits for the next one
 _TOLD = {
     Refusal.CLUSTER: "the sender belongs to another cluster; check its --join and --initial-cluster",
     Refusal.OWN: "the sender has this node's id; check whether a copy of this data directory is running elsewhere",
@@ -55,7 +55,7 @@ _TOLD = {
 
 
 class GossipDriver:
-    """One node's gossip. `start`, use, `leave` when the node stops on purpose, `close`."""
+    """One node's gossip. Call `start`, then `leave` on a graceful shutdown, then `close`."""
 
     def __init__(
         self,
@@ -73,8 +73,11 @@ class GossipDriver:
         on_event: Callable[[Event], None],
         push_pull: MakePushPull = PushPull,
     ) -> None:
-        """`seeds`: HOST:PORT of whoever may be a member, asked again whenever nobody is known to live. `endpoint` is
-        taken over; `push_pull` is for simulations. Raises Invalid for a record that is too large to be told."""
+        """Take ownership of `endpoint`. Raises Invalid if `me` is not a valid member record.
+
+        `seeds` returns addresses of possible members, which are retried whenever no live peer is known. Simulations
+        replace `push_pull`.
+        """
         self._loop = asyncio.get_running_loop()
         self._settings = settings
         self._rng = rng
@@ -92,13 +95,13 @@ class GossipDriver:
         self._changes: Counter[MemberState] = Counter()
         self._tasks: set[asyncio.Task[None]] = set()
         self._timer: asyncio.Handle | None = None
-        self._timer_due = 0.0  # loop time; uvloop's handle of what is due at once can't tell
+        self._timer_due = 0.0  # loop time; uvloop's handle for an immediate call does not expose it
         self._flushing = False
         self._running = False
         self._left: asyncio.Future[None] | None = None
         self._asked_seeds: set[str] = set()
 
-    # -- life ------------------------------------------------------------------------------------------------------
+    # -- lifecycle
 
     def routes(self) -> list[web.RouteDef]:
         """To be added to the node's application."""
@@ -114,7 +117,7 @@ class GossipDriver:
         self._flush()
 
     async def leave(self, seconds_max: float) -> None:
-        """Tell the others that this node goes on purpose, as far as that gets within the time."""
+        """Announce a graceful departure, waiting up to `seconds_max` for it to spread."""
         if not self._running:
             return
         self._left = self._loop.create_future()
@@ -124,7 +127,7 @@ class GossipDriver:
             async with asyncio.timeout(seconds_max):
                 await self._left
         except TimeoutError:
-            pass  # they find out by themselves
+            pass  # peers will detect the departure by probing
 
     async def close(self) -> None:
         self._running = False
@@ -141,21 +144,21 @@ class GossipDriver:
         self._seal.set_secrets(secrets)
         self._push_pull.set_secrets(secrets)
 
-    # -- what is believed ------------------------------------------------------------------------------------------
+    # -- queries
 
     def now(self) -> float:
-        """The time that `members` counts in, seconds."""
+        """The clock used in `members`, in seconds."""
         return self._loop.time()
 
     def members(self) -> list[MemberView]:
-        """Everybody that is known, this node included, whatever the state."""
+        """All known members in any state, including this node."""
         return self._swim.view()
 
     def member(self, node: str) -> Member | None:
         return self._swim.member(node)
 
     def alive(self, node: str) -> bool:
-        """Whether the node takes part, as far as is known; a suspect does until it is declared dead."""
+        """Whether the node is alive or suspect."""
         member = self._swim.member(node)
         return member is not None and not member.is_gone
 
@@ -163,15 +166,15 @@ class GossipDriver:
     def health(self) -> int:
         return self._swim.health
 
-    # -- what the node tells it ------------------------------------------------------------------------------------
+    # -- notifications from the node
 
     def declare_left(self, node: str) -> None:
-        """An operator has removed it for good."""
+        """Announce that the node was permanently removed."""
         self._swim.declare_left(node, self.now())
         self._flush()
 
     def wake(self) -> None:
-        """There is new cargo to be told."""
+        """Schedule sending of new piggyback items."""
         self._flush()
 
     # -- datagrams -------------------------------------------------------------------------------------------------
@@ -184,7 +187,7 @@ class GossipDriver:
             self._swim.receive(payload, text_of(source), self.now())
 
     def _refuse(self, reason: Refusal, source: Target) -> None:
-        """Count, and tell the log now and then; a flood costs no more than that."""
+        """Count the rejection and log it at a limited rate."""
         self._refused[reason] = self._refused.get(reason, 0) + 1
         if reason not in _TOLD:
             return
@@ -203,9 +206,9 @@ class GossipDriver:
             self._flush()
 
     def _flush(self) -> None:
-        """Do what the core wants, until it wants nothing more; then wait for the time that it names."""
+        """Process all output of the core, then set the timer for its next deadline."""
         if self._flushing or not self._running:
-            return  # a handler of events has called the driver: the flush that called it goes on with that
+            return  # stopped, or reentered from an event handler, in which case the outer call continues
         self._flushing = True
         try:
             while (output := self._swim.take()).datagrams or output.events or output.probes:
@@ -222,7 +225,7 @@ class GossipDriver:
         self._arm()
 
     def _arm(self) -> None:
-        """A timer that comes too early does no harm and is let be: most packets put off nothing."""
+        """Set the timer. An earlier timer is kept, since an early tick is harmless."""
         due = max(self._swim.next_at(), self.now() + TIMER_SECONDS_MIN)
         if self._timer is not None:
             if self._timer_due <= due:
@@ -254,7 +257,7 @@ class GossipDriver:
         )
 
     async def _probe(self, probe: StreamProbe) -> None:
-        """Datagrams may be lost, or not let through, where the node is well."""
+        """Probe over TCP, since UDP to a healthy node may be lost or blocked."""
         seconds_max = self._settings.probe_seconds
         answers = await self._push_pull.answers(probe.address, node=probe.node, seconds_max=seconds_max)
         self._swim.stream_answer(probe.ticket, answers, self.now())
@@ -283,7 +286,7 @@ class GossipDriver:
         self._flush()
 
     async def _compare(self) -> None:
-        """With one member after the other, for ever."""
+        """Periodically run push-pull with a random member."""
         while True:
             others = sum(not view.member.is_gone for view in self._swim.view())
             await asyncio.sleep(self._settings.push_pull_interval(others) * self._rng.uniform(0.8, 1.2))
@@ -292,7 +295,7 @@ class GossipDriver:
                 await self._push_pull.exchange(peer.address, node=peer.node)
 
     async def _join(self) -> None:
-        """Ask the seeds until each has answered or is known, and all of them again whenever nobody else lives."""
+        """Contact seeds until each has responded or is known. Start over whenever no peer is alive."""
         backoff = Backoff(seconds_min=JOIN_SECONDS_MIN, seconds_max=JOIN_SECONDS_MAX, rng=self._rng)
         while True:
             seeds = self._seeds_to_ask()
@@ -312,7 +315,7 @@ class GossipDriver:
         known = {other.address for other in others} | self._asked_seeds
         return [seed for seed in seeds if seed not in known]
 
-    # -- tasks and numbers -----------------------------------------------------------------------------------------
+    # -- tasks and metrics
 
     def _spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
         task = self._loop.create_task(work, name=name)
@@ -339,7 +342,7 @@ class GossipDriver:
         metrics.add_gauge("kvstore_gossip_events", self._event_counts)
 
     def refused(self) -> dict[str, float]:
-        """Datagrams dropped since the start, by reason: by the seal, and by the core."""
+        """Rejections by the authenticator and the core since startup, by reason."""
         counts: dict[str, float] = {str(reason): count for reason, count in self._refused.items()}
         for reason, count in self._swim.counters.refused.items():
             counts[reason] = counts.get(reason, 0) + count

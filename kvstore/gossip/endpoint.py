@@ -1,12 +1,9 @@
-"""The node's UDP socket: what arrives is read in bounded batches, what can't be sent is dropped and counted.
+"""The node's UDP socket. Reads in bounded batches; drops and counts datagrams that cannot be sent.
 
-The socket is used directly instead of through the loop's datagram transport. That one queues without bound what the
-kernel does not take, and (asyncio's) allocates 256 KiB for each datagram that it reads.
+It avoids asyncio's datagram transport, which has an unbounded send queue and allocates 256 KiB per read.
 
-Invariant: nothing is raised for what the network does; `errors` counts it by the name of the error.
-Invariant: at most BATCH datagrams are handled before other work of the loop has its turn; nothing is queued here but
-    WAITING_MAX datagrams each for addresses whose name is being looked up.
-Called by: driver.
+Invariant: network errors never raise; `errors` counts them by name.
+Invariant: it yields to the loop after BATCH datagrams, and queues only WAITING_MAX per address that is being resolved.
 """
 
 from __future__ import annotations
@@ -24,17 +21,17 @@ from kvstore.gossip.resolver import Resolver, Target
 
 BATCH = 64
 WAITING_MAX = 8
-RECEIVE_BUFFER_BYTES = 1 << 20  # wanted; Linux gives net.core.rmem_max at most, 208 KiB usually: some 200 datagrams
+RECEIVE_BUFFER_BYTES = 1 << 20  # requested size; Linux caps it at net.core.rmem_max, usually 208 KiB
 _SKIPPED = (BlockingIOError, InterruptedError)
 
 
 class Endpoint(Protocol):
-    """What the driver needs of it; a test may put something of its own in between."""
+    """The driver's socket interface, which tests can replace."""
 
     errors: dict[str, int]  # by the error's name
 
     def open(self, on_datagram: Callable[[bytes, Target], None], on_batch: Callable[[], None]) -> None:
-        """From now on call `on_datagram` for each that arrives, and `on_batch` after each few of them."""
+        """Start calling `on_datagram` for each datagram and `on_batch` after each batch."""
 
     def send(self, address: str, datagram: bytes) -> None: ...
     async def close(self) -> None: ...
@@ -110,7 +107,7 @@ class UdpEndpoint:
         assert self._on_batch is not None
         try:
             for _ in range(BATCH):
-                # One byte more than allowed, so that what is too long shows.
+                # Read one extra byte to detect oversized datagrams.
                 datagram, source = self._socket.recvfrom(DATAGRAM_BYTES_MAX + 1)
                 self._on_datagram(datagram, source)
         except _SKIPPED:
@@ -125,5 +122,5 @@ class UdpEndpoint:
 
 
 def _name(error: OSError) -> str:
-    """A few texts at most, whatever happens: they become label values."""
+    """The errno name, used as a metric label of bounded cardinality."""
     return errno.errorcode.get(error.errno or 0, "other").lower()

@@ -1,6 +1,6 @@
-"""What the core hands out: datagrams to send, what has changed, and what it would like tried over TCP.
+"""Output of the protocol core: datagrams, membership events and TCP probe requests.
 
-Invariant: an event is told once; nothing here refers to the core's own tables.
+Invariant: each event is emitted once and holds no reference to the core's mutable state.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from kvstore.gossip.member import Member
 
 @dataclass(frozen=True, slots=True)
 class MemberChanged:
-    """What is believed of a node is another thing than before. `old` is None for one that was not known."""
+    """A member's record changed. `old` is None for a new member."""
 
     old: Member | None
     new: Member
@@ -20,7 +20,7 @@ class MemberChanged:
 
 @dataclass(frozen=True, slots=True)
 class NameConflict:
-    """Two nodes, neither dead nor gone, have one name. Told once for each pair; `one` has the smaller node id."""
+    """Two live nodes share a name. Emitted once per pair; `one` has the smaller node id."""
 
     one: Member
     other: Member
@@ -28,7 +28,7 @@ class NameConflict:
 
 @dataclass(frozen=True, slots=True)
 class Forgotten:
-    """The node has been dead or gone for so long that its record was dropped."""
+    """The record of a dead or left member expired."""
 
     node: str
 
@@ -38,7 +38,7 @@ Event = MemberChanged | NameConflict | Forgotten
 
 @dataclass(frozen=True, slots=True)
 class StreamProbe:
-    """Please see whether the node answers over TCP, and tell `Swim.stream_answer`. No answer is the answer no."""
+    """Asks the driver to probe over TCP and call `Swim.stream_answer`. No answer counts as failure."""
 
     node: str
     address: str  # HOST:PORT
@@ -47,7 +47,7 @@ class StreamProbe:
 
 @dataclass(slots=True)
 class Output:
-    """What is to be done since the last time."""
+    """The output accumulated since the last `take`."""
 
     datagrams: list[tuple[str, bytes]] = field(default_factory=list)  # (HOST:PORT, payload)
     events: list[Event] = field(default_factory=list)
@@ -56,9 +56,9 @@ class Output:
 
 @dataclass(frozen=True, slots=True)
 class MemberView:
-    """What is believed of a node, and since when. Times are those of `now`, in seconds."""
+    """A member's record and local observations. Times are seconds on the core's clock."""
 
     member: Member
     since: float  # when it entered its state
-    heard: float | None  # its last own answer to a probe of this node
+    heard: float | None  # time of its last direct ack
     rtt: float | None  # seconds, smoothed

@@ -1,12 +1,10 @@
-"""That a node leads a shard: what is told of it, its bytes, and which of two such tales stands.
+"""Leader hints: their content, encoding and precedence.
 
-Invariant: `overrides` is a strict total order on different hints: by version, then term, then conf. A leader has
-    applied all that earlier leaders of the shard did before it announces itself, so along a shard's true history all
-    three only rise; what is compared behind them differs only where somebody forges.
-Invariant: at each key, `version` rises with every change of the range that holds it. So a hint of before a split or a
-    merge is overridden, wherever its range lies, by those of after it.
-Invariant: what `encode` gives is at most HINT_BYTES_MAX, which fits an empty packet; `decode` raises BadHint and
-    nothing else.
+Invariant: `overrides` is a strict total order: by shard version, then term, then conf. A leader applies all earlier
+           terms before announcing itself, so none of these decreases. Further tie-breaks matter only for forged hints.
+Invariant: the shard version covering a key rises with every split or merge, so later hints override all earlier ones
+           that they overlap.
+Invariant: an encoded hint has at most HINT_BYTES_MAX bytes and fits an empty packet. `decode` raises only BadHint.
 """
 
 from __future__ import annotations
@@ -37,7 +35,7 @@ class BadHint(Exception):
 
 
 class Hint(Struct, array_like=True, frozen=True, gc=False):
-    """One shard and its leader, as the leader tells it. Node ids are 16 raw bytes."""
+    """A leader's announcement of its shard. Node ids are 16 raw bytes."""
 
     id: _Shard
     keyspace: _Keyspace
@@ -52,12 +50,12 @@ class Hint(Struct, array_like=True, frozen=True, gc=False):
 
     @property
     def rank(self) -> tuple[int, int, int]:
-        """What decides which of two tales stands."""
+        """The precedence of this hint; the higher rank wins."""
         return self.version, self.term, self.conf
 
     @property
     def descriptor(self) -> ShardDescriptor:
-        """Made anew at each call; without replicas where they were left out."""
+        """Build a descriptor. It has no replicas if the hint omitted them."""
         return ShardDescriptor(
             id=self.id,
             keyspace=self.keyspace,
@@ -77,7 +75,7 @@ _decode = msgspec.msgpack.Decoder(Hint).decode
 
 
 def make_hint(descriptor: ShardDescriptor, *, term: int, leader: str) -> Hint:
-    """What the node `leader` (its id) tells of a shard that it leads in `term`."""
+    """Build the hint for a shard that node id `leader` leads in `term`."""
     replicas = tuple((bytes.fromhex(one.node), one.replica_id, int(one.role)) for one in descriptor.replicas)
     hint = Hint(
         id=descriptor.id,
@@ -90,21 +88,21 @@ def make_hint(descriptor: ShardDescriptor, *, term: int, leader: str) -> Hint:
         leader=bytes.fromhex(leader),
         replicas=replicas,
     )
-    # The numbers beside the keys and the replicas take 60 bytes at most, a replica 29.
+    # Each replica takes at most 29 bytes, and the numeric fields at most 60.
     if len(hint.start) + len(hint.end) + 29 * len(replicas) + 70 <= HINT_BYTES_MAX and len(replicas) <= REPLICAS_MAX:
         return hint
     return msgspec.structs.replace(hint, replicas=())
 
 
 def overrides(new: Hint, old: Hint) -> bool:
-    """Whether `new` stands where the two are about the same shard, or about ranges that overlap."""
+    """Whether `new` wins over a hint for the same shard or an overlapping range."""
     if new.rank != old.rank:
         return new.rank > old.rank
     return new != old and _content(new) > _content(old)
 
 
 def encode(hint: Hint) -> Raw:
-    """The bytes are the same whoever encodes it."""
+    """Encode canonically: every node produces the same bytes."""
     encoded = Raw(_encode(hint))
     assert len(encoded) <= HINT_BYTES_MAX
     return encoded
@@ -116,7 +114,7 @@ def decode(item: Raw) -> Hint:
         raise BadHint("the leader hint is too long")
     try:
         hint = _decode(item)
-    except (msgspec.MsgspecError, ValueError, RecursionError):  # ValueError: a text that is not UTF-8
+    except (msgspec.MsgspecError, ValueError, RecursionError):  # ValueError: invalid UTF-8
         raise BadHint("malformed") from None
     if not is_sound(hint):
         raise BadHint("the leader hint's range is not valid for its keyspace")
@@ -124,7 +122,7 @@ def decode(item: Raw) -> Hint:
 
 
 def is_sound(hint: Hint) -> bool:
-    """Whether the range is one, and of one keyspace. The bounds of the fields are the decoder's business."""
+    """Whether the range is non-empty and within its keyspace. The decoder checks the field limits."""
     prefix = keyspace_prefix(hint.keyspace)
     if hint.start >= hint.end or not hint.start.startswith(prefix):
         return False
@@ -132,7 +130,7 @@ def is_sound(hint: Hint) -> bool:
 
 
 def _role(number: int) -> ReplicaRole:
-    """One of a later version is no voter, as far as this one can tell."""
+    """Treat unknown roles from newer versions as learners."""
     return ReplicaRole.VOTER if number == ReplicaRole.VOTER else ReplicaRole.LEARNER
 
 

@@ -1,13 +1,10 @@
-"""Digests of a set of hints, kept up with each change: of all, and of PARTS parts by the shard's id.
+"""Incremental digests of the hint set: one overall, and one for each of PARTS buckets by shard id.
 
-Two nodes whose digests of everything differ compare those of the parts, and tell each other what is in the parts that
-differ. Of a large part only some fits an answer. What has changed since it was told so comes first, the newest of it
-before all, since that is what the other one most likely lacks; then everything comes in turn.
+Nodes whose overall digests differ compare buckets and exchange those that differ. A large bucket may not fit one
+response, so its newest changes go first, as the peer most likely lacks them. The rest follow round-robin.
 
-Invariant: a digest is a function of the set, whatever the order in which hints came and went: the XOR of one keyed hash
-    for each hint. It is the same in all processes.
-Invariant: a change takes the same time however many hints there are, and an answer is bounded by what it may hold.
-Called by: leader_hints.
+Invariant: a digest is the XOR of one keyed hash per hint, so it is independent of order and process.
+Invariant: updates take constant time, and responses have a bounded size.
 """
 
 from __future__ import annotations
@@ -19,21 +16,21 @@ from hashlib import blake2b
 from msgspec import Raw
 
 PARTS = 512
-"""As many as fit a packet with 16 bits each: the smaller a part, the less is told beside what the other one lacks."""
-_KEY = b"kvstore leader hint"  # so that these hashes are equal to nobody else's
+"""As many 16-bit digests as fit a packet. Smaller buckets mean fewer redundant hints are sent."""
+_KEY = b"kvstore leader hint"  # domain separation
 _PARTS = struct.Struct(f">B{PARTS}H")
 PARTS_BYTES = _PARTS.size
-_SHIFTS = 49  # places at which 16 of 64 bits can be cut out
+_SHIFTS = 49  # positions of a 16-bit window in 64 bits
 
 
 class _Part:
-    """The hints of the shards with one remainder."""
+    """The hints whose shard ids are equal modulo PARTS."""
 
     __slots__ = ("digest", "hints")
 
     def __init__(self) -> None:
         self.digest = 0  # 64 bits
-        self.hints: OrderedDict[int, Raw] = OrderedDict()  # by shard; what is to be told next at the front
+        self.hints: OrderedDict[int, Raw] = OrderedDict()  # by shard, in sending order
 
 
 class HintDigests:
@@ -43,7 +40,7 @@ class HintDigests:
         self._asked = 0
 
     def add(self, shard: int, encoded: Raw) -> None:
-        """Of a shard that is not held."""
+        """Add a hint for a shard that has none."""
         part = self._parts[shard % PARTS]
         assert shard not in part.hints
         part.hints[shard] = encoded
@@ -51,7 +48,7 @@ class HintDigests:
         self._flip(part, encoded)
 
     def remove(self, shard: int) -> None:
-        """Of a shard that is held."""
+        """Remove the shard's hint, which must exist."""
         part = self._parts[shard % PARTS]
         self._flip(part, part.hints.pop(shard))
 
@@ -60,14 +57,16 @@ class HintDigests:
         return self._parts[shard % PARTS].hints[shard]
 
     def parts(self) -> bytes:
-        """A shift, then for each part the 16 bits of its digest at that shift. The shift is another one each time: two
-        parts that differ look equal once in 65,536 times, and then not the next time."""
+        """Return a shift, followed by 16 bits of each bucket's digest at that shift.
+
+        The shift changes on every call, so a collision does not persist.
+        """
         self._asked += 1
         shift = self._asked % _SHIFTS
         return _PARTS.pack(shift, *[part.digest >> shift & 0xFFFF for part in self._parts])
 
     def differing(self, theirs: bytes, *, bytes_max: int, packets_max: int) -> list[list[Raw]]:
-        """Hints of the parts that differ, for so many packets; see above. Nothing when `theirs` is malformed."""
+        """Return packets of hints from the buckets that differ, or none if `theirs` is malformed."""
         if len(theirs) != PARTS_BYTES:
             return []
         shift, *digests = _PARTS.unpack(theirs)
@@ -75,7 +74,7 @@ class HintDigests:
         going = [(part, len(part.hints)) for part, digest in pairs if part.digest >> shift & 0xFFFF != digest]
         packets: list[list[Raw]] = []
         left = 0
-        while going:  # one of each part that is not told to its end
+        while going:  # take one hint from each unfinished bucket
             going = [(part, count) for part, count in going if count]
             for position, (part, count) in enumerate(going):
                 going[position] = (part, count - 1)

@@ -1,11 +1,12 @@
-"""Hints that wait to be told: what was told least goes first, of these the newest, and nothing is told for ever.
+"""The queue of hints to broadcast: least-sent first, then newest first.
 
-Newest first, unlike news of members: after many elections at once the queue is long, and what is asked for is where the
-shards are led now. What waits too long is found by the digests.
+Unlike member updates, the newest go first: after mass elections the queue is long and current leaders matter most.
+Digest comparison repairs anything that waits too long.
 
-Invariant: one hint a shard at most; a newer one replaces it and starts anew.
-Invariant: at most `hints_max` hints wait; past it the one told most, of these the oldest, is dropped.
-Called by: leader_hints.   Source: SWIM, section 4.1.
+Invariant: it holds at most one hint per shard. A newer hint replaces it and resets the send count.
+Invariant: above `hints_max`, the oldest of the most-sent hints is dropped.
+
+Source: SWIM, section 4.1.
 """
 
 from __future__ import annotations
@@ -13,14 +14,14 @@ from __future__ import annotations
 from msgspec import Raw
 
 MISSES_MAX = 8
-"""A packet is full after so many hints that did not fit: to look through a long queue costs more than it wins."""
+"""Stop filling a packet after this many hints did not fit, to avoid scanning a long queue."""
 
 
 class HintQueue:
     def __init__(self, hints_max: int) -> None:
         assert hints_max > 0
         self._hints_max = hints_max
-        self._tiers: list[dict[int, Raw]] = []  # by times told; in each, by shard, the newest at the end
+        self._tiers: list[dict[int, Raw]] = []  # indexed by send count; each by shard, newest last
         self._tier_of: dict[int, int] = {}
         self.dropped = 0
 
@@ -41,7 +42,7 @@ class HintQueue:
             del self._tiers[tier][shard]
 
     def take(self, bytes_max: int, *, limit: int) -> list[Raw]:
-        """What fits, each counted as told once more; forgotten when it was told `limit` times."""
+        """Return the hints that fit and count them as sent. Drop those sent `limit` times."""
         picked = self._pick(bytes_max)
         for shard, hint in picked:
             tier = self._tier_of.pop(shard)

@@ -1,9 +1,9 @@
-"""The hints that stand: one a shard, in the order of keys.
+"""The current hint of each shard, in key order.
 
-Invariant: the hints held do not overlap, stand in key order, and are at most one a shard; gaps are possible.
-Invariant: a hint is taken out only by one that overrides it, of the same shard or with a range that overlaps. So a
-    table that was given the newest hints of all shards, in whatever order and among whatever older ones, holds just
-    these (see hint.py for why a newest one is never overridden).
+Invariant: there is at most one hint per shard. Ranges do not overlap, but may leave gaps.
+Invariant: `merge` replaces a hint only with an overriding one for the same shard or an overlapping range. The table
+           therefore converges on the newest hints in any delivery order (see hint.py).
+
 Called by: leader_hints, router/shard_map.
 """
 
@@ -15,7 +15,7 @@ from typing import Generic, Protocol, TypeVar
 
 
 class Ranged(Protocol):
-    """What the table must know of a hint: the shard, and its range in full keys."""
+    """A shard id and its range in full keys."""
 
     @property
     def id(self) -> int: ...
@@ -30,7 +30,7 @@ H = TypeVar("H", bound=Ranged)
 
 class HintTable(Generic[H]):
     def __init__(self, overrides: Callable[[H, H], bool]) -> None:
-        """`overrides`: whether the first of two stands, as a strict total order; see hint.py."""
+        """`overrides` is a strict total order that returns whether its first argument wins; see hint.py."""
         self._overrides = overrides
         self._starts: list[bytes] = []  # of _hints, for bisect
         self._hints: list[H] = []
@@ -55,7 +55,7 @@ class HintTable(Generic[H]):
         return hint if key < hint.end else None
 
     def merge(self, new: H) -> list[H] | None:
-        """The hints that it has put out (one of the same shard is among them); None when it does not stand itself."""
+        """Insert the hint and return those that it replaced, or None if an existing hint wins."""
         known = self._by_id.get(new.id)
         if known is not None and not self._overrides(new, known):
             return None
@@ -67,7 +67,7 @@ class HintTable(Generic[H]):
             del self._by_id[one.id]
         self._hints[first:last] = [new]
         self._starts[first:last] = [new.start]
-        if new.id in self._by_id:  # the shard's older range did not even touch the new one
+        if new.id in self._by_id:  # the shard's old range does not overlap the new one
             assert known is not None
             out.append(known)
             position = bisect_left(self._starts, known.start)

@@ -1,14 +1,11 @@
-"""Which node leads which shard, as the leaders tell it: the cargo of gossip.
+"""Spreads shard leadership as the piggybacked payload of gossip.
 
-A leader announces itself once it has applied everything of earlier terms, and again with each change of its shard or
-its term. Whoever hears something new passes it on, some times; what was lost, or was too much at once, is found by
-comparing digests.
+A leader announces itself once it has applied all earlier terms, and again when its shard or term changes. Receivers
+forward new hints a limited number of times. Digest comparison repairs losses and queue overflows.
 
-Invariant: news wins over rumours: hints are merged by (version, term, conf), and one whose range a higher version
-    covers is dropped, see hint_table.
-Invariant: of this node's own leaderships only those are passed on that it has now. What others still tell of an earlier
-    one is held like every hint, so that digests agree, but not told anew from here.
-Invariant: the table, the queue and each item are bounded; nothing that comes from elsewhere raises.
+Invariant: the highest (shard version, term, conf) wins; see hint_table.
+Invariant: hints about this node's former leaderships are stored, so that digests agree, but not broadcast.
+Invariant: the table, the queue and each item are bounded, and remote input never raises.
 """
 
 from __future__ import annotations
@@ -24,15 +21,14 @@ from kvstore.gossip.hint_table import HintTable
 from kvstore.gossip.settings import GossipSettings
 
 HINTS_MAX = 65_536
-"""Shards that hints are held of; those of more are refused and counted. About 40 MiB, with keys of ordinary length."""
+"""Hints for further shards are rejected and counted. A full table takes about 40 MiB with typical keys."""
 QUEUE_MAX = 4_096
 BULK_ITEMS = 64
-"""More items at once than a packet holds come from an exchange of everything. They are not passed on: the others had
-the same chance, and a node that has just joined would tell everybody what all of them know."""
+"""Larger batches come from push-pull and are not forwarded, or a new node would rebroadcast what all others know."""
 
 
 class LeaderHints:
-    """Fulfils `cargo.Piggyback`."""
+    """Implements `payload.Piggyback`."""
 
     def __init__(
         self,
@@ -52,24 +48,24 @@ class LeaderHints:
         self._queue = HintQueue(queue_max)
         self._led: dict[int, Hint] = {}  # by shard, as last announced
         self.on_change: Callable[[Sequence[Hint]], None] = lambda _: None
-        """Told the hints that have come to stand, after each change; those that they put out overlap them."""
+        """Called with newly accepted hints, which supersede any that they overlap."""
         self.malformed = 0
         self.refused = 0  # because the table is full
 
-    # -- what is believed ------------------------------------------------------------------------------------------
+    # -- queries
 
     def __len__(self) -> int:
         return len(self._table)
 
     def table(self) -> list[Hint]:
-        """All hints that stand, in the order of keys."""
+        """All current hints, in key order."""
         return list(self._table)
 
     def get(self, shard: int) -> Hint | None:
         return self._table.get(shard)
 
     def find(self, key: bytes) -> Hint | None:
-        """Of the shard that holds the full key."""
+        """The hint for the shard that holds the full key."""
         return self._table.find(key)
 
     def counts(self) -> dict[str, float]:
@@ -83,10 +79,10 @@ class LeaderHints:
             "refused": self.refused,
         }
 
-    # -- what this node knows itself -------------------------------------------------------------------------------
+    # -- local leaderships
 
     def announce(self, led: Sequence[Hint]) -> None:
-        """All shards that this node leads now; what has changed since the last call is told to the others."""
+        """Set all shards that this node leads, and broadcast the changes since the last call."""
         before, self._led = self._led, {hint.id: hint for hint in led}
         changed = []
         for hint in self._led.values():
@@ -109,7 +105,7 @@ class LeaderHints:
         if hint is not None and hint.leader == self._me:
             self._queue.drop(shard)
 
-    # -- as the cargo ----------------------------------------------------------------------------------------------
+    # -- Piggyback
 
     @property
     def pending(self) -> int:
@@ -143,10 +139,10 @@ class LeaderHints:
     def differing(self, buckets: bytes, *, bytes_max: int, packets_max: int) -> list[list[Raw]]:
         return self._digests.differing(buckets, bytes_max=bytes_max, packets_max=packets_max)
 
-    # -- within ----------------------------------------------------------------------------------------------------
+    # -- internals
 
     def _merge(self, hint: Hint) -> bool:
-        """Whether it has come to stand."""
+        """Merge the hint and return whether it was accepted."""
         if len(self._table) >= self._hints_max and self._table.get(hint.id) is None:
             self.refused += 1
             return False
@@ -160,7 +156,7 @@ class LeaderHints:
         return True
 
     def _is_stale_claim(self, hint: Hint) -> bool:
-        """Whether it says that this node leads a shard which it does not, or not any more in that term."""
+        """Whether the hint names this node as leader of a shard or term that it does not currently lead."""
         if hint.leader != self._me:
             return False
         led = self._led.get(hint.id)

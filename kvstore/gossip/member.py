@@ -1,11 +1,10 @@
-"""What is told of a node, and how two tales about the same node are merged.
+"""Member records and the rule for merging two records of one node.
 
-Invariant: only the owner of a record raises its incarnation; whatever else the record says (address, labels, version)
-    changes only with it.
-Invariant: `merged` is the join of a semilattice, in fact of a total order: by incarnation, then state, then content
-    (which differs only where two processes claim one incarnation, or somebody forges). Commutative, associative,
-    idempotent; so all members that have heard the same tales, in any order and any number of times, believe the same.
-Invariant: a record that `check` lets pass fits a packet, whoever accuses it.
+Invariant: only a node itself raises its incarnation. Its address, labels and version change only with the incarnation.
+Invariant: `merged` takes the maximum by incarnation, state, then content (which differs only for forgeries or two
+           processes with one incarnation). Nodes that receive the same updates agree, regardless of order and
+           duplicates.
+Invariant: a record that passes `check` fits a packet, including an accuser.
 
 Source: SWIM (Das, Gupta, Motivala 2002), section 4.2.
 """
@@ -18,25 +17,24 @@ from enum import IntEnum
 import msgspec
 
 INCARNATIONS_PER_BOOT = 1_000_000
-"""An incarnation is the durable count of the process's starts times this, plus the refutations since: it rises with
-each restart, whatever the clock says and however much was forgotten."""
+"""Incarnation = durable boot count * this + refutations, so it rises on every restart without relying on a clock."""
 
 INCARNATION_MAX = 2**53 - 1
-"""What every reader of JSON still takes for a whole number."""
+"""The largest integer that every JSON parser represents exactly."""
 NAME_LENGTH_MAX = 64
 ADDRESS_LENGTH_MAX = 261  # a host name has up to 253 characters
 VERSION_LENGTH_MAX = 64
 LABELS_MAX = 16
 LABEL_LENGTH_MAX = 64
 RECORD_BYTES_MAX = 512
-"""Of a record in MessagePack. One fits every packet beside the head of a probe, two in one of 1,400 bytes."""
+"""Limit on an encoded record. One fits any probe packet, and two fit 1,400 bytes."""
 
 _NODE = re.compile(r"[0-9a-f]{32}")
 _ADDRESS = re.compile(r"(?:\[[0-9A-Fa-f:.]{2,45}\]|[A-Za-z0-9._-]+):([1-9][0-9]{0,4})")
 
 
 class MemberState(IntEnum):
-    """In the order in which a tale of the same incarnation overrides another one."""
+    """Within one incarnation, higher states override lower ones."""
 
     ALIVE = 0
     SUSPECT = 1
@@ -45,7 +43,7 @@ class MemberState(IntEnum):
 
 
 class Member(msgspec.Struct, array_like=True, frozen=True):
-    """One node, as it is told from node to node."""
+    """The gossiped record of one node."""
 
     node: str  # NodeId, 32 hexadecimal digits
     name: str
@@ -57,7 +55,7 @@ class Member(msgspec.Struct, array_like=True, frozen=True):
 
     @property
     def rank(self) -> tuple[int, MemberState]:
-        """What decides which of two tales stands."""
+        """The precedence of this record; the higher rank wins."""
         return self.incarnation, self.state
 
     @property
@@ -66,7 +64,7 @@ class Member(msgspec.Struct, array_like=True, frozen=True):
 
 
 def merged(one: Member, other: Member) -> Member:
-    """The tale that stands. Both are about the same node."""
+    """Return the winner of two records of the same node."""
     assert one.node == other.node
     return other if overrides(other, one) else one
 
@@ -80,7 +78,7 @@ def overrides(new: Member, old: Member) -> bool:
 
 
 def check(member: Member) -> str | None:
-    """What is wrong with a record that this process made or that came from elsewhere; None when nothing is."""
+    """Return why the record is invalid, or None if it is valid."""
     if not _NODE.fullmatch(member.node):
         return "node id must be 32 hexadecimal digits"
     if not 1 <= len(member.name) <= NAME_LENGTH_MAX or not member.name.isprintable():

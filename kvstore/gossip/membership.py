@@ -1,15 +1,13 @@
-"""What is believed of every node, and how tales change it: merge, suspicion, death, refutation, leave, forgetting.
+"""The membership state and its transitions: merge, suspicion, death, refutation, leave and expiry.
 
-Invariant: what is believed of a node is the join (member.merged) of all tales heard of it, as long as it is not
-    forgotten. Only push-pull weakens a tale first: a *dead* that comes in a copy of somebody's whole state may be old
-    news, so it is taken as a suspicion, which the member can refute.
-Invariant: this node never believes itself suspect or dead: it refutes with a higher incarnation. Once it leaves, it
-    stays LEFT, whatever is told.
-Invariant: a change is told on (Broadcasts) and handed out (MemberChanged) once, in the order in which it happened.
-Invariant: who was gone when first heard of is kept (`hearsay`) so that old tales do not revive it, but is not told on:
-    otherwise nodes would remind each other for ever of members that all had forgotten once.
+Invariant: until it expires, a node's record is the merge of all updates received. The exception is a DEAD state from
+           push-pull, which may be outdated and is treated as a suspicion that the member can refute.
+Invariant: this node refutes any report that it is suspect or dead. Once it leaves, it stays LEFT.
+Invariant: each change is queued for broadcast and emitted as MemberChanged once, in order.
+Invariant: a member first seen as dead or left (`hearsay`) is stored so that old updates cannot revive it. It is not
+           forwarded, or nodes would keep reintroducing expired members to each other.
 
-Source: SWIM, section 4.2; Lifeguard, sections 4.2 and 4.3; the weaker *dead* in push-pull is memberlist's.
+Source: SWIM, section 4.2; Lifeguard, sections 4.2 and 4.3; the push-pull exception follows memberlist.
 """
 
 from __future__ import annotations
@@ -32,9 +30,9 @@ from kvstore.gossip.settings import GossipSettings
 from kvstore.gossip.suspicion import Suspicion
 
 HEAP_SLACK = 64
-"""The heap of suspicions' ends is rebuilt when it has so many more entries than there may be valid ones."""
+"""Extra stale entries tolerated before the heap of suspicion deadlines is rebuilt."""
 RECENT_MAX = 8
-"""Changes that are told again to a peer whose digest differs: what it missed is mostly among the last few."""
+"""Changes resent to a peer whose digest differs. A missed update is usually a recent one."""
 
 
 class Membership:
@@ -48,7 +46,7 @@ class Membership:
         counters: Counters,
         awareness: Awareness,
     ) -> None:
-        """Raises Invalid for a record that would not be taken elsewhere."""
+        """Raises Invalid if peers would reject `me`."""
         wrong = check(me)
         if wrong is not None:
             raise Invalid(f"This node's member record is invalid: {wrong}.")
@@ -62,7 +60,7 @@ class Membership:
         self._counters = counters
         self._awareness = awareness
         self._events: list[Event] = []
-        self._ends: list[tuple[float, str]] = []  # heap of (when the suspicion ends, node); old ones stay until popped
+        self._ends: list[tuple[float, str]] = []  # heap of (suspicion deadline, node); may hold stale entries
         self._suspected = 0  # entries with a suspicion
         self._conflicts: dict[tuple[str, str], None] = {}
         self._gone = 0
@@ -71,16 +69,16 @@ class Membership:
 
     @property
     def members(self) -> int:
-        """Neither dead nor gone, this node included."""
+        """The number of alive or suspect members, including this node."""
         return self.roster.living + 1
 
     @property
     def digest(self) -> int:
-        """Of who lives at which incarnation. Two nodes that differ should tell each other their `recent`."""
+        """Digest of live members and their incarnations. Nodes whose digests differ exchange `recent`."""
         return self.roster.digest if self.leaving else self.roster.digest ^ mark(self.me)
 
     def recent(self) -> list[msgspec.Raw]:
-        """The latest changes told from here, as they stand now, the latest first."""
+        """The current records of the most recently changed members, newest first."""
         members = [self.me if node == self.me.node else self._known(node) for node in reversed(self._recent)]
         return [encode_told(each) for each in members if each is not None]
 
@@ -88,10 +86,10 @@ class Membership:
         events, self._events = self._events, []
         return events
 
-    # --- tales from elsewhere
+    # --- remote updates
 
     def hear(self, told: Told, now: float) -> None:
-        """A tale from a packet."""
+        """Merge an update from a packet."""
         if told.node == self.my_id:
             self._hear_of_me(told.member())
             return
@@ -104,8 +102,8 @@ class Membership:
         return [self.me, *(entry.member for entry in self.roster if not entry.hearsay)]
 
     def pull_state(self, members: Sequence[Member], now: float) -> None:
-        """A copy of what another node believes."""
-        # Who knows nobody yet has all of it from members that know it already: there is no news in it.
+        """Merge a peer's full state."""
+        # Do not rebroadcast the first state received: the other members already have it.
         tell = len(self.roster) > 0
         for member in members[: self._settings.members_max]:
             wrong = check(member)
@@ -174,7 +172,7 @@ class Membership:
             self._confirm(entry, self.me.node)
 
     def _renew_suspicion(self, entry: Entry, old: Member | None, accuser: str, now: float) -> None:
-        """An equal rank keeps the time that it has; a suspicion of a new incarnation starts anew."""
+        """Start or clear the suspicion timer. A record of equal rank keeps the running timer."""
         suspect = entry.member.state == MemberState.SUSPECT
         if suspect and old is not None and old.rank == entry.member.rank:
             return
@@ -193,22 +191,22 @@ class Membership:
             self.news.put(entry.member.node, encode_told(entry.member, accuser))
 
     def next_end(self) -> float | None:
-        """When a suspicion may run out."""
+        """The earliest time at which a suspicion may expire."""
         return self._ends[0][0] if self._ends else None
 
     def expire(self, now: float) -> None:
-        """Declare dead who did not refute in time."""
+        """Declare suspects dead if they did not refute in time."""
         while self._ends and self._ends[0][0] <= now:
             ends_at, node = heapq.heappop(self._ends)
             entry = self.roster.get(node)
-            # The suspicion may be over, or shorter than this end said: then another entry stands for it.
+            # Skip stale heap entries: the suspicion has ended or has a new deadline.
             if entry is None or entry.suspicion is None or entry.suspicion.ends_at != ends_at:
                 continue
             self._counters.deaths += 1
             self._accept(entry, _with(entry.member, state=MemberState.DEAD), "", now, tell=True)
 
     def delay(self, seconds: float) -> None:
-        """This process slept so long: suspects could not refute meanwhile, as nobody listened here."""
+        """Extend suspicions by the length of a local pause, during which refutations could not be received."""
         for entry in self.roster:
             if entry.suspicion is not None:
                 entry.suspicion.began += seconds
@@ -232,7 +230,7 @@ class Membership:
         if not overrides(told, self.me):
             return
         if self.leaving:
-            # A higher incarnation than mine was made up elsewhere; my leave has to outrank it.
+            # A peer reports a higher incarnation. Adopt it so that our LEFT state wins.
             self._change_me(incarnation=told.incarnation)
             return
         if told.incarnation >= INCARNATION_MAX:
@@ -254,16 +252,16 @@ class Membership:
         self.news.put(self.me.node, encode_told(self.me))
         self._note_recent(self.me.node)
 
-    # --- those that are gone
+    # --- dead and left members
 
     def declare_left(self, node: str, now: float) -> None:
-        """Somebody removed the node for good. One that is not known needs no telling."""
+        """Mark a permanently removed node as LEFT. Unknown nodes are ignored."""
         entry = self.roster.get(node)
         if entry is not None and entry.member.state != MemberState.LEFT:
             self._accept(entry, _with(entry.member, state=MemberState.LEFT), "", now, tell=True)
 
     def forget(self, now: float) -> None:
-        """Drop who has been gone for so long that no old tale of it can be about any more."""
+        """Drop members that have been gone so long that no update about them can still circulate."""
         if self._gone == 0:
             return
         before = now - self._settings.forget_seconds
@@ -278,7 +276,7 @@ class Membership:
         self._tell(Forgotten(node))
 
     def _make_room(self, newcomer: Member) -> bool:
-        """Whether a newcomer may be taken in: where all places are taken, one that lives replaces the longest gone."""
+        """Return whether the member fits. In a full roster, a live member evicts the one that is gone longest."""
         if len(self.roster) + 1 < self._settings.members_max:
             return True
         if newcomer.is_gone or self._gone == 0:

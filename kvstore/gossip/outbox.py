@@ -1,7 +1,7 @@
-"""Packets on their way out: each is filled with the news that is due, then with cargo.
+"""Builds outgoing packets, filling each with member updates and then piggyback items.
 
-Invariant: no packet is over `budget`.
-Invariant: at most `outbox_max` packets wait; what is over that is dropped and counted, as the network might have done.
+Invariant: no packet exceeds `budget`.
+Invariant: at most `outbox_max` packets are queued; further ones are dropped and counted.
 """
 
 from __future__ import annotations
@@ -39,8 +39,7 @@ class Outbox:
         self._ready: list[tuple[str, bytes]] = []
 
     def send(self, address: str, body: Body, *, first: Sequence[Raw] = (), fill: bool = True) -> None:
-        """`first`: news that this packet carries before what is due, as far as it fits; one piece always does. `fill`
-        false: nothing beside it."""
+        """Queue a packet with as many `first` updates as fit (at least one). If `fill`, add pending broadcasts."""
         if self._is_full():
             return
         head = encode_body(body)
@@ -63,7 +62,7 @@ class Outbox:
         self._put(address, encode(head, news, piggyback))
 
     def send_payload(self, address: str, body: Body, items: list[Raw]) -> None:
-        """Just these items, which fit (see `payload_room`)."""
+        """Queue a packet with only these items, which must fit `payload_room`."""
         if not self._is_full():
             self._put(address, encode(encode_body(body), [], items))
 

@@ -1,10 +1,10 @@
-"""The bytes of a packet: [version, [kind, ...], [news of members ...], [cargo ...]] in MessagePack.
+"""The packet encoding: MessagePack [version, [kind, ...], [member updates ...], [piggyback items ...]].
 
-Every kind carries news and cargo as far as there is room. Node ids are 16 raw bytes here.
+Every kind carries updates and items as space allows. Node ids are 16 raw bytes.
 
-Invariant: `decode` raises BadPacket and nothing else, whatever the bytes are.
-Invariant: what `decode` lets pass is within the bounds given here; `Told.member` still has to pass `member.check`.
-Invariant: fields are only ever added at the end, with a default; anything else is another PACKET_VERSION.
+Invariant: `decode` raises only BadPacket, for any input.
+Invariant: decoded fields are within the bounds declared here. Member records must still pass `member.check`.
+Invariant: fields are added only at the end, with a default. Any other change needs a new PACKET_VERSION.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from kvstore.gossip.member import (
 
 PACKET_VERSION = 1
 OVERHEAD_BYTES = 6
-"""Of the two lists, at most: an array of up to 65,535 has a head of 3 bytes."""
+"""The headers of the two arrays: at most 3 bytes each for up to 65,535 elements."""
 BUCKETS_BYTES_MAX = 1_030
 
 Id = Annotated[bytes, Meta(min_length=16, max_length=16)]
@@ -40,11 +40,11 @@ _Version = Annotated[str, Meta(max_length=VERSION_LENGTH_MAX)]
 
 
 class BadPacket(Exception):
-    """The reason is one of a few words, for a counter."""
+    """An undecodable packet. The message is one of a few fixed reasons, used as a metric label."""
 
 
 class Told(Struct, array_like=True, frozen=True):
-    """A member's record as one node tells it to another."""
+    """The wire form of a member record."""
 
     node: Id
     name: _Name
@@ -53,7 +53,7 @@ class Told(Struct, array_like=True, frozen=True):
     state: MemberState
     labels: _Labels = {}
     version: _Version = ""
-    accuser: _Accuser = b""  # who suspects it, by its own probe; empty when nobody does
+    accuser: _Accuser = b""  # the node whose probe failed; empty if none
 
     def member(self) -> Member:
         return Member(self.node.hex(), self.name, self.address, self.incarnation, self.state, self.labels, self.version)
@@ -62,14 +62,13 @@ class Told(Struct, array_like=True, frozen=True):
 class Ping(Struct, array_like=True, frozen=True, tag=1):
     ticket: Ticket
     sender: Id
-    target: Id  # another process may have got the address since
-    digest: int  # of the sender's cargo
-    members: int  # digest of who lives, as the sender believes
+    target: Id  # another node may have taken over the address
+    digest: int  # of the sender's piggyback items
+    members: int  # the sender's membership digest
 
 
 class PingRequest(Struct, array_like=True, frozen=True, tag=2):
-    """Please ping the target for me. The relay uses the address that it knows itself: so nobody can make it send
-    packets to a third party."""
+    """Asks a relay to ping the target. It has no address, so it cannot direct packets at a third party."""
 
     ticket: Ticket
     sender: Id
@@ -78,24 +77,24 @@ class PingRequest(Struct, array_like=True, frozen=True, tag=2):
 
 class Ack(Struct, array_like=True, frozen=True, tag=3):
     ticket: Ticket
-    node: Id  # who lives
-    digest: int | None  # of its cargo; None from a relay
-    members: int  # digest of who lives; 0 from a relay
+    node: Id  # the probed node
+    digest: int | None  # of its piggyback items; None from a relay
+    members: int  # membership digest; 0 from a relay
 
 
 class Nack(Struct, array_like=True, frozen=True, tag=4):
-    """The relay lives, and has no answer from the target yet."""
+    """The relay is reachable but has no ack from the target yet."""
 
     ticket: Ticket
     sender: Id
 
 
 class Gossip(Struct, array_like=True, frozen=True, tag=5):
-    """News and cargo only."""
+    """Carries only member updates and piggyback items."""
 
 
 class Sync(Struct, array_like=True, frozen=True, tag=6):
-    """My cargo is another one than yours; this is what I have."""
+    """Sends bucket digests to request the items that differ."""
 
     sender: Id
     buckets: Annotated[bytes, Meta(max_length=BUCKETS_BYTES_MAX)]
@@ -134,7 +133,7 @@ def encode_body(body: Body) -> Raw:
 
 
 def room(body: Raw, budget: int) -> int:
-    """Bytes left for news and cargo beside the body."""
+    """Bytes left for updates and piggyback items after the body."""
     return budget - len(body) - 2 - OVERHEAD_BYTES
 
 
@@ -143,12 +142,12 @@ def encode(body: Raw, news: list[Raw], piggyback: list[Raw]) -> bytes:
 
 
 def decode(payload: bytes) -> Packet:
-    # The version comes first, so that a packet of another one is known for it though the rest cannot be read.
+    # Check the version first, so that an unsupported packet is not reported as malformed.
     if len(payload) < 2 or payload[0] & 0xF0 != 0x90:
         raise BadPacket("malformed")
     if payload[1] != PACKET_VERSION:
         raise BadPacket("version")
     try:
         return _decoder.decode(payload)
-    except (msgspec.MsgspecError, ValueError, RecursionError):  # ValueError: a text that is not UTF-8
+    except (msgspec.MsgspecError, ValueError, RecursionError):  # ValueError: invalid UTF-8
         raise BadPacket("malformed") from None

@@ -1,10 +1,9 @@
-"""What travels in gossip packets beside the members: small items that are merged by their receiver.
+"""The interface for application data piggybacked on gossip packets.
 
-The core asks for the items that are due and fills what is left of each packet with them. A digest of everything that
-is held goes with each probe; where two nodes differ they exchange the digests of parts, and then the items of the parts
-that differ. So news travels at once, and what was lost or overflowed a queue is repaired later.
+The core fills spare packet space with pending items, and each probe carries a digest of all items. Nodes whose digests
+differ compare buckets and exchange those that differ. Changes spread immediately, and losses are repaired later.
 
-Invariant: nothing here depends on delivery, order or number of times; receiving an item twice changes nothing.
+Invariant: items may be lost, reordered or duplicated; merging is idempotent.
 """
 
 from __future__ import annotations
@@ -21,18 +20,19 @@ class Piggyback(Protocol):
         """Items that wait to be sent."""
 
     def digest(self) -> int:
-        """64 bits over all items held, whatever the order in which they came."""
+        """An order-independent 64-bit digest of all items."""
 
     def take(self, bytes_max: int, *, members: int) -> list[msgspec.Raw]:
-        """Encoded items that are due, within so many bytes; each counts as sent once more. `members`: how many nodes
-        there are, for the number of times that an item is sent."""
+        """Return pending items within `bytes_max` and count them as sent. `members` sets the retransmit limit."""
 
     def receive(self, items: Sequence[msgspec.Raw], now: float) -> None:
-        """Merge. Never raises: what is malformed is counted and skipped."""
+        """Merge items. Never raises: malformed items are counted and skipped."""
 
     def buckets(self) -> bytes:
-        """Digests of the parts, at most packet.BUCKETS_BYTES_MAX bytes; not the same bytes each time."""
+        """Bucket digests of at most packet.BUCKETS_BYTES_MAX bytes. The encoding may vary between calls."""
 
     def differing(self, buckets: bytes, *, bytes_max: int, packets_max: int) -> list[list[msgspec.Raw]]:
-        """The items of the parts whose digest is not the one in `buckets` (another node's, perhaps malformed), for at
-        most so many packets of so many bytes; another choice at each call where they are too many."""
+        """Return packets of items from buckets that differ from a peer's `buckets`, which may be malformed.
+
+        If not all items fit, successive calls return different ones.
+        """

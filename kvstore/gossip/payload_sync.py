@@ -1,6 +1,6 @@
-"""When two nodes compare their cargo: probes and acks carry its digest, and where digests differ, parts are compared.
+"""Anti-entropy for piggyback items: compares buckets when a ping or ack carries a different digest.
 
-Invariant: a comparison with one peer is begun, and answered, once in `sync_seconds` at most.
+Invariant: per peer, a comparison starts at most once per `sync_seconds` and is answered at most twice as often.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ class PayloadSync:
         self._roster = roster
         self._counters = counters
         self._settings = settings
-        self._asked: dict[str, float] = {}  # node -> when; for members only, so bounded
+        self._asked: dict[str, float] = {}  # last request time by node; bounded by the roster
         self._answered: dict[str, float] = {}
         self._last = float("-inf")
 
     def on_digest(self, node: str, digest: int, now: float) -> None:
-        """What a member says that it has."""
+        """Request a comparison if the member's digest differs from ours."""
         entry = self._roster.get(node)
         if (
             entry is None
@@ -43,7 +43,7 @@ class PayloadSync:
             or _is_soon(self._asked, node, self._settings.sync_seconds, now)
         ):
             return
-        # While items are being told, digests differ everywhere and mend themselves.
+        # Digests are expected to differ while broadcasts are still spreading.
         if self._piggyback.pending and now < self._last + self._settings.sync_patience_seconds:
             return
         self._asked[node] = self._last = now
@@ -56,7 +56,7 @@ class PayloadSync:
         if entry is None:
             self._counters.refuse("stranger")
             return
-        # Packets that left a second apart need not come a second apart.
+        # Use half the interval to tolerate network jitter.
         if _is_soon(self._answered, node, self._settings.sync_seconds / 2, now):
             self._counters.refuse("sync too soon")
             return
@@ -71,7 +71,7 @@ class PayloadSync:
             self._outbox.send_payload(entry.member.address, Gossip(), items)
 
     def sweep(self, now: float) -> None:
-        """Drop what no longer keeps anybody waiting."""
+        """Drop expired rate limit entries."""
         for times in (self._asked, self._answered):
             for node in [node for node in times if not _is_soon(times, node, self._settings.sync_seconds, now)]:
                 del times[node]

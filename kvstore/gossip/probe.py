@@ -1,17 +1,15 @@
-"""Whether members answer: one is probed each period, directly, then through others and over TCP.
+"""Failure detection: probes one member per period, directly, then through relays and over TCP.
 
-A period: ping; when `timeout_at` passes without an ack, ask `indirect_probes` other members to ping it and the driver
-to try TCP; when `deadline` passes, the probe has failed. A relay that has no answer by 80 % of the timeout says so
-(nack): so the prober learns that at least its own packets come and go.
+Without an ack by `timeout_at`, the prober asks `indirect_probes` relays and requests a TCP probe. At `deadline` the
+probe fails. A relay without an ack sends a nack at 80% of the timeout, which shows the prober that its own network
+works.
 
-Until an ack comes, the ping is sent again each `ping_again_seconds` (or two round trips, where they are longer), and
-the first time after the timeout as many others again are asked. SWIM pings once: where a fifth of the packets is lost,
-one probe in 14 of a live member fails, each failure is news for every node, and what a node has to tell grows with the
-cluster. Eight pings and six relays make it one in 80,000. That costs nothing where nothing is lost, and where much is,
-it saves more packets of relays than it sends.
+Unlike in SWIM, an unanswered ping repeats every `ping_again_seconds` (or two round trips, if longer), and the first
+repeat after the timeout asks a second set of relays. At 20% packet loss, this cuts false failures from 1 in 14 probes
+to 1 in 80,000. Each failure is broadcast to all nodes, so the repeats save traffic; without loss they cost nothing.
 
-Invariant: one probe at a time is under way here, and `relays_max` on behalf of others.
-Invariant: an ack counts once, and only with the ticket of the probe and from the node that was pinged.
+Invariant: at most one local probe and `relays_max` relayed probes are in flight.
+Invariant: an ack counts once, and only if it has the probe's ticket and names the probed node.
 
 Source: SWIM, sections 3.1 and 4.3; Lifeguard, section 4.1.
 """
@@ -34,24 +32,24 @@ from kvstore.gossip.roster import Entry
 from kvstore.gossip.settings import GossipSettings
 
 STREAMS_MAX = 8
-"""Requests for the driver; an older one is answered by time."""
+"""Limit on queued TCP probe requests. Older ones are dropped and time out."""
 
 
 @dataclass(slots=True)
 class Probe:
-    """Of one member by this node, under way."""
+    """An in-flight probe by this node."""
 
-    ticket: int  # that relays and TCP answer with
+    ticket: int  # identifies relayed and TCP responses
     entry: Entry
-    incarnation: int  # that a failure accuses; one that refuted meanwhile is not suspected by it
+    incarnation: int  # a failure applies only to this incarnation, not to a later refutation
     again_seconds: float
     again_at: float
     timeout_at: float
     deadline: float
-    sent: dict[int, float]  # each direct ping's own ticket -> when; so each ack tells its round trip
-    delayed: bool = False  # this process slept: no round trip can be told
+    sent: dict[int, float]  # send time by ticket of each direct ping, to measure round trips
+    delayed: bool = False  # this process was paused, so the round trip time is invalid
     asked: list[Entry] = field(default_factory=list)  # relays
-    nacks_expected: int | None = None  # of the relays asked first; None until the timeout
+    nacks_expected: int | None = None  # size of the first set of relays; None until the timeout
     nacks: list[bytes] = field(default_factory=list)
 
 
@@ -88,7 +86,7 @@ class Prober:
         self._settings = settings
         self._rng = rng
         self._probe: Probe | None = None
-        # At once would make all nodes that start together probe together, period after period.
+        # A random offset keeps nodes that start together from probing in lockstep.
         self._next_at = now + rng.random() * settings.probe_seconds
         self._streams: deque[StreamProbe] = deque(maxlen=STREAMS_MAX)
         self._relays: dict[int, Relay] = {}  # by this node's own ticket
@@ -111,18 +109,18 @@ class Prober:
         return at
 
     def tick(self, now: float) -> Probe | None:
-        """A probe that has just failed, if one has."""
+        """Run the timers and return the probe that just failed, if any."""
         failed = self._tick_probe(now)
         self._tick_relays(now)
         return failed
 
     def stop(self) -> None:
-        """This node leaves: it accuses nobody any more. It still relays."""
+        """Stop probing because this node is leaving. Relaying continues."""
         self._probe = None
         self._next_at = float("inf")
 
     def delay(self, seconds: float) -> None:
-        """This process slept so long: the answer to its probe may wait to be received."""
+        """Extend the probe by the length of a local pause: its ack may be waiting in the socket."""
         probe = self._probe
         if probe is not None:
             probe.delayed = True
@@ -183,7 +181,7 @@ class Prober:
             self._streams.append(StreamProbe(probe.entry.member.node, probe.entry.member.address, probe.ticket))
 
     def ping(self, member: Member, ticket: int | None = None) -> None:
-        """A suspect, or one believed dead, is told so in the same packet: it should refute at once (Lifeguard 4.3)."""
+        """Send a ping. A suspect or dead member also gets its own record, so that it can refute (Lifeguard 4.3)."""
         first = [encode_told(member)] if member.state in (MemberState.SUSPECT, MemberState.DEAD) else []
         ticket = self._ticket() if ticket is None else ticket
         target = bytes.fromhex(member.node)
@@ -201,8 +199,8 @@ class Prober:
 
     def _fail(self, probe: Probe) -> Probe:
         self._counters.probes_failed += 1
-        # Relays that neither relayed nor said no: it is this node's packets that are lost or late. Without relays
-        # nobody can tell, and the blame is shared. Relays that were asked again late had no time to say no.
+        # Missing nacks suggest a local problem. Without relays the cause is unknown, so add one point. The second set
+        # of relays had no time to nack and is not expected to.
         expected = probe.nacks_expected or 0
         self._awareness.shift(max(0, expected - len(probe.nacks)) if expected else 1)
         return probe
@@ -216,10 +214,10 @@ class Prober:
             self._counters.stream_saved += 1
             self._succeed()
 
-    # --- what the others send
+    # --- incoming packets
 
     def on_ack(self, body: Ack, now: float) -> Member | None:
-        """Who was probed by this node, if this is its answer."""
+        """Handle or relay an ack. Returns the member if this completes our own probe."""
         relay = self._relays.get(body.ticket)
         probe = self._probe
         if probe is not None and body.ticket in probe.sent:
@@ -268,7 +266,7 @@ class Prober:
             self._relays.pop(self._relays_end.popleft()[1], None)
 
     def _ticket(self) -> int:
-        """Not to be guessed, so that who cannot see a ping cannot answer it."""
+        """Pick an unused random ticket, so that only a recipient of the ping can ack it."""
         while True:
             ticket = self._rng.getrandbits(32)
             if ticket not in self._relays and (self._probe is None or ticket not in self._probe.sent):

@@ -1,18 +1,16 @@
-"""Two members tell each other everything, over TCP: what datagrams may have lost, and where a new member begins.
+"""Full state exchange over TCP, used to join a cluster and to repair lost datagrams.
 
-    dialer                                listener            (behind the hello, purpose GOSSIP)
-      tale                             ->
-                                       <-  tale
-      cargo that the listener lacks    ->
-                                       <-  cargo that the dialer lacks
+    dialer                            listener      (after the handshake, purpose GOSSIP)
+      full state                  ->
+                                  <-  full state
+      items the listener lacks    ->
+                                  <-  items the dialer lacks
 
-A tale holds all members, the highest numbers of datagrams seen (gossip/authentication), and the digests of the cargo's parts. A
-connection that is closed behind the hello is a question whether this node lives, put where datagrams go unanswered.
+The full state holds all members, the highest datagram numbers seen (see authentication) and the piggyback bucket
+digests. A connection that closes right after the handshake is a TCP liveness probe.
 
-Invariant: nothing of a peer is taken over before its hello has proved who it is.
-Invariant: an exchange is bounded in time, and their number at once each way; one that breaks off has merged less, and
-    nothing wrong.
-Called by: driver.
+Invariant: nothing is merged before the peer is authenticated.
+Invariant: exchanges are bounded in duration and concurrency. An interrupted exchange leaves a valid, partial merge.
 """
 
 from __future__ import annotations
@@ -50,8 +48,8 @@ log = logging.getLogger(__name__)
 
 TALE_VERSION = 1
 EXCHANGE_SECONDS_MAX = 5.0
-SERVED_MAX = 64  # connections at once, most of which only ask whether this node lives
-EXCHANGES_MAX = 16  # of these; each may hold a tale of some MiB
+SERVED_MAX = 64  # concurrent inbound connections, mostly liveness probes
+EXCHANGES_MAX = 16  # concurrent inbound exchanges; each may hold several MiB
 DIALS_MAX = 8
 CARGO_ITEMS_MAX = 65_536
 _ADVICE = {
@@ -63,7 +61,7 @@ _ADVICE = {
     Fault.SECRET_MISMATCH: "check --cluster-secret-file on both nodes",
 }
 _ORDINARY = (Fault.NODE_MISMATCH, Fault.OWN_NODE, Fault.LEAVING, Fault.BUSY)
-"""An address has passed to another node; a seed's name means this node, too; the peer stops, or has much to do."""
+"""Expected faults: a reassigned address, a seed that resolves to this node, or a stopping or busy peer."""
 SETTINGS = TransportSettings(hello_seconds_max=3.0, farewell_seconds_max=0.3)
 
 _Count = Annotated[int, msgspec.Meta(ge=0)]
@@ -72,21 +70,21 @@ _Node = Annotated[bytes, msgspec.Meta(min_length=16, max_length=16)]
 
 
 class FullState(msgspec.Struct, array_like=True):
-    """All that a member knows."""
+    """A node's complete gossip state."""
 
     version: int
     members: Annotated[list[Member], msgspec.Meta(max_length=16_384)]
     seen: Annotated[list[tuple[_Node, _Boots, _Count]], msgspec.Meta(max_length=16_384)] = []
-    buckets: Annotated[bytes, msgspec.Meta(max_length=4_096)] = b""  # of the cargo
+    buckets: Annotated[bytes, msgspec.Meta(max_length=4_096)] = b""  # piggyback bucket digests
 
 
 class StateExchanger(Protocol):
-    """Whose knowledge it is."""
+    """Provides the local state and merges a peer's."""
 
     def tell(self) -> FullState: ...
     def hear(self, tale: FullState) -> None: ...
     def lacking(self, buckets: bytes) -> list[msgspec.Raw]:
-        """The cargo that a node with these digests lacks, as far as one message may hold."""
+        """Return the items that a peer with these digests may lack, up to one message."""
 
     def receive_payload(self, items: Sequence[msgspec.Raw]) -> None: ...
 
@@ -98,7 +96,7 @@ _MALFORMED = (msgspec.DecodeError, UnicodeDecodeError, RecursionError, FrameErro
 
 
 class PushPull:
-    """Both ends of it, for one node."""
+    """The push-pull client and server of one node."""
 
     def __init__(self, identity: Identity, exchanger: StateExchanger, secrets: Sequence[bytes]) -> None:
         self._identity = identity
@@ -107,7 +105,7 @@ class PushPull:
         self._quiet = QuietLog(log)
         self._served: dict[asyncio.Task[Any], web.Request] = {}
         self._dialing = 0
-        self._exchanging = 0  # of those served
+        self._exchanging = 0  # inbound exchanges in progress
         self._open = False
         self.done = 0
         self.failed = 0
@@ -123,7 +121,7 @@ class PushPull:
         self._secrets = tuple(secrets)
 
     async def close(self) -> None:
-        """End what is under way; dials are the caller's tasks."""
+        """Abort inbound connections. The caller cancels its own outbound exchanges."""
         self._open = False
         tasks = list(self._served)
         for request in self._served.values():
@@ -132,10 +130,10 @@ class PushPull:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    # -- as the side that connects
+    # -- client
 
     async def exchange(self, address: str, *, node: str = "") -> bool:
-        """With the member at HOST:PORT, which must be `node` ("" = any). Whether it came to its end."""
+        """Exchange state with `node` (any node if empty) at `address`. Returns whether the exchange completed."""
         try:
             async with asyncio.timeout(EXCHANGE_SECONDS_MAX), self._dialed(address, node) as websocket:
                 await _send(websocket, _encode(self._exchanger.tell()))
@@ -155,7 +153,7 @@ class PushPull:
         return False
 
     async def answers(self, address: str, *, node: str, seconds_max: float) -> bool:
-        """Whether this very node is there and greets."""
+        """Whether `node` completes a handshake at `address`."""
         try:
             async with asyncio.timeout(seconds_max), self._dialed(address, node):
                 return True
@@ -183,7 +181,7 @@ class PushPull:
         finally:
             self._dialing -= 1
 
-    # -- as the side that is connected to
+    # -- server
 
     async def _serve(self, request: web.Request) -> web.StreamResponse:
         if not self._open or len(self._served) >= SERVED_MAX:
@@ -208,7 +206,7 @@ class PushPull:
         except HelloError as error:
             await self._refuse(websocket, request, error)
         except (ConnectionError, aiohttp.ClientError):
-            pass  # the other side has broken off; it tries again with somebody
+            pass  # the peer disconnected and will retry
         finally:
             del self._served[task]
             _abort(request)
@@ -216,7 +214,7 @@ class PushPull:
         return websocket
 
     async def _answer(self, websocket: WebSocket) -> None:
-        part = await _receive_part(websocket)  # more than this is not taken until it is its turn
+        part = await _receive_part(websocket)  # buffer only one part before the concurrency check
         if self._exchanging >= EXCHANGES_MAX:
             raise HelloError(Fault.BUSY, "too many concurrent push-pull exchanges")
         self._exchanging += 1
@@ -227,7 +225,7 @@ class PushPull:
             items = await _receive_cargo(websocket)
             await _send(websocket, _encode(self._exchanger.lacking(tale.buckets)))
             self._exchanger.receive_payload(items)
-            await websocket.receive()  # the dialer closes, when it has all
+            await websocket.receive()  # wait for the dialer to close
         finally:
             self._exchanging -= 1
 
@@ -241,7 +239,7 @@ class PushPull:
             await refuse(websocket, error.fault, error.text, seconds_max=SETTINGS.farewell_seconds_max)
 
     def _log_refusal(self, error: HelloError, whom: str) -> None:
-        """Once a minute: what is misconfigured is tried again and again."""
+        """Log at most once a minute, because misconfigured peers keep retrying."""
         if error.fault in _ORDINARY:
             log.debug("%s: %s", whom, error)
             return
@@ -261,7 +259,7 @@ async def _send(websocket: WebSocket, message: bytes) -> None:
 
 
 async def _receive_part(websocket: WebSocket) -> bytes:
-    """Raises ConnectionError at the end of the connection, HelloError for a named one."""
+    """Raises HelloError if the peer closed with a fault code, or ConnectionError for any other close."""
     message = await websocket.receive()
     if message.type is WSMsgType.BINARY:
         part: bytes = message.data
@@ -272,7 +270,7 @@ async def _receive_part(websocket: WebSocket) -> bytes:
 
 
 async def _receive(websocket: WebSocket, part: bytes | None = None) -> bytes:
-    """The next whole message, of which `part` has come already."""
+    """Receive a complete message. `part` is its first part, if already read."""
     assembler = Assembler()
     while True:
         try:

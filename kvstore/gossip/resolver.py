@@ -1,7 +1,6 @@
-"""HOST:PORT -> what a UDP socket takes as a target. Names are looked up off the loop, and remembered for a while.
+"""Resolves HOST:PORT to UDP socket addresses in the background and caches the results.
 
-Invariant: at most NAMES_MAX addresses are remembered and LOOKUPS_MAX looked up at once; `get` never blocks.
-Called by: endpoint.
+Invariant: at most NAMES_MAX addresses are cached and LOOKUPS_MAX resolved at once. `get` never blocks.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ logger = logging.getLogger(__name__)
 Target = tuple[str, int] | tuple[str, int, int, int]
 NAMES_MAX = 4_096
 LOOKUPS_MAX = 16
-NAME_SECONDS = 30.0  # a name is looked up again after this; the old answer is used until there is a new one
+NAME_SECONDS = 30.0  # cache lifetime; an expired result is used until it is refreshed
 FAILURE_SECONDS = 5.0
 _NEVER = float("inf")
 
@@ -36,17 +35,17 @@ def text_of(target: Target) -> str:
 
 
 class Resolver:
-    """For a socket of one family. `on_done` is called at the end of each look-up, with None where it failed."""
+    """Resolves for one address family. `on_done` receives each result, or None on failure."""
 
     def __init__(self, family: socket.AddressFamily, *, on_done: Callable[[str, Target | None], None]) -> None:
         self._family = family
         self._on_done = on_done
         self._loop = asyncio.get_running_loop()
-        self._known: dict[str, tuple[Target | None, float]] = {}  # with the loop time until which it is fresh
+        self._known: dict[str, tuple[Target | None, float]] = {}  # (target, expiry in loop time)
         self._lookups: dict[str, asyncio.Task[None]] = {}
 
     def get(self, address: str) -> Target | None:
-        """None: not known, perhaps not yet."""
+        """Return the cached target, or None if it is unresolved. Starts a lookup if needed."""
         known = self._known.get(address)
         if known is None:
             target = self._literal(address)
@@ -69,7 +68,7 @@ class Resolver:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     def _literal(self, address: str) -> Target | None:
-        """The target of an address that is a number; an IPv4 one is written as IPv6 for a socket of that family."""
+        """Parse an IP literal, mapping IPv4 to IPv6 if the socket needs it."""
         try:
             host, port = split_address(address)
             number = ipaddress.ip_address(host)

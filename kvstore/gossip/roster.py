@@ -1,9 +1,9 @@
-"""The members that are known beside this one, whose turn it is to be probed, and who is drawn by lot.
+"""The table of other members, with the probe order and random sampling.
 
-Invariant: the ring holds each member that is neither dead nor gone exactly once, so each is probed once a round; some
-    that are gone may still be in it, until they are met.
-Invariant: a newcomer gets a place at random in the current round, so that two nodes' rounds do not follow each other.
-Invariant: `living` counts those neither dead nor gone; names are indexed, and `digest` is made, of these only.
+Invariant: the ring holds each live (alive or suspect) member exactly once, so each is probed once per round. Dead and
+           left members may remain until they are pruned.
+Invariant: a new member gets a random position, so that nodes do not probe in the same order.
+Invariant: `living`, the name index and `digest` cover only live members.
 
 Source: SWIM, section 4.3 (round-robin probe target selection).
 """
@@ -18,17 +18,17 @@ from kvstore.gossip.member import Member
 from kvstore.gossip.suspicion import Suspicion
 
 SMALL_RING = 24
-"""Up to here all candidates are listed and drawn from; above, places are drawn until enough fit."""
+"""Rings up to this size are filtered and then sampled; larger ones use rejection sampling."""
 
 
 def mark(member: Member) -> int:
-    """64 bits that stand for this incarnation of the node, the same on every node."""
+    """A 64-bit hash of the node id and incarnation, equal on every node."""
     text = f"{member.node}{member.incarnation}".encode()
     return int.from_bytes(hashlib.blake2b(text, digest_size=8).digest())
 
 
 class Entry:
-    """What this node knows of another one. Only Rumours and Roster change what is believed."""
+    """Local state about another node. Only Membership and Roster change its record."""
 
     __slots__ = ("heard", "hearsay", "in_ring", "mark", "member", "rtt", "since", "suspicion")
 
@@ -36,14 +36,14 @@ class Entry:
         self.member = member
         self.since = now  # when it entered its state
         self.suspicion: Suspicion | None = None  # exactly while its state is SUSPECT
-        self.hearsay = False  # was gone when first heard of: kept, so that old tales do not revive it, but not told
+        self.hearsay = False  # first seen as dead or left: stored to block old updates, but not forwarded
         self.in_ring = False
         self.mark = 0  # its share of the digest; 0 when gone
         self.heard: float | None = None
         self.rtt: float | None = None
 
     def on_answer(self, seconds: float | None, now: float) -> None:
-        """`seconds`: the round trip, where it can be told."""
+        """Record a direct ack. `seconds` is the round trip time, if known."""
         self.heard = now
         if seconds is not None:
             self.rtt = seconds if self.rtt is None else self.rtt + (seconds - self.rtt) / 8
@@ -57,7 +57,7 @@ class Roster:
         self._cursor = 0  # ring[:cursor] were probed in this round
         self._names: dict[str, list[str]] = {}
         self.living = 0
-        self.digest = 0  # of who lives at which incarnation, whatever the order in which it was heard
+        self.digest = 0  # order-independent digest of live members and their incarnations
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -69,7 +69,7 @@ class Roster:
         return self._entries.get(node)
 
     def put(self, member: Member, now: float) -> Entry:
-        """Make this what is known of the node."""
+        """Insert or replace the node's record."""
         entry = self._entries.get(member.node)
         if entry is None:
             entry = self._entries[member.node] = Entry(member, now)
@@ -94,7 +94,7 @@ class Roster:
             self._leave_ring(self._ring.index(entry))
 
     def namesakes(self, member: Member) -> list[Member]:
-        """Others with the name, neither dead nor gone."""
+        """Other live members with the same name."""
         nodes = self._names.get(member.name, [])
         return [self._entries[node].member for node in nodes if node != member.node]
 
@@ -112,7 +112,7 @@ class Roster:
         return None
 
     def sample(self, count: int, accept: Callable[[Entry], bool]) -> list[Entry]:
-        """Up to so many different ones, each of those that are accepted with the same chance."""
+        """Sample up to `count` distinct entries uniformly from those accepted."""
         if len(self._ring) <= SMALL_RING:
             candidates = [entry for entry in self._ring if accept(entry)]
             return self._rng.sample(candidates, min(count, len(candidates)))
@@ -126,7 +126,7 @@ class Roster:
         return drawn
 
     def prune_ring(self, keep: Callable[[Entry], bool]) -> None:
-        """Let those go that are neither living nor to be kept for a while: draws would miss too often."""
+        """Remove dead and left members that `keep` rejects, so that sampling stays efficient."""
         for place in range(len(self._ring) - 1, -1, -1):
             entry = self._ring[place]
             if entry.member.is_gone and not keep(entry):

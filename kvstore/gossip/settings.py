@@ -1,8 +1,6 @@
-"""The times and bounds of gossip, with their reasons. All are SOFT: nodes may differ, though they should not.
+"""Gossip timings and limits. Nodes should use the same values, but safety does not depend on it.
 
-Defaults are those of memberlist for a local network, but for what says otherwise.
-
-Invariant: the relations asserted at the end of `__post_init__` hold for every instance.
+Defaults follow memberlist's LAN profile unless noted. `__post_init__` asserts the relations between them.
 """
 
 from __future__ import annotations
@@ -11,47 +9,46 @@ import math
 from dataclasses import dataclass
 
 PACKET_BYTES_MIN = 1_100
-"""A packet holds at least one record of a member, or the digests of the cargo, beside its head; a smaller budget is
-refused."""
+"""The smallest packet budget: a header plus one member record or the bucket digests."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GossipSettings:
-    """Seconds, bytes and numbers of things."""
+    """Durations are in seconds."""
 
-    probe_seconds: float = 1.0  # one member is probed each; times health + 1
-    probe_timeout_seconds: float = 0.5  # until others are asked to probe, too; times health + 1
-    ping_again_seconds: float = 0.125  # between pings until an ack comes; see probe.py. Times health + 1
+    probe_seconds: float = 1.0  # probe interval; scaled by health + 1
+    probe_timeout_seconds: float = 0.5  # wait before using relays; scaled by health + 1
+    ping_again_seconds: float = 0.125  # interval between unanswered pings; scaled by health + 1
     indirect_probes: int = 3  # SWIM's k
-    nack_share: float = 0.8  # of the timeout; a relay says by then that it got no answer (Lifeguard 4.1)
-    health_max: int = 8  # awareness lies in [0, this)
+    nack_share: float = 0.8  # fraction of the timeout after which a relay nacks (Lifeguard 4.1)
+    health_max: int = 8  # exclusive upper bound of the health score
 
     suspicion_factor: float = 4.0  # Lifeguard's alpha
-    suspicion_stretch: float = 6.0  # Lifeguard's beta: the time without confirmations over the time with all
+    suspicion_stretch: float = 6.0  # Lifeguard's beta: maximum over minimum suspicion timeout
     confirmations: int = 2  # independent suspicions that shorten the time to its minimum
 
-    gossip_seconds: float = 0.2  # between ticks, while something waits to be told
+    gossip_seconds: float = 0.2  # broadcast interval while updates are pending
     gossip_targets: int = 3
-    gossip_packets_max: int = 5  # to one target in one tick, when much waits
-    gossip_to_dead_seconds: float = 30.0  # a member that was declared dead wrongly should hear of it
-    retransmit_factor: int = 4  # news is sent this many times ceil(log10(members + 1))
-    reconnect_seconds: float = 10.0  # one dead member is told so each: it refutes, if it lives (heals partitions)
+    gossip_packets_max: int = 5  # per target and tick
+    gossip_to_dead_seconds: float = 30.0  # keep sending to dead members this long, so that they can refute
+    retransmit_factor: int = 4  # an update is sent this * ceil(log10(members + 1)) times
+    reconnect_seconds: float = 10.0  # interval between pings to a dead member, which heal partitions
 
     push_pull_seconds: float = 30.0  # see `push_pull_interval`
-    push_pull_members: int = 32  # above, the interval grows with the logarithm
-    sync_seconds: float = 1.0  # between two comparisons of cargo with one peer
-    sync_patience_seconds: float = 5.0  # while cargo still waits to be told, compare no more often
+    push_pull_members: int = 32  # above this size, the interval grows logarithmically
+    sync_seconds: float = 1.0  # minimum interval between bucket comparisons with one peer
+    sync_patience_seconds: float = 5.0  # minimum interval between comparisons while broadcasts are pending
     sync_packets_max: int = 8
 
-    forget_seconds: float = 86_400.0  # after its death or leave
-    sweep_seconds: float = 60.0  # between two looks for what is to be forgotten
-    late_seconds: float = 0.25  # a tick this late means that this process slept: nobody else is to blame for that
+    forget_seconds: float = 86_400.0  # retention of dead and left members
+    sweep_seconds: float = 60.0  # interval between expiry checks
+    late_seconds: float = 0.25  # a tick this late indicates a local pause, not a peer failure
 
     members_max: int = 4_096  # known at once, this node included
-    relays_max: int = 256  # probes on behalf of others under way
+    relays_max: int = 256  # in-flight probes on behalf of other nodes
     outbox_max: int = 1_024  # datagrams that wait for `take`
     events_max: int = 16_384  # that wait for `take`; each member may change a few times in one push-pull
-    conflicts_max: int = 256  # pairs of one name that were told
+    conflicts_max: int = 256  # reported name conflicts to remember
 
     def __post_init__(self) -> None:
         assert 0 < self.probe_timeout_seconds < self.probe_seconds
@@ -68,7 +65,7 @@ class GossipSettings:
         assert 0 < self.sweep_seconds <= self.forget_seconds
 
     def retransmits(self, members: int) -> int:
-        """How often a piece of news is sent by each node that has it."""
+        """How many times each node sends an update."""
         return self.retransmit_factor * math.ceil(math.log10(members + 1))
 
     def suspicion_seconds_min(self, members: int) -> float:
@@ -76,7 +73,7 @@ class GossipSettings:
         return self.suspicion_factor * max(1.0, math.log10(max(members, 1))) * self.probe_seconds
 
     def push_pull_interval(self, members: int) -> float:
-        """Seconds between two full exchanges that one node begins: in a large cluster each is larger."""
+        """Seconds between a node's exchanges. It grows with the cluster, because each exchange gets larger."""
         if members <= self.push_pull_members:
             return self.push_pull_seconds
         return self.push_pull_seconds * (1 + math.ceil(math.log2(members / self.push_pull_members)))

@@ -1,9 +1,8 @@
-"""How long a suspect has to refute: the shorter, the more nodes have come to suspect it independently.
+"""Suspicion timeouts that shrink with independent confirmations.
 
-One accuser may be wrong because it is itself slow or cut off; several can hardly be. So the time begins long and falls
-with the logarithm of the confirmations.
+A single accuser may itself be slow or partitioned, so the timeout starts long and falls logarithmically.
 
-Invariant: a confirmation never lengthens the time; each accuser counts once.
+Invariant: each accuser counts once, and a confirmation never lengthens the timeout.
 
 Source: Lifeguard (Dadgar, Phillips, Currey 2017), section 4.2, LHA-Suspicion.
 """
@@ -17,7 +16,7 @@ from kvstore.gossip.settings import GossipSettings
 
 
 def suspicion_seconds(*, seconds_min: float, seconds_max: float, confirmations: int, expected: int) -> float:
-    """From the beginning of the suspicion to the declaration of death. `expected` 0: nobody is there to confirm."""
+    """The time from suspicion to death. `expected` is 0 if too few members exist to confirm."""
     if expected == 0:
         return seconds_min
     share = math.log(confirmations + 1) / math.log(expected + 1)
@@ -26,24 +25,24 @@ def suspicion_seconds(*, seconds_min: float, seconds_max: float, confirmations: 
 
 @dataclass(slots=True)
 class Suspicion:
-    """Of one incarnation of one member."""
+    """The suspicion of one incarnation of a member."""
 
     began: float
     seconds_min: float
     seconds_max: float
-    expected: int  # confirmations, beside the first accuser
+    expected: int  # confirmations, excluding the first accuser
     accusers: list[str] = field(default_factory=list)  # node ids; at most expected + 1
 
     @classmethod
     def begin(cls, accuser: str, *, members: int, settings: GossipSettings, now: float) -> Suspicion:
-        """`members`: those that are neither dead nor gone, this node and the suspect included."""
+        """`members` counts live members, including this node and the suspect."""
         seconds_min = settings.suspicion_seconds_min(members)
-        # Without enough others nobody could confirm, and the suspect would get the longest time for nothing.
+        # In a cluster too small to confirm, use the minimum timeout.
         expected = settings.confirmations if members - 2 >= settings.confirmations else 0
         return cls(now, seconds_min, seconds_min * settings.suspicion_stretch, expected, [accuser])
 
     def confirm(self, accuser: str) -> bool:
-        """Whether this is news: another accuser, and not more than are needed."""
+        """Add an accuser and return whether it was new and still needed."""
         if len(self.accusers) > self.expected or accuser in self.accusers:
             return False
         self.accusers.append(accuser)

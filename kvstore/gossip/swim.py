@@ -1,15 +1,15 @@
-"""The membership protocol: SWIM with Lifeguard, without sockets and clocks.
+"""The membership protocol: SWIM with Lifeguard, without sockets or clocks.
 
-Whoever drives it calls `receive` for each packet, `tick` at `next_at`, and after each of its calls does what `take`
-says. `now` is one clock's seconds that do not go back. Packets may be lost, late, doubled, forged and nonsense.
+The driver calls `receive` for each packet and `tick` at `next_at`, and processes `take` after every call. `now` is
+monotonic time in seconds. Packets may be lost, delayed, duplicated, forged or malformed.
 
-Every `probe_seconds` one member is probed (probe.py). News waits in a queue (broadcast.py) and fills the packets that
-are sent anyway; while some waits, `gossip_targets` random members get packets of their own each `gossip_seconds`, the
-first at once. Comparing whole states (push-pull) is the driver's: `push_pull_peer`, `push_state`, `pull_state`.
+One member is probed every `probe_seconds` (probe.py). Pending updates (broadcast.py) are piggybacked on all packets,
+and also sent to `gossip_targets` random members immediately and then every `gossip_seconds`. The driver runs push-pull
+with `push_pull_peer`, `push_state` and `pull_state`.
 
-Invariant: whatever is received costs bounded memory: members, relays, packets out and events have each their bound.
-Invariant: same calls, same seed, same output; nothing here iterates a set or asks the system for anything.
-Invariant: a packet is never over the budget.
+Invariant: members, relays, outgoing packets and events are bounded for any input.
+Invariant: the same calls and seed give the same output: nothing iterates over a set or makes system calls.
+Invariant: no packet exceeds the budget.
 
 Source: SWIM (Das, Gupta, Motivala 2002); Lifeguard (Dadgar, Phillips, Currey 2017); memberlist's defaults.
 """
@@ -67,16 +67,16 @@ __all__ = [
 ]
 
 CARGO_ITEM_BYTES = 96
-"""A guess, for the number of packets that what waits will fill."""
+"""Estimated item size, used to choose how many packets to send."""
 
 
 class Swim:
-    """One node's part in the protocol. Call `take` after each other call and do what it says."""
+    """One node's protocol state. Process the output of `take` after every other call."""
 
     def __init__(
         self, me: Member, *, settings: GossipSettings, rng: random.Random, now: float, piggyback: Piggyback, budget: int
     ) -> None:
-        """`budget`: the bytes that a packet may have. Raises Invalid for a record that others would refuse."""
+        """`budget` is the maximum packet size. Raises Invalid if peers would reject `me`."""
         self.counters = Counters()
         self._settings = settings
         self._rng = rng
@@ -114,11 +114,11 @@ class Swim:
             settings=settings,
         )
         self._ticked = now
-        self._gossip_at = now  # the earliest next tick that tells news
+        self._gossip_at = now  # earliest time of the next broadcast
         self._sweep_at = now + settings.sweep_seconds
         self._reconnect_at = now + settings.reconnect_seconds
 
-    # --- what is believed
+    # --- queries
 
     @property
     def me(self) -> Member:
@@ -126,12 +126,12 @@ class Swim:
 
     @property
     def health(self) -> int:
-        """0: this node keeps up. Each step lengthens its probes and timeouts."""
+        """The local health score. 0 is healthy; higher values lengthen probe intervals and timeouts."""
         return self._awareness.score
 
     @property
     def waiting(self) -> int:
-        """Pieces of news about members that are still being told."""
+        """The number of member updates still being broadcast."""
         return len(self._membership.news)
 
     def member(self, node: str) -> Member | None:
@@ -141,14 +141,14 @@ class Swim:
         return None if entry is None else entry.member
 
     def view(self) -> list[MemberView]:
-        """This node first; no event tells of changes to it."""
+        """All members, starting with this node, whose own changes emit no events."""
         me = MemberView(self.me, self._membership.since, None, None)
         return [me, *(MemberView(each.member, each.since, each.heard, each.rtt) for each in self._roster)]
 
     # --- packets and time
 
     def receive(self, payload: bytes, source: str, now: float) -> None:
-        """`source`: the HOST:PORT that it came from. Never raises: what is malformed is counted."""
+        """Handle a packet from `source` (HOST:PORT). Never raises: malformed packets are counted."""
         self.counters.packets_received += 1
         self.counters.bytes_received += len(payload)
         try:
@@ -163,7 +163,7 @@ class Swim:
         self._on_body(packet, source, now)
 
     def tick(self, now: float) -> None:
-        # News and ends of suspicions may become due by what was just received: that is no lateness.
+        # Ignore broadcast and suspicion deadlines here: a packet may just have moved them into the past.
         late_seconds = now - max(self._timers_at(), self._ticked)
         self._ticked = now
         if late_seconds > self._settings.late_seconds:
@@ -183,7 +183,7 @@ class Swim:
             self._gossip(now)
 
     def next_at(self) -> float:
-        """The earliest time at which `tick` has something to do. Any other call may bring it nearer."""
+        """When to call `tick` next. Any other call may make this earlier."""
         at = self._timers_at()
         end = self._membership.next_end()
         if end is not None and end < at:
@@ -194,14 +194,13 @@ class Swim:
         return Output(self._outbox.take(), self._membership.take_events(), self._prober.take_streams())
 
     def stream_answer(self, ticket: int, ok: bool, now: float) -> None:
-        """What became of a StreamProbe."""
+        """Report the result of a StreamProbe."""
         self._prober.stream_answer(ticket, ok)
 
     # --- push-pull
 
     def push_pull_peer(self) -> Member | None:
-        """With whom to compare everything next: mostly one that lives, now and then one that was declared dead, by
-        which two halves of a cluster find each other again."""
+        """Pick the next push-pull peer: usually a live member, sometimes a dead one to heal partitions."""
         dead = self._dead()
         if dead and self._rng.random() < len(dead) / (len(dead) + self._roster.living + 1):
             return self._rng.choice(dead).member
@@ -212,25 +211,25 @@ class Swim:
         return self._membership.push_state()
 
     def pull_state(self, members: Sequence[Member], now: float) -> None:
-        """Never raises: what is malformed is counted."""
+        """Merge a peer's member list. Never raises: invalid records are counted."""
         self._membership.pull_state(members, now)
 
     # --- leaving
 
     def leave(self, now: float) -> None:
-        """This node goes on purpose: it says so, accuses nobody any more, and still answers."""
+        """Announce a graceful departure. The node stops probing but still responds."""
         self._membership.leave(now)
         self._prober.stop()
 
     def left_spread(self) -> bool:
-        """Whether the leave was told as often as news is, or nobody is there to be told."""
+        """Whether the departure has been fully broadcast, or no live peer remains."""
         return self._membership.leaving and (self.me.node not in self._membership.news or self._roster.living == 0)
 
     def declare_left(self, node: str, now: float) -> None:
-        """Somebody removed the node for good."""
+        """Mark a permanently removed node as LEFT."""
         self._membership.declare_left(node, now)
 
-    # --- how packets are answered
+    # --- packet handlers
 
     def _on_body(self, packet: Packet, source: str, now: float) -> None:
         body = packet.body
@@ -256,16 +255,16 @@ class Swim:
         first: list[Raw] = []
         if entry is not None:
             if entry.member.state in (MemberState.SUSPECT, MemberState.DEAD):
-                first.append(encode_told(entry.member))  # it lives, so it should refute
+                first.append(encode_told(entry.member))  # the sender is alive, so let it refute
             if self._is_missing_news(body.members):
                 first += self._membership.recent()
-        # A stranger gets a bare answer: who forges its address cannot make this node send much to it.
+        # Unknown senders get a bare ack, which prevents amplification towards a forged address.
         ack = Ack(body.ticket, self._my_id, self._piggyback.digest(), self._membership.digest)
         self._outbox.send(source, ack, first=first, fill=entry is not None)
         self._sync.on_digest(node, body.digest, now)
 
     def _on_ack(self, body: Ack, now: float) -> None:
-        """Only one that was waited for is looked at further: nobody can ask for more by sending acks."""
+        """Compare digests only for expected acks, so that unsolicited ones cannot trigger traffic."""
         probed = self._prober.on_ack(body, now)
         if probed is None or body.digest is None:
             return
@@ -274,12 +273,13 @@ class Swim:
         self._sync.on_digest(probed.node, body.digest, now)
 
     def _is_missing_news(self, members: int) -> bool:
-        """Whether the peer should hear again what changed lately. While news is still being told, digests differ
-        everywhere; afterwards somebody has missed some, by loss or by chance: without this it would wait for
-        push-pull, half a minute or more."""
+        """Whether to resend recent changes instead of waiting for push-pull.
+
+        Digests normally differ during a broadcast. A difference after it means that an update was missed.
+        """
         return members != self._membership.digest and len(self._membership.news) == 0
 
-    # --- what time brings
+    # --- timers
 
     def _timers_at(self) -> float:
         return min(self._prober.next_at(), self._reconnect_at, self._sweep_at)
@@ -313,8 +313,7 @@ class Swim:
         self._roster.prune_ring(lambda entry: entry.since > recent)
 
     def _wake(self, seconds: float) -> None:
-        """This process slept past its timers. What the others sent meanwhile waits to be received, so nobody is judged
-        by it."""
+        """Extend deadlines after a local pause, since responses may still be waiting in the socket."""
         self.counters.late_ticks += 1
         self._awareness.shift(1)
         self._prober.delay(seconds)

@@ -1,17 +1,14 @@
-"""The deterministic state machine of one shard: committed entries in, data and answers out.
+"""The deterministic state machine of one shard: applies committed entries and returns their results.
 
-Read first: shard (what the replica calls), then apply (what an operation does), sessions and session (exactly-once),
-command (the bytes of an entry), shard_meta (the bytes of a shard's image), split (one shard becomes two), stamp (the
-leader's clock for entries). docs/state.md tells the rules to a newcomer.
+Read first: shard (the replica's interface), apply (operations), sessions and session (exactly-once), command and
+shard_meta (encodings), split, merge, stamp (entry timestamps). See docs/state.md.
 
-Invariant: the state is a function of the log alone. Nothing in here asks a clock, a random source or a setting of the
-           node, and nothing depends on the order of a hash table; two replicas at one index hold the same bytes,
-           wherever one of them was restarted, flushed or installed from a snapshot.
-Invariant: an operation whose answer is known is never executed again (design: answer known, expired, too far ahead,
-           range and epoch, execute - in this order).
-Invariant: user input is never asserted: a committed operation of any content gets a result.
+Invariant: the state depends only on the log, never on clocks, randomness, node settings or hash order. Replicas at the
+           same index hold the same bytes, regardless of restarts, flushes and snapshots.
+Invariant: an operation with a stored result never executes again. The checks run in this order: stored result, expiry,
+           future timestamp, range and shard epoch.
+Invariant: user input never fails an assertion; every committed operation gets a result.
 
-If you change an encoding (command, shard_meta, session): raise its version byte, keep reading the old one, and add a
-golden blob to tests/state/test_golden.py. If you change what an operation does, or a limit that `apply` or `sessions`
-looks at: replicas of both versions will run side by side; limits travel in the shard's meta for that reason.
+To change an encoding, raise its format byte, keep the old decoder and add a sample to tests/state/test_golden.py. Old
+and new versions apply the same log during upgrades, so limits that affect results are stored in the shard's metadata.
 """

@@ -1,17 +1,14 @@
-"""What each mutation does to the data of a shard, and which revision it gets.
+"""Executes mutations on a shard's data and assigns revisions.
 
-Invariant: revision rises by one for each operation that changes something (a batch is one), and by nothing else but
-           a restore, which raises it to a given one; it never falls, and no record's is above it.
-Invariant: an operation that is refused (Failure) or does not hold (Mismatch) has changed nothing.
-Invariant: an entry is applied as a whole or not at all: when the store fails in the middle (a damaged record), what
-           was written is taken back, so that the shard stands, and may be flushed, at the entry before.
-Invariant: everything that is written lies in [start, end) of the shard at this index: a replay of old entries over
-           newer data of a neighbour (after a split) must not touch it.
+A batch's conditions and Gets see the state before the batch; its writes then apply in order. A Mismatch therefore
+carries a value that really existed, and the last write to a key wins.
 
-A batch first reads, then writes: every condition and every Get of it sees the state before the batch, and then its
-changes are made in their order. So a Mismatch always carries a value that was really there, and where two operations
-of a batch name one key the later change wins.
-Called by: shard.py only.
+Invariant: the revision rises by one per operation or batch that changes data; only a restore raises it further. It
+           never decreases, and no record's revision exceeds it.
+Invariant: an operation that returns Failure or Mismatch changes nothing.
+Invariant: entries are atomic. A storage error rolls the shard back to the previous entry, where it can still be
+           flushed.
+Invariant: all writes are within the shard's range at that index, so replay cannot touch a neighbour's newer data.
 """
 
 from __future__ import annotations

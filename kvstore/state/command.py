@@ -1,14 +1,12 @@
-"""The payload of a log entry: a stamp and the commands that the leader gathered under it.
+"""The payload of a log entry: a timestamp and a batch of commands.
 
-Layout: one byte FORMAT, then the MessagePack array [stamp, [command, ...]]. A command begins with its tag. A write
-embeds the operations as the very bytes that the client sent. A command that changes what the shard is, a split or a
-step of a merge, is alone in its entry: what is in front of it in the log is the former shard's, what is behind it the
-new one's.
+Layout: the FORMAT byte, then MessagePack [stamp, [command, ...]]. Each command starts with its tag. A write embeds the
+client's bytes unchanged. A split or merge command is alone in its entry, so every other entry belongs entirely to the
+old shard or the new one.
 
-Invariant: `decode_payload` and `DecodedWrite.decode` without limits accept whatever a leader of any version with this
-           format accepted, so they look only at hard limits, and raise DamagedRecord for everything else.
-Invariant: unknown fields are refused, never skipped: a replica that does not understand an entry must stop, not drift.
-Called by: replica (encode when it stages, decode when it applies what it did not stage itself).
+Invariant: without limits, `decode_payload` and `DecodedWrite.decode` accept anything that a leader using this format
+           could accept. They check only hard limits, and raise DamagedRecord on a violation.
+Invariant: unknown fields are rejected: a replica that cannot understand an entry must stop rather than diverge.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What the state machine needs of the store: records by full key. `storage.protocol.StateStore` fulfils it.
+"""The state machine's interface to records by full key, implemented by `storage.protocol.StateStore`.
 
 Invariant: a change is visible to the next call.
 """

@@ -1,31 +1,27 @@
-"""How two neighbours become one shard again, the same on every replica: who may, and the descriptor of the whole.
+"""Validates merges and computes the merged descriptor, identically on every replica.
 
-The left one, the *target*, takes the right one, the *source*, in. The target keeps its id, its Raft group and its log;
-the source is over. So a shard's start never changes as long as it lives, and an id that is over never comes again.
+The left shard (*target*) absorbs the right one (*source*) and keeps its own id, Raft group and log. A shard's start key
+therefore never changes. The source's id is never reused.
 
-    source   PrepareMerge   it freezes: from this index on its data, sessions, revision, stamp and membership stand
-                            still. Requests wait (replica/merges.py). Its replicas must all hold this entry before the
-                            next step.
-    target   CommitMerge    each replica takes in the source's replica beside it, once that has applied the
-                            PrepareMerge. Keys do not carry the shard, so no data moves.
-or, when that is not to be,
-    target   BarMerge       its epoch moves on: a CommitMerge that still lies somewhere can't be carried out any more
-    source   RollbackMerge  it thaws
+    source   PrepareMerge   freezes data, sessions, revision, timestamp and membership; requests wait.
+                            All source replicas must hold this entry before the next step.
+    target   CommitMerge    each replica absorbs the local source once that has applied PrepareMerge; no data moves
 
-Invariant: a CommitMerge names the target's epoch, which every split, merge, change of the membership and BarMerge
-           raises; so a target that stands in another epoch and does not cover the source's start never takes that
-           source in.
-Invariant: a frozen shard is a function of its PrepareMerge alone, whatever its log holds behind that (the empty entries
-           of new leaders, writes that are refused); so it does not matter at which later index its replicas are taken
-           in.
-Invariant: both have their replicas on the same nodes, as voters, none of them joint, when the target takes the source
-           in; and the source's membership can't have changed since it froze.
-Invariant: `version` of the whole is above both versions: whoever covers a key later has a higher version. So a shard
-           whose start is covered by another shard of a higher version is over, for ever (`is_over`).
-Invariant: the whole remembers whom it has taken in. That it covers the source's start does not tell, since it may have
-           been split there again; and that its epoch is another one, neither.
-Invariant: a frozen shard takes nothing in and answers no BarMerge: what it is must stand still.
-Called by: shard.py; `is_over` by who meets a replica of long ago.
+To abort:
+
+    target   BarMerge       advances the shard epoch, which invalidates any pending CommitMerge
+    source   RollbackMerge  unfreezes
+
+Invariant: CommitMerge names the target's epoch, which every split, merge, membership change and BarMerge raises. A
+           target in another epoch can no longer apply it.
+Invariant: a frozen shard's state is fixed by PrepareMerge. Later entries (no-ops, rejected writes) do not change it, so
+           its replicas can be absorbed at any later index.
+Invariant: at the merge, both shards have only voters, on the same nodes, and neither configuration is joint.
+Invariant: the merged version exceeds both old versions. A shard is permanently obsolete once another shard with a
+           higher version covers its start key (`is_over`).
+Invariant: the target records absorbed ids. Its range and epoch cannot show whether a merge happened, since it may have
+           split again.
+Invariant: a frozen shard rejects CommitMerge and BarMerge.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
-"""Reads of one shard: a key, a page. And the arithmetic of cursors.
+"""Point reads, scan pages and cursors of one shard.
 
-Invariant: following cursors from page to page visits every key of the range once, as far as none is written meanwhile.
-A page may be empty and have a cursor: many keys were deleted there lately.
-Called by: shard.py. The caller has checked range and epoch in the same synchronous step.
+The caller checks the range and shard epoch in the same synchronous step. After many deletions, a page may be empty and
+still have a cursor.
+
+Invariant: without concurrent writes, following the cursors visits every key of the range exactly once.
 """
 
 from __future__ import annotations

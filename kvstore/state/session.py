@@ -1,16 +1,13 @@
-"""One client's answers in a shard, and their bytes.
+"""One client's stored results in a shard, and their encoding.
 
-Layout: one byte FORMAT, then the MessagePack array [low, newest, seqs, ages, results]; the three lists go together, in
-the order of seq, and an age is newest - issued_at (small numbers are short). A session with a request fingerprint has
-it as a sixth element.
+Layout: the FORMAT byte, then MessagePack [low, newest, seqs, ages, results]. The three lists are parallel and ordered
+by seq. An age is newest - issued_at, which encodes compactly. A request fingerprint is an optional sixth element.
 
-Invariant: `newest` >= the issued_at of every answer, and `low` <= every seq.
-Invariant: only its owner changes it (the table that it is in, or one that it was in when a split copied the table);
-           without an owner (a flush writes it) nobody does. `oldest` may put the same answers into another order: in a
-           new dictionary, so that whoever reads the old one may go on.
-Invariant: `answers` stands in the order of (issued_at, seq), as answers come, unless `_in_order` says that it does not.
-Invariant: two sessions that remember the same have the same bytes, whatever the order in which the answers came.
-Called by: sessions.py; shard.py reads and adds answers while it applies a write.
+Invariant: `newest` >= every result's issued_at, and `low` <= every seq.
+Invariant: only the owning table modifies a session. One being flushed has no owner and is immutable. `oldest` may
+           reorder the results, but into a new dict, so concurrent readers are safe.
+Invariant: `answers` is ordered by (issued_at, seq) while `_in_order` is set.
+Invariant: equal sessions encode to the same bytes, regardless of insertion order.
 """
 
 from __future__ import annotations

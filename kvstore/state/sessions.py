@@ -1,20 +1,17 @@
-"""The exactly-once table: which answers a shard still knows, and the floor below which it may have forgotten.
+"""The exactly-once table: a shard's stored results, and the floor below which they may have been evicted.
 
-A session holds answers by seq. An answer leaves when the client's `low` passes it, when its window has passed, or when
-the table is too large: then the oldest go first and `floor` rises to the last one that went, so that a mutation whose
-answer went is refused and not done twice.
+A result is dropped when the client's `low` passes it, when it expires, or when the table is full. Eviction takes the
+oldest first and raises `floor`, so a retry of an evicted mutation is rejected rather than executed twice.
 
-Invariant: every answer that was ever kept is known, or its seq is below its session's `low`, or its issued_at is at or
-           below max(floor, stamp - window). A session is forgotten only when that holds for all that it ever kept.
-Invariant: what is kept depends on the entries applied and on nothing else: expiry and eviction are exact (they take
-           the least items by (issued_at, session, seq)), so that a replica that was restarted or installed agrees.
-Invariant: after a split, two tables share the sessions that neither has changed since. A session is changed only by the
-           table that owns it (`_own` makes a copy first), so a split costs a copy of two dictionaries, not of answers.
-           A merge shares those of the table that is over. A flush freezes what it writes in the same way: nobody owns
-           it any more, so it may be encoded later, by another thread.
-Invariant: a session is filed in a slice at or before that of its oldest answer (or of its `newest`, if it has none).
-           It is a lower bound that is corrected when it comes up, and is not part of the state.
-Called by: shard.py only.   Source: Raft thesis, 6.3; design of the sessions in docs/state.md.
+Invariant: every result ever stored is still present, or has seq < `low`, or has issued_at <= max(floor, stamp -
+           window). A session is dropped only when this stays true for all its results.
+Invariant: expiry and eviction follow (issued_at, session, seq) exactly, so the content depends only on the log.
+Invariant: sessions are copy-on-write (`_own`), so splits and merges share them instead of copying results. A flush
+           gives up ownership in the same way, so another thread can encode them later.
+Invariant: a session is indexed at or before the time slice of its oldest result (or `newest`, if it has none). This
+           lower bound is corrected lazily and is not replicated.
+
+Source: Raft thesis, 6.3. See docs/state.md.
 """
 
 from __future__ import annotations

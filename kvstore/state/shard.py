@@ -1,9 +1,10 @@
-"""The replicated state of one shard: what the replica applies entries to and reads from.
+"""The replicated state of one shard, used by its replica on the event loop.
 
-Invariant: entries are applied in the order of their indexes, each once; applied_index is that of the last one.
-Invariant: the stamp never goes back.
-Invariant: range and epoch are checked after the look-up of a known answer and before execution, in the same step.
-Called by: replica, on the loop's thread. Read command.py for how an entry becomes the arguments of `apply_entry`.
+See command.py for how an entry becomes the arguments of `apply_entry`.
+
+Invariant: entries are applied once, in index order; applied_index is the last one applied.
+Invariant: the timestamp never decreases.
+Invariant: range and shard epoch are checked after the stored-result lookup and before execution, in the same step.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
-"""What a shard's image says beside data, index, term and conf state, and its bytes.
+"""The state machine's metadata in a shard image.
 
-Layout: one byte FORMAT, then a MessagePack array of ShardMeta's fields.
+Layout: the FORMAT byte, then a MessagePack array of ShardMeta's fields.
 
-Invariant: fields are only added at the end, with a default; the meaning of a field never changes under one FORMAT.
-Invariant: everything that steers `apply` and is not in an entry is in here, so that replicas of two versions of the
-           program, or with two configurations, go on computing the same.
+Invariant: fields are added only at the end, with a default, and keep their meaning within one FORMAT.
+Invariant: every parameter of `apply` that is not in an entry is stored here, so replicas with different versions or
+           settings compute the same state.
 """
 
 from __future__ import annotations

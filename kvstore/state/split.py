@@ -1,16 +1,13 @@
-"""How one shard becomes two, the same on every replica: the descriptors of both halves, or why not.
+"""Validates splits and computes both descriptors, identically on every replica.
 
-The left half keeps the id, the Raft group and the log; the right half is the child. So a shard's start never changes,
-whatever is cut off behind it, and taking the right neighbour in again is the exact reverse. The child's replicas are on
-the nodes of the parent's at this index, learners as learners, and are numbered 1, 2, ... in the order of the parent's
-replica ids: with the epoch that the command names these are fixed, and no id in the child's group was given before.
+The left half keeps the id, start key, Raft group and log; the right half is the child. The child's replicas have the
+same nodes and roles as the parent's, and are numbered 1, 2, ... in the order of the parent's replica ids. The shard
+epoch in the command fixes this set.
 
-Invariant: the halves cover what the shard covered, without gap or overlap, and both have its version + 1.
-Invariant: `conf` of the child begins where a founded group's does: its membership has a history of its own.
-Invariant: no key group is parted, whoever made the command.
-Invariant: refused while the membership is joint: the child would begin with one of two memberships, and neither half
-           of a joint configuration alone may decide.
-Called by: shard.py only.
+Invariant: the halves cover the old range exactly, and both have the old shard version + 1.
+Invariant: the child's `conf` starts at the initial value of a new group.
+Invariant: a key group is never divided.
+Invariant: splits are rejected in a joint configuration, since neither half of it may decide alone for the child.
 """
 
 from __future__ import annotations

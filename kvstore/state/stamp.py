@@ -1,17 +1,15 @@
-"""The leader's clock for entries: wall time, but never faster than twice or slower than half of real time.
+"""The leader's clock for entries: wall time, limited to between half and twice the rate of real time.
 
-The stamp of an entry is replicated data; replicas never look at a clock while applying. A jump of the wall clock, or
-another leader with another wall clock, must not make the stamp jump: mutations under way would be refused as too old or
-too new, and whatever is timed by stamps would end early or late. Real time is measured with CLOCK_BOOTTIME.
+Timestamps are replicated, so replicas never read a clock while applying. They must not jump when the wall clock or the
+leader changes, or in-flight mutations would be rejected and expiry would be mistimed. Real time is CLOCK_BOOTTIME. All
+times are arguments, in milliseconds.
 
-Invariant: `next` never gives less than any stamp applied here, nor than any that it gave and that may yet be applied.
-Invariant: once a stamp is trusted (below), a later one is ahead of it by at most twice the real time between them.
+The upper bound needs a *trusted* timestamp, whose creation time is known. Local ones qualify. Another leader's may be
+applied long after creation, as during replay, and would then hold the clock far back. It is trusted only if it and an
+earlier one arrived as far apart as they were created.
 
-A bound from above needs a stamp of which we know when it was made. For one that was given here, that is known. One of
-another leader is applied here soon after it was made - or long after, when this replica was down, cut off, or is
-replaying its log; then "twice the time since it was applied" would hold the stamp far behind the wall clock for as long
-as the outage lasted. So a foreign stamp is trusted only when it, and one before, came as far apart as they were made.
-Called by: replica. Pure: all times are arguments, in ms.
+Invariant: `next` is never below an applied timestamp, or one that it issued and that may still be applied.
+Invariant: a timestamp exceeds an earlier trusted one by at most twice the real time between them.
 """
 
 from __future__ import annotations

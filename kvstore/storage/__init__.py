@@ -1,11 +1,10 @@
-"""The node's disk: durable logs of all groups, and the data of all shards behind an in-memory table.
+"""A node's disk: the Raft logs of all groups (`log`) and the data of all shards (`state`).
 
-Read first: protocol (what is promised), then writer (the one place that commits); log_store with group_log, and under
-it journaled_env with journal and log_writes; state_store with tables, memtable and state_jobs; keys and records say
-what lies on the disk. docs/storage.md tells the whole.
+Read `protocol` first (the contract), then `writer` (group commit). `keys` and `records` define the disk format, and
+`memory` runs the same stores without a disk. See docs/storage.md.
 
-Invariant: nothing is told durable before fsync has returned; a failed commit ends the process.
-Invariant: every record carries a checksum that covers its key, and is checked before it is believed.
-Invariant: what is acknowledged waits for one write to the journal; LMDB is written in large transactions behind it.
-Invariant: LMDB transactions of writing are the writer threads' own; the loop writes only while it opens something.
+Invariant: a write is reported durable only after fsync returns. A failed commit stops the process.
+Invariant: every record has a checksum that covers its key and is verified before use.
+Invariant: an acknowledgement waits for one journal write; LMDB is updated later in large transactions.
+Invariant: write transactions belong to the writer threads. The loop writes only at startup and for the node identity.
 """

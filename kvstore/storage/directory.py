@@ -1,16 +1,14 @@
-"""A node's directory: who may use it, what format it has, and whether both its environments are still the ones it had.
+"""Locks, creates and validates a node's data directory.
 
-    LOCK        held (flock) by the process that runs the node
-    FORMAT      the format's version and the directory's stamp; written last, so without it nothing was ever served
-    log/        LMDB: the durable logs                           carries the stamp
-                and before it the journal, in files of its own   carry it, too
-    state/      LMDB: the data of all shards                     carries the stamp
-    reserve     space that is given up when the disk is full (`disk_watch`)
+    LOCK      flock held by the running node
+    FORMAT    format version and directory id (`stamp`); written last, so without it the node never served
+    log/      LMDB environment and journal of the Raft logs; both record the directory id
+    state/    LMDB environment of all shards' data; records the directory id
+    reserve   space released when the disk is full (`disk_watch`)
 
-Invariant: no two processes (or two nodes of one process) have the directory open.
-Invariant: a directory with a FORMAT has both environments of the same stamp; else it is lost, not new: its replicas may
-           have voted. It never serves under its old ids; `set_aside` keeps it for people to look at.
-Called by: the node, before it opens the stores.
+Invariant: at most one node has the directory open, even within one process.
+Invariant: if FORMAT exists, both environments must have its id. Otherwise the directory is lost, not new: its replicas
+           may have voted, so it never serves under its old ids. `set_aside` keeps it for inspection.
 """
 
 from __future__ import annotations
@@ -61,9 +59,9 @@ class DataDirectory:
 
     @classmethod
     def open(cls, path: Path | str, *, map_bytes: int = LMDB_MAP_BYTES) -> DataDirectory:
-        """Lock the directory, make it when it is new, check it when it is not.
+        """Lock the directory, then initialize or validate it.
 
-        Raises StartRefused; DirectoryLost when the node has to join anew (after `set_aside`).
+        Raises StartRefused, or DirectoryLost if the node must call `set_aside` and join as a new node.
         """
         path = Path(path)
         try:
@@ -82,9 +80,9 @@ class DataDirectory:
 
     @staticmethod
     def set_aside(path: Path | str, reason: str) -> Path:
-        """Move what a lost directory holds out of the way; gives where it is now. The directory must not be open.
+        """Move the contents of a lost, closed directory away and return their new path.
 
-        It goes beside the directory, or into it where that can't be (a mount point). Raises StartRefused.
+        They move to a sibling directory or, for a mount point, to a subdirectory. Raises StartRefused.
         """
         path = Path(path)
         name = LOST_PREFIX + time.strftime("%Y%m%dT%H%M%S") + "-" + secrets.token_hex(2)
@@ -99,19 +97,19 @@ class DataDirectory:
             raise StartRefused(f"can't move the unusable data directory {path} aside: {error}") from error
 
     def begins(self, part: str) -> None:
-        """`part`, LOG or STATE, is in use: from here on it may hold what an older program would not find."""
+        """Mark LOG or STATE as in use: it may now hold data that a format 1 reader would miss."""
         if not self._in_use:
             _write_format(self.path, FORMAT_VERSION, self.stamp)
         self._in_use.add(part)
 
     def is_at_rest(self, part: str) -> None:
-        """Its store was closed, with everything in its place."""
+        """Record that the store closed cleanly, with nothing left to replay."""
         self._in_use.discard(part)
         if not self._in_use:
             _write_format(self.path, FORMAT_VERSION_AT_REST, self.stamp)
 
     def close(self) -> None:
-        """Let others have the directory. The stores are closed before."""
+        """Release the lock. Close the stores first."""
         if self._lock >= 0:
             os.close(self._lock)
             self._lock = -1
@@ -136,7 +134,7 @@ def _lock(path: Path) -> int:
 
 
 def _check(path: Path, map_bytes: int) -> str:
-    """The stamp of a sound or new directory."""
+    """Validate or initialize the directory and return its id."""
     names = {name for name in os.listdir(path) if not name.startswith(LOST_PREFIX)}
     names -= {LOCK, RESERVE, "lost+found"}
     if FORMAT in names:
@@ -190,7 +188,7 @@ def _check_stamp(folder: Path, stamp: str, part: str, map_bytes: int) -> None:
 
 
 def _remove_unfinished(folder: Path, map_bytes: int) -> None:
-    """A creation that was cut off has left an environment with nothing but its stamp; anything else is no leftover."""
+    """Remove an environment left by an interrupted creation. It must hold nothing but the directory id."""
     if not folder.exists():
         return
     if (folder / DATA_FILE).exists():

@@ -1,15 +1,13 @@
-"""Is the disk nearly full? Looked at by the node before it opens its stores, and then each second.
+"""Detects a nearly full disk. The node polls before opening its stores and then every second.
 
-Below max(5 %, 1 GiB) of free space the disk counts as full: writes are refused, while deletes and configuration
-changes go on. When even that is nearly used up, the reserve file is given up, so that a flush and a compaction still
-find room. Both come back by themselves, the reserve last.
+Below max(5%, 1 GiB) of free space, writes are refused while deletes and configuration changes continue. If space keeps
+shrinking, the reserve file is deleted so that flushes and compactions can still run. When space returns, writes resume
+first and the reserve is then recreated.
 
 Free pages inside the state file count as free space, so deleting keys helps even when the file cannot be rewritten.
-They count for at most half of the bound, because the log and large values may be unable to use them.
+They count for at most half of the threshold, because the log and large values may be unable to use them.
 
-Invariant: the answer does not flap: it turns only when the free space has passed the bound by a margin, or
-           after a defragmentation.
-Called by: the node.
+Invariant: `full` does not flap: it clears only at a margin above the threshold, or after a defragmentation.
 """
 
 from __future__ import annotations
@@ -62,7 +60,7 @@ class DiskWatch:
         self.free_bytes = 0  # as of the last poll
 
     def poll(self, reusable_bytes: int = 0) -> bool:
-        """Look at the disk; whether writes are to be refused. Raises OSError when the directory is gone."""
+        """Return whether to refuse writes. Raises OSError if the directory is missing."""
         self.free_bytes, total = self._space(self._path)
         bound = max(self._free_bytes_min, int(total * self._free_fraction_min))
         margin = int(bound * _MARGIN_FRACTION)

@@ -1,4 +1,4 @@
-"""What storage tells the composition root beyond `kvstore.base.errors`."""
+"""Storage errors in addition to those of `kvstore.base.errors`."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from kvstore.base.errors import StartRefused
 class DirectoryLost(StartRefused):
     """The directory has lost a hard state or a whole environment.
 
-    Its replicas may have voted or acknowledged what is no longer known here, so it never serves under its old ids:
-    the node sets the directory aside and joins as a new node (`DataDirectory.set_aside`).
+    Its replicas may have forgotten votes or acknowledged entries, so it must not serve under its old ids. The node
+    calls `DataDirectory.set_aside` and joins as a new node.
     """
 
 
 class SnapshotLost(Exception):
-    """A snapshot's read transaction had to be given up (the map grew, or it was closed); begin a new snapshot."""
+    """The snapshot's read transaction was closed, for example to grow the map. Open a new snapshot."""

@@ -1,16 +1,17 @@
-"""Every key's bytes, of both environments. Nothing else in the store builds or takes apart a stored key.
+"""Key layouts of both LMDB environments.
 
-Log environment:    group (8) | kind (1) | index (8), big-endian, so that a group's entries lie together and in order.
-State environment:  one letter, then
-    d  full key (keyspace number and user key)     data; no shard in it, so that split and merge move nothing
-    i  shard (8)                                   the shard's flushed image
-    s  shard (8) | session                         answers of one session
-    x  shard (8)                                   mark: this range's install or destruction has not ended
-    r  number (8)                                  part of a flush whose records are not in their places yet
-    m  name                                        about the environment itself
+A log key is group (8) | kind (1) | index (8), big-endian, so a group's entries are adjacent and ordered. A state key
+starts with one letter:
 
-Invariant: these layouts are on disk; changing one needs another FORMAT_VERSION.
-Invariant: the bytes order as the things do: data keys like full keys, entries like their indices.
+    d  full key (keyspace and user key)   data; has no shard id, so splits and merges move nothing
+    i  shard (8)                          the shard's flushed image
+    s  shard (8) | session                stored results of one session
+    x  shard (8)                          marks a range whose install or destruction is unfinished
+    r  number (8)                         part of a flush run that is not yet moved into place
+    m  name                               environment metadata
+
+Invariant: these layouts are stored on disk; changing one requires a new FORMAT_VERSION.
+Invariant: data keys sort by full key, and entries by index.
 """
 
 from __future__ import annotations
@@ -22,17 +23,17 @@ _LOG_KEY = struct.Struct(">QBQ")
 _U64 = struct.Struct(">Q")
 
 NODE = 0
-"""The group number under which the node's own records lie; no Raft group has it."""
+"""The group number reserved for the node's own records."""
 
 
 class LogKind(IntEnum):
     NODE_IDENTITY = 1
-    STAMP = 2  # the same random bytes in both environments of a directory
+    STAMP = 2  # the directory id, equal in both environments
     REPLICA_IDENTITY = 3
     HARD_STATE = 4
-    START = 5  # (index, term) of the last entry that is no longer held
+    START = 5  # (index, term) of the last compacted entry
     ENTRY = 6
-    JOURNAL = 7  # of the node: (epoch, number): up to which record of the journal everything is here
+    JOURNAL = 7  # under NODE: (journal epoch, number) of the last journal record applied to LMDB
 
 
 def log_key(group: int, kind: LogKind, index: int = 0) -> bytes:
@@ -78,11 +79,11 @@ def shard_of(key: bytes) -> int:
 
 
 def prefix_end(prefix: bytes) -> bytes:
-    """The first key behind all that start with `prefix`, whose last byte is not 0xff."""
+    """The exclusive upper bound of keys with `prefix`, whose last byte must not be 0xff."""
     assert prefix[-1] < 0xFF
     return prefix[:-1] + bytes((prefix[-1] + 1,))
 
 
 def session_end(shard: int) -> bytes:
-    """The first key behind all sessions of the shard."""
+    """The exclusive upper bound of the shard's session keys."""
     return SESSION + _U64.pack(shard + 1)

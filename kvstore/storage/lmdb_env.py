@@ -1,8 +1,7 @@
-"""Opening an LMDB environment of the store, and making its map larger while it runs.
+"""Opens LMDB environments and grows their maps at runtime.
 
-Invariant: the file is checked against its own last page before LMDB reads it (`lmdb_file`).
-Invariant: the map grows only while no transaction of this process is open; whoever owns readers closes them first.
-Called by: log_store, state_store, directory.
+Invariant: the file is checked for truncation before LMDB reads it (`lmdb_file`).
+Invariant: the map grows only while this process has no open transaction; callers close their readers first.
 """
 
 from __future__ import annotations
@@ -22,12 +21,12 @@ from kvstore.storage.os_limits import errno_of
 LOCK_FILE = "lock.mdb"
 COPY_FILE = "data.mdb.defrag"
 _META_PAGES = 2
-READERS_MAX = 128  # one of the loop, some snapshots under way, diagnosis from outside
+READERS_MAX = 128  # the event loop, open snapshots and external tools
 _GROW_BYTES_MIN = 1 * MIB
 
 
 def open_environment(folder: Path, *, map_bytes: int) -> lmdb.Environment:
-    """Open or create. Raises StartRefused; DirectoryLost when the file is cut off or no LMDB file any more."""
+    """Open or create. Raises StartRefused, or DirectoryLost if the file is truncated or invalid."""
     folder.mkdir(parents=True, exist_ok=True)
     check_data_file(folder)
     (folder / COPY_FILE).unlink(missing_ok=True)  # left by a crash during defragmentation
@@ -37,8 +36,8 @@ def open_environment(folder: Path, *, map_bytes: int) -> lmdb.Environment:
             map_size=map_bytes,
             max_dbs=0,
             max_readers=READERS_MAX,
-            readahead=True,  # a cold page costs a disk access; Linux ceases where reading ahead mostly misses
-            meminit=False,  # pages need no zeroing: whoever may read the file may read the data
+            readahead=True,  # saves disk reads on a cold cache; Linux backs off if it mostly misses
+            meminit=False,  # no need to zero pages: anyone who can read the file can read the data
             sync=True,
             metasync=True,
             writemap=False,  # a writable map would let a stray pointer write into the file
@@ -70,7 +69,7 @@ def load_failure(where: object, error: BaseException) -> StartRefused:
 
 
 def write_failure(where: object, error: lmdb.Error | OSError) -> StorageFault:
-    """What to end the process with. LMDB tells a full disk as an input/output error, so the free space is named."""
+    """Build the fatal error. It includes the free space because LMDB reports a full disk as an I/O error."""
     space = ""
     if isinstance(where, Path):
         try:

@@ -1,13 +1,13 @@
-"""Is an LMDB data file as long as its own pages say? Asked by plain reads, before LMDB maps the file.
+"""Detects a truncated LMDB data file with plain reads, before LMDB maps it.
 
-A page behind the end of the file is SIGBUS in a mapped read, which ends the process without a word. So the file is
-looked at first: the newer meta page names the last page. A file can soundly be shorter than that (LMDB does not write
-pages that were taken and given back in one transaction), so a short file is decided by walking its trees: every page
-that is reachable must lie inside.
+Reading a mapped page past the end of a file kills the process with SIGBUS. The newer meta page gives the last page
+number, but a valid file can be shorter: LMDB does not write pages allocated and freed in one transaction. For a short
+file, we therefore walk the trees and check that every reachable page is present.
 
-Layout: LMDB 0.9 and 1.0 (`mdb.c`: MDB_meta, MDB_db, MDB_page, MDB_node), 64-bit, the machine's own byte order.
-Invariant: a format that this program cannot read refuses the start; it is never reported as lost data.
-Invariant: nothing here maps the file or hands it to LMDB.
+Layout: LMDB 0.9 and 1.0 (`mdb.c`: MDB_meta, MDB_db, MDB_page, MDB_node), 64-bit, native byte order.
+
+Invariant: an unsupported format prevents startup; it is never reported as lost data.
+Invariant: this module neither maps the file nor passes it to LMDB.
 """
 
 from __future__ import annotations
@@ -71,9 +71,9 @@ class _Meta:
 
 
 def check_data_file(folder: Path) -> None:
-    """Raises DirectoryLost when the folder's data file is cut off or is no LMDB file. A missing file is fine: new.
+    """Raise DirectoryLost if the data file is truncated or invalid. A missing file counts as new.
 
-    Raises StartRefused when the installed `lmdb` package cannot read the file's format.
+    Raises StartRefused if the installed `lmdb` package cannot read the file's format.
     """
     path = folder / DATA_FILE
     try:
@@ -123,7 +123,7 @@ def _require_engine(path: Path, layout: _Layout) -> None:
 def _newest_meta(descriptor: int, file_bytes: int) -> _Meta | None:
     first = _parse_meta(os.pread(descriptor, _META_BYTES, 0))
     metas = [first]
-    # The second meta page lies behind the first; when the first is unreadable its size is not known, so try them all.
+    # The second meta page follows the first. If the first is unreadable, try every page size.
     for page_bytes in [first.page_bytes] if first else [1 << shift for shift in range(9, 17)]:
         second = _parse_meta(os.pread(descriptor, _META_BYTES, page_bytes))
         if second is not None and second.page_bytes == page_bytes:
@@ -161,7 +161,7 @@ def _all_pages_inside(descriptor: int, meta: _Meta, file_bytes: int) -> bool:
 
 
 def _tree_inside(descriptor: int, layout: _Layout, page_bytes: int, pages: int, tree: _Tree) -> bool:
-    """Walks the branch pages, and the leaves where values lie on pages of their own."""
+    """Walk the branch pages, and also the leaves if the tree has overflow pages."""
     if tree.root == _NO_PAGE:
         return True
     if tree.depth > _DEPTH_MAX:

@@ -1,12 +1,11 @@
-"""The stores without a disk, for simulation: the code of the LMDB stores over memory, on any asyncio loop.
+"""Runs the real store code on a simulated disk, on any asyncio loop.
 
-A `MemoryDisk` outlives the stores that use it, as a disk outlives a process. What a store has submitted is *unsynced*
-until the disk's latency has passed on the loop's clock; then it is committed and `done` runs. `crash` is a power cut
-or SIGKILL: the stores are dead from then on, and the next ones, opened on the same disk, find what was synced.
+A `MemoryDisk` outlives its stores, as a disk outlives a process. A submission is unsynced until the disk's latency has
+passed on the loop's clock; it is then committed and `done` runs. `crash` simulates a power failure or SIGKILL: stores
+opened afterwards find only what was synced.
 
-Invariant: one batch of a store is under way at a time; what comes meanwhile is the next batch (as with the thread).
-Invariant: a dead store changes nothing and calls nobody back.
-Called by: the simulation, and tests of everything above.
+Invariant: each writer has one batch in flight; later submissions form the next batch.
+Invariant: a crashed store changes nothing and runs no callbacks.
 """
 
 from __future__ import annotations
@@ -30,10 +29,10 @@ from kvstore.storage.writer import OnCommit
 
 Job = TypeVar("Job")
 
-SEGMENT_BYTES = 64 * KIB  # small, so that a simulation turns to the next one, and fills LMDB, again and again
+SEGMENT_BYTES = 64 * KIB  # small, so that simulations often rotate segments and write to LMDB
 STORE_BYTES = 32 * KIB
 STORE_SECONDS = 0.004
-SETTLED_AT_ONCE = 2  # few keys, so that flushes take several transactions, and some end in the middle of them
+SETTLED_AT_ONCE = 2  # small, so that flushes span several transactions and crashes can interrupt them
 
 
 class MemoryDisk:
@@ -48,19 +47,19 @@ class MemoryDisk:
         self._writers: list[MemoryWriter[object]] = []
 
     def crash(self, rng: random.Random | None = None) -> None:
-        """Lose what is unsynced. With `rng`, some of what was under way has become durable though nobody was told."""
+        """Discard unsynced writes. With `rng`, some in-flight writes become durable without being acknowledged."""
         writers, self._writers = self._writers, []
         for writer in writers:
             writer.die(0 if rng is None else rng.choice((0, 0, 1, 2, 1_000)))
 
     def wipe(self) -> None:
-        """Of a machine that does not run."""
+        """Erase the disk of a stopped node."""
         self.log_env.wipe()
         self.log_files.wipe()
         self.state_env.wipe()
 
     def durable_log(self, key: bytes) -> bytes | None:
-        """A record of the log as a start would find it now."""
+        """Return a log record as a restart would find it now."""
         left = self._left()
         if not left.writes:
             return self.log_env.current.data.get(key)
@@ -72,7 +71,7 @@ class MemoryDisk:
             txn.abort()
 
     def settle(self) -> None:
-        """As if LMDB had got all of the journal just before the crash: every record lies in `log_env`."""
+        """Apply the journal to `log_env`, as if that had happened just before the crash."""
         self.log_files.lose_power()
         self.log_env.commits_left = None
         with self.log_env.begin(write=True) as txn:
@@ -90,7 +89,7 @@ class MemoryDisk:
 
 
 class MemoryWriter(Generic[Job]):
-    """What `writer.WriterThread` is to a real disk."""
+    """The simulated counterpart of `writer.WriterThread`."""
 
     def __init__(
         self,
@@ -105,7 +104,7 @@ class MemoryWriter(Generic[Job]):
         latency: Callable[[], float] | None = None,
     ) -> None:
         self._disk = disk
-        self._latency = latency or (lambda: disk.latency())  # which may change at any time
+        self._latency = latency or (lambda: disk.latency())  # `disk.latency` may be replaced later
         self._env = env
         self._loop = loop
         self._commit = commit
@@ -140,7 +139,7 @@ class MemoryWriter(Generic[Job]):
         self._disk.detach(cast("MemoryWriter[object]", self))
 
     def die(self, transactions: int) -> None:
-        """The process is gone; up to `transactions` of what was under way are durable."""
+        """Simulate a crash in which up to `transactions` in-flight transactions become durable."""
         if self._closed or self._dead:
             return
         self._dead = True
@@ -186,7 +185,7 @@ class MemoryWriter(Generic[Job]):
 
 
 class _Writers:
-    """Fulfils `journaled_env.Writers`."""
+    """Implements `journaled_env.Writers`."""
 
     def __init__(self, disk: MemoryDisk, loop: asyncio.AbstractEventLoop, on_commit: OnCommit | None) -> None:
         self._disk = disk
@@ -251,7 +250,7 @@ class MemoryLogStore(EnvLogStore):
 class MemoryStateStore(EnvStateStore):
     """`protocol.StateStore` on a MemoryDisk."""
 
-    forgotten_at_once = 8  # so that shards of a simulation have to be flushed before they go, too
+    forgotten_at_once = 8  # small, so that simulated shards also need a flush before removal
 
     def __init__(
         self,

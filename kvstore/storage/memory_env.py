@@ -1,10 +1,9 @@
-"""An ordered map of bytes with transactions that behaves like an LMDB environment as far as the stores use one.
+"""A transactional ordered map that implements the subset of LMDB used by the stores.
 
-It lets the very code of the LMDB stores run in simulation. Nothing here is durable or not: a transaction takes effect
-when it commits, and `memory.MemoryDisk` decides when that is and what a crash loses.
+A transaction takes effect when it commits. `memory.MemoryDisk` decides when that happens and what a crash loses.
 
-Invariant: a read transaction sees what was committed when it began, until it ends.
-Invariant: at most one write transaction is open; it sees its own writes; aborted, it has changed nothing.
+Invariant: a read transaction sees the state that was committed when it began.
+Invariant: at most one write transaction is open. It sees its own writes, and aborting it undoes them.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from typing import Any
 
 
 class PowerCut(Exception):
-    """The disk takes no further transaction (a simulated crash in the middle of a job)."""
+    """A simulated crash in the middle of a job: the disk accepts no more transactions."""
 
 
 class _Version:
@@ -37,7 +36,7 @@ class MemoryEnvironment:
     def __init__(self) -> None:
         self.current = _Version({}, [])
         self.last_id = 0
-        self.commits_left: int | None = None  # None = any number; set while a crash plays out
+        self.commits_left: int | None = None  # commits until a simulated crash; None = unlimited
         self.writer: MemoryTransaction | None = None
 
     def begin(self, *, write: bool = False, buffers: bool = False) -> MemoryTransaction:
@@ -51,14 +50,14 @@ class MemoryEnvironment:
         return {"entries": len(self.current.keys), "leaf_pages": len(self.current.keys)}
 
     def close(self) -> None:
-        """The bytes stay: the next store opens the same environment."""
+        """Keep the data for the next store that opens this environment."""
 
     @property
     def used_bytes(self) -> int:
         return sum(len(key) + len(value) for key, value in self.current.data.items())
 
     def flip(self, key: bytes, position: int) -> None:
-        """Damage a stored byte (counted as Python does)."""
+        """Corrupt a stored byte. Negative positions count from the end."""
         value = bytearray(self.current.data[key])
         value[position] ^= 0xFF
         self.current.data[key] = bytes(value)
@@ -157,7 +156,7 @@ class MemoryTransaction:
 
 
 class MemoryCursor:
-    """Positioned on a key, or (b"") nowhere."""
+    """A cursor whose key is empty while it is unpositioned."""
 
     def __init__(self, txn: MemoryTransaction, buffers: bool) -> None:
         self._txn = txn

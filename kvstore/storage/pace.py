@@ -1,15 +1,13 @@
-"""Long work of a writer thread in short slices, during which the loop stands still.
+"""Runs a writer thread's long jobs in short time slices, during which the event loop blocks.
 
-py-lmdb gives the GIL up at every put. Beside a busy loop each put then waits for the interpreter's switch interval:
-200,000 puts took 15 s instead of 0.2 s. So the loop lends its time instead: it wakes the thread and waits until the
-slice is done. A slice is as long as the loop had for itself since the last one: a turn of the loop takes longer under
-load, and with slices of one length a flush would fall behind just when most is to be flushed. Where the disk holds a
-slice up, the thread goes on beside the loop, slowly.
+py-lmdb releases the GIL on every put. Next to a busy loop, each put then waits for the interpreter's switch interval.
+To avoid that, the loop wakes the thread and waits until the slice ends. A slice lasts as long as the loop has run since
+the previous one: iterations take longer under load, so fixed slices would starve flushes when they are needed most. If
+disk I/O delays a slice, the thread continues concurrently with the loop.
 
-Invariant: the loop has at least as much time for itself as it lends; a slice is between SLICE_SECONDS_MIN and _MAX.
-Invariant: the loop never waits longer than GRACE_SECONDS for a slice whose time is over.
-Invariant: the thread never waits for a grant once `release` was called (the store closes).
-Called by: state_store and log_store (thread and loop).
+Invariant: the loop keeps at least as much time as it grants. A slice lasts SLICE_SECONDS_MIN to SLICE_SECONDS_MAX.
+Invariant: the loop waits at most GRACE_SECONDS for an overdue slice.
+Invariant: after `release`, the thread never waits for a grant.
 """
 
 from __future__ import annotations
@@ -25,7 +23,7 @@ GRACE_SECONDS = 0.001
 
 
 class Pace(Protocol):
-    """What long work needs of its pacer; `memory` has one that does nothing."""
+    """The pacing interface of long jobs; see `Pacer` and `FreePacer`."""
 
     released: bool
 
@@ -41,18 +39,18 @@ class Pacer:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._granted = threading.Semaphore(0)
-        self._slice_done = threading.Lock()  # held while a slice is under way
+        self._slice_done = threading.Lock()  # held during a slice
         self._slice_done.acquire()
-        self._slice_seconds = SLICE_SECONDS_MIN  # of the next one; the loop's, as is what follows
-        self._slice_over = 0.0  # when the last one was, or a work began; perf_counter seconds
-        self._slice_ends = 0.0  # of this one; the thread's
+        self._slice_seconds = SLICE_SECONDS_MIN  # length of the next slice; set by the loop
+        self._slice_over = 0.0  # perf_counter time when the last slice ended or the job began
+        self._slice_ends = 0.0  # deadline of the current slice; owned by the thread
         self.released = False  # True = the thread runs freely
 
     # -- the thread
 
     def start(self) -> None:
-        """A long work begins: its first slice is waited for."""
-        self._slice_over = time.perf_counter()  # no slice is under way, so the loop does not look at it now
+        """Begin a long job and wait for its first slice."""
+        self._slice_over = time.perf_counter()  # safe: the loop does not read this until we ask for a slice
         self._ask()
 
     def checkpoint(self) -> None:
@@ -62,7 +60,7 @@ class Pacer:
             self._ask()
 
     def stop(self) -> None:
-        """The long work is over, or goes on without the GIL (a commit)."""
+        """End the slice: the job is finished, or continues without the GIL (a commit)."""
         self._end_slice()
 
     def _end_slice(self) -> None:
@@ -73,7 +71,7 @@ class Pacer:
         if not self.released:
             try:
                 self._loop.call_soon_threadsafe(self._on_ask)
-            except RuntimeError:  # the loop is closed; nobody to be considerate of
+            except RuntimeError:  # the loop is closed, so pacing is unnecessary
                 self.released = True
         if not self.released:
             self._granted.acquire()
@@ -82,7 +80,7 @@ class Pacer:
     # -- the loop
 
     def release(self) -> None:
-        """From here on the thread runs freely: the loop is about to wait for its end."""
+        """Stop pacing, because the loop is about to join the thread."""
         self.released = True
         self._granted.release()
 
@@ -108,13 +106,13 @@ class Pacer:
         if not self._slice_done.locked():
             self._slice_done.acquire()
         self._granted.release()
-        # Ends when the thread releases the lock; taken again here, so that it is held before every slice.
+        # Returns when the thread releases the lock, and leaves it held for the next slice.
         self._slice_done.acquire(timeout=self._slice_seconds + GRACE_SECONDS)
         self._slice_over = time.perf_counter()
 
 
 class FreePacer:
-    """Nobody shares the time: there is no loop, or it has nothing else to do."""
+    """A pacer that never waits, for startup and simulation."""
 
     released = True
 

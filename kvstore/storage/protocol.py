@@ -1,10 +1,10 @@
-"""What the rest of the store asks of its disk. LMDB (`log_store`, `state_store`) and memory (`memory`) fulfil it.
+"""The storage interfaces, implemented by `log.store`, `state.store` and `memory`.
 
-All methods are called on the loop's thread and return at once; work that waits for the disk is queued for the
-store's own thread, and its `done` runs on the loop. Queued work is done in the order of its submission.
+Methods are called on the event loop and do not block unless noted. Disk work is queued for the store's thread and runs
+in submission order; its `done` callback runs on the loop.
 
-Invariant: `done` of a log submission runs only after all of it, and all submitted before it, is durable (fsync).
-Invariant: a failed commit is never retried: `on_fatal` is called once, no `done` runs any more, the process ends.
+Invariant: a log submission's `done` runs only after it and all earlier submissions are fsynced.
+Invariant: a failed commit is never retried: `on_fatal` runs once, no further `done` runs, and the process exits.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ DISMANTLE_STEP = 256
 
 
 def dismantled(held: dict[Any, Any] | list[Any]) -> Iterator[None]:
-    """Empty it, a little with each step: for `StateStore.free`."""
+    """Empty the container in small steps, for `StateStore.free`."""
     take: Callable[[], object] = held.popitem if isinstance(held, dict) else held.pop
     while held:
         for _ in range(min(DISMANTLE_STEP, len(held))):
@@ -34,32 +34,35 @@ def dismantled(held: dict[Any, Any] | list[Any]) -> Iterator[None]:
 
 
 def nobody_waits() -> None:
-    """The `done` of a submission that nobody waits for."""
+    """A no-op `done` callback."""
 
 
 class NodeIdentity(msgspec.Struct, array_like=True, frozen=True):
-    """Who owns the directory (cluster "" = not yet member of one); written at founding or joining and at each start."""
+    """The directory's owner, written at bootstrap, on joining and at each start. `cluster` is empty until it joins."""
 
     format_version: int
     node: str  # NodeId
     name: str
     cluster: str = ""
     founders: tuple[tuple[str, str, str], ...] = ()  # (name, node id, HOST:PORT) when founded by --initial-cluster
-    boots: int = 0  # starts of a process on this directory; durable before the process says anything to others
-    recovered: int = 0  # what `boots` was when `kvctl recover` made the directory a part of this cluster
+    boots: int = 0  # process starts on this directory; durable before the process contacts any peer
+    recovered: int = 0  # value of `boots` when `kvctl recover` assigned the directory to this cluster
     cluster_version: str = ""  # the highest that this node has learned; "" = none yet
 
 
 class ReplicaIdentity(msgspec.Struct, array_like=True, frozen=True):
-    """Which replica of a group lives here. Written before the replica's first message.
+    """Identifies the local replica of a group. Written before the replica's first message.
 
-    `tombstone`: the replica was removed; every message for it or a lower replica id is answered REMOVED.
-    `damaged_at`: the log's last index when records were found lost; 0 = sound. A damaged replica neither votes nor
-    campaigns until healed.
-    `parent`, `born_at`: of a split's child, the parent's group and the index of the split in its log. While the child
-    has no flushed state, its log goes on from what the parent's replay of that entry makes anew.
-    `absorbed_by`, `absorbed_at`: of a shard that its neighbour has taken in, the neighbour's group and the index of
-    that in its log. Until the neighbour's state is flushed at or behind it, a crash lets both live again.
+    `tombstone`: the replica was removed. Messages for this or a lower replica id are answered with REMOVED.
+
+    `damaged_at`: the log's last index when lost records were detected, or 0. A damaged replica neither votes nor
+    campaigns until it has recovered.
+
+    `parent`, `born_at`: for a split's child, the parent group and the index of the split in its log. Until the child is
+    flushed, replaying that entry recreates its initial state.
+
+    `absorbed_by`, `absorbed_at`: for a merge source, the target group and the index of the merge in its log. Until the
+    target is flushed up to that index, a crash restores both shards.
     """
 
     replica_id: int
@@ -73,11 +76,11 @@ class ReplicaIdentity(msgspec.Struct, array_like=True, frozen=True):
 
 @dataclass(slots=True)
 class LogWrite:
-    """What one group wants durable, applied in the order of the fields."""
+    """One group's changes to persist, applied in field order."""
 
     group: int
     identity: ReplicaIdentity | None = None
-    reset: tuple[int, int] | None = None  # (index, term): drop all entries; the log begins behind index
+    reset: tuple[int, int] | None = None  # (index, term): drop all entries and restart the log after index
     entries: Sequence[Entry] = ()  # replace everything at and after entries[0].index
     hard_state: HardState | None = None
     compact_to: int = 0  # drop entries at and below this index (0 = none); its term stays known
@@ -91,10 +94,10 @@ class GroupLog(LogReader, Protocol):
     conf_state: ConfState  # set by the host from the state store before the Raft core is made
 
     def set_snapshot(self, snapshot: SnapshotMeta | None) -> None:
-        """What `snapshot` answers from now on: the position of the flushed state, which the host can send."""
+        """Set the value that `snapshot` returns: the position of the flushed state, which the host can send."""
 
     def bytes_behind(self, index: int) -> int:
-        """About how many bytes of entries lie at and below index: what compaction would free."""
+        """Estimate the bytes that compacting up to and including `index` would free."""
 
 
 class LogStore(Protocol):
@@ -114,9 +117,9 @@ class LogStore(Protocol):
         """
 
     def submit(self, writes: Sequence[LogWrite], done: Done) -> None:
-        """Queue for the next transaction; an empty `writes` is a barrier. What is handed over is not changed any more.
+        """Queue writes for the next commit; an empty sequence is a barrier. Do not modify them afterwards.
 
-        A group that is not open yet is opened. A commit index never rises above the last entry (asserted).
+        Opens groups as needed. Asserts that a commit index does not rise above the last entry.
         """
 
     @property
@@ -129,17 +132,19 @@ class LogStore(Protocol):
         """file_bytes, used_bytes, free_bytes, reclaimable_bytes: for metrics; cheap."""
 
     def close(self) -> None:
-        """Finish what is queued, then close. Blocks; no `done` runs any more."""
+        """Block until queued work is finished, then close. No further `done` runs."""
 
 
 Record = Found
-"""The latest value of a key: the very thing that answers a get, so that nothing is copied from one into the other."""
+"""The latest value of a key. This is the result type of a get, so reads need no copy."""
 
 
 @final
 class BlindPut(msgspec.Struct, gc=False):
-    """A put of which nobody has asked yet what it has replaced: to look that up costs more than the put. It becomes a
-    record when its key is read or flushed. The fields are the record's if there was none before."""
+    """A put whose previous record has not been looked up, because the lookup costs more than the put.
+
+    It is resolved to a Record when the key is read or flushed. Its fields assume that the key did not exist.
+    """
 
     value: bytes
     mod_revision: int
@@ -153,9 +158,9 @@ class BlindPut(msgspec.Struct, gc=False):
 
 
 Held = Record | BlindPut | None
-"""What the in-memory table knew of a key before it was changed, for `take_back`: None = that it was deleted."""
+"""A memtable value, also used as the undo record of a change. None is a tombstone."""
 ABSENT = Record(b"", 0, 0, 0)
-"""A `Held`, by identity: the table knew nothing of the key."""
+"""Sentinel for a key that is not in the memtable. Compare by identity."""
 
 
 class ShardImage(msgspec.Struct, frozen=True, array_like=True):
@@ -165,13 +170,15 @@ class ShardImage(msgspec.Struct, frozen=True, array_like=True):
     applied_term: int
     conf_state: tuple[tuple[int, ...], tuple[int, ...], tuple[int, ...], tuple[int, ...], bool]
     meta: bytes  # descriptor, revision, stamp, floor, ... (kvstore/state/shard_meta)
-    data_bytes: int | None = None  # full keys and values of all flushed records; None: `meta` says it
+    data_bytes: int | None = None  # size of all flushed keys and values; None = stored in `meta`
 
 
 @dataclass(slots=True)
 class ShardChange:
-    """What a flush writes of one shard. `sessions` are only those that changed; None = forgotten. By how much the data
-    of [start, end) have grown is added to the image's `data_bytes`: only a flush sees what it replaces."""
+    """One shard's part of a flush. `sessions` holds only changed sessions; None deletes one.
+
+    The flush adds the growth of [start, end) to the image's `data_bytes`, since only it sees the replaced records.
+    """
 
     image: ShardImage
     sessions: Mapping[bytes, bytes | None] = field(default_factory=dict)
@@ -181,7 +188,7 @@ class ShardChange:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotHeader:
-    """What a snapshot is of; the chunks follow."""
+    """Describes the snapshot whose chunks follow."""
 
     group: int
     image: ShardImage
@@ -195,9 +202,9 @@ class SnapshotReader(Protocol):
     header: SnapshotHeader
 
     def chunk(self, number: int) -> bytes | None:
-        """Chunk `number` (0, 1, ...), about SNAPSHOT_CHUNK_BYTES, with its own checksum; None behind the last.
+        """Return a checksummed chunk of about SNAPSHOT_CHUNK_BYTES, numbered from 0, or None past the end.
 
-        Chunks are re-readable (resume after a broken connection) until close.
+        Chunks can be read again until `close`, to resume an interrupted transfer.
         """
 
     def close(self) -> None: ...
@@ -216,35 +223,39 @@ class RangeView(Protocol):
 
 
 class StateStore(Protocol):
-    """The data of all shards, keyed by full key without the shard: an in-memory table before LMDB.
+    """The data of all shards by full key: a memtable on top of LMDB.
 
-    Reads see (active table, frozen table, one LMDB read transaction) as one unit.
+    Reads see the active table, the frozen table and one LMDB read transaction as one consistent view.
     """
 
     # -- data, loop thread, synchronous
     def get(self, key: bytes) -> Record | None: ...
     def get_many(self, keys: Sequence[bytes]) -> list[Record | None]:
-        """As `get`, of each."""
+        """Look up each key, as `get` does."""
 
     def put(self, key: bytes, record: Record) -> Held: ...
     def put_blind(self, key: bytes, value: bytes, revision: int) -> Held:
-        """Whatever is there: `value`, at `revision`, in the next version. Never waits for the disk."""
+        """Write the key's next version without reading the previous one from disk."""
 
     def delete(self, key: bytes) -> Held: ...
     def undo(self, key: bytes, held: Held) -> None:
-        """As if the last change of the key, which gave `held`, had never been. Not after a freeze."""
+        """Undo the key's last change, which returned `held`. Not allowed after a freeze."""
 
     def scan(
         self, start: bytes, end: bytes, *, limit: int, bytes_max: int, reverse: bool = False
     ) -> tuple[list[tuple[bytes, Record]], bool]:
-        """Up to `limit` pairs of [start, end) whose keys and values stay within bytes_max (but at least one);
-        and whether more follow. Takes as long as it takes to pass what was deleted lately."""
+        """Return up to `limit` pairs of [start, end) within `bytes_max` (at least one), and whether more follow.
+
+        The running time grows with the number of tombstones skipped.
+        """
 
     def page(
         self, start: bytes, end: bytes, *, limit: int, bytes_max: int, reverse: bool = False
     ) -> tuple[list[tuple[bytes, Record]], bytes | None]:
-        """As `scan`, but in bounded time: there may be fewer pairs, or none. And the key up to which (in reverse: down
-        to which) that is all; None = all of the range."""
+        """Like `scan`, but in bounded time, so the page may be short or empty.
+
+        Also returns the last key examined, or None if the range is exhausted.
+        """
 
     # -- shards, loop thread
     def shards(self) -> Mapping[int, ShardImage]:
@@ -254,11 +265,13 @@ class StateStore(Protocol):
         """All flushed sessions of the shard; read once when the shard is loaded."""
 
     def some_sessions(self, group: int, *, after: bytes, count: int) -> dict[bytes, bytes]:
-        """The next `count` of them, or fewer that are large, behind the session `after` (b"" = the first), in order;
-        empty = that was all."""
+        """Return up to `count` sessions after `after` (empty for the first), in order; fewer if they are large.
+
+        An empty result marks the end.
+        """
 
     def create_shard(self, group: int, image: ShardImage, done: Done) -> None:
-        """Write a new shard's first image (founding); again after a crash, if need be."""
+        """Write a new shard's first image. Safe to repeat after a crash."""
 
     # -- flush
     @property
@@ -269,8 +282,7 @@ class StateStore(Protocol):
     def table_commands(self) -> int: ...
     @property
     def shares_pages(self) -> bool:
-        """Whether the active table has so many keys that, were there more, they would lie on the same pages: a later
-        flush writes less."""
+        """Whether further changes would probably share pages with pending ones, so that a later flush saves I/O."""
 
     @property
     def flushing(self) -> bool: ...
@@ -278,40 +290,44 @@ class StateStore(Protocol):
         """Make the active table the frozen one, at once, for all shards. Not while flushing."""
 
     def take_damaged(self) -> list[bytes]:
-        """Full keys that flushes were to write over, and whose records were damaged: what was put there can't be
-        settled, and the damaged record is still there. Each is told once."""
+        """Return and clear the full keys whose blind puts a flush could not resolve.
+
+        Their previous records are corrupt and remain on disk.
+        """
 
     def write_frozen(self, changes: Mapping[int, ShardChange], done: Done, *, drop: Sequence[int] = ()) -> None:
-        """Write the frozen table and these images in one transaction; then readers move on to it, and `done` runs.
+        """Write the frozen table and `changes` atomically, switch readers to the result, then run `done`.
 
-        The caller freezes, collects `changes` in the same step, and calls this once the local log holds all
-        that they contain (a log barrier). `changes` are the store's from then on. Those of a shard whose install or
-        destruction began after the freeze are left out. `drop`: shards that a merge has ended: image and sessions go.
+        The caller freezes and collects `changes` in one step, then calls this after a log barrier. The store takes
+        ownership of `changes` and skips shards whose install or destruction began after the freeze. `drop` lists merge
+        sources whose images and sessions are deleted.
         """
 
     # -- snapshots
     def open_snapshot(self, group: int, start: bytes, end: bytes, *, sessions: bool = True) -> SnapshotReader | None:
-        """The shard as last flushed; None while it has no flushed image, or for a moment while a flush ends: ask again.
+        """Open the shard as last flushed. Returns None if it has no image or a flush is completing; retry later.
 
-        `start` and `end` are the range that the *flushed* image (`shards()`) names, or for a backup, which has no use
-        for the sessions, a part of it.
+        `start` and `end` are the range of the *flushed* image (`shards()`). A backup may pass a subrange and omit
+        sessions.
         """
 
     def open_view(self, header: SnapshotHeader) -> RangeView:
         """The records of the header's range as they are now."""
 
     def may_forget(self, start: bytes, end: bytes) -> bool:
-        """Whether so few changes of a range wait for a flush that the two calls below may forget them in one step."""
+        """Whether the range has few enough unflushed changes for an install or destruction to drop in one step."""
 
     def install_begin(self, header: SnapshotHeader, done: Done, *, clear_to: bytes = b"") -> None:
-        """Forget the shard's tables, mark the range incomplete (fsync), and clear it in bounded steps: up to `clear_to`
-        where the shard that was here reached further than the snapshot's."""
+        """Drop the shard's unflushed changes, durably mark its range incomplete, and clear it in bounded steps.
+
+        Pass `clear_to` if the replaced shard extended past the end of the snapshot.
+        """
 
     def install_chunk(self, group: int, data: bytes, done: Done) -> None:
         """Raises DamagedRecord at once when the chunk's checksum is wrong."""
 
     def install_finish(self, header: SnapshotHeader, done: Done, *, drop: Sequence[int] = ()) -> None:
-        """The last transaction: the image, and the mark removed. `drop`: shards that this one has absorbed."""
+        """Write the image and remove the incomplete marker atomically. `drop` lists shards merged into this one."""
 
     def destroy_shard(self, group: int, start: bytes, end: bytes, done: Done) -> None:
         """Mark the range dirty, delete in bounded steps, drop image and sessions, remove the mark."""
@@ -320,8 +336,8 @@ class StateStore(Protocol):
         """Ranges whose install or destruction has not ended, by group: their data must not be served."""
 
     def free(self, steps: Iterator[None]) -> None:
-        """Go through the steps beside the loop: each gives back a little memory of what the loop has let go of."""
+        """Run `steps` on the writer thread to free large, unused structures without stalling the loop."""
 
     def sizes(self) -> Mapping[str, int]: ...
     def close(self) -> None:
-        """Finish what is queued, then close. Blocks; no `done` runs any more."""
+        """Block until queued work is finished, then close. No further `done` runs."""

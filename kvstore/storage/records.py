@@ -1,14 +1,13 @@
-"""The bytes of every stored record, each with its checksum.
+"""Encodes stored records and verifies their checksums.
 
-A record is its body followed by crc32(key || body), little-endian. The key is part of the sum, so a sound record
-that turns up under another key counts as damaged. A CRC that stands at the end needs no slicing to be checked: the
-sum over body and CRC is a constant.
+A record is its body followed by crc32(key || body), little-endian. The checksum covers the key to detect misplaced
+records. It comes last so that verification needs no slicing: the CRC over body and checksum is a constant.
 
     entry      term (8) | kind (1) | data                      big-endian
-    data       mod (8) | create (8) | version (8) | value      revisions, big-endian
+    data       mod (8) | create (8) | version (8) | value      big-endian
     others     MessagePack
 
-Invariant: a record that does not match its checksum is never returned; it raises DamagedRecord.
+Invariant: a record that fails its checksum raises DamagedRecord and is never returned.
 """
 
 from __future__ import annotations
@@ -100,13 +99,12 @@ def decode_data(key: bytes, raw: bytes) -> Record:
 
 
 def data_bytes(key: bytes, raw: bytes | None) -> int:
-    """What a data record counts for, its full key and its value; 0 if there is none."""
+    """The size of the full key plus the value, or 0 if there is no record."""
     return 0 if raw is None else len(key) + len(raw) - _DATA_BYTES_MIN
 
 
 def decode_pairs(pairs: Iterable[tuple[bytes, bytes]], hidden: Container[bytes]) -> list[tuple[bytes, Record]]:
-    """As `decode_data`, of a page's records: by their keys as callers know them, without what something newer hides.
-    Raises DamagedRecord."""
+    """Decode stored pairs into (full key, record), skipping keys in `hidden`. Raises DamagedRecord."""
     return [(key, decode_data(stored, raw)) for stored, raw in pairs if (key := stored[1:]) not in hidden]
 
 

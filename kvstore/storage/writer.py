@@ -1,15 +1,12 @@
-"""The thread that owns a store's disk: takes everything queued, makes it durable, tells the loop once.
+"""A store's writer thread: commits all queued jobs as one batch and notifies the event loop once.
 
-While the thread is in its commit (without the GIL), the loop queues the next batch: that is the group commit.
+The commit releases the GIL, so the loop queues the next batch meanwhile (group commit).
 
-Invariant: jobs are committed in the order of their submission, and their `done`s run in that order, on the loop.
-Invariant: a `done` runs only after the batch of its job has been committed.
-Invariant: once `close` was called no `done` runs any more.
-Invariant: after a failure nothing is committed and no `done` runs any more; `on_fatal` runs exactly once, on the loop.
-           There is no second try: after a failed fsync the kernel may report success for pages that it has lost.
-Invariant: a `done` that raises is fatal too, and the last one: an event loop would only log it, and go on without those
-           behind it.
-Called by: log_store, state_store.
+Invariant: jobs commit in submission order. Their `done` callbacks run afterwards, in that order, on the loop.
+Invariant: no `done` runs after `close`.
+Invariant: after a failure, nothing commits, no `done` runs, and `on_fatal` runs once on the loop. There is no retry,
+           because after a failed fsync the kernel may report success for lost pages.
+Invariant: an exception in `done` is fatal too. Otherwise the loop would log it and skip the batch's other callbacks.
 """
 
 from __future__ import annotations
@@ -27,13 +24,13 @@ from kvstore.storage.protocol import Done, OnFatal
 Job = TypeVar("Job")
 AnyJob = TypeVar("AnyJob", contravariant=True)
 OnCommit = Callable[[float, int], None]
-"""Told on the loop of every batch: seconds that its commit took, and how many jobs it had. For metrics."""
+"""Metrics callback, run on the loop with each batch's commit time in seconds and its number of jobs."""
 
 _CLOSE_POLL_SECONDS = 0.02
 
 
 class Writer(Protocol[AnyJob]):
-    """What a store needs of its writer; `memory` has another one."""
+    """Implemented by `WriterThread` and `memory.MemoryWriter`."""
 
     @property
     def failed(self) -> bool: ...
@@ -43,10 +40,9 @@ class Writer(Protocol[AnyJob]):
 
 
 class WriterThread(Generic[Job]):
-    """`commit` runs on the thread with everything queued; `idle`, if given, does leftover work between batches.
+    """Calls `commit` on a thread with all queued jobs.
 
-    `idle` returns whether there is more to do; it is only called while nothing is queued, and has not been for
-    `idle_seconds`.
+    `idle` does background work once the queue has been empty for `idle_seconds`, and returns whether more remains.
     """
 
     def __init__(
@@ -82,7 +78,7 @@ class WriterThread(Generic[Job]):
             self._queue.put((job, done))
 
     def close(self) -> None:
-        """Finish what is queued and end the thread. Blocks; the errands of the thread are run meanwhile."""
+        """Finish queued jobs and join the thread, serving its `on_loop` calls meanwhile."""
         if not self._closed:
             self._closed = True
             self._queue.put(None)
@@ -108,7 +104,7 @@ class WriterThread(Generic[Job]):
 
     def _finish(self, seconds: float, dones: list[Done]) -> None:
         if self._closed or self._fatal_told:
-            return  # the store's readers are gone; what was asked for is durable
+            return  # the batch is durable, but the store's readers are closed
         if self._on_commit is not None:
             self._on_commit(seconds, len(dones))
         try:
@@ -139,19 +135,19 @@ class WriterThread(Generic[Job]):
         try:
             self._loop.call_soon_threadsafe(call, *arguments)
         except RuntimeError:
-            # The loop is closed: nobody is left who could be told. Durable is durable.
+            # The loop is closed. Dropping the notification does not affect durability.
             pass
 
     def _run(self) -> None:
         try:
             while self._step():
                 pass
-        except BaseException as error:  # whatever it is, the disk's state is unknown from here on
+        except BaseException as error:  # any failure leaves the disk in an unknown state
             self._failed = True
             self._tell(self._fail, error)
 
     def _step(self) -> bool:
-        """One batch; False when the thread is to end."""
+        """Commit one batch. Returns False when the thread should exit."""
         batch, ending = self._take()
         if batch:
             begun = time.perf_counter()
@@ -160,7 +156,7 @@ class WriterThread(Generic[Job]):
         return not ending
 
     def _take(self) -> tuple[list[tuple[Job, Done]], bool]:
-        """Everything queued, at least one; and whether the end was asked for behind it."""
+        """Wait for work. Returns all queued jobs and whether `close` was called."""
         queue = self._queue
         item = self._first()
         batch = []
@@ -173,7 +169,7 @@ class WriterThread(Generic[Job]):
         return batch, True
 
     def _first(self) -> tuple[Job, Done] | None:
-        """What is queued next; waits for it, and uses the time."""
+        """Wait for the next job, doing idle work meanwhile."""
         if self._idle is not None:
             try:
                 return self._queue.get(timeout=self._idle_seconds)

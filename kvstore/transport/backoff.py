@@ -1,4 +1,4 @@
-"""Pauses between attempts: doubled up to a limit, each somewhere between half and whole, so that nodes spread out."""
+"""Capped exponential backoff, jittered to between 50% and 100% of each delay."""
 
 from __future__ import annotations
 

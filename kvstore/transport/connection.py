@@ -1,12 +1,12 @@
-"""One open, authenticated connection to a peer: a bounded queue, a writer that joins what waits, a reader.
+"""One authenticated peer connection, with a bounded send queue, a writer and a reader.
 
-`send` only queues. Everything that was queued since the writer last ran leaves as one WebSocket message, so a turn
-of the loop in which a hundred groups speak to a peer costs one message. Who knows that nothing more is to come can have
-it sent at once, which saves the writer's turn.
+`send` only queues. The writer coalesces queued messages, so all groups share one WebSocket message per loop iteration.
+A caller that has finished queueing can send immediately instead of waiting for the writer.
 
-Invariant: frames are handed to the handler in the order in which the peer queued them, and none after `stop`.
-Invariant: at most settings.queue_bytes_max wait; what does not fit is dropped and counted, as Raft repeats it.
-Called by: peer_link, which owns the task that `run` is in.
+Invariant: the handler receives frames in the order that the peer queued them, and none after `stop`.
+Invariant: messages beyond settings.queue_bytes_max are dropped and counted; Raft retransmits them.
+
+Called by: peer_link, which owns the task that calls `run`.
 """
 
 from __future__ import annotations

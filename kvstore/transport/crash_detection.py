@@ -1,10 +1,9 @@
-"""Is there still a process behind a peer's address? A fresh TCP connect tells: a refusal means that nobody listens.
+"""Detects a crashed peer with a TCP connect: a refusal means that no process is listening.
 
-A process that is being killed closes its connections first and its listener last, so the first connect after a loss
-often still succeeds; it is then reset as soon as the listener goes. `linger` waits for that.
+A killed process closes its connections before its listener, so the first connect often succeeds and is then reset.
+`linger` waits for that reset.
 
-Invariant: only a refusal is evidence. A connect that takes too long, a name that can't be resolved, a network that
-    can't be reached say nothing about the process.
+Invariant: only a refusal indicates a crash. Timeouts, DNS failures and unreachable networks prove nothing.
 """
 
 from __future__ import annotations
@@ -19,15 +18,15 @@ from kvstore.base.config import split_address
 
 
 class Reach(Enum):
-    OPEN = "open"  # somebody accepted
+    OPEN = "open"  # the connection was accepted
     REFUSED = "refused"
     UNKNOWN = "unknown"
 
 
 async def probe(address: str, *, seconds_max: float, linger: float = 0.0) -> Reach:
-    """Connect to HOST:PORT and close again. A name with several addresses is refused when all of them are.
+    """Connect to HOST:PORT and disconnect. A name counts as refused only if all its addresses refuse.
 
-    `linger`: seconds for which an accepted connection is watched; if it is closed meanwhile, connect once more.
+    If the peer closes an accepted connection within `linger` seconds, connect once more.
     """
     try:
         async with asyncio.timeout(seconds_max):
@@ -47,7 +46,7 @@ async def _probe_all(address: str, linger: float) -> Reach:
 
 
 async def _resolve(host: str, port: int) -> list[tuple[socket.AddressFamily, Any]]:
-    """Literal addresses take no look-up: a thread of the resolver would cost the milliseconds that evidence saves."""
+    """Resolve the host. IP literals skip the resolver thread, which would delay detection."""
     try:
         version = ipaddress.ip_address(host).version
     except ValueError:
@@ -74,7 +73,7 @@ async def _probe_one(family: socket.AddressFamily, target: Any, linger: float) -
 
 
 async def _closed_within(one: socket.socket, seconds: float) -> bool:
-    """Nobody sends anything on a connection that has asked for nothing: what can be read is its end."""
+    """Whether the peer closes in time. No request was sent, so a readable socket means that it closed."""
     try:
         async with asyncio.timeout(seconds):
             await asyncio.get_running_loop().sock_recv(one, 1)
@@ -86,5 +85,5 @@ async def _closed_within(one: socket.socket, seconds: float) -> bool:
 
 
 def met_itself(one: socket.socket) -> bool:
-    """A connect to a free local port may get that very port as its own, and then TCP connects it with itself."""
+    """Detect a TCP self-connection, which occurs when a free local port is also picked as the source port."""
     return bool(one.getsockname() == one.getpeername())

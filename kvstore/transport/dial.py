@@ -1,6 +1,6 @@
-"""Open a connection to a peer: TCP, WebSocket, hello; and cut it for certain when it is no longer wanted.
+"""Opens a peer connection: TCP, WebSocket upgrade and handshake.
 
-Invariant: when the `async with` is left nothing of the connection is left, whether the peer answers or not.
+Invariant: leaving the `async with` block releases the connection, even if the peer is unresponsive.
 """
 
 from __future__ import annotations

@@ -1,16 +1,14 @@
-"""Raft messages as bytes: what one WebSocket message between two nodes contains.
+"""The wire encoding of Raft messages.
 
-A frame is the MessagePack array [version, messages, removed] with the traffic of many groups. An APPEND's entries
-are written as columns (first index, runs of equal terms, places of configuration changes, payloads), so that a
-payload is copied once when it is encoded and once when it is decoded, and costs no map of field names.
+A frame is MessagePack [version, messages, removed] and carries many groups. Entries are stored in columns (first index,
+run-length encoded terms, configuration change offsets, payloads), so encoding and decoding each copy a payload once.
 
-A frame above `PART_BYTES_MAX` is cut into parts, so that nobody can make the receiver buffer more than a part
-before it has said who it is. A part begins with 0xC1, the one byte that MessagePack never uses.
+Frames above `PART_BYTES_MAX` are sent in parts, which limits what an unauthenticated peer can make the receiver buffer.
+A part starts with 0xC1, which MessagePack never uses.
 
-Invariant: `decode` gives a Frame or raises FrameError, whatever the bytes; it takes at most about 20 times the
-    frame's size of memory while it works.
-Invariant: fields are only added at the end of an array, with a default; older nodes skip them.
-Invariant: entries of a message have contiguous indexes and terms that never fall (raft/log.py keeps them so).
+Invariant: `decode` returns a Frame or raises FrameError for any input, using at most about 20 times its size in memory.
+Invariant: fields are added only at the end of an array, with a default; older nodes skip them.
+Invariant: a message's entries have contiguous indexes and non-decreasing terms.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Who may connect: the four messages that open every connection between nodes.
+"""The handshake that authenticates every peer connection.
 
     dialer                                   listener
       greeting (hello, purpose, nonce)  ->
@@ -6,14 +6,12 @@
       proof                             ->
                                         <-   proof
 
-Without a secret both proofs are empty. With one, a proof is the HMAC-SHA-256 of the prover's role and of the exact
-bytes of both greetings, so it holds for these two nonces, nodes, boots and this purpose only: a recorded one is of no
-use again, and neither side's proof can be sent back as the other's. The dialer proves first, since anybody can connect
-to a node and must not get something to try secrets on. Several secrets may be accepted (two while they are changed);
-the first one is used to prove.
+A proof is the HMAC-SHA-256 of the sender's role and both greetings, or empty without a secret. It cannot be replayed or
+reflected. The dialer proves first, so connecting reveals nothing to guess secrets against. During rotation, a node
+accepts several secrets and proves with the first.
 
-Invariant: nothing of a connection is believed before `greet_as_dialer` or `greet_as_listener` has returned its hello.
-Invariant: a refusal closes with a `Fault`, whose name both sides log.
+Invariant: a connection is untrusted until `greet_as_dialer` or `greet_as_listener` returns.
+Invariant: a rejection closes the connection with a `Fault`, which both sides log.
 """
 
 from __future__ import annotations

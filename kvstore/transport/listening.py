@@ -1,7 +1,6 @@
-"""Where a node listens: aiohttp's site, without the connection that asyncio loses when it stops to listen.
+"""An aiohttp site that does not leak connections accepted while the listener is closing.
 
-Invariant: each connection that was accepted is served, or closed.
-Called by: kvstore/node/http.py.
+Invariant: every accepted connection is served or closed.
 """
 
 from __future__ import annotations

@@ -1,13 +1,11 @@
-"""The transport without sockets: many nodes in one process, on any asyncio loop, with faults that a seed decides.
+"""An in-process transport with seeded faults, for simulations and tests.
 
-It keeps the contract of `protocol` and, beyond it, behaves as TCP does: in order while a connection lasts; what was
-under way when a process died still arrives; what is sent into a cut is held and arrives late if the cut heals in
-time; a cut ends the connection by silence and is no evidence, a dead process refuses and is. `loss` drops whole
-frames, which a full queue would also do.
+It implements `protocol` and mimics TCP. Delivery is ordered within a connection, and data in flight survives the
+sender's crash. Data sent into a partition arrives late if the partition heals in time; otherwise the connection times
+out. Only a dead process triggers crash detection. `loss` drops whole frames, as a full queue would.
 
-Invariant: all time is the loop's, all chance the given generator's: the same seed on a virtual loop gives the same run.
-Invariant: frames pass through `frames`, so no two nodes ever share an object, and a simulation runs the real codec.
-Called by: simulations and tests.
+Invariant: time comes from the loop and randomness from the given generator, so runs on a virtual loop are reproducible.
+Invariant: frames pass through the real codec, so nodes never share objects.
 """
 
 from __future__ import annotations

@@ -1,15 +1,14 @@
-"""The node's connections to all its peers, over WebSockets: `PeerTransport` as the node uses it.
+"""Implements `PeerTransport` over WebSockets, with one Raft connection per pair of nodes.
 
-There is one connection for Raft traffic per pair of nodes. Of two that know each other the one with the lower id dials
-it; a node that the other one does not know (it was removed, or the other has not heard of it yet) dials whatever its
-id. A keeper task per peer redials and looks for evidence: whenever there is no connection, *both* sides try a fresh TCP
-connect, at once and then with growing pauses, and report the peer gone when it is refused. So a killed process is
-noticed within milliseconds, and a cut network is not mistaken for it.
+The node with the lower id dials. The other dials only if the peer does not know it (it is new or was removed). A keeper
+task per peer reconnects and detects crashes: while disconnected, *both* sides try TCP connects with backoff and report
+the peer gone on a refusal. This detects a killed process quickly without mistaking a partition for one.
 
-Invariant: at most one connection per peer counts. A new one from the same node replaces the old one, as the peer
-    dials only when it has lost it (or is a new process, told by its boot id).
-Invariant: nothing of the handler is called before `start` or after `close`.
-Called by: kvstore/node/node.py, which mounts `routes()`, names the node with `identify`, and passes it to the host.
+Invariant: each peer has at most one active connection. A new one replaces the old, since a peer dials only after losing
+           its connection or restarting.
+Invariant: the handler is never called before `start` or after `close`.
+
+Called by: kvstore/node, which mounts `routes()`, calls `identify` and passes the transport to the host.
 """
 
 from __future__ import annotations

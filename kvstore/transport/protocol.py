@@ -1,9 +1,9 @@
-"""What the node asks of its network: messages to peers, evidence about peers, snapshot streams, forwarded requests.
+"""The transport interfaces: peer messages, crash detection and snapshot streams.
 
-`peer_link` and `snapshot_stream` do it over WebSockets; a simulation brings its own. Safety never depends on
-delivery: messages may be lost, and are dropped rather than queued without bound.
+`peer_link` and `snapshot_stream` implement them over WebSockets, and `memory` for simulation. Safety never depends on
+delivery, so messages are dropped rather than queued without bound.
 
-Invariant: a handler is called on the loop, and never from inside `send`.
+Invariant: handlers run on the event loop, and never from inside `send`.
 """
 
 from __future__ import annotations

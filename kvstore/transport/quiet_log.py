@@ -1,6 +1,6 @@
-"""A log that says the same thing once a minute: a peer that is misconfigured is refused every second.
+"""Limits a repeated warning to once a minute, since misconfigured peers retry constantly.
 
-Invariant: remembers at most KEYS_MAX things; a flood of different ones can't grow it.
+Invariant: at most KEYS_MAX distinct warnings are tracked.
 """
 
 from __future__ import annotations

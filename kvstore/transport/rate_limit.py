@@ -1,6 +1,6 @@
-"""A token bucket without a clock: how long must the next bytes wait?
+"""A token bucket that computes send delays from a time supplied by the caller.
 
-Invariant: over any time t no more than `rate * t + burst` bytes are let through, plus the largest single amount.
+Invariant: in any interval t, at most `rate * t + burst` bytes pass, plus the largest single amount.
 """
 
 from __future__ import annotations

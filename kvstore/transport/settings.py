@@ -1,7 +1,4 @@
-"""The bounds and times of the transport, with their reasons. All are SOFT: nodes may differ.
-
-Invariant: the relations asserted at the end of `__post_init__` hold for every instance.
-"""
+"""Transport limits and timeouts, which may differ between nodes. `__post_init__` asserts their relations."""
 
 from __future__ import annotations
 

@@ -1,14 +1,11 @@
-"""Snapshots between nodes: each on a connection of its own, rate-limited, resumed after a break.
+"""Rate-limited, resumable snapshot transfers, each on its own connection.
 
-The receiver says where to begin, and again after each break, so nothing is taken in twice. A chunk counts as taken
-when the receiving handler asks for the next one; the sender keeps at most a window of chunks that were not taken, so
-a slow receiver slows the sender down and neither holds more than the window.
+The receiver sends the resume position on every connection, so no chunk is consumed twice. A chunk is acknowledged when
+the handler requests the next one. A window of unacknowledged chunks provides backpressure and bounds memory.
 
-Invariant: a handler is never cancelled by a broken connection: its chunk iterator raises ConnectionError, and only
-    when it has ended does a new connection for the same snapshot ask for the resume point. (Cancelling would leave
-    it unknown whether a chunk has been written.)
-Invariant: at most settings.snapshot_streams_max streams each way, and snapshot_waiting_max that wait.
-Called by: peer_link, after the hello.
+Invariant: a disconnect never cancels the handler, which would leave it unclear whether a chunk was written. Its chunk
+           iterator raises ConnectionError, and the transfer resumes only after the handler returns.
+Invariant: each direction has at most settings.snapshot_streams_max active and snapshot_waiting_max waiting streams.
 """
 
 from __future__ import annotations

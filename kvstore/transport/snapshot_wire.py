@@ -1,16 +1,16 @@
-"""What goes over a snapshot's connection, after the hello.
+"""The messages of a snapshot connection, after the handshake.
 
     sender                                    receiver
       Begin(header)                     ->
                                         <-    Resume(at, window), or Refused
       Chunk(number, crc, data) ...      ->
-                                        <-    Taken(next) ...          each time a chunk has been taken in
+                                        <-    Taken(next) ...          after each consumed chunk
       End(count)                        ->
                                         <-    Installed, or Refused
 
-Messages are MessagePack arrays that begin with their tag; large ones travel in parts (see frames).
+Messages are tagged MessagePack arrays. Large ones are sent in parts (see frames).
 
-Invariant: `read_*` give a message or raise StreamBroken, whatever the peer sends.
+Invariant: `read_*` return a message or raise StreamBroken, for any input.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""From a request to a WebSocket, on the side that was connected to."""
+"""Upgrades an incoming HTTP request to a WebSocket."""
 
 from __future__ import annotations
 

@@ -1,10 +1,12 @@
-"""One group's log as the loop sees it: positions, recent entries in memory, older ones through a reader of the disk.
+"""The event loop's view of one group's log: recent entries are cached, older ones are read from LMDB.
 
-Invariant: first <= last + 1; the entries in memory are contiguous and end at `last`.
-Invariant: an entry leaves the memory only when no write that LMDB does not have yet touches it or anything before it,
-           so what is read from there is whole and never about to be replaced.
-Invariant: the commit index never rises above the last entry; a hard state that says so means that entries were lost.
-Called by: log_store and memory_log (which share it), and the Raft core through LogReader.
+Invariant: first <= last + 1. Cached entries are contiguous and end at `last`.
+Invariant: an entry is evicted only when LMDB has every write that affects it or an earlier entry, so disk reads never
+           return entries that are about to be replaced.
+Invariant: the commit index never rises above the last entry. A stored hard state that exceeds it indicates lost
+           entries.
+
+Updated by `log.store`; read by the Raft core through LogReader.
 """
 
 from __future__ import annotations
@@ -19,12 +21,12 @@ from kvstore.storage.protocol import LogWrite, ReplicaIdentity
 from raft.errors import LogCompacted, LogUnavailable
 from raft.types import ConfState, Entry, HardState, SnapshotMeta
 
-ENTRY_OVERHEAD_BYTES = 150  # of an Entry object with its numbers and its bytes' head
-_MARK_BYTES = 64 * KIB  # how fine `bytes_behind` knows sizes
+ENTRY_OVERHEAD_BYTES = 150  # Python object overhead of one Entry
+_MARK_BYTES = 64 * KIB  # granularity of `bytes_behind`
 
 
 class EntryReader(Protocol):
-    """Entries of one group in LMDB, by index. What is asked for exists unless it was damaged."""
+    """Reads a group's entries from LMDB. A requested entry can be missing only through corruption."""
 
     def read_term(self, group: int, index: int) -> int:
         """Raises DamagedRecord."""
@@ -34,7 +36,7 @@ class EntryReader(Protocol):
 
 
 class GroupLogView:
-    """Fulfils `protocol.GroupLog`. Only the store changes it."""
+    """Implements `protocol.GroupLog`. Only the store changes it."""
 
     def __init__(self, group: int, reader: EntryReader, *, cache_bytes_max: int = LOG_CACHE_BYTES) -> None:
         self.group = group
@@ -44,14 +46,14 @@ class GroupLogView:
         self._snapshot: SnapshotMeta | None = None
         self._reader = reader
         self._cache_bytes_max = cache_bytes_max
-        self._start = 0  # index of the last entry no longer held
+        self._start = 0  # index of the last compacted entry
         self._start_term = 0
         self._last = 0
         self._last_term = 0
-        self._cache: dict[int, Entry] = {}  # the last entries, by index; no list, which Python's collector would walk
+        self._cache: dict[int, Entry] = {}  # recent entries by index; a list would be traversed by the GC
         self._cache_bytes = 0
-        self._unstored: deque[int] = deque()  # the lowest index that each write touches that LMDB does not have yet
-        # Sizes: bytes appended up to and with an index, kept every _MARK_BYTES; _base is what lies behind _start.
+        self._unstored: deque[int] = deque()  # lowest index affected by each write not yet in LMDB
+        # (index, cumulative bytes), sampled every _MARK_BYTES. _base is the cumulative size at _start.
         self._marks: list[tuple[int, int]] = []
         self._total = 0
         self._base = 0
@@ -113,11 +115,11 @@ class GroupLogView:
 
     @property
     def _cache_first(self) -> int:
-        """Index of the oldest entry in memory; behind the last one when there is none."""
+        """Index of the oldest cached entry, or last + 1 if the cache is empty."""
         return self._last - len(self._cache) + 1
 
     def _held(self, low: int, high: int, bytes_max: int) -> list[Entry]:
-        """Entries of [low, high), all in memory, up to and with the one that reaches bytes_max."""
+        """Cached entries of [low, high), up to and including the one that reaches bytes_max."""
         cache = self._cache
         found: list[Entry] = []
         size = 0
@@ -132,7 +134,7 @@ class GroupLogView:
     # -- the store
 
     def load(self, *, start: int, start_term: int) -> None:
-        """Begin empty behind `start`."""
+        """Reset to an empty log that begins after `start`."""
         self._start = self._last = start
         self._start_term = self._last_term = start_term
         self._cache.clear()
@@ -141,15 +143,17 @@ class GroupLogView:
         self._total = self._base = 0
 
     def load_entry(self, *, index: int, term: int, data_bytes: int) -> None:
-        """An entry found on the disk at the start, in the order of the indices."""
+        """Register an entry found on disk. Call in index order."""
         assert index == self._last + 1
         self._count(index, data_bytes)
         self._last = index
         self._last_term = term
 
     def apply(self, write: LogWrite) -> tuple[int, int]:
-        """Make a write visible. Gives the range [low, high) of entries that were there and are dropped behind the new
-        end or by the reset; those at and below the start, the former or the new one, are not in it (they are swept)."""
+        """Make a write visible, and return the range [low, high) of entries that it truncates or resets.
+
+        Entries at or below the old or new log start are excluded; a sweep deletes them later.
+        """
         last_before = self._last
         touched = self._last + 1
         stale = (0, 0)
@@ -168,7 +172,7 @@ class GroupLogView:
         if write.hard_state is not None:
             commit, known = write.hard_state.commit, self.hard_state.commit
             self.hard_state = write.hard_state
-            # A log that was reset because its records were lost still knows how far it was committed once.
+            # A log that was reset after losing records keeps its earlier commit index.
             assert commit <= max(self._last, known), (
                 f"group {self.group}: commit {commit} is past the last index {self._last}"
             )
@@ -212,7 +216,7 @@ class GroupLogView:
         self._last_term = entries[-1].term
 
     def _truncate(self, first: int) -> None:
-        """Drop the entries at and after `first`; others follow at once, so the last term need not be known."""
+        """Drop entries from `first` on. The caller appends next, which sets the last term."""
         cache_first = self._cache_first
         for index in range(max(first, cache_first), self._last + 1):
             self._total -= self._forget(index)
@@ -239,7 +243,7 @@ class GroupLogView:
             self._marks.append((index, self._total))
 
     def _trim(self) -> None:
-        """Back to the bound, as far as LMDB has the entries."""
+        """Shrink the cache to its limit, evicting only entries that are in LMDB."""
         limit = min(self._unstored, default=self._last + 1)
         for index in range(self._cache_first, min(limit, self._last + 1)):
             if self._cache_bytes <= self._cache_bytes_max:
@@ -247,7 +251,7 @@ class GroupLogView:
             self._forget(index)
 
     def _forget(self, index: int) -> int:
-        """Drop an entry from the memory; the bytes that it took."""
+        """Evict an entry and return its size."""
         size = len(self._cache.pop(index).data) + ENTRY_OVERHEAD_BYTES
         self._cache_bytes -= size
         return size

@@ -1,27 +1,25 @@
-"""The append-only files in which log writes become durable before they are in LMDB.
+"""The write-ahead journal that makes log writes durable before they reach LMDB.
 
-A commit of LMDB writes pages in several places of its file and syncs twice; one small write at the end of a file that
-has its length already syncs in a third of the time. So a batch is durable once it is here, as one *record*; LMDB gets
-many of them later in one transaction (log_store), which also says up to which record it has got them.
+An LMDB commit writes scattered pages and syncs twice; appending to a preallocated file is much faster. Each batch is
+one journal *record*. `journaled_env` later writes many records to LMDB in one transaction, with the last one's number.
 
-Segments are files of blocks of 4 KiB, written from front to back and used again once LMDB has all that is in them. The
-first block of each tells what the journal's files are; then come records, each beginning at a block of its own, so that
-no write touches a block that holds something durable:
+Segments are files of 4 KiB blocks, written sequentially. Each record starts a new block, so no write touches a block
+that holds a durable record:
 
-    first block b"KVJS" | crc | bytes of the file (8) | segments (4) | stamp of the directory (32)
-    record      b"KVJR" | crc | epoch (8) | number (8) | bytes of heads (4) | bytes of entries (4) | heads | entries
-                heads: MessagePack of [WriteHead]. crc: of the stamp and all up to the entries, which have their own
-    mark        b"KVJM" | crc | epoch (8) | number (8): all up to that record was durable once
+    first block b"KVJS" | crc | file size (8) | segment count (4) | directory id (32)
+    record      b"KVJR" | crc | epoch (8) | number (8) | size of heads (4) | size of entries (4) | heads | entries
+                heads: MessagePack [WriteHead]. crc covers the directory id and all but the entries (own CRCs)
+    mark        b"KVJM" | crc | epoch (8) | number (8): all records up to this number were durable
 
-Invariant: a record is written only after the one before it is durable, and its number is the next one; so whatever is
-           not whole behind the last durable record was never told to anybody (a write that was cut off).
-Invariant: what is not whole at or before a record that was durable - a later one is there, or a mark - is damage.
-           Damaged entries are handed on as they are (their own checksums tell), anything else raises DirectoryLost:
-           votes may be among it. (A crash is told from a corruption by what was persisted behind it: A. Alagappan et
-           al., "Protocol-Aware Recovery for Consensus-Based Storage", FAST 2018, 3.3.2.)
-Invariant: a segment is used again only after LMDB holds all its records, so whatever is newer than what LMDB has is of
-           this lap; and an epoch ends with each start, so a record that was cut off is never met again.
-Called by: log_store (the thread appends, the loop releases).
+Invariant: records are numbered consecutively, and each is written only after its predecessor is durable. An incomplete
+           record after the last durable one is therefore a torn write that was never acknowledged.
+Invariant: an invalid record is corruption if a later record or a mark proves that it was durable. Corrupt entries are
+           passed on, to be caught by their own checksums. Other corruption raises DirectoryLost, since it may affect
+           votes. See Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage", FAST 2018, 3.3.2.
+Invariant: a segment is reused only after LMDB holds all its records, so leftovers are never newer than LMDB. Each start
+           begins a new journal epoch, so a torn record is never read again.
+
+Called by: journaled_env (the thread appends, the loop releases).
 """
 
 from __future__ import annotations
@@ -44,7 +42,7 @@ BLOCK_BYTES = 4 * KIB
 SEGMENT_BYTES = 16 * MIB
 STAMP_BYTES = 32
 FORMATTED_BYTES_MIN = 256 * KIB
-_GROWTH_BYTES_MAX = 1 * MIB  # zeros that one record may have to wait for
+_GROWTH_BYTES_MAX = 1 * MIB  # limits the preallocation that one append waits for
 
 _TAG = struct.Struct("<4sI")
 _SEGMENT = struct.Struct("<4sIQI32s")
@@ -57,13 +55,13 @@ _decode_heads = msgspec.msgpack.Decoder(list[WriteHead]).decode
 
 
 class JournalFiles(Protocol):
-    """The segments as files. Errors of the disk are OSError."""
+    """Access to the segment files. Disk errors raise OSError."""
 
     def sizes(self) -> list[int]:
         """Bytes of each segment, by its number."""
 
     def add(self) -> None:
-        """One more segment, empty; its name is durable."""
+        """Create an empty segment and sync its directory entry."""
 
     def read(self, segment: int) -> bytes: ...
     def fill(self, segment: int, offset: int, size: int) -> None:
@@ -77,7 +75,7 @@ class JournalFiles(Protocol):
 
 @dataclass(slots=True)
 class Found:
-    """A record that is in no LMDB transaction yet."""
+    """A recovered record that is not yet in LMDB."""
 
     number: int
     writes: list[GroupWrite]
@@ -85,7 +83,7 @@ class Found:
 
 
 class Journal:
-    """An empty journal of `epoch`. What was in its files is in LMDB before anything is appended."""
+    """An empty journal for `epoch`. The files' previous records must be in LMDB before the first append."""
 
     def __init__(self, files: JournalFiles, *, stamp: bytes, epoch: int, segment_bytes: int = SEGMENT_BYTES) -> None:
         """Raises OSError."""
@@ -101,14 +99,14 @@ class Journal:
         self._released = 0  # written by the loop
         self._segment = 0
         self._offset = BLOCK_BYTES
-        for segment in reversed(range(len(self._sizes))):  # the first one last: it tells how many there are
+        for segment in reversed(range(len(self._sizes))):  # segment 0 last: it holds the segment count
             self._format(segment)
         if not self._sizes:
             self._add()
 
     @property
     def number(self) -> int:
-        """Of the last record."""
+        """The number of the last record."""
         return self._number
 
     @property
@@ -120,7 +118,7 @@ class Journal:
         self._released = number
 
     def append(self, writes: Sequence[GroupWrite]) -> int:
-        """Make one more record durable; the bytes of file that it takes. Raises OSError: no other append follows."""
+        """Durably append a record and return its size on disk. After an OSError, do not append again."""
         for write in writes:
             write.make_records()
         heads = _encode_heads([write.head for write in writes])
@@ -139,14 +137,14 @@ class Journal:
         return size + padding
 
     def _mark(self) -> None:
-        """Where the next record will begin, which takes its place: it costs no block of its own, and needs no sync."""
+        """Mark the last record durable. The mark is not synced, and the next record overwrites it."""
         body = _MARK.pack(_MARK_TAG, 0, self._epoch, self._number)[_TAG.size :]
         mark = _TAG.pack(_MARK_TAG, crc32(body, self._seed)) + body
-        # A whole block: what was there need not be read first.
+        # Write a whole block so that the kernel need not read it first.
         self._files.write(self._segment, self._offset, mark.ljust(BLOCK_BYTES, b"\0"))
 
     def _make_room(self, size: int) -> None:
-        """For a record and the mark behind it."""
+        """Ensure space for a record and its mark."""
         needed = self._offset + size + BLOCK_BYTES
         if needed > self._sizes[self._segment] and self._offset > BLOCK_BYTES and needed > self._segment_bytes:
             self._turn()
@@ -155,7 +153,7 @@ class Journal:
             self._grow(needed)
 
     def _turn(self) -> None:
-        """On to a segment whose records are all in LMDB."""
+        """Switch to a segment whose records are all in LMDB, or add one."""
         for segment, last in enumerate(self._last):
             if segment != self._segment and last <= self._released:
                 self._segment, self._offset = segment, BLOCK_BYTES
@@ -170,12 +168,12 @@ class Journal:
         self._last.append(0)
         self._segment, self._offset = len(self._sizes) - 1, BLOCK_BYTES
         self._format(self._segment)
-        if self._segment:  # so that a loss of the file is seen from now on
+        if self._segment:  # update the segment count so that a missing file is detected
             self._files.write(0, 0, self._first_block(0))
             self._files.sync(0)
 
     def _format(self, segment: int) -> None:
-        """A file that is not counted yet may be of any length."""
+        """Write the header and preallocate. A segment that is not yet counted may have any length."""
         least = min(FORMATTED_BYTES_MIN, self._segment_bytes)
         if self._sizes[segment] < least:
             self._sizes[segment] = least
@@ -186,8 +184,7 @@ class Journal:
         self._files.sync(segment)
 
     def _grow(self, needed: int) -> None:
-        """Give the file its length by zeros: after a write that changes a file's length, or the first into a hole, what
-        the file system knows of the file has to be synced as well."""
+        """Extend the file with zeros, so that later appends need not sync file system metadata."""
         size = self._sizes[self._segment]
         growth = min(size, _GROWTH_BYTES_MAX, max(self._segment_bytes - size, BLOCK_BYTES))
         bytes_now = max(needed, size + growth)
@@ -197,7 +194,7 @@ class Journal:
         self._files.write(self._segment, 0, self._first_block(self._segment))
 
     def _shrink(self, segment: int) -> None:
-        """After a record that was larger than a segment."""
+        """Restore the normal segment size after an oversized record."""
         self._sizes[segment] = self._segment_bytes
         self._files.write(segment, 0, self._first_block(segment))
         self._files.sync(segment)
@@ -210,10 +207,7 @@ class Journal:
 
 
 def recover(files: JournalFiles, *, stamp: bytes, epoch: int, stored: int) -> list[Found]:
-    """The records of the epoch behind `stored`, in order, after the process has ended somehow.
-
-    Raises DirectoryLost where something that was durable is missing.
-    """
+    """Return the epoch's records after `stored`, in order. Raises DirectoryLost if a durable one is missing."""
     found: dict[int, Found] = {}
     durable_to = stored
     seed = crc32(stamp)
@@ -240,7 +234,7 @@ def recover(files: JournalFiles, *, stamp: bytes, epoch: int, stored: int) -> li
 
 
 def _segments(files: JournalFiles, stamp: bytes) -> Iterator[bytes]:
-    """The content of each segment. Raises DirectoryLost when a file is missing, cut off or of another directory."""
+    """Yield each segment's content. Raises DirectoryLost if one is missing, truncated or from another directory."""
     sizes = files.sizes()
     count = 1
     number = 0
@@ -268,7 +262,7 @@ def _is_sound(head: bytes, seed: int) -> bool:
 
 
 def _scan(content: bytes, seed: int, epoch: int, stored: int) -> Iterator[tuple[bytes, int, Found | None]]:
-    """(tag, number, record) of what is sound, of the epoch and behind `stored`, wherever a block begins."""
+    """Yield (tag, number, record) for each valid record or mark of `epoch` after `stored`."""
     offset = BLOCK_BYTES
     while offset < len(content):
         tag = content[offset : offset + 4]
@@ -296,7 +290,7 @@ def _scan(content: bytes, seed: int, epoch: int, stored: int) -> Iterator[tuple[
 
 
 def _decode(number: int, heads: bytes, entries: bytes) -> Found:
-    """The heads are sound; the entries may not be, or may be written in part."""
+    """Decode a record whose heads are verified. Its entries may be corrupt or torn."""
     writes = [GroupWrite(head) for head in _decode_heads(heads)]
     at = 0
     whole = True

@@ -1,7 +1,6 @@
-"""The journal's segments as files beside LMDB's: DIR/log/journal-0, journal-1, ...
+"""Journal segments as files: DIR/log/journal-0, journal-1, ...
 
-Invariant: a write is whole or raises; what `sync` has returned for is on the disk, the file's name and length included.
-Called by: journal (its thread; the loop at the start).
+Invariant: a write completes or raises. After `sync`, the file's content, name and length are durable.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ _ZEROS = bytes(_PAGE_BYTES)
 
 
 class FolderFiles:
-    """Fulfils `journal.JournalFiles`."""
+    """Implements `journal.JournalFiles`."""
 
     def __init__(self, folder: Path) -> None:
         """Raises OSError."""
@@ -47,8 +46,10 @@ class FolderFiles:
         return content
 
     def fill(self, segment: int, offset: int, size: int) -> None:
-        """Page by page: of more at once Linux makes one large folio, and each small write into it makes all of it dirty
-        (as files that were read ahead are)."""
+        """Write zeros one page at a time.
+
+        Larger writes, like readahead, make Linux use large folios, and each small write then dirties a whole folio.
+        """
         for at in range(offset, offset + size, _PAGE_BYTES):
             self.write(segment, at, _ZEROS)
 

@@ -1,10 +1,11 @@
-"""An LMDB environment for logs with a journal before it: the journal makes writes durable, LMDB gets them later.
+"""Combines the journal, which makes log writes durable, with LMDB, which receives them later.
 
-Invariant: one batch is one record of the journal for all groups; its order is that of submission.
-Invariant: LMDB holds exactly what was submitted up to the record that its JOURNAL key names; a start applies the rest.
-Invariant: LMDB is given whole records only, and the journal takes no segment back before LMDB has what is in it.
-Invariant: what the journal has and LMDB does not is bounded; what comes beyond that waits, and is done in its order.
-Called by: log_store.
+Invariant: each batch is one journal record for all groups, in submission order.
+Invariant: LMDB holds exactly the writes up to the record in its JOURNAL key. Startup replays the rest.
+Invariant: LMDB receives only whole records, and a segment is reused only once LMDB has all its records.
+Invariant: the backlog between journal and LMDB is bounded; further submissions wait in order.
+
+Called by: log.store.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from kvstore.storage.pace import Pace
 from kvstore.storage.protocol import Done, OnFatal, nobody_waits
 from kvstore.storage.writer import OnCommit, Writer, WriterThread
 
-SWEEP_PER_STORE = 64  # garbage entries that go with a transaction at least
+SWEEP_PER_STORE = 64  # minimum budget per transaction for deleting compacted entries
 SWEEP_WHEN_IDLE = 2_000
 SWEEP_IDLE_SECONDS = 1.0
 
@@ -41,18 +42,18 @@ _JOURNAL_KEY = log_key(NODE, LogKind.JOURNAL)
 
 
 class _Submission(msgspec.Struct, gc=False, eq=False):
-    """What one `submit` asked for. The journal's thread sets `record` and `journal_bytes`."""
+    """One `submit` call. The journal thread sets `record` and `journal_bytes`."""
 
     writes: tuple[GroupWrite, ...]
     entry_bytes: int
     submitted_at: float  # the loop's time
     record: int = 0
-    journal_bytes: int = 0  # of the whole record, with the first submission in it
+    journal_bytes: int = 0  # size of the whole record; set only on its first submission
 
 
 @dataclass(frozen=True, slots=True)
 class _Store:
-    """What LMDB is to get: everything up to a record of the journal."""
+    """A job that writes all submissions up to a journal record to LMDB."""
 
     submissions: Sequence[_Submission]
     record: int
@@ -64,10 +65,10 @@ _StoreJob = _Store | DefragJob
 
 @dataclass(frozen=True, slots=True)
 class LeftInJournal:
-    """What a start finds in the journal and not in LMDB."""
+    """Writes found at startup in the journal but not in LMDB."""
 
     stamp: bytes
-    epoch: int  # of the journal; 0 = there never was one
+    epoch: int  # journal epoch; 0 = no journal yet
     writes: list[GroupWrite]
 
     @classmethod
@@ -76,14 +77,14 @@ class LeftInJournal:
         with env.begin() as txn:
             raw, stamp = txn.get(_JOURNAL_KEY), txn.get(_STAMP_KEY)
         stamp = (b"" if stamp is None else records.unseal(_STAMP_KEY, stamp)).ljust(STAMP_BYTES, b"-")
-        if raw is None:  # files that are there were made when the process ended
+        if raw is None:  # any journal files are left from an interrupted first start
             return cls(stamp, 0, [])
         epoch, stored = records.decode_struct(_JOURNAL_KEY, raw, tuple[int, int])
         found = recover(files, stamp=stamp, epoch=epoch, stored=stored)
         return cls(stamp, epoch, [write for record in found for write in record.writes])
 
     def apply(self, txn: lmdb.Transaction[bytes]) -> int:
-        """All of it, and that another journal begins; that one's epoch."""
+        """Apply the writes, then record and return the next journal epoch."""
         groups = {write.head.group for write in self.writes}
         sweeps = {group: sweep for group in groups if (sweep := garbage_of(txn, group)) is not None}
         apply_all(txn, self.writes, sweeps, _go_on)
@@ -92,7 +93,7 @@ class LeftInJournal:
 
 
 class Writers(Protocol):
-    """The two threads of the store, or what stands for them."""
+    """Creates the store's two writers, real or simulated."""
 
     def journal(self, commit: Callable[[Sequence[_Submission]], None], on_fatal: OnFatal) -> Writer[_Submission]: ...
     def store(
@@ -101,7 +102,7 @@ class Writers(Protocol):
 
 
 class JournaledEnv:
-    """`where` names it in errors. `on_stored` is told, on the loop, of the writes that LMDB has got."""
+    """`where` identifies the log in errors. `on_stored` runs on the loop with the writes that reached LMDB."""
 
     def __init__(
         self,
@@ -117,7 +118,7 @@ class JournaledEnv:
         segment_bytes: int,
         store_bytes: int,
     ) -> None:
-        """LMDB has everything that was durable once this returns. Raises StartRefused, DirectoryLost."""
+        """Replay the journal into LMDB. Raises StartRefused, DirectoryLost."""
         self.env = env
         self._files = files
         self._where = where
@@ -127,11 +128,11 @@ class JournaledEnv:
         self._pacer = pacer
         self._store_bytes = store_bytes
         self._queued_bytes = 0
-        self._pending: deque[_Submission] = deque()  # with the journal's thread
+        self._pending: deque[_Submission] = deque()  # submitted to the journal thread
         self._pending_bytes = 0
-        self._held: deque[tuple[_Submission, Done]] = deque()  # until LMDB has got more of the journal
-        self._unstored: list[_Submission] = []  # durable, and not on their way into LMDB yet
-        self._unstored_bytes = 0  # of the journal; those on their way into LMDB included
+        self._held: deque[tuple[_Submission, Done]] = deque()  # waiting for the backlog to shrink
+        self._unstored: list[_Submission] = []  # durable, but not yet queued for LMDB
+        self._unstored_bytes = 0  # journal bytes not yet in LMDB, including queued ones
         self._storing = False
         self._defrags: list[DefragJob] = []  # wait until the journal's content is queued for LMDB
         self._closed = False
@@ -139,7 +140,7 @@ class JournaledEnv:
         try:
             self._journal = self._replay(segment_bytes)
             with self.env.begin() as txn:
-                self._sweeps = destroyed_groups(txn)  # the storing thread's
+                self._sweeps = destroyed_groups(txn)  # owned by the LMDB thread
         except BaseException as error:
             self._files.close()
             self.env.close()
@@ -157,8 +158,8 @@ class JournaledEnv:
         self._submit(_Submission(writes, entry_bytes, self._loop.time()), done)
 
     def put_now(self, key: bytes, value: bytes) -> None:
-        """Into LMDB, in a transaction of its own beside the journal; blocks until durable. Raises StorageFault."""
-        self._pacer.suspend()  # the other thread may have LMDB's lock, and wait for the loop
+        """Write directly to LMDB, bypassing the journal, and block until durable. Raises StorageFault."""
+        self._pacer.suspend()  # the LMDB thread may hold the write lock while waiting for the loop
         try:
             while True:
                 try:
@@ -195,7 +196,7 @@ class JournaledEnv:
 
     @property
     def journal_bytes(self) -> int:
-        """Of the journal, what LMDB does not have yet."""
+        """Journal bytes that are not yet in LMDB."""
         return self._unstored_bytes
 
     @property
@@ -203,7 +204,7 @@ class JournaledEnv:
         return self._journal.file_bytes
 
     def close(self) -> None:
-        """Everything goes into LMDB, so that a program that knows no journal finds all of it there."""
+        """Write everything to LMDB and close, so that a version without a journal can open the directory."""
         if not self._closed:
             for submission, _ in self._held:
                 self._pending.append(submission)
@@ -224,13 +225,13 @@ class JournaledEnv:
         return self._closed and not (self._writer.failed or self._storer.failed)
 
     def _fail(self, error: BaseException) -> None:
-        """One of the two threads has given up: nothing is told from here on."""
+        """Report the failure of either thread once, and stop acknowledging writes."""
         if not self._failed:
             self._failed = True
             self._on_fatal(error)
 
     def _submit(self, submission: _Submission, done: Done) -> None:
-        """To the journal, unless LMDB is too far behind it: then it waits, and whatever comes after it."""
+        """Queue for the journal, or hold this and later submissions while the backlog is too large."""
         assert not self._closed, "work was submitted to a closed store"
         if self._failed:
             return
@@ -251,7 +252,7 @@ class JournaledEnv:
         self._unstored_bytes += submission.journal_bytes
         if self._unstored_bytes >= self._store_bytes and not self._storing:
             self._storing = True
-            # Behind the other submissions of its record: a record goes into LMDB as a whole.
+            # Run after the record's other submissions: LMDB receives only whole records.
             self._loop.call_soon(self._store_unstored)
         done()
 
@@ -290,7 +291,7 @@ class JournaledEnv:
     # -- the threads
 
     def _append(self, batch: Sequence[_Submission]) -> None:
-        """The journal's: make the batch durable."""
+        """On the journal thread: make the batch durable."""
         writes = list(chain.from_iterable(submission.writes for submission in batch))
         if writes:
             try:
@@ -301,7 +302,7 @@ class JournaledEnv:
             submission.record = self._journal.number
 
     def _store(self, batch: Sequence[_StoreJob]) -> None:
-        """The other one's: LMDB gets what the journal holds."""
+        """On the LMDB thread: write journaled submissions, then run defragmentations."""
         if stores := [job for job in batch if isinstance(job, _Store)]:
             self._transact(partial(self._write_stores, stores))
         for job in batch:
@@ -315,7 +316,7 @@ class JournaledEnv:
         writes = chain.from_iterable(submission.writes for submission in submissions)
         count = apply_all(txn, writes, sweeps, self._pacer.checkpoint)
         if sweeps:
-            # At least as many go as came, or the garbage would outgrow the log.
+            # Delete faster than we append, or compacted entries would accumulate.
             sweep_some(txn, sweeps, SWEEP_PER_STORE + 2 * count, self._pacer.checkpoint)
         txn.put(_JOURNAL_KEY, records.encode_struct(_JOURNAL_KEY, (self._epoch, batch[-1].record)))
 
@@ -325,7 +326,7 @@ class JournaledEnv:
         return bool(self._sweeps)
 
     def _transact(self, work: Callable[[lmdb.Transaction[bytes], dict[int, Sweep]], None]) -> None:
-        """Runs `work` in one durable transaction, in slices; anew, when the map had to grow (nothing was written)."""
+        """Run `work` in one paced, durable transaction. If the map is full, grow it and retry."""
         while True:
             sweeps = dict(self._sweeps)
             try:
@@ -347,13 +348,13 @@ class JournaledEnv:
         # The loop reads in transactions that end within one step, so none is open here.
         grow_map(self.env)
 
-    # -- the start
+    # -- startup
 
     def _replay(self, segment_bytes: int) -> Journal:
-        """LMDB gets what only the journal has, and another journal begins. Raises StartRefused, DirectoryLost."""
+        """Apply outstanding records to LMDB and start a new journal epoch. Raises StartRefused, DirectoryLost."""
         left = LeftInJournal.read(self.env, self._files)
         try:
-            # Its files are there before LMDB counts on them; what the last one has left in them stays until then.
+            # Create the files before LMDB refers to them. The old records stay intact until the commit.
             journal = Journal(self._files, stamp=left.stamp, epoch=left.epoch + 1, segment_bytes=segment_bytes)
             while True:
                 try:
@@ -363,13 +364,13 @@ class JournaledEnv:
                 except lmdb.MapFullError:
                     self._grow()
         except (lmdb.CorruptedError, lmdb.PageNotFoundError, lmdb.InvalidError):
-            raise  # it is what was read that is wrong
+            raise  # corruption, not a write failure
         except (lmdb.Error, OSError) as error:  # nothing is lost: the journal still has it
             raise StartRefused(f"{write_failure(self._where, error)}") from error
 
 
 class WriterThreads:
-    """Fulfils `Writers`."""
+    """Implements `Writers`."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, on_commit: OnCommit | None) -> None:
         self._loop = loop
@@ -392,4 +393,4 @@ class WriterThreads:
 
 
 def _go_on() -> None:
-    """Nobody shares the time at the start."""
+    """A no-op checkpoint: startup needs no pacing."""

@@ -1,7 +1,6 @@
-"""The journal's segments in memory, with what a power cut does to writes that no sync has followed.
+"""In-memory journal segments that simulate power failures.
 
-Invariant: what `sync` has returned for stays. Of the writes behind it a crash keeps any blocks, each of them whole.
-Called by: the memory twin of the log store (memory), and tests.
+Invariant: synced data survives. A crash keeps an arbitrary subset of the unsynced blocks, each one whole.
 """
 
 from __future__ import annotations
@@ -13,12 +12,12 @@ from kvstore.storage.memory_env import PowerCut
 
 
 class MemoryFiles:
-    """Fulfils `journal.JournalFiles`. The bytes outlive the stores that use them."""
+    """Implements `journal.JournalFiles`. The bytes outlive the stores that use them."""
 
     def __init__(self) -> None:
         self.segments: list[bytearray] = []  # as the process sees them
-        self._pending: list[tuple[int, int, bytes]] = []  # (segment, offset, what was there), the latest last
-        self.commits_left: int | None = None  # as of MemoryEnvironment: set while a crash plays out
+        self._pending: list[tuple[int, int, bytes]] = []  # (segment, offset, previous content), oldest first
+        self.commits_left: int | None = None  # syncs until a simulated crash; None = unlimited
 
     def sizes(self) -> list[int]:
         return [len(segment) for segment in self.segments]
@@ -51,7 +50,7 @@ class MemoryFiles:
         self._pending = [write for write in self._pending if write[0] != segment]
 
     def lose_power(self) -> None:
-        """Blocks that no sync has followed are there or not, whatever the order in which they were written."""
+        """Keep or revert each unsynced block, regardless of write order."""
         kept: set[tuple[int, int]] = set()
         for segment, offset, before in reversed(self._pending):
             content = self.segments[segment]

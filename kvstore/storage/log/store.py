@@ -1,9 +1,10 @@
-"""The durable logs of all groups of the node: what is open, what it looks like, what becomes of a write.
+"""The log store: opens each group's log and turns its writes into journal submissions.
 
-Invariant: what a group's view (`group_log`) shows as its log is what a reader of the disk finds once everything queued
-           is in LMDB. Entries at and below START are garbage whatever they hold, and are swept at leisure.
-Invariant: an entry that no view has in its memory is in LMDB (`journaled_env` says when it is).
-Called by: the node, which opens it, and the host, which submits.
+Invariant: a group's view (`group_log`) matches what LMDB will hold once all queued writes arrive. Entries at or below
+           START are garbage and are swept in the background.
+Invariant: every entry that is not cached in its view is in LMDB.
+
+The node opens the store; the host submits writes.
 """
 
 from __future__ import annotations
@@ -124,15 +125,15 @@ class EnvLogStore(ABC):
         with self._env.begin(buffers=True) as txn:
             start, start_term = self._load_fixed(txn, view)
             if is_destroyed(start, start_term):
-                view.load(start=0, start_term=0)  # its sweep, begun at the store's start, is still under way
+                view.load(start=0, start_term=0)  # the sweep that began at startup is still running
                 last_found = 0
             else:
                 view.load(start=start, start_term=start_term)
                 last_found = self._load_entries(txn, view, verify_from)
             garbage = None if is_destroyed(start, start_term) else garbage_of(txn, group)
         lost = max(last_found, view.hard_state.commit)
-        # What is flushed needs no log: losing entries up to there, or a commit index up to there, is no damage. The
-        # last one of these is looked at all the same: what goes on from it is asked for its term.
+        # Losing flushed entries is not damage. The entry at the flushed index is still verified, because Raft needs its
+        # term.
         damaged_at = lost if lost > max(verify_from, view.last_index()) else 0
         self._views[group] = view
         if damaged_at or last_found > view.last_index():
@@ -144,7 +145,7 @@ class EnvLogStore(ABC):
         return view
 
     def _load_fixed(self, txn: lmdb.Transaction[memoryview], view: GroupLogView) -> tuple[int, int]:
-        """Loads the hard state; (start, its term)."""
+        """Load the hard state and return the log's (start index, start term)."""
         group = view.group
         try:
             key = log_key(group, LogKind.HARD_STATE)
@@ -162,7 +163,7 @@ class EnvLogStore(ABC):
         return start, term
 
     def _load_entries(self, txn: lmdb.Transaction[memoryview], view: GroupLogView, verify_from: int) -> int:
-        """Load positions up to the first bad record; the index of the last entry on the disk."""
+        """Load entry positions up to the first bad record. Returns the last index found on disk."""
         found = view.last_index()
         sound = True
         for key, raw in iterate_entries(txn, view.group, found + 1):
@@ -178,7 +179,7 @@ class EnvLogStore(ABC):
         return found
 
     def _drop_tail(self, view: GroupLogView, last_found: int, damaged_at: int) -> None:
-        """Delete what lies behind the last sound entry and persist the damage (0 = none), before all that comes now."""
+        """Delete entries after the last valid one and persist `damaged_at` (0 = none), ahead of any new write."""
         identity = None
         if damaged_at:
             identity = msgspec.structs.replace(view.identity, damaged_at=max(view.identity.damaged_at, damaged_at))
@@ -269,7 +270,7 @@ class EnvLogStore(ABC):
             raise DamagedRecord(f"group {group}: entry {low + len(found)} is missing from the log")
         return found
 
-    # -- the start, loop thread
+    # -- startup, loop thread
 
     def _load_identities(self) -> dict[int, ReplicaIdentity]:
         found: dict[int, ReplicaIdentity] = {}
@@ -318,7 +319,7 @@ class LmdbLogStore(EnvLogStore):
 
     @classmethod
     def open_in(cls, directory: DataDirectory, *, loop: asyncio.AbstractEventLoop, **options: Any) -> LmdbLogStore:
-        """The directory's log; its FORMAT says whether a program without a journal could go on. Raises as the class."""
+        """Open the directory's log and mark it as in use in FORMAT. Raises StartRefused, DirectoryLost."""
         directory.begins(LOG)
         store = cls(directory.log_path, loop=loop, **options)
         store._directory = directory

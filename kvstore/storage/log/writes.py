@@ -1,9 +1,9 @@
-"""What the writes of groups do to the log's environment: the same from memory as from the journal after a crash.
+"""Applies log writes to LMDB, both in normal operation and during journal replay.
 
-Invariant: applied in the order of their submission, writes lead to the same records whether they are applied in one
-           transaction or in many.
-Invariant: a sweep never reaches an entry that may be part of a log: it is finished first wherever one may be written.
-Called by: journaled_env, on its thread and at its start. The journal keeps the writes until they are here.
+Invariant: writes applied in submission order give the same records, however they are divided into transactions.
+Invariant: a sweep never deletes a live entry: it is completed before any write that could reuse its range.
+
+Called by: journaled_env.
 """
 
 from __future__ import annotations
@@ -19,17 +19,17 @@ from kvstore.storage.keys import NODE, LogKind, log_key, parse_log_key
 from kvstore.storage.protocol import ReplicaIdentity
 from raft.types import Entry
 
-STEP_PUTS = 16  # between two looks at the clock: about 0.1 ms
+STEP_PUTS = 16  # puts between pacer checkpoints
 
 _View = TypeVar("_View", bytes, memoryview)
 
 
 class Sweep(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Entries [low, high) of a group that are to be deleted some time."""
+    """A group's entries [low, high) that await background deletion."""
 
     low: int
     high: int
-    then_start: bool  # the group was destroyed: its START record goes last
+    then_start: bool  # the group was destroyed: delete its START record last
 
     def joined(self, other: Sweep | None) -> Sweep:
         if other is None:
@@ -38,13 +38,13 @@ class Sweep(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class WriteHead(msgspec.Struct, array_like=True, gc=False):
-    """One group's write but for the bytes of its entries. This layout is in the journal."""
+    """One group's write without the entry data. This layout is stored in the journal."""
 
     group: int
     identity: ReplicaIdentity | None = None
     hard_state: tuple[int, int, int] | None = None
     start: tuple[int, int] | None = None  # the new START record
-    stale: tuple[int, int] = (0, 0)  # entries that must be gone in the same transaction
+    stale: tuple[int, int] = (0, 0)  # entries to delete in the same transaction
     sweep: Sweep | None = None
     destroy: bool = False
     first: int = 0  # index of the first entry
@@ -52,8 +52,10 @@ class WriteHead(msgspec.Struct, array_like=True, gc=False):
 
 
 class GroupWrite(msgspec.Struct, gc=False):
-    """A write with the records of its entries, which are made on the journal's thread. Thousands wait for LMDB: tuples
-    and not lists, so that the garbage collector looks at none of it."""
+    """A write and its entry records, which the journal thread encodes.
+
+    Thousands can be waiting for LMDB, so it uses tuples, which the garbage collector stops tracking.
+    """
 
     head: WriteHead
     entries: tuple[Entry, ...] = ()
@@ -71,7 +73,7 @@ def apply_all(
     sweeps: dict[int, Sweep],
     checkpoint: Callable[[], None],
 ) -> int:
-    """Apply writes whose records are made; how many entries they had. `sweeps` is brought up to date."""
+    """Apply encoded writes, update `sweeps`, and return the number of entries written."""
     count = 0
     for write in writes:
         _apply(txn, write, sweeps, checkpoint)
@@ -112,7 +114,7 @@ def _apply(
 
 
 def _must_finish(pending: Sweep, head: WriteHead) -> bool:
-    """May the write make the log begin inside what is still to be swept?"""
+    """Whether the write could make the log begin inside the pending sweep."""
     if pending.then_start:
         return head.start is not None or bool(head.sizes) or head.hard_state is not None
     return head.start is not None and head.start[0] + 1 < pending.high
@@ -158,14 +160,15 @@ def iterate_entries(txn: lmdb.Transaction[_View], group: int, index: int) -> Ite
 
 
 def is_destroyed(start: int, term: int) -> bool:
-    """The START record of a destroyed group whose entries are not all swept: no entry has term 0."""
+    """Whether START marks a destroyed group that is not fully swept. No real entry has term 0."""
     return start > 0 and term == 0
 
 
 def garbage_of(txn: lmdb.Transaction[_View], group: int) -> Sweep | None:
-    """The sweep that the group needs by what is stored: it may have been under way when the process ended.
+    """Derive the group's unfinished sweep from its stored records.
 
-    A START that is damaged names nothing: opening the group tells of it."""
+    A corrupt START yields None; opening the group reports the corruption.
+    """
     key = log_key(group, LogKind.START)
     raw = txn.get(key)
     if raw is None or not records.is_sound(key, raw):
@@ -188,6 +191,6 @@ def group_numbers(txn: lmdb.Transaction[bytes]) -> Iterator[int]:
 
 
 def destroyed_groups(txn: lmdb.Transaction[bytes]) -> dict[int, Sweep]:
-    """Sweeps that go on without their group being opened."""
+    """The unfinished sweeps of destroyed groups, which resume without the group being opened."""
     sweeps = ((group, garbage_of(txn, group)) for group in group_numbers(txn))
     return {group: sweep for group, sweep in sweeps if sweep is not None and sweep.then_start}

@@ -1,0 +1,9 @@
+"""The data of all shards: memtables on top of one LMDB environment.
+
+Read first: store (the entry point), tables and memtable (reads), flush_job and jobs (the writer thread), chunks and
+snapshot_reader (snapshots).
+
+Invariant: reads see the memtables and LMDB as one consistent view.
+Invariant: a flush is atomic across all shards.
+Invariant: a range is marked incomplete on disk while it is installed or destroyed.
+"""

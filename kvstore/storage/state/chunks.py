@@ -1,11 +1,10 @@
-"""A snapshot's bytes: chunks of stored records, each with its number and checksum.
+"""Encodes and validates snapshot chunks.
 
 A chunk is MessagePack `[group, number, last, [key, record, key, record, ...]]` followed by its crc32. Keys and records
-are as stored (`keys`, `records`), so a record's own checksum travels along and still fits where it is put.
+keep their stored form, so each record's checksum stays valid on the receiver.
 
-Invariant: whoever installs has put every chunk of one snapshot, 0 to the last, before it may finish.
-Invariant: a chunk never holds a key outside its shard's range and sessions.
-Called by: snapshot_reader, state_store, memory_state.
+Invariant: an install can finish only after every chunk, from 0 to the last, was accepted.
+Invariant: a chunk holds only keys of its shard's range and sessions.
 """
 
 from __future__ import annotations
@@ -45,7 +44,7 @@ def encode_chunk(group: int, number: int, pairs: Iterable[Pair], *, last: bool) 
 
 
 def decode_chunk(data: bytes) -> Chunk:
-    """Raises DamagedRecord. The records' own checksums are not looked at."""
+    """Raises DamagedRecord. Does not verify the checksums of individual records."""
     body = data[:-CRC_BYTES]
     if len(data) < CRC_BYTES or crc32(body).to_bytes(CRC_BYTES, "little") != data[-CRC_BYTES:]:
         raise DamagedRecord("a snapshot chunk does not match its checksum")
@@ -64,8 +63,7 @@ def stored_ranges(group: int, start: bytes, end: bytes) -> tuple[Pair, Pair]:
 
 
 class Cut:
-    """Gathers pairs until they make a chunk. By bytes alone there could be 30,000 tiny records in one, and the loop
-    stands still while it is read."""
+    """Collects pairs for one chunk. The count is limited as well as the size, since reading blocks the loop."""
 
     __slots__ = ("_bytes", "pairs")
 
@@ -74,7 +72,7 @@ class Cut:
         self._bytes = 0
 
     def add(self, key: bytes, record: bytes) -> bool:
-        """False when the chunk is full already; the pair then begins the next one."""
+        """Add the pair, or return False if the chunk is full."""
         if self._bytes >= SNAPSHOT_CHUNK_BYTES or len(self.pairs) >= RECORDS_MAX:
             return False
         self.pairs.append((key, record))
@@ -83,7 +81,7 @@ class Cut:
 
 
 class InstallProgress:
-    """What has come of one snapshot so far; checks each chunk before anything of it is written."""
+    """Tracks an incoming snapshot and validates each chunk before it is written."""
 
     def __init__(self, group: int, start: bytes, end: bytes) -> None:
         self._group = group
@@ -92,7 +90,7 @@ class InstallProgress:
         self._last_seen = False
 
     def accept(self, data: bytes) -> list[Pair]:
-        """The chunk's pairs. Raises DamagedRecord; a chunk that came before is taken again (a repeated send)."""
+        """Return the chunk's pairs. Accepts retransmitted chunks. Raises DamagedRecord."""
         chunk = decode_chunk(data)
         if chunk.group != self._group:
             raise DamagedRecord(

@@ -1,18 +1,18 @@
-"""A flush: first all of it at once, then each record into its place.
+"""Flushes the frozen memtable in two phases.
 
-    write     one transaction: images, sessions, and what has changed as a *run*: records in order, one behind the other
-    settle    transactions of bounded size: some records of the run into their places, and out of the run
+    write     one transaction stores images, sessions and the changed records as a sorted, sequential *run*
+    settle    bounded transactions move the run's records to their own keys
 
-Changed keys lie anywhere: among a million, 100,000 of them lie on nearly as many pages. In one transaction LMDB would
-hold all of these in memory, 4 KiB each, and never give that back. So the run makes the flush durable, and whole; the
-pages come after it, a few thousand at a time. Few keys need no run.
+Scattered keys dirty about one 4 KiB page each. In a single transaction, LMDB would hold all those pages in memory and
+never release it. The run makes the flush atomic and durable without that cost. Small flushes skip the run.
 
-Invariant: while there is a run, LMDB alone is no state: the loop has the frozen table over it, and no snapshot begins.
-Invariant: what is left of a run is settled before anything else is written; by the next start, if the process ends.
-Invariant: to settle a part again does no harm: a run holds whole records.
-Invariant: with the run the frozen table has no blind put any more (but of damaged records): from then on it does not
-           matter that the base has begun to move.
-Called by: state_store, on its writer thread, and when it opens.
+Invariant: while a run exists, LMDB alone is inconsistent: reads overlay the frozen table, and no snapshot starts.
+Invariant: a run is settled before any other write; after a crash, at the next startup.
+Invariant: settling is idempotent, because a run holds complete records.
+Invariant: writing the run resolves the frozen table's blind puts (except over corrupt records), so reads stay correct
+           while LMDB changes underneath.
+
+Called by: state.store, on its writer thread and at startup.
 """
 
 from __future__ import annotations
@@ -34,14 +34,14 @@ from kvstore.storage.state.jobs import LARGE_VALUE_BYTES, STEP_KEYS, StateWork, 
 from kvstore.storage.state.memtable import MemTable
 
 SETTLED_AT_ONCE = 4_096
-"""Keys that one transaction puts into their places: 16 MiB of pages, if each has its own."""
-PART_BYTES = 64 * KIB  # of a run: what is read at a time
-IN_PLACE_BYTES = 4 * KIB  # a record from this size on has pages of its own anyway, and is written once
+"""Keys settled per transaction: 16 MiB of dirty pages if no two share a page."""
+PART_BYTES = 64 * KIB  # a run is stored and read in parts of this size
+IN_PLACE_BYTES = 4 * KIB  # larger records get their own pages anyway, so they bypass the run
 
 Stored = tuple[bytes, bytes | None]
-"""A key and its record as they are to be stored; None = deleted."""
+"""A key and record in stored form; None deletes the key."""
 
-_BEHIND_ALL = b"\xff" * 512  # no key is as long
+_BEHIND_ALL = b"\xff" * 512  # sorts after every valid key
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(list[Stored]).decode
@@ -49,7 +49,7 @@ _decode = msgspec.msgpack.Decoder(list[Stored]).decode
 
 @dataclass(slots=True)
 class FlushJob:
-    """The frozen table, images and sessions of all shards. `drop`: shards that a merge ended."""
+    """Writes the frozen table, images and sessions of all shards. `drop` lists merge sources to delete."""
 
     table: MemTable
     changes: Mapping[int, ShardChange]
@@ -62,7 +62,7 @@ class FlushJob:
 
     def run(self, work: StateWork) -> None:
         by_run = len(self.table.data) > self.settled_at_once
-        if not self._is_durable:  # else the map was full while pages were written
+        if not self._is_durable:  # otherwise this is a retry after the map filled during settling
             self._write(work, by_run=by_run)
             self._is_durable = True
         if by_run:
@@ -90,7 +90,7 @@ class FlushJob:
             checkpoint()
 
     def _changed(self, txn: lmdb.Transaction[bytes]) -> Iterator[list[Stored]]:
-        """What has changed, in order, a tenth of a millisecond's work at a time; counts what it makes the data grow."""
+        """Yield the changes in key order, in small batches, and count each shard's growth."""
         data, grown = self.table.data, self._grown
         ranges = iter(sorted((one.start, one.end, group) for group, one in self.changes.items() if one.start < one.end))
         start, end, group = next(ranges, (_BEHIND_ALL, _BEHIND_ALL, 0))
@@ -98,7 +98,7 @@ class FlushJob:
         for keys in self.table.ordered_chunks(STEP_KEYS * 8):
             for key in keys:
                 if key not in data:
-                    continue  # taken back
+                    continue  # undone
                 while key >= end:
                     start, end, group = next(ranges, (_BEHIND_ALL, _BEHIND_ALL, 0))
                 stored = DATA + key
@@ -117,7 +117,7 @@ class FlushJob:
         yield some
 
     def _settled(self, key: bytes, stored: bytes, old: bytes | None) -> bytes | None:
-        """The key's record as it is to be stored. Raises DamagedRecord where that depends on the old one."""
+        """Encode the key's record. Raises DamagedRecord if it is a blind put over a corrupt record."""
         record = self.table.data[key]
         if type(record) is BlindPut:
             record = self.table.data[key] = record.on(None if old is None else records.decode_data(stored, old))
@@ -157,7 +157,7 @@ def has_run(txn: lmdb.Transaction[bytes]) -> bool:
 
 
 def settle(work: StateWork, *, at_once: int = SETTLED_AT_ONCE) -> None:
-    """Put what is left of a run into its places. Raises DamagedRecord."""
+    """Move the run's remaining records to their own keys. Raises DamagedRecord."""
     more = True
     while more:
         with work.transaction(paced=True) as txn:
@@ -165,7 +165,7 @@ def settle(work: StateWork, *, at_once: int = SETTLED_AT_ONCE) -> None:
 
 
 def _settle_some(txn: lmdb.Transaction[bytes], count: int, checkpoint: Callable[[], None]) -> bool:
-    """About so many keys; whether more are left."""
+    """Settle about `count` keys and return whether more remain."""
     while count > 0:
         found = _first_part(txn)
         if found is None:

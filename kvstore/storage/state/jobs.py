@@ -1,10 +1,7 @@
-"""What the state thread does beside flushing (flush_job): install, destroy, free memory; each job in transactions of
-its own, in slices (`pace`).
+"""Paced jobs of the state thread other than flushes: install a snapshot, destroy a shard, free memory.
 
-Invariant: `run` may be started anew from its beginning after MapFullError: every step overwrites or deletes, and a step
-           that has been committed does no harm when repeated.
-Invariant: the mark of an unfinished range is durable before the first key of the range changes.
-Called by: state_store, on its writer thread.
+Invariant: every step is idempotent, so `run` can restart after MapFullError.
+Invariant: a range's incomplete marker is durable before its first key changes.
 """
 
 from __future__ import annotations
@@ -23,22 +20,22 @@ from kvstore.storage.pace import Pace
 from kvstore.storage.protocol import ShardImage
 from kvstore.storage.state.chunks import Pair, stored_ranges
 
-STEP_KEYS = 32  # between two looks at the clock: about 0.1 ms
-LARGE_VALUE_BYTES = 16 * KIB  # values from this size on are looked after one by one
+STEP_KEYS = 32  # keys between pacer checkpoints
+LARGE_VALUE_BYTES = 16 * KIB  # a value this large is followed by its own checkpoint
 CLEAR_KEYS_PER_COMMIT = 10_000
 
 
 class StateWork:
-    """The thread's tools: transactions, paced."""
+    """Provides paced transactions to jobs on the state thread."""
 
     def __init__(self, environment: lmdb.Environment, pacer: Pace) -> None:
         self._env = environment
         self.pacer = pacer
-        self.committed_id = 0  # of the last transaction; the loop reads it once the job is told of
+        self.committed_id = 0  # id of the last committed transaction
 
     @contextmanager
     def transaction(self, *, paced: bool) -> Iterator[lmdb.Transaction[bytes]]:
-        """A durable transaction. `paced`: its body calls `pacer.checkpoint`; the commit runs beside the loop."""
+        """A durable transaction. If `paced`, its body must call `pacer.checkpoint`; the commit is never paced."""
         with self._env.begin(write=True) as txn:
             if paced:
                 self.pacer.start()
@@ -47,7 +44,7 @@ class StateWork:
             finally:
                 if paced:
                     self.pacer.stop()
-        with self._env.begin() as committed:  # LMDB gives the id of a transaction that changed nothing to the next one
+        with self._env.begin() as committed:  # LMDB reuses the id of a transaction that changed nothing
             self.committed_id = committed.id()
 
     def clear(self, ranges: Sequence[Pair]) -> None:
@@ -72,7 +69,7 @@ def delete_some(
         return False
     for number in range(count):
         key = cursor.key()
-        if not key or key >= high:  # an empty key: the cursor stands behind the last one
+        if not key or key >= high:  # an empty key means that the cursor is past the end
             return False
         cursor.delete()
         if number % STEP_KEYS == 0:
@@ -151,7 +148,7 @@ class DestroyJob:
 
 @dataclass(frozen=True, slots=True)
 class DismantleJob:
-    """Frees the memory of what the loop has let go of. `steps`: each frees a little."""
+    """Frees memory that the loop no longer uses, a little per step."""
 
     steps: Iterator[None]
 

@@ -1,17 +1,13 @@
-"""The applied and not yet flushed part of the state: the latest record of each key, a put whose record is not settled
-yet (`BlindPut`), or a tombstone (None).
+"""Applied but unflushed changes: each key maps to a record, a `BlindPut` or a tombstone (None).
 
-A dict answers reads; order is kept beside it and cheaply: new keys go to an unsorted tail, a full tail becomes a sorted
-run, runs of like size are merged up to RUN_KEYS_MAX. So a put costs a dict's put and a little, no single step sorts
-more than RUN_KEYS_MAX keys, and a page of a scan looks into a few runs (about 17 at 200,000 keys). Runs are tuples: one
-of bytes alone is soon none of the garbage collector's business, while it would look at each key in a list, again and
-again.
+A dict serves reads, and key order is tracked separately. New keys go to an unsorted tail, a full tail becomes a sorted
+run, and runs of similar size are merged up to RUN_KEYS_MAX. Puts stay cheap, no step sorts more than RUN_KEYS_MAX keys,
+and a scan consults few runs. Runs are tuples because the garbage collector stops tracking tuples of bytes.
 
-Invariant: every key of `data` is in exactly one run, or in the tail. Only after `take_back` there may be keys that
-           `data` lacks, which `ordered_chunks` leaves to its caller to skip, and with a new put repeats.
-Invariant: after `seal` nothing here changes any more but by `forget_range` (loop) or `dismantle` (writer thread), and
-           that a blind put becomes the record that it is, whoever of the two finds out first.
-Called by: tables, flush jobs.
+Invariant: every key of `data` is in exactly one run or in the tail. After `undo`, runs may also hold duplicates and
+           keys missing from `data`; callers of `ordered_chunks` must skip the missing ones.
+Invariant: after `seal`, the table changes only through `forget_range` (loop), `dismantle` (writer thread) and the
+           resolution of blind puts (either).
 """
 
 from __future__ import annotations
@@ -22,8 +18,8 @@ from collections.abc import Iterator, Sequence
 from kvstore.storage.protocol import ABSENT, BlindPut, Held, Record, dismantled
 
 TAIL_KEYS_MAX = 512
-RUN_KEYS_MAX = 16_384  # merging two halves of it takes about 0.5 ms
-ENTRY_OVERHEAD_BYTES = 250  # of Python's objects and the dict's slot for one key; measured, rounded up
+RUN_KEYS_MAX = 16_384  # bounds the time of one merge
+ENTRY_OVERHEAD_BYTES = 250  # Python objects and dict slot per key; measured, rounded up
 
 
 class MemTable:
@@ -33,13 +29,13 @@ class MemTable:
         self.data: dict[bytes, Held] = {}
         self.runs: list[tuple[bytes, ...]] = []
         self.bytes = 0  # keys, values and overhead
-        self.commands = 0  # puts and deletes taken since the table is new
+        self.commands = 0  # puts and deletes applied to this table
         self._tail: list[bytes] = []
         self._tail_sorted = True
-        self._has_gaps = False  # the order may hold keys that `data` lacks, or twice
+        self._has_gaps = False  # runs may hold duplicates or keys missing from `data`
 
     def put(self, key: bytes, record: Held) -> Held:
-        """`record` None is a tombstone: it hides what lies below. Gives what was here; ABSENT if nothing was."""
+        """Store a record or a tombstone (None). Returns the previous value, or ABSENT."""
         data = self.data
         old = data.get(key, ABSENT)
         data[key] = record
@@ -66,7 +62,7 @@ class MemTable:
         return self.put(key, type(old)(value, revision, old.create_revision, old.version + 1))
 
     def undo(self, key: bytes, held: Held) -> None:
-        """As if the last `put` of the key, which gave `held`, had never been."""
+        """Undo the key's last `put`, which returned `held`."""
         record = self.put(key, held)
         self.commands -= 2
         if held is ABSENT:
@@ -76,7 +72,7 @@ class MemTable:
             self._has_gaps = True
 
     def seal(self) -> None:
-        """No put follows: sort what is left."""
+        """Sort the tail into a run once puts have ended."""
         if self._tail:
             self._seal_tail()
 
@@ -100,7 +96,7 @@ class MemTable:
     def window(self, start: bytes, end: bytes, *, count: int, reverse: bool) -> tuple[list[bytes], bool]:
         """The first (in reverse: last) `count` keys of [start, end), ascending; and whether that is all of them."""
         spans = [(run, low := bisect_left(run, start), bisect_left(run, end, low)) for run in self.ordered_runs()]
-        # Of each run what it would give if keys had been put in no order, and a half more.
+        # Take 1.5 times each run's expected share, assuming that keys were inserted in random order.
         share = 1.5 * count / max(sum([high - low for _, low, high in spans]), 1)
         taken = [min(int((high - low) * share) + 4, high - low) for _, low, high in spans]
         while True:
@@ -111,17 +107,19 @@ class MemTable:
                 return (found[-count:] if reverse else found[:count]), False
             if nearest is None:
                 return found, True
-            # More of this run alone: where each has keys of its own, more of all of them would be most of the table.
+            # Extend only the limiting run. If runs are disjoint, extending all would read most of the table.
             _, low, high = spans[nearest]
             taken[nearest] = min(taken[nearest] + max(taken[nearest], count - len(found)), high - low)
 
     def count(self, start: bytes, end: bytes) -> int:
-        """How many keys of [start, end) it holds, or a few more."""
+        """The number of keys in [start, end); may slightly overestimate."""
         return sum([bisect_left(run, end) - bisect_left(run, start) for run in self.ordered_runs()])
 
     def forget_range(self, start: bytes, end: bytes) -> list[object]:
-        """Drop what was put into [start, end), as if it had never been: not even tombstones stay. Gives what was held,
-        keys too, for somebody else to free. At C's pace: there may be 200,000 of them."""
+        """Drop all changes in [start, end), including tombstones, and return the objects for the caller to free.
+
+        Uses bulk operations because the range may be large.
+        """
         data = self.data
         forgotten: list[object] = []
         self.seal()
@@ -163,7 +161,7 @@ class MemTable:
             runs, places = [runs[number] for number in left], [places[number] for number in left]
 
     def dismantle(self) -> Iterator[None]:
-        """Give the memory back in small steps; freeing 200,000 records at once would stall the loop for 20 ms."""
+        """Free the table in small steps, since freeing it at once would stall the loop."""
         yield from dismantled(self.data)
         while self.runs:
             self.runs.pop()
@@ -173,8 +171,10 @@ class MemTable:
 def _without_gap(
     spans: Sequence[tuple[Sequence[bytes], int, int]], taken: Sequence[int], reverse: bool
 ) -> tuple[list[bytes], int | None]:
-    """What is known of the runs' spans together when so many keys are taken of each, ascending; and the run whose last
-    one taken is the nearest, where it ends. None = that is all."""
+    """Merge the first `taken` keys of each span, up to the point where keys could be missing.
+
+    Returns the keys in ascending order and the index of the limiting run, or None if all spans are exhausted.
+    """
     cuts = [
         (run[high - count] if reverse else run[low + count - 1], number)
         for number, ((run, low, high), count) in enumerate(zip(spans, taken, strict=True))

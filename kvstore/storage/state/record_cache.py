@@ -1,13 +1,9 @@
-"""Records that were read lately, in front of LMDB: a look-up there costs a microsecond or two of searching pages, one
-here a tenth of that.
+"""A cache of recently read records that saves LMDB page searches.
 
-Invariant: it holds only what LMDB says, as of the loop's transaction, of keys that neither in-memory table knows.
-           Whoever puts a key into a table forgets it here in the same step; while a table knows it nobody looks here,
-           so nothing older comes back, and a flush changes nothing that is held.
-Invariant: where LMDB changes otherwise (a range is installed or destroyed), everything is forgotten, before and after.
-Invariant: at most `bytes_max`, by the estimate of ENTRY_OVERHEAD_BYTES; who came first goes first, one for each that
-           comes, so that no step takes long.
-Called by: state_store.
+Invariant: it holds only keys that are in neither memtable, as seen by the loop's read transaction. A write evicts its
+           key in the same step, so the cache is never stale and flushes do not affect it.
+Invariant: the cache is cleared before and after a range is installed or destroyed.
+Invariant: its estimated size is at most `bytes_max`. Eviction is FIFO and incremental.
 """
 
 from __future__ import annotations
@@ -16,15 +12,14 @@ from collections import deque
 
 from kvstore.storage.protocol import Record
 
-ENTRY_OVERHEAD_BYTES = 350  # of Python's objects, the dict's slot and the queue's for one key; measured
+ENTRY_OVERHEAD_BYTES = 350  # Python objects, dict slot and queue slot per key; measured
 STALE_MIN = 1_024
-WINDOW = 4_096  # look-ups after which it is judged how many of them it has saved
-SPARING = 8  # of so many keys that were missed, one is taken in while it saves too little
+WINDOW = 4_096  # lookups between evaluations of the hit rate
+SPARING = 8  # while the hit rate is low, admit one in this many misses
 
 
 class RecordCache:
-    """Where most keys are read once in a while only, taking them in would cost more than it saves: then few are, which
-    is enough to notice when that changes."""
+    """At a low hit rate, admission costs more than it saves, so only a sample of misses is admitted."""
 
     __slots__ = ("_asked", "_missed", "_order", "bytes", "bytes_max", "countdown", "every", "records")
 
@@ -32,14 +27,14 @@ class RecordCache:
         self.bytes_max = bytes_max
         self.bytes = 0
         self.records: dict[bytes, Record | None] = {}  # None = there is no such key
-        self.every = 1  # of so many missed keys one is to be added
-        self.countdown = 1  # of them, to the next
+        self.every = 1  # admit one in this many misses
+        self.countdown = 1  # misses until the next admission
         self._asked = 0  # in this window
         self._missed = 0
-        self._order: deque[bytes] = deque()  # of coming; may hold keys that were forgotten since
+        self._order: deque[bytes] = deque()  # insertion order; may include evicted keys
 
     def add(self, key: bytes, record: Record | None) -> None:
-        """`key` is not held yet."""
+        """Add a key that is not yet cached."""
         records = self.records
         records[key] = record
         self._order.append(key)
@@ -50,7 +45,7 @@ class RecordCache:
             self._order = deque(records)
 
     def note(self, asked: int, missed: int) -> None:
-        """So many keys were looked up, and so many were not here."""
+        """Count lookups and misses, and adjust the admission rate."""
         self._asked += asked
         self._missed += missed
         if self._asked >= WINDOW:
@@ -63,7 +58,7 @@ class RecordCache:
             self.bytes -= _size(key, self.records.pop(key))
 
     def clear(self) -> dict[bytes, Record | None]:
-        """Gives what was held, for others to free: with 150,000 records that takes 50 ms."""
+        """Empty the cache and return its records, for the caller to free off the loop."""
         held, self.records = self.records, {}
         self._order.clear()
         self.bytes = 0

@@ -1,8 +1,9 @@
-"""A shard as of one LMDB read transaction, cut into chunks that can be read again until it is closed.
+"""Reads a shard from one LMDB transaction, in chunks that can be read repeatedly until `close`.
 
-Invariant: header and chunks come from the same committed state; the store opens the transaction so.
-Invariant: a record that does not match its checksum is not sent on (DamagedRecord).
-The methods may run on any thread, one at a time; `close` may come from the loop in between (the map grows).
+Invariant: the header and the chunks come from the same committed state.
+Invariant: a corrupt record raises DamagedRecord and is never sent.
+
+Methods may run on any thread, one at a time. The loop may call `close` between them to grow the map.
 """
 
 from __future__ import annotations
@@ -37,15 +38,15 @@ class LmdbSnapshot:
         self._lock = threading.Lock()
         ranges = stored_ranges(header.group, header.start, header.end)
         self._ranges: tuple[Pair, ...] = ranges if sessions else ranges[:1]
-        self._starts: list[bytes | None] = [self._ranges[0][0]]  # where each chunk begins; None behind the last
+        self._starts: list[bytes | None] = [self._ranges[0][0]]  # first key of each chunk; None marks the end
 
     def chunk(self, number: int) -> bytes | None:
-        """Raises SnapshotLost once closed, DamagedRecord. About 1.5 ms for a chunk of small records."""
+        """Raises DamagedRecord, or SnapshotLost once closed."""
         with self._lock:
             if self._closed:
                 raise SnapshotLost(f"the snapshot of shard {self.header.group} is closed")
             try:
-                # Who asks for a chunk has asked for the ones before it; walking on is for a sender that skips.
+                # Find the chunk's first key if the sender skipped earlier chunks.
                 while len(self._starts) <= number and (last := self._starts[-1]) is not None:
                     self._starts.append(self._cut(last)[1])
                 start = self._starts[number] if number < len(self._starts) else None

@@ -1,11 +1,12 @@
-"""The data of all shards: in-memory tables before one LMDB environment, written by one thread.
+"""The state store: memtables on top of one LMDB environment, written by one thread.
 
-Invariant: readers see (active table, frozen table, one LMDB read transaction) as one unit: the loop's transaction is
-           renewed in the very step that drops the frozen table, and nowhere is one of them newer than the others.
-Invariant: a flush becomes durable in one step: data of all shards, images, sessions. A crash shows all or nothing.
-Invariant: while a range is being installed or destroyed, its mark is on the disk before the first key changes and goes
-           in the transaction that ends the work.
-Called by: the node, which opens it; the host; the state machine (`get`, `put`, `delete`, `scan`).
+Invariant: the active table, the frozen table and the loop's read transaction form one consistent view. The transaction
+           is renewed in the same step that drops the frozen table.
+Invariant: a flush is atomic across the data, images and sessions of all shards.
+Invariant: an install or destruction persists its marker before changing any key, and removes it in its last
+           transaction.
+
+The node opens the store; the host and the state machine use it.
 """
 
 from __future__ import annotations
@@ -61,12 +62,12 @@ from kvstore.storage.state.snapshot_reader import LmdbSnapshot
 from kvstore.storage.state.tables import Tables
 from kvstore.storage.writer import OnCommit, Writer, WriterThread
 
-SOME_SESSIONS_BYTES = MIB  # from here on no more of them are read at once
-PAGE_SHARED_BY = 4  # leaf pages for each changed key: from here on it is likely enough that two lie on one
-WINDOW_STEP = 16  # records that are taken from LMDB at once, some of which may lie behind the page that is asked for
+SOME_SESSIONS_BYTES = MIB  # size limit of one `some_sessions` call
+PAGE_SHARED_BY = 4  # below this many leaf pages per changed key, changes are likely to share pages
+WINDOW_STEP = 16  # records fetched from LMDB per step; some may be past the requested range
 
 _Submitted = tuple[StateJob | DefragJob, list[int]]
-"""A job, and where the thread leaves the id of the job's last transaction."""
+"""A job, and a slot in which the thread stores the id of the job's last transaction."""
 MakeWriter = Callable[[Callable[[Sequence[_Submitted]], None]], Writer[_Submitted]]
 
 
@@ -74,7 +75,7 @@ class EnvStateStore(ABC):
     """`protocol.StateStore` over an open environment; `where` names it in errors."""
 
     forgotten_at_once = 16_384
-    """Changes of a range that may be forgotten in one step: some 10 ms."""
+    """The most unflushed changes that one step of the loop may discard."""
 
     def __init__(
         self,
@@ -107,7 +108,7 @@ class EnvStateStore(ABC):
         self._writer = make_writer(self._commit)
 
     def _end_flush(self) -> None:
-        """That the end of a process has cut off. Raises DamagedRecord."""
+        """Complete a flush that a crash interrupted. Raises DamagedRecord."""
         while self._has_run():
             try:
                 settle(StateWork(self._env, FreePacer()), at_once=self._settled_at_once)
@@ -144,7 +145,7 @@ class EnvStateStore(ABC):
         return tables.settle(key) if type(held) is BlindPut else held
 
     def _find(self, key: bytes) -> Record | None:
-        """What LMDB says. Raises DamagedRecord."""
+        """Read the key from LMDB. Raises DamagedRecord."""
         stored = DATA + key
         try:
             raw = self._txn.get(stored)
@@ -153,7 +154,7 @@ class EnvStateStore(ABC):
         return None if raw is None else records.decode_data(stored, raw)
 
     def get_many(self, keys: Sequence[bytes]) -> list[Record | None]:
-        """Raises DamagedRecord. These are kept at hand; what `get` looks at is mostly about to be overwritten."""
+        """Read keys and cache them, unlike `get`, whose keys are usually overwritten next. Raises DamagedRecord."""
         tables = self._tables
         active = tables.active.data
         frozen = tables.frozen.data if tables.frozen is not None else None
@@ -189,7 +190,7 @@ class EnvStateStore(ABC):
 
     def put_blind(self, key: bytes, value: bytes, revision: int) -> Held:
         cached = self._cache.records
-        if cached and (known := cached.get(key, ABSENT)) is not ABSENT:  # neither table knows the key, then
+        if cached and (known := cached.get(key, ABSENT)) is not ABSENT:  # a cached key is in neither table
             return self.put(key, BlindPut(value, revision, revision, 1).on(known))
         return self._tables.active.put_blind(key, value, revision)
 
@@ -240,7 +241,7 @@ class EnvStateStore(ABC):
             pairs = cursor.iternext() if cursor.set_range(low) else iter(())
         size = step = 0
         while len(found) < count and size <= bytes_max:
-            step = min(2 * step + 1, WINDOW_STEP, count - len(found))  # some of them may be large
+            step = min(2 * step + 1, WINDOW_STEP, count - len(found))  # start small: records may be large
             some = list(islice(pairs, step))
             found += some
             if len(some) < step or (some[-1][0] < low if reverse else some[-1][0] >= high):
@@ -286,7 +287,7 @@ class EnvStateStore(ABC):
 
     @property
     def cached_bytes(self) -> int:
-        """Of the records that were read lately."""
+        """The size of the record cache."""
         return self._cache.bytes
 
     @property
@@ -314,7 +315,7 @@ class EnvStateStore(ABC):
             for group in drop:
                 self._images.pop(group, None)
             for group in kept:
-                # A range that was given up meanwhile stays given up; its record is cleared by the job behind this one.
+                # Skip a shard whose install or destruction began meanwhile; the next job deletes its image.
                 if group not in self._incomplete:
                     self._images[group] = job.images[group]
             self._damaged += job.damaged
@@ -334,7 +335,7 @@ class EnvStateStore(ABC):
             return None
         txn = self._env.begin()
         if self._tables.frozen_queued and txn.id() != self._taken_over_id:
-            # The thread has committed a part of the flush, or all, and the loop's images are still the ones before it.
+            # The thread has committed some or all of a flush, but the loop still has the older images.
             txn.abort()
             return None
         header = SnapshotHeader(group, image, start, end)
@@ -375,7 +376,7 @@ class EnvStateStore(ABC):
             self._forget_what_was_read()
             for absorbed in drop:
                 self._images.pop(absorbed, None)
-            if self._incomplete.get(group) is mark:  # else the range was given up again meanwhile
+            if self._incomplete.get(group) is mark:  # otherwise another install or destruction has begun
                 del self._incomplete[group]
                 self._images[group] = header.image
 
@@ -393,7 +394,7 @@ class EnvStateStore(ABC):
         self._submit(DestroyJob(group, start, end), destroyed, done)
 
     def _give_up(self, group: int, start: bytes, end: bytes) -> tuple[bytes, bytes]:
-        """The shard is none any more; gives the mark, which stays the same object as long as nobody begins anew."""
+        """Mark the shard incomplete. The returned marker's identity distinguishes this operation from later ones."""
         assert start < end
         if forgotten := self._tables.forget_shard(group, start, end):
             self.free(dismantled(forgotten))
@@ -424,9 +425,9 @@ class EnvStateStore(ABC):
     # -- between loop and thread
 
     def _submit(self, job: StateJob | DefragJob, moved_on: Callable[[], None], done: Done) -> None:
-        """`moved_on` runs in the step in which readers move on to what the job has written, `done` behind it."""
+        """Queue a job. `moved_on`, then `done`, run in the step that makes its writes visible to readers."""
 
-        committed_id: list[int] = []  # set by the thread before it tells the loop
+        committed_id: list[int] = []  # set by the thread before it notifies the loop
 
         def finish() -> None:
             self._txn.abort()
@@ -448,7 +449,7 @@ class EnvStateStore(ABC):
                     committed_id.append(self._work.committed_id)
                     break
                 except lmdb.MapFullError:
-                    # Nothing of the transaction was written; jobs of several transactions may begin anew.
+                    # The transaction was rolled back, and jobs are safe to restart.
                     self._writer.on_loop(self._grow)
                 except lmdb.Error as error:
                     raise write_failure(self._where, error) from error
@@ -508,7 +509,7 @@ class LmdbStateStore(EnvStateStore):
 
     @classmethod
     def open_in(cls, directory: DataDirectory, *, loop: asyncio.AbstractEventLoop, **options: Any) -> LmdbStateStore:
-        """The directory's state; its FORMAT says whether an older program could go on. Raises as the class."""
+        """Open the directory's state and mark it as in use in FORMAT. Raises StartRefused, DirectoryLost."""
         directory.begins(STATE)
         store = cls(directory.state_path, loop=loop, **options)
         store._directory = directory
@@ -517,7 +518,7 @@ class LmdbStateStore(EnvStateStore):
     def close(self) -> None:
         super().close()
         directory, self._directory = self._directory, None
-        if directory is not None and not self._writer.failed:  # then every flush was ended
+        if directory is not None and not self._writer.failed:  # every flush has completed
             directory.is_at_rest(STATE)
 
     def sizes(self) -> Mapping[str, int]:

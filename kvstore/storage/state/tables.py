@@ -1,10 +1,8 @@
-"""The in-memory tables before a base of flushed records, read as one: active over frozen over base.
+"""Reads three layers as one: the active memtable over the frozen one over flushed records (the base).
 
-Invariant: what a reader sees of (active, frozen, base) changes in one step of the loop: `freeze` moves active to
-           frozen, `drop_frozen` happens in the same step in which the base moves on to the flushed state.
-Invariant: a flush never writes over what an install or destruction, begun after its freeze, has put there:
-           `forget_shard` takes the range out of both tables and remembers the shard until the next freeze.
-Called by: state_store, which adds the base.
+Invariant: the layers change atomically on the loop. `drop_frozen` runs in the step that advances the base.
+Invariant: a flush never overwrites an install or destruction that began after its freeze. `forget_shard` removes the
+           range from the tables and excludes the shard until the next freeze.
 """
 
 from __future__ import annotations
@@ -18,7 +16,7 @@ from kvstore.storage.records import decode_pairs
 from kvstore.storage.state.memtable import MemTable
 
 LOOKED_KEYS_MAX = 2_048
-"""What one page of a scan looks at, deleted keys included, and most of one step: some milliseconds."""
+"""Bounds the keys examined, including tombstones, per scan page and per step."""
 
 Pairs = list[tuple[bytes, Record]]
 Window = Callable[[bytes, bytes, int, int, bool], tuple[list[tuple[bytes, bytes]], bool]]
@@ -27,7 +25,7 @@ Window = Callable[[bytes, bytes, int, int, bool], tuple[list[tuple[bytes, bytes]
 
 class Tables:
     def __init__(self, find: Callable[[bytes], Record | None]) -> None:
-        """`find`: what the base says of a key. Raises DamagedRecord."""
+        """`find` reads a key from the base and may raise DamagedRecord."""
         self._find = find
         self.active = MemTable()
         self.frozen: MemTable | None = None
@@ -43,7 +41,7 @@ class Tables:
         return self.active.commands + (self.frozen.commands if self.frozen is not None else 0)
 
     def settle(self, key: bytes) -> Record | None:
-        """The record of a key of which one of the tables has a blind put. Raises DamagedRecord."""
+        """Resolve the key's blind puts and return its record. Raises DamagedRecord."""
         frozen = self.frozen
         below = frozen.data.get(key, ABSENT) if frozen is not None else ABSENT
         if type(below) is BlindPut:
@@ -75,16 +73,18 @@ class Tables:
 
     @property
     def _unflushed(self) -> list[MemTable]:
-        """Those that no flush has taken up yet. What is queued is written before what a caller of `forget_shard` is
-        about to queue, which clears the range anyway."""
+        """The tables not yet queued for a flush.
+
+        A queued table needs no cleanup: it is written before the job that follows `forget_shard` clears the range.
+        """
         return [self.active] if self.frozen is None or self.frozen_queued else [self.active, self.frozen]
 
     def count_unflushed(self, start: bytes, end: bytes) -> int:
-        """How many changed keys of a range `forget_shard` would have to forget, or a few more."""
+        """The number of keys that `forget_shard` would drop; may slightly overestimate."""
         return sum([table.count(start, end) for table in self._unflushed])
 
     def forget_shard(self, group: int, start: bytes, end: bytes) -> list[object]:
-        """What it held, for somebody else to free."""
+        """Drop the shard's unflushed changes and return them for the caller to free."""
         self._forgotten.add(group)
         forgotten: list[object] = []
         for table in self._unflushed:
@@ -102,8 +102,11 @@ class Tables:
         reverse: bool,
         patient: bool = True,
     ) -> tuple[Pairs, bytes | None]:
-        """See StateStore.scan, and `page` for one that is not patient: what was found, and the key up to which that is
-        all, None = all of the range. Goes from window to window; a window ends where the first cut source ends."""
+        """Implement `StateStore.scan`, or `page` if not `patient`.
+
+        Returns the pairs and the last key examined (None if the range is exhausted). Reads in windows, each of which
+        ends where the first layer reaches its limit.
+        """
         assert limit > 0
         items: Pairs = []
         bytes_left = bytes_max
@@ -120,7 +123,7 @@ class Tables:
                 return items, items[-1][0]
             if len(pairs) > room:
                 return items, items[-1][0]
-            # What was deleted, and is still below, may be any number of keys: they are passed in growing steps.
+            # Tombstones can hide any number of keys, so skip them in growing steps.
             step = min(4 * count, LOOKED_KEYS_MAX) if 4 * len(pairs) < count else 0
             looked += count
             if bound is None or (looked > LOOKED_KEYS_MAX and not patient):
@@ -133,11 +136,13 @@ class Tables:
     def _merged(
         self, window: Window, start: bytes, end: bytes, count: int, bytes_max: int, reverse: bool
     ) -> tuple[Pairs, bytes | None]:
-        """Live records from one end of the range on, in the order asked for; and the key up to which those are all:
-        None = all of the range. There may be fewer than `count`, or none."""
+        """Return one window of live records in scan order, and its last key (None if the range is exhausted).
+
+        The window may hold fewer than `count` records, or none.
+        """
         flushed, complete = window(start, end, count, bytes_max, reverse)
         bound = None
-        if not complete:  # of what is not flushed, no more is needed
+        if not complete:  # unflushed keys past this window are not needed
             bound = flushed[-1][0][len(DATA) :]
             start, end = (bound, end) if reverse else (start, bound + b"\0")
         dirty, nearer = self._dirty(start, end, count, reverse)
@@ -156,10 +161,10 @@ class Tables:
     def _dirty(
         self, start: bytes, end: bytes, count: int, reverse: bool
     ) -> tuple[dict[bytes, Record | None], bytes | None]:
-        """What the tables say of a range from one of its ends on, and the key up to which that is all they say."""
+        """Return one window of unflushed changes, and the key up to which it is complete."""
         found: dict[bytes, Held] = {}
         bounds: list[bytes] = []
-        for table in (self.frozen, self.active):  # what is newer comes last
+        for table in (self.frozen, self.active):  # newer values overwrite older ones
             if table is None or not table.data:
                 continue
             keys, complete = table.window(start, end, count=count, reverse=reverse)
@@ -173,7 +178,7 @@ class Tables:
 
 
 def _cut(items: Pairs, bytes_max: int) -> Pairs:
-    """As many of them as fit, one at least."""
+    """The longest prefix within `bytes_max`, but at least one item."""
     size = 0
     for place, (key, record) in enumerate(items):
         size += len(key) + len(record.value)
