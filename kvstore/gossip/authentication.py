@@ -31,7 +31,7 @@ from enum import StrEnum
 
 DATAGRAM_BYTES_MAX = 1_400
 """Fits an Ethernet frame with every header that tunnels add, so that nothing is fragmented."""
-SEAL_VERSION = 1
+HEADER_VERSION = 1
 WINDOW = 1_024
 COUNTER_MAX = (1 << 64) - 1
 BOOTS_MAX = (1 << 32) - 1
@@ -126,7 +126,7 @@ class PacketAuthenticator:
         assert len(payload) <= PAYLOAD_BYTES_MAX
         self._counter += 1
         form = _SIGNED if self._secrets else _OPEN
-        body = _HEAD.pack(SEAL_VERSION, form, self._tag, self._node, self.boots, self._counter) + payload
+        body = _HEAD.pack(HEADER_VERSION, form, self._tag, self._node, self.boots, self._counter) + payload
         return body + hmac.digest(self._secrets[0], body, "sha256") if self._secrets else body
 
     def open(self, datagram: bytes) -> bytes | Refusal:
@@ -134,7 +134,7 @@ class PacketAuthenticator:
         if not _HEAD_BYTES < len(datagram) <= DATAGRAM_BYTES_MAX:
             return Refusal.SIZE
         version, form, tag, sender, boots, counter = _HEAD.unpack_from(datagram)
-        if version != SEAL_VERSION or form > _SIGNED:
+        if version != HEADER_VERSION or form > _SIGNED:
             return Refusal.VERSION
         if tag != self._tag:
             return Refusal.CLUSTER

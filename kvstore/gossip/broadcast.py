@@ -26,10 +26,10 @@ class Broadcasts:
     def __contains__(self, node: str) -> bool:
         return node in self._tier_of
 
-    def put(self, node: str, news: msgspec.Raw) -> None:
+    def put(self, node: str, update: msgspec.Raw) -> None:
         self.drop(node)
-        self._insert(node, news, 0)
-        self.bytes_waiting += len(news)
+        self._insert(node, update, 0)
+        self.bytes_waiting += len(update)
 
     def drop(self, node: str) -> None:
         tier = self._tier_of.pop(node, None)
@@ -41,32 +41,32 @@ class Broadcasts:
         if not self._tier_of:
             return []
         picked = self._pick(bytes_max)
-        for node, news in picked:
+        for node, update in picked:
             tier = self._tier_of.pop(node)
             del self._tiers[tier][node]
             if tier + 1 < limit:
-                self._insert(node, news, tier + 1)
+                self._insert(node, update, tier + 1)
             else:
-                self.bytes_waiting -= len(news)
+                self.bytes_waiting -= len(update)
         assert self.bytes_waiting >= 0
-        return [news for _, news in picked]
+        return [update for _, update in picked]
 
     def _pick(self, bytes_max: int) -> list[tuple[str, msgspec.Raw]]:
         picked: list[tuple[str, msgspec.Raw]] = []
         misses = 0
         for tier in self._tiers:
-            for node, news in tier.items():
-                if len(news) <= bytes_max:
-                    picked.append((node, news))
-                    bytes_max -= len(news)
+            for node, update in tier.items():
+                if len(update) <= bytes_max:
+                    picked.append((node, update))
+                    bytes_max -= len(update)
                     continue
                 misses += 1
                 if misses > MISSES_MAX:
                     return picked
         return picked
 
-    def _insert(self, node: str, news: msgspec.Raw, tier: int) -> None:
+    def _insert(self, node: str, update: msgspec.Raw, tier: int) -> None:
         while len(self._tiers) <= tier:
             self._tiers.append({})
-        self._tiers[tier][node] = news
+        self._tiers[tier][node] = update
         self._tier_of[node] = tier

@@ -28,7 +28,7 @@ from kvstore.gossip.endpoint import Endpoint
 from kvstore.gossip.events import Event, Forgotten, MemberChanged, MemberView, NameConflict, StreamProbe
 from kvstore.gossip.member import Member, MemberState
 from kvstore.gossip.payload import Piggyback
-from kvstore.gossip.push_pull import TALE_VERSION, FullState, MakePushPull, PushPull
+from kvstore.gossip.push_pull import FULL_STATE_VERSION, FullState, MakePushPull, PushPull
 from kvstore.gossip.resolver import Target, text_of
 from kvstore.gossip.settings import GossipSettings
 from kvstore.gossip.swim import Swim
@@ -42,9 +42,9 @@ TIMER_SECONDS_MIN = 0.001  # prevents a busy loop if the core keeps returning th
 JOIN_SECONDS_MIN = 0.1
 JOIN_SECONDS_MAX = 5.0
 SEEDS_AT_ONCE = 4
-CARGO_PACKET_BYTES = 64 * 1_024
-CARGO_PACKETS_MAX = 32  # 2 MiB per exchange; the rest waits for the next one
-_TOLD = {
+PIGGYBACK_PACKET_BYTES = 64 * 1_024
+PIGGYBACK_PACKETS_MAX = 32  # 2 MiB per exchange; the rest waits for the next one
+_REFUSAL_MESSAGES = {
     Refusal.CLUSTER: "the sender belongs to another cluster; check its --join and --initial-cluster",
     Refusal.OWN: "the sender has this node's id; check whether a copy of this data directory is running elsewhere",
     Refusal.UNSIGNED: "it is not signed; set --cluster-secret-file on the sender",
@@ -85,13 +85,13 @@ class GossipDriver:
         self._piggyback = piggyback
         self._on_event = on_event
         self._endpoint = endpoint
-        self._seal = PacketAuthenticator(cluster=cluster, node=me.node, boots=boots, secrets=secrets)
+        self._authenticator = PacketAuthenticator(cluster=cluster, node=me.node, boots=boots, secrets=secrets)
         self._swim = Swim(me, settings=settings, rng=rng, now=self.now(), piggyback=piggyback, budget=PAYLOAD_BYTES_MAX)
         identity = Identity(cluster=cluster, node=me.node, name=me.name, boot=boot, address=me.address)
         self._push_pull = push_pull(identity, self, secrets)
         self._quiet = QuietLog(log)
         self._refused: dict[Refusal, int] = {}
-        self._refusal_told: dict[Refusal, float] = {}
+        self._refusal_logged_at: dict[Refusal, float] = {}
         self._changes: Counter[MemberState] = Counter()
         self._tasks: set[asyncio.Task[None]] = set()
         self._timer: asyncio.Handle | None = None
@@ -113,7 +113,7 @@ class GossipDriver:
         self._endpoint.open(self._on_datagram, self._flush)
         self._push_pull.start()
         self._spawn(self._join(), "gossip-join")
-        self._spawn(self._compare(), "gossip-push-pull")
+        self._spawn(self._run_push_pull(), "gossip-push-pull")
         self._flush()
 
     async def leave(self, seconds_max: float) -> None:
@@ -141,7 +141,7 @@ class GossipDriver:
 
     def set_secrets(self, secrets: Sequence[bytes]) -> None:
         """The secrets accepted from now on; the first one signs."""
-        self._seal.set_secrets(secrets)
+        self._authenticator.set_secrets(secrets)
         self._push_pull.set_secrets(secrets)
 
     # -- queries
@@ -180,7 +180,7 @@ class GossipDriver:
     # -- datagrams -------------------------------------------------------------------------------------------------
 
     def _on_datagram(self, datagram: bytes, source: Target) -> None:
-        payload = self._seal.open(datagram)
+        payload = self._authenticator.open(datagram)
         if isinstance(payload, Refusal):
             self._refuse(payload, source)
         else:
@@ -189,12 +189,12 @@ class GossipDriver:
     def _refuse(self, reason: Refusal, source: Target) -> None:
         """Count the rejection and log it at a limited rate."""
         self._refused[reason] = self._refused.get(reason, 0) + 1
-        if reason not in _TOLD:
+        if reason not in _REFUSAL_MESSAGES:
             return
         now = self.now()
-        if now - self._refusal_told.get(reason, -REPEAT_SECONDS) >= REPEAT_SECONDS:
-            self._refusal_told[reason] = now
-            log.warning("rejected a datagram from %s: %s", text_of(source), _TOLD[reason])
+        if now - self._refusal_logged_at.get(reason, -REPEAT_SECONDS) >= REPEAT_SECONDS:
+            self._refusal_logged_at[reason] = now
+            log.warning("rejected a datagram from %s: %s", text_of(source), _REFUSAL_MESSAGES[reason])
 
     # -- the core --------------------------------------------------------------------------------------------------
 
@@ -213,9 +213,9 @@ class GossipDriver:
         try:
             while (output := self._swim.take()).datagrams or output.events or output.probes:
                 for address, payload in output.datagrams:
-                    self._endpoint.send(address, self._seal.wrap(payload))
+                    self._endpoint.send(address, self._authenticator.wrap(payload))
                 for event in output.events:
-                    self._tell(event)
+                    self._emit(event)
                 for probe in output.probes:
                     self._spawn(self._probe(probe), f"gossip-probe {probe.node[:8]}")
         finally:
@@ -234,14 +234,14 @@ class GossipDriver:
         self._timer = self._loop.call_at(due, self._on_timer)
         self._timer_due = due
 
-    def _tell(self, event: Event) -> None:
+    def _emit(self, event: Event) -> None:
         if isinstance(event, MemberChanged):
             if event.old is None or event.old.state != event.new.state:
                 self._changes[event.new.state] += 1
         elif isinstance(event, NameConflict):
             self._warn_of_conflict(event)
         elif isinstance(event, Forgotten):
-            self._seal.forget(event.node)
+            self._authenticator.forget(event.node)
         try:
             self._on_event(event)
         except Exception as error:
@@ -266,26 +266,30 @@ class GossipDriver:
     # -- push-pull -------------------------------------------------------------------------------------------------
 
     def tell(self) -> FullState:
-        return FullState(TALE_VERSION, self._swim.push_state(), self._seal.seen(), self._piggyback.buckets())
+        return FullState(
+            FULL_STATE_VERSION, self._swim.push_state(), self._authenticator.seen(), self._piggyback.buckets()
+        )
 
-    def hear(self, tale: FullState) -> None:
-        if self._seal.hear(tale.seen):
+    def hear(self, state: FullState) -> None:
+        if self._authenticator.hear(state.seen):
             log.warning(
                 "peers have seen a higher boot count than this data directory records; it may have been restored "
                 "from a copy"
             )
-        self._swim.pull_state(tale.members, self.now())
+        self._swim.pull_state(state.members, self.now())
         self._flush()
 
     def lacking(self, buckets: bytes) -> list[msgspec.Raw]:
-        packets = self._piggyback.differing(buckets, bytes_max=CARGO_PACKET_BYTES, packets_max=CARGO_PACKETS_MAX)
+        packets = self._piggyback.differing(
+            buckets, bytes_max=PIGGYBACK_PACKET_BYTES, packets_max=PIGGYBACK_PACKETS_MAX
+        )
         return [item for packet in packets for item in packet]
 
     def receive_payload(self, items: Sequence[msgspec.Raw]) -> None:
         self._piggyback.receive(items, self.now())
         self._flush()
 
-    async def _compare(self) -> None:
+    async def _run_push_pull(self) -> None:
         """Periodically run push-pull with a random member."""
         while True:
             others = sum(not view.member.is_gone for view in self._swim.view())

@@ -92,15 +92,15 @@ class LeaderHints:
             assert hint.leader == self._me
             assert is_sound(hint)
             if self._merge(hint):
-                self._tell(hint)
+                self._broadcast(hint)
                 changed.append(hint)
         for shard in before:
             if shard not in self._led:
-                self._stop_telling(shard)
+                self._stop_broadcasting(shard)
         if changed:
             self.on_change(changed)
 
-    def _stop_telling(self, shard: int) -> None:
+    def _stop_broadcasting(self, shard: int) -> None:
         hint = self._table.get(shard)
         if hint is not None and hint.leader == self._me:
             self._queue.drop(shard)
@@ -129,7 +129,7 @@ class LeaderHints:
             if self._merge(hint):
                 changed.append(hint)
                 if not is_bulk and not self._is_stale_claim(hint):
-                    self._tell(hint)
+                    self._broadcast(hint)
         if changed:
             self.on_change(changed)
 
@@ -162,5 +162,5 @@ class LeaderHints:
         led = self._led.get(hint.id)
         return led is None or led.term != hint.term
 
-    def _tell(self, hint: Hint) -> None:
+    def _broadcast(self, hint: Hint) -> None:
         self._queue.put(hint.id, self._digests.encoded(hint.id))

@@ -4,7 +4,7 @@ Invariant: until it expires, a node's record is the merge of all updates receive
            push-pull, which may be outdated and is treated as a suspicion that the member can refute.
 Invariant: this node refutes any report that it is suspect or dead. Once it leaves, it stays LEFT.
 Invariant: each change is queued for broadcast and emitted as MemberChanged once, in order.
-Invariant: a member first seen as dead or left (`hearsay`) is stored so that old updates cannot revive it. It is not
+Invariant: a member first seen as dead or left is stored so that old updates cannot revive it. It is not
            forwarded, or nodes would keep reintroducing expired members to each other.
 
 Source: SWIM, section 4.2; Lifeguard, sections 4.2 and 4.3; the push-pull exception follows memberlist.
@@ -24,7 +24,7 @@ from kvstore.gossip.broadcast import Broadcasts
 from kvstore.gossip.counters import Counters
 from kvstore.gossip.events import Event, Forgotten, MemberChanged, NameConflict
 from kvstore.gossip.member import INCARNATION_MAX, Member, MemberState, check, overrides
-from kvstore.gossip.packet import Told, encode_told
+from kvstore.gossip.packet import MemberUpdate, encode_update
 from kvstore.gossip.roster import Entry, Roster, mark
 from kvstore.gossip.settings import GossipSettings
 from kvstore.gossip.suspicion import Suspicion
@@ -47,15 +47,15 @@ class Membership:
         awareness: Awareness,
     ) -> None:
         """Raises Invalid if peers would reject `me`."""
-        wrong = check(me)
-        if wrong is not None:
-            raise Invalid(f"This node's member record is invalid: {wrong}.")
+        problem = check(me)
+        if problem is not None:
+            raise Invalid(f"This node's member record is invalid: {problem}.")
         self.me = me
         self.my_id = bytes.fromhex(me.node)
         self.since = now
         self.leaving = me.state == MemberState.LEFT
         self.roster = Roster(rng)
-        self.news = Broadcasts()
+        self.updates = Broadcasts()
         self._settings = settings
         self._counters = counters
         self._awareness = awareness
@@ -65,7 +65,7 @@ class Membership:
         self._conflicts: dict[tuple[str, str], None] = {}
         self._gone = 0
         self._recent: dict[str, None] = {me.node: None}  # nodes, the latest change last
-        self.news.put(me.node, encode_told(me))
+        self.updates.put(me.node, encode_update(me))
 
     @property
     def members(self) -> int:
@@ -80,7 +80,7 @@ class Membership:
     def recent(self) -> list[msgspec.Raw]:
         """The current records of the most recently changed members, newest first."""
         members = [self.me if node == self.me.node else self._known(node) for node in reversed(self._recent)]
-        return [encode_told(each) for each in members if each is not None]
+        return [encode_update(each) for each in members if each is not None]
 
     def take_events(self) -> list[Event]:
         events, self._events = self._events, []
@@ -88,29 +88,29 @@ class Membership:
 
     # --- remote updates
 
-    def hear(self, told: Told, now: float) -> None:
+    def hear(self, update: MemberUpdate, now: float) -> None:
         """Merge an update from a packet."""
-        if told.node == self.my_id:
-            self._hear_of_me(told.member())
+        if update.node == self.my_id:
+            self._on_own_record(update.member())
             return
-        member = told.member()
+        member = update.member()
         entry = self.roster.get(member.node)
-        accuser = told.accuser.hex() if told.state == MemberState.SUSPECT and len(told.accuser) == 16 else ""
-        self._merge(entry, member, accuser, now, tell=True)
+        accuser = update.accuser.hex() if update.state == MemberState.SUSPECT and len(update.accuser) == 16 else ""
+        self._merge(entry, member, accuser, now, broadcast=True)
 
     def push_state(self) -> list[Member]:
-        return [self.me, *(entry.member for entry in self.roster if not entry.hearsay)]
+        return [self.me, *(entry.member for entry in self.roster if not entry.first_seen_gone)]
 
     def pull_state(self, members: Sequence[Member], now: float) -> None:
         """Merge a peer's full state."""
         # Do not rebroadcast the first state received: the other members already have it.
-        tell = len(self.roster) > 0
+        broadcast = len(self.roster) > 0
         for member in members[: self._settings.members_max]:
-            wrong = check(member)
-            if wrong is not None:
+            problem = check(member)
+            if problem is not None:
                 self._counters.refuse("bad record")
             elif member.node == self.me.node:
-                self._hear_of_me(member)
+                self._on_own_record(member)
             else:
                 entry = self.roster.get(member.node)
                 accuser = ""
@@ -118,9 +118,9 @@ class Membership:
                     member = _with(member, state=MemberState.SUSPECT)
                 if member.state == MemberState.SUSPECT:
                     accuser = self.me.node
-                self._merge(entry, member, accuser, now, tell=tell)
+                self._merge(entry, member, accuser, now, broadcast=broadcast)
 
-    def _merge(self, entry: Entry | None, member: Member, accuser: str, now: float, *, tell: bool) -> None:
+    def _merge(self, entry: Entry | None, member: Member, accuser: str, now: float, *, broadcast: bool) -> None:
         if entry is not None:
             old = entry.member
             if member.state == MemberState.SUSPECT and member.rank == old.rank:
@@ -132,22 +132,22 @@ class Membership:
             return
         if entry is None and not self._make_room(member):
             return
-        self._accept(entry, member, accuser, now, tell=tell)
+        self._accept(entry, member, accuser, now, broadcast=broadcast)
 
-    def _accept(self, entry: Entry | None, member: Member, accuser: str, now: float, *, tell: bool) -> None:
+    def _accept(self, entry: Entry | None, member: Member, accuser: str, now: float, *, broadcast: bool) -> None:
         old = entry.member if entry is not None else None
         entry = self.roster.put(member, now)
-        entry.hearsay = member.is_gone and (old is None or entry.hearsay)
+        entry.first_seen_gone = member.is_gone and (old is None or entry.first_seen_gone)
         self._gone += member.is_gone - (old is not None and old.is_gone)
         self._renew_suspicion(entry, old, accuser, now)
-        if tell and not entry.hearsay:
-            self.news.put(member.node, encode_told(member, accuser))
+        if broadcast and not entry.first_seen_gone:
+            self.updates.put(member.node, encode_update(member, accuser))
             self._note_recent(member.node)
         elif old is not None:
-            self.news.drop(member.node)
-        self._tell(MemberChanged(old, member))
+            self.updates.drop(member.node)
+        self._emit(MemberChanged(old, member))
         if not member.is_gone:
-            self._look_for_namesakes(member)
+            self._check_name_conflicts(member)
 
     def _known(self, node: str) -> Member | None:
         entry = self.roster.get(node)
@@ -167,7 +167,7 @@ class Membership:
         if entry is None or entry.member.incarnation != incarnation:
             return
         if entry.member.state == MemberState.ALIVE:
-            self._accept(entry, _with(entry.member, state=MemberState.SUSPECT), self.me.node, now, tell=True)
+            self._accept(entry, _with(entry.member, state=MemberState.SUSPECT), self.me.node, now, broadcast=True)
         elif entry.member.state == MemberState.SUSPECT:
             self._confirm(entry, self.me.node)
 
@@ -188,7 +188,7 @@ class Membership:
         if accuser and entry.suspicion.confirm(accuser):
             self._push_end(entry)
             # The others should count this accuser, too.
-            self.news.put(entry.member.node, encode_told(entry.member, accuser))
+            self.updates.put(entry.member.node, encode_update(entry.member, accuser))
 
     def next_end(self) -> float | None:
         """The earliest time at which a suspicion may expire."""
@@ -203,7 +203,7 @@ class Membership:
             if entry is None or entry.suspicion is None or entry.suspicion.ends_at != ends_at:
                 continue
             self._counters.deaths += 1
-            self._accept(entry, _with(entry.member, state=MemberState.DEAD), "", now, tell=True)
+            self._accept(entry, _with(entry.member, state=MemberState.DEAD), "", now, broadcast=True)
 
     def delay(self, seconds: float) -> None:
         """Extend suspicions by the length of a local pause, during which refutations could not be received."""
@@ -226,20 +226,20 @@ class Membership:
 
     # --- this node itself
 
-    def _hear_of_me(self, told: Member) -> None:
-        if not overrides(told, self.me):
+    def _on_own_record(self, update: Member) -> None:
+        if not overrides(update, self.me):
             return
         if self.leaving:
             # A peer reports a higher incarnation. Adopt it so that our LEFT state wins.
-            self._change_me(incarnation=told.incarnation)
+            self._change_me(incarnation=update.incarnation)
             return
-        if told.incarnation >= INCARNATION_MAX:
+        if update.incarnation >= INCARNATION_MAX:
             self._counters.refuse("incarnation used up")
             return
         self._counters.refutations += 1
-        if told.state in (MemberState.SUSPECT, MemberState.DEAD):
+        if update.state in (MemberState.SUSPECT, MemberState.DEAD):
             self._awareness.shift(1)
-        self._change_me(incarnation=told.incarnation + 1)
+        self._change_me(incarnation=update.incarnation + 1)
 
     def leave(self, now: float) -> None:
         if not self.leaving:
@@ -249,7 +249,7 @@ class Membership:
 
     def _change_me(self, *, incarnation: int | None = None, state: MemberState | None = None) -> None:
         self.me = _with(self.me, incarnation=incarnation, state=state)
-        self.news.put(self.me.node, encode_told(self.me))
+        self.updates.put(self.me.node, encode_update(self.me))
         self._note_recent(self.me.node)
 
     # --- dead and left members
@@ -258,7 +258,7 @@ class Membership:
         """Mark a permanently removed node as LEFT. Unknown nodes are ignored."""
         entry = self.roster.get(node)
         if entry is not None and entry.member.state != MemberState.LEFT:
-            self._accept(entry, _with(entry.member, state=MemberState.LEFT), "", now, tell=True)
+            self._accept(entry, _with(entry.member, state=MemberState.LEFT), "", now, broadcast=True)
 
     def forget(self, now: float) -> None:
         """Drop members that have been gone so long that no update about them can still circulate."""
@@ -271,9 +271,9 @@ class Membership:
     def _drop(self, node: str) -> None:
         self.roster.remove(node)
         self._gone -= 1
-        self.news.drop(node)
+        self.updates.drop(node)
         self._conflicts = {pair: None for pair in self._conflicts if node not in pair}
-        self._tell(Forgotten(node))
+        self._emit(Forgotten(node))
 
     def _make_room(self, newcomer: Member) -> bool:
         """Return whether the member fits. In a full roster, a live member evicts the one that is gone longest."""
@@ -288,7 +288,7 @@ class Membership:
 
     # --- events
 
-    def _look_for_namesakes(self, member: Member) -> None:
+    def _check_name_conflicts(self, member: Member) -> None:
         others = self.roster.namesakes(member)
         if member.name == self.me.name and not self.me.is_gone:
             others.append(self.me)
@@ -301,9 +301,9 @@ class Membership:
                 self._counters.refuse("too many name conflicts")
                 return
             self._conflicts[pair] = None
-            self._tell(NameConflict(one, two))
+            self._emit(NameConflict(one, two))
 
-    def _tell(self, event: Event) -> None:
+    def _emit(self, event: Event) -> None:
         if len(self._events) >= self._settings.events_max:
             self._counters.refuse("too many events")
             return

@@ -23,7 +23,7 @@ class Outbox:
         self,
         *,
         budget: int,
-        news: Broadcasts,
+        updates: Broadcasts,
         piggyback: Piggyback,
         roster: Roster,
         counters: Counters,
@@ -31,7 +31,7 @@ class Outbox:
     ) -> None:
         assert budget >= PACKET_BYTES_MIN
         self.budget = budget
-        self._news = news
+        self._updates = updates
         self._piggyback = piggyback
         self._roster = roster
         self._counters = counters
@@ -44,22 +44,22 @@ class Outbox:
             return
         head = encode_body(body)
         left = room(head, self.budget)
-        news: list[Raw] = []
+        updates: list[Raw] = []
         for each in first:
             if len(each) > left:
                 break
-            news.append(each)
+            updates.append(each)
             left -= len(each)
-        assert news or not first
+        assert updates or not first
         piggyback: list[Raw] = []
         if fill:
             members = self._roster.living + 1
-            due = self._news.take(left, limit=self._settings.retransmits(members))
+            due = self._updates.take(left, limit=self._settings.retransmits(members))
             left -= sum(map(len, due))
-            news += due
+            updates += due
             if self._piggyback.pending:
                 piggyback = self._piggyback.take(left, members=members)
-        self._put(address, encode(head, news, piggyback))
+        self._put(address, encode(head, updates, piggyback))
 
     def send_payload(self, address: str, body: Body, items: list[Raw]) -> None:
         """Queue a packet with only these items, which must fit `payload_room`."""

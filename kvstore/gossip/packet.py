@@ -43,7 +43,7 @@ class BadPacket(Exception):
     """An undecodable packet. The message is one of a few fixed reasons, used as a metric label."""
 
 
-class Told(Struct, array_like=True, frozen=True):
+class MemberUpdate(Struct, array_like=True, frozen=True):
     """The wire form of a member record."""
 
     node: Id
@@ -106,7 +106,7 @@ Body = Ping | PingRequest | Ack | Nack | Gossip | Sync
 class Packet(Struct, array_like=True, frozen=True):
     version: int
     body: Body
-    news: list[Told]
+    updates: list[MemberUpdate]
     piggyback: list[Raw]
 
 
@@ -114,8 +114,8 @@ _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(Packet)
 
 
-def encode_told(member: Member, accuser: str = "") -> Raw:
-    told = Told(
+def encode_update(member: Member, accuser: str = "") -> Raw:
+    update = MemberUpdate(
         bytes.fromhex(member.node),
         member.name,
         member.address,
@@ -125,7 +125,7 @@ def encode_told(member: Member, accuser: str = "") -> Raw:
         member.version,
         bytes.fromhex(accuser),
     )
-    return Raw(_encoder.encode(told))
+    return Raw(_encoder.encode(update))
 
 
 def encode_body(body: Body) -> Raw:
@@ -137,8 +137,8 @@ def room(body: Raw, budget: int) -> int:
     return budget - len(body) - 2 - OVERHEAD_BYTES
 
 
-def encode(body: Raw, news: list[Raw], piggyback: list[Raw]) -> bytes:
-    return _encoder.encode((PACKET_VERSION, body, news, piggyback))
+def encode(body: Raw, updates: list[Raw], piggyback: list[Raw]) -> bytes:
+    return _encoder.encode((PACKET_VERSION, body, updates, piggyback))
 
 
 def decode(payload: bytes) -> Packet:

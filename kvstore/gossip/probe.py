@@ -26,7 +26,7 @@ from kvstore.gossip.events import StreamProbe
 from kvstore.gossip.member import Member, MemberState
 from kvstore.gossip.membership import Membership
 from kvstore.gossip.outbox import Outbox
-from kvstore.gossip.packet import Ack, Nack, Ping, PingRequest, encode_told
+from kvstore.gossip.packet import Ack, Nack, Ping, PingRequest, encode_update
 from kvstore.gossip.payload import Piggyback
 from kvstore.gossip.roster import Entry
 from kvstore.gossip.settings import GossipSettings
@@ -66,7 +66,7 @@ class Relay:
 class Prober:
     def __init__(
         self,
-        rumours: Membership,
+        membership: Membership,
         *,
         outbox: Outbox,
         piggyback: Piggyback,
@@ -76,9 +76,9 @@ class Prober:
         rng: random.Random,
         now: float,
     ) -> None:
-        self._me = rumours.my_id
-        self._membership = rumours
-        self._roster = rumours.roster
+        self._me = membership.my_id
+        self._membership = membership
+        self._roster = membership.roster
         self._outbox = outbox
         self._piggyback = piggyback
         self._awareness = awareness
@@ -182,7 +182,7 @@ class Prober:
 
     def ping(self, member: Member, ticket: int | None = None) -> None:
         """Send a ping. A suspect or dead member also gets its own record, so that it can refute (Lifeguard 4.3)."""
-        first = [encode_told(member)] if member.state in (MemberState.SUSPECT, MemberState.DEAD) else []
+        first = [encode_update(member)] if member.state in (MemberState.SUSPECT, MemberState.DEAD) else []
         ticket = self._ticket() if ticket is None else ticket
         target = bytes.fromhex(member.node)
         body = Ping(ticket, self._me, target, self._piggyback.digest(), self._membership.digest)

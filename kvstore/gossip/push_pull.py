@@ -46,12 +46,12 @@ from kvstore.transport.upgrade import GONE_STATUS, upgrade
 
 log = logging.getLogger(__name__)
 
-TALE_VERSION = 1
+FULL_STATE_VERSION = 1
 EXCHANGE_SECONDS_MAX = 5.0
 SERVED_MAX = 64  # concurrent inbound connections, mostly liveness probes
 EXCHANGES_MAX = 16  # concurrent inbound exchanges; each may hold several MiB
 DIALS_MAX = 8
-CARGO_ITEMS_MAX = 65_536
+PIGGYBACK_ITEMS_MAX = 65_536
 _ADVICE = {
     Fault.DUPLICATE_NAME: (
         "start one of them with a different --name, or free the name of a permanently lost node with `kvctl node "
@@ -60,7 +60,7 @@ _ADVICE = {
     Fault.CLUSTER_MISMATCH: "that address belongs to another cluster: check --join and --initial-cluster",
     Fault.SECRET_MISMATCH: "check --cluster-secret-file on both nodes",
 }
-_ORDINARY = (Fault.NODE_MISMATCH, Fault.OWN_NODE, Fault.LEAVING, Fault.BUSY)
+_EXPECTED_FAULTS = (Fault.NODE_MISMATCH, Fault.OWN_NODE, Fault.LEAVING, Fault.BUSY)
 """Expected faults: a reassigned address, a seed that resolves to this node, or a stopping or busy peer."""
 SETTINGS = TransportSettings(hello_seconds_max=3.0, farewell_seconds_max=0.3)
 
@@ -82,7 +82,7 @@ class StateExchanger(Protocol):
     """Provides the local state and merges a peer's."""
 
     def tell(self) -> FullState: ...
-    def hear(self, tale: FullState) -> None: ...
+    def hear(self, state: FullState) -> None: ...
     def lacking(self, buckets: bytes) -> list[msgspec.Raw]:
         """Return the items that a peer with these digests may lack, up to one message."""
 
@@ -90,8 +90,10 @@ class StateExchanger(Protocol):
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode_tale = msgspec.msgpack.Decoder(FullState).decode
-_decode_cargo = msgspec.msgpack.Decoder(Annotated[list[msgspec.Raw], msgspec.Meta(max_length=CARGO_ITEMS_MAX)]).decode
+_decode_state = msgspec.msgpack.Decoder(FullState).decode
+_decode_items = msgspec.msgpack.Decoder(
+    Annotated[list[msgspec.Raw], msgspec.Meta(max_length=PIGGYBACK_ITEMS_MAX)]
+).decode
 _MALFORMED = (msgspec.DecodeError, UnicodeDecodeError, RecursionError, FrameError)
 
 
@@ -137,10 +139,10 @@ class PushPull:
         try:
             async with asyncio.timeout(EXCHANGE_SECONDS_MAX), self._dialed(address, node) as websocket:
                 await _send(websocket, _encode(self._exchanger.tell()))
-                tale = await _receive_tale(websocket)
-                self._exchanger.hear(tale)
-                await _send(websocket, _encode(self._exchanger.lacking(tale.buckets)))
-                self._exchanger.receive_payload(await _receive_cargo(websocket))
+                state = await _receive_state(websocket)
+                self._exchanger.hear(state)
+                await _send(websocket, _encode(self._exchanger.lacking(state.buckets)))
+                self._exchanger.receive_payload(await _receive_items(websocket))
         except HelloError as error:
             self._log_refusal(error, address)
         except (ConnectionError, aiohttp.ClientError, TimeoutError) as error:
@@ -219,11 +221,11 @@ class PushPull:
             raise HelloError(Fault.BUSY, "too many concurrent push-pull exchanges")
         self._exchanging += 1
         try:
-            tale = await _receive_tale(websocket, part)
+            state = await _receive_state(websocket, part)
             await _send(websocket, _encode(self._exchanger.tell()))
-            self._exchanger.hear(tale)
-            items = await _receive_cargo(websocket)
-            await _send(websocket, _encode(self._exchanger.lacking(tale.buckets)))
+            self._exchanger.hear(state)
+            items = await _receive_items(websocket)
+            await _send(websocket, _encode(self._exchanger.lacking(state.buckets)))
             self._exchanger.receive_payload(items)
             await websocket.receive()  # wait for the dialer to close
         finally:
@@ -240,7 +242,7 @@ class PushPull:
 
     def _log_refusal(self, error: HelloError, whom: str) -> None:
         """Log at most once a minute, because misconfigured peers keep retrying."""
-        if error.fault in _ORDINARY:
+        if error.fault in _EXPECTED_FAULTS:
             log.debug("%s: %s", whom, error)
             return
         me = f"{self._identity.name} at {self._identity.address}"
@@ -282,19 +284,19 @@ async def _receive(websocket: WebSocket, part: bytes | None = None) -> bytes:
         part = None
 
 
-async def _receive_tale(websocket: WebSocket, part: bytes | None = None) -> FullState:
+async def _receive_state(websocket: WebSocket, part: bytes | None = None) -> FullState:
     try:
-        tale = _decode_tale(await _receive(websocket, part))
+        state = _decode_state(await _receive(websocket, part))
     except _MALFORMED as error:
         raise HelloError(Fault.MALFORMED, f"malformed push-pull state: {error}"[:100]) from None
-    if tale.version != TALE_VERSION:
-        raise HelloError(Fault.PROTOCOL_MISMATCH, f"unsupported push-pull state version {tale.version}")
-    return tale
+    if state.version != FULL_STATE_VERSION:
+        raise HelloError(Fault.PROTOCOL_MISMATCH, f"unsupported push-pull state version {state.version}")
+    return state
 
 
-async def _receive_cargo(websocket: WebSocket) -> list[msgspec.Raw]:
+async def _receive_items(websocket: WebSocket) -> list[msgspec.Raw]:
     try:
-        items: list[msgspec.Raw] = _decode_cargo(await _receive(websocket))
+        items: list[msgspec.Raw] = _decode_items(await _receive(websocket))
     except _MALFORMED as error:
         raise HelloError(Fault.MALFORMED, f"malformed push-pull payload: {error}"[:100]) from None
     return items

@@ -30,13 +30,13 @@ def mark(member: Member) -> int:
 class Entry:
     """Local state about another node. Only Membership and Roster change its record."""
 
-    __slots__ = ("heard", "hearsay", "in_ring", "mark", "member", "rtt", "since", "suspicion")
+    __slots__ = ("first_seen_gone", "heard", "in_ring", "mark", "member", "rtt", "since", "suspicion")
 
     def __init__(self, member: Member, now: float) -> None:
         self.member = member
         self.since = now  # when it entered its state
         self.suspicion: Suspicion | None = None  # exactly while its state is SUSPECT
-        self.hearsay = False  # first seen as dead or left: stored to block old updates, but not forwarded
+        self.first_seen_gone = False  # first seen as dead or left: stored to block old updates, but not forwarded
         self.in_ring = False
         self.mark = 0  # its share of the digest; 0 when gone
         self.heard: float | None = None

@@ -45,7 +45,7 @@ from kvstore.gossip.packet import (
     PingRequest,
     Sync,
     decode,
-    encode_told,
+    encode_update,
 )
 from kvstore.gossip.payload import Piggyback
 from kvstore.gossip.payload_sync import PayloadSync
@@ -66,7 +66,7 @@ __all__ = [
     "Swim",
 ]
 
-CARGO_ITEM_BYTES = 96
+PIGGYBACK_ITEM_BYTES = 96
 """Estimated item size, used to choose how many packets to send."""
 
 
@@ -88,7 +88,7 @@ class Swim:
         self._roster = self._membership.roster
         self._outbox = Outbox(
             budget=budget,
-            news=self._membership.news,
+            updates=self._membership.updates,
             piggyback=piggyback,
             roster=self._roster,
             counters=self.counters,
@@ -132,7 +132,7 @@ class Swim:
     @property
     def waiting(self) -> int:
         """The number of member updates still being broadcast."""
-        return len(self._membership.news)
+        return len(self._membership.updates)
 
     def member(self, node: str) -> Member | None:
         if node == self.me.node:
@@ -156,8 +156,8 @@ class Swim:
         except BadPacket as error:
             self.counters.refuse(str(error))
             return
-        for told in packet.news:
-            self._membership.hear(told, now)
+        for update in packet.updates:
+            self._membership.hear(update, now)
         if packet.piggyback:
             self._piggyback.receive(packet.piggyback, now)
         self._on_body(packet, source, now)
@@ -178,7 +178,7 @@ class Swim:
         if now >= self._sweep_at:
             self._sweep_at = now + self._settings.sweep_seconds
             self._sweep(now)
-        if self._has_news() and now >= self._gossip_at:
+        if self._has_broadcasts() and now >= self._gossip_at:
             self._gossip_at = now + self._settings.gossip_seconds
             self._gossip(now)
 
@@ -188,7 +188,7 @@ class Swim:
         end = self._membership.next_end()
         if end is not None and end < at:
             at = end
-        return min(at, self._gossip_at) if self._has_news() else at
+        return min(at, self._gossip_at) if self._has_broadcasts() else at
 
     def take(self) -> Output:
         return Output(self._outbox.take(), self._membership.take_events(), self._prober.take_streams())
@@ -223,7 +223,7 @@ class Swim:
 
     def left_spread(self) -> bool:
         """Whether the departure has been fully broadcast, or no live peer remains."""
-        return self._membership.leaving and (self.me.node not in self._membership.news or self._roster.living == 0)
+        return self._membership.leaving and (self.me.node not in self._membership.updates or self._roster.living == 0)
 
     def declare_left(self, node: str, now: float) -> None:
         """Mark a permanently removed node as LEFT."""
@@ -255,8 +255,8 @@ class Swim:
         first: list[Raw] = []
         if entry is not None:
             if entry.member.state in (MemberState.SUSPECT, MemberState.DEAD):
-                first.append(encode_told(entry.member))  # the sender is alive, so let it refute
-            if self._is_missing_news(body.members):
+                first.append(encode_update(entry.member))  # the sender is alive, so let it refute
+            if self._is_missing_updates(body.members):
                 first += self._membership.recent()
         # Unknown senders get a bare ack, which prevents amplification towards a forged address.
         ack = Ack(body.ticket, self._my_id, self._piggyback.digest(), self._membership.digest)
@@ -268,24 +268,24 @@ class Swim:
         probed = self._prober.on_ack(body, now)
         if probed is None or body.digest is None:
             return
-        if self._is_missing_news(body.members):
+        if self._is_missing_updates(body.members):
             self._outbox.send(probed.address, Gossip(), first=self._membership.recent())
         self._sync.on_digest(probed.node, body.digest, now)
 
-    def _is_missing_news(self, members: int) -> bool:
+    def _is_missing_updates(self, members: int) -> bool:
         """Whether to resend recent changes instead of waiting for push-pull.
 
         Digests normally differ during a broadcast. A difference after it means that an update was missed.
         """
-        return members != self._membership.digest and len(self._membership.news) == 0
+        return members != self._membership.digest and len(self._membership.updates) == 0
 
     # --- timers
 
     def _timers_at(self) -> float:
         return min(self._prober.next_at(), self._reconnect_at, self._sweep_at)
 
-    def _has_news(self) -> bool:
-        return self._roster.living > 0 and (len(self._membership.news) > 0 or self._piggyback.pending > 0)
+    def _has_broadcasts(self) -> bool:
+        return self._roster.living > 0 and (len(self._membership.updates) > 0 or self._piggyback.pending > 0)
 
     def _gossip(self, now: float) -> None:
         recent = now - self._settings.gossip_to_dead_seconds
@@ -294,11 +294,11 @@ class Swim:
             member = entry.member
             return not member.is_gone or (member.state == MemberState.DEAD and entry.since > recent)
 
-        waiting = self._membership.news.bytes_waiting + self._piggyback.pending * CARGO_ITEM_BYTES
+        waiting = self._membership.updates.bytes_waiting + self._piggyback.pending * PIGGYBACK_ITEM_BYTES
         packets = min(-(-waiting // self._outbox.payload_room(Gossip())), self._settings.gossip_packets_max)
         for entry in self._roster.sample(self._settings.gossip_targets, accept):
             for _ in range(packets):
-                if self._has_news():
+                if self._has_broadcasts():
                     self._outbox.send(entry.member.address, Gossip())
 
     def _reconnect(self) -> None:

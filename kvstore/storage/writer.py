@@ -64,9 +64,9 @@ class WriterThread(Generic[Job]):
         self._on_commit = on_commit
         self._queue: SimpleQueue[tuple[Job, Done] | None] = SimpleQueue()
         self._failed = False  # read by the loop
-        self._fatal_told = False
+        self._fatal_reported = False
         self._closed = False
-        self._errand: tuple[Callable[[], None], threading.Event] | None = None
+        self._loop_call: tuple[Callable[[], None], threading.Event] | None = None
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self._thread.start()
 
@@ -83,17 +83,17 @@ class WriterThread(Generic[Job]):
             self._closed = True
             self._queue.put(None)
         while self._thread.is_alive():
-            self._run_errand()
+            self._run_loop_call()
             self._thread.join(_CLOSE_POLL_SECONDS)
 
     @property
     def failed(self) -> bool:
         return self._failed
 
-    def _run_errand(self) -> None:
-        errand, self._errand = self._errand, None
-        if errand is not None:
-            action, finished = errand
+    def _run_loop_call(self) -> None:
+        call, self._loop_call = self._loop_call, None
+        if call is not None:
+            action, finished = call
             try:
                 action()
             except Exception as error:
@@ -103,7 +103,7 @@ class WriterThread(Generic[Job]):
                 finished.set()
 
     def _finish(self, seconds: float, dones: list[Done]) -> None:
-        if self._closed or self._fatal_told:
+        if self._closed or self._fatal_reported:
             return  # the batch is durable, but the store's readers are closed
         if self._on_commit is not None:
             self._on_commit(seconds, len(dones))
@@ -116,8 +116,8 @@ class WriterThread(Generic[Job]):
             raise
 
     def _fail(self, error: BaseException) -> None:
-        if not self._fatal_told:
-            self._fatal_told = True
+        if not self._fatal_reported:
+            self._fatal_reported = True
             self._on_fatal(error)
 
     # -- the thread
@@ -125,13 +125,13 @@ class WriterThread(Generic[Job]):
     def on_loop(self, action: Callable[[], None]) -> None:
         """Called on the thread: run `action` on the loop's thread and wait for it (also while the store closes)."""
         finished = threading.Event()
-        self._errand = (action, finished)
-        self._tell(self._run_errand)
+        self._loop_call = (action, finished)
+        self._notify(self._run_loop_call)
         finished.wait()
         if self._failed:
             raise StorageFault("the store has failed")  # ends the thread; the loop has reported the cause
 
-    def _tell(self, call: Callable[..., None], *arguments: object) -> None:
+    def _notify(self, call: Callable[..., None], *arguments: object) -> None:
         try:
             self._loop.call_soon_threadsafe(call, *arguments)
         except RuntimeError:
@@ -144,7 +144,7 @@ class WriterThread(Generic[Job]):
                 pass
         except BaseException as error:  # any failure leaves the disk in an unknown state
             self._failed = True
-            self._tell(self._fail, error)
+            self._notify(self._fail, error)
 
     def _step(self) -> bool:
         """Commit one batch. Returns False when the thread should exit."""
@@ -152,7 +152,7 @@ class WriterThread(Generic[Job]):
         if batch:
             begun = time.perf_counter()
             self._commit([job for job, _ in batch])
-            self._tell(self._finish, time.perf_counter() - begun, [done for _, done in batch])
+            self._notify(self._finish, time.perf_counter() - begun, [done for _, done in batch])
         return not ending
 
     def _take(self) -> tuple[list[tuple[Job, Done]], bool]:

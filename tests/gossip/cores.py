@@ -10,7 +10,18 @@ from typing import Any
 from msgspec import Raw
 
 from kvstore.gossip.member import Member, MemberState
-from kvstore.gossip.packet import Ack, Body, Gossip, Packet, Ping, Told, decode, encode, encode_body, encode_told
+from kvstore.gossip.packet import (
+    Ack,
+    Body,
+    Gossip,
+    MemberUpdate,
+    Packet,
+    Ping,
+    decode,
+    encode,
+    encode_body,
+    encode_update,
+)
 from kvstore.gossip.settings import GossipSettings
 from kvstore.gossip.swim import Event, StreamProbe, Swim
 
@@ -41,7 +52,7 @@ def packet(
     *members: Member, body: Body | None = None, accuser: int | None = None, piggyback: Sequence[Raw] = ()
 ) -> bytes:
     who = "" if accuser is None else node_id(accuser)
-    return encode(encode_body(body or Gossip()), [encode_told(each, who) for each in members], list(piggyback))
+    return encode(encode_body(body or Gossip()), [encode_update(each, who) for each in members], list(piggyback))
 
 
 @dataclass
@@ -91,8 +102,8 @@ class Sent:
         return self.packet.body
 
     @property
-    def news(self) -> list[Told]:
-        return self.packet.news
+    def news(self) -> list[MemberUpdate]:
+        return self.packet.updates
 
 
 class Core:

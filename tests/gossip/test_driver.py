@@ -148,7 +148,7 @@ async def test_a_restarted_receiver_refuses_what_others_have_seen() -> None:
 
 def numbers_seen(node: Node) -> dict[str, tuple[int, int]]:
     """(boots, counter) of the newest datagram that it knows of, by sender."""
-    return {sender.hex(): (boots, counter) for sender, boots, counter in node.driver._seal.seen()}
+    return {sender.hex(): (boots, counter) for sender, boots, counter in node.driver._authenticator.seen()}
 
 
 async def test_a_rotation_of_the_secret_suspects_nobody() -> None:
@@ -169,10 +169,10 @@ async def test_a_rotation_of_the_secret_suspects_nobody() -> None:
 async def test_the_forgotten_make_room_for_others() -> None:
     settings = with_settings(forget_seconds=0.5, sweep_seconds=0.1)
     async with cluster(secrets=(SECRET,), settings=settings) as (one, _two, three):
-        await until(lambda: bytes.fromhex(three.id) in one.driver._seal._windows)
+        await until(lambda: bytes.fromhex(three.id) in one.driver._authenticator._windows)
         await three.stop(leave=True)
         await until(lambda: one.driver.member(three.id) is None)
-        assert bytes.fromhex(three.id) not in one.driver._seal._windows
+        assert bytes.fromhex(three.id) not in one.driver._authenticator._windows
 
 
 async def test_two_clusters_and_other_secrets_keep_apart_and_say_so(caplog: pytest.LogCaptureFixture) -> None:
@@ -323,7 +323,7 @@ async def test_a_flood_changes_nothing_and_costs_little(kind: str) -> None:
                 await asyncio.sleep(0.01)
         await until(lambda: sum(one.driver.refused().values()) - before >= sent * 0.9)
         assert set(one.driver.refused()) <= {"size", "version", "cluster", "forged", "replayed"}
-        assert len(one.driver._seal.seen()) == 3
+        assert len(one.driver._authenticator.seen()) == 3
         assert [node.driver._swim.me for node in (one, two, three)] == believed
         for node in (one, two, three):
             assert set(node.states().values()) == {ALIVE}

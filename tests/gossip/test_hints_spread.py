@@ -10,7 +10,7 @@ import random
 
 from benchmarks.gossip_sim import Network, SimNode, World
 from kvstore.gossip.authentication import PAYLOAD_BYTES_MAX
-from kvstore.gossip.driver import CARGO_PACKET_BYTES, CARGO_PACKETS_MAX
+from kvstore.gossip.driver import PIGGYBACK_PACKET_BYTES, PIGGYBACK_PACKETS_MAX
 from kvstore.gossip.hint import Hint
 from kvstore.gossip.leader_hints import LeaderHints
 from kvstore.gossip.member import Member
@@ -75,7 +75,7 @@ class HintWorld(World):
         here, there = self.hints[one.node], self.hints[other.node]
         buckets = here.buckets(), there.buckets()
         for giver, taker, theirs in ((here, there, buckets[1]), (there, here, buckets[0])):
-            packets = giver.differing(theirs, bytes_max=CARGO_PACKET_BYTES, packets_max=CARGO_PACKETS_MAX)
+            packets = giver.differing(theirs, bytes_max=PIGGYBACK_PACKET_BYTES, packets_max=PIGGYBACK_PACKETS_MAX)
             taker.receive([item for packet in packets for item in packet], self.now)
         self._settle(one)
         self._settle(other)

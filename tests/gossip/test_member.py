@@ -22,7 +22,7 @@ from kvstore.gossip.member import (
     is_address,
     merged,
 )
-from kvstore.gossip.packet import encode_told
+from kvstore.gossip.packet import encode_update
 from kvstore.gossip.settings import PACKET_BYTES_MIN
 from tests.gossip.cores import member, node_id
 
@@ -112,4 +112,4 @@ def test_the_largest_record_fits_the_smallest_packet() -> None:
     while check(msgspec.structs.replace(large, version=large.version + "v")) is None:
         large = msgspec.structs.replace(large, version=large.version + "v")
     assert len(msgspec.msgpack.encode(large)) >= RECORD_BYTES_MAX - 100
-    assert len(encode_told(large, node_id(2))) + 80 <= PACKET_BYTES_MIN
+    assert len(encode_update(large, node_id(2))) + 80 <= PACKET_BYTES_MIN

@@ -46,8 +46,8 @@ def test_there_and_back(body: Body) -> None:
     found = decode(payload)
     assert found.version == packet.PACKET_VERSION
     assert found.body == body
-    assert found.news[0].member() == suspect
-    assert found.news[0].accuser == raw_id(4)
+    assert found.updates[0].member() == suspect
+    assert found.updates[0].accuser == raw_id(4)
     assert [msgspec.msgpack.decode(item) for item in found.piggyback] == [[1, "x"]]
 
 

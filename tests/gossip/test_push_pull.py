@@ -15,7 +15,7 @@ from aiohttp import web
 
 from kvstore.gossip import push_pull
 from kvstore.gossip.member import Member, MemberState
-from kvstore.gossip.push_pull import CARGO_ITEMS_MAX, SERVED_MAX, TALE_VERSION, FullState
+from kvstore.gossip.push_pull import FULL_STATE_VERSION, PIGGYBACK_ITEMS_MAX, SERVED_MAX, FullState
 from kvstore.transport.dial import PATHS, Dialed, dial
 from kvstore.transport.frames import PART_BYTES_MAX, cut
 from kvstore.transport.hello import Fault, Identity, Purpose, encode_greeting
@@ -74,7 +74,7 @@ async def test_members_numbers_and_cargo_go_both_ways() -> None:
     assert len(one.parcels.held) == 21
     await until(lambda: two.parcels.held == one.parcels.held)  # the listener gets the last message
     assert set(two.states()) == set(one.states()) == {"n1", "n2", "n3"}
-    assert {node.hex() for node, *_ in two.driver._seal.seen()} >= {one.id, two.id}
+    assert {node.hex() for node, *_ in two.driver._authenticator.seen()} >= {one.id, two.id}
     await stop_all(one, two)
 
 
@@ -118,12 +118,12 @@ async def test_a_probe_of_a_stopped_process_ends_in_time() -> None:
         b"",
         b"\xc1",
         b"nonsense",
-        msgspec.msgpack.encode([TALE_VERSION]),
-        msgspec.msgpack.encode([TALE_VERSION, [["not a member"]]]),
-        msgspec.msgpack.encode([TALE_VERSION, [], [[b"short", 1, 1]]]),
-        msgspec.msgpack.encode([TALE_VERSION, [], [[bytes(16), -1, 1]]]),
-        msgspec.msgpack.encode([TALE_VERSION, [], [], bytes(10_000)]),
-        msgspec.msgpack.encode([TALE_VERSION, [[]] * 20_000]),
+        msgspec.msgpack.encode([FULL_STATE_VERSION]),
+        msgspec.msgpack.encode([FULL_STATE_VERSION, [["not a member"]]]),
+        msgspec.msgpack.encode([FULL_STATE_VERSION, [], [[b"short", 1, 1]]]),
+        msgspec.msgpack.encode([FULL_STATE_VERSION, [], [[bytes(16), -1, 1]]]),
+        msgspec.msgpack.encode([FULL_STATE_VERSION, [], [], bytes(10_000)]),
+        msgspec.msgpack.encode([FULL_STATE_VERSION, [[]] * 20_000]),
         b"\x91" * 10_000,
     ],
 )
@@ -137,18 +137,18 @@ async def test_what_is_not_a_tale_is_refused_by_name_and_changes_nothing(message
 async def test_another_version_and_what_is_not_cargo_are_refused_by_name() -> None:
     async with serving() as one:
         async with dialed(one) as other:
-            await other.websocket.send_bytes(msgspec.msgpack.encode(FullState(TALE_VERSION + 1, [])))
+            await other.websocket.send_bytes(msgspec.msgpack.encode(FullState(FULL_STATE_VERSION + 1, [])))
             assert await fault_of_close(other.websocket) is Fault.PROTOCOL_MISMATCH
-        for piggyback in (b"\xc1\x05x", b"nonsense", msgspec.msgpack.encode([1] * (CARGO_ITEMS_MAX + 1))):
+        for piggyback in (b"\xc1\x05x", b"nonsense", msgspec.msgpack.encode([1] * (PIGGYBACK_ITEMS_MAX + 1))):
             async with dialed(one) as other:
-                await other.websocket.send_bytes(msgspec.msgpack.encode(FullState(TALE_VERSION, [])))
+                await other.websocket.send_bytes(msgspec.msgpack.encode(FullState(FULL_STATE_VERSION, [])))
                 for part in cut(piggyback):
                     await other.websocket.send_bytes(part)
                 assert await fault_of_close(other.websocket) is Fault.MALFORMED
 
 
 async def test_who_breaks_off_anywhere_leaves_nothing() -> None:
-    tale = msgspec.msgpack.encode(FullState(TALE_VERSION, [PEER]))
+    tale = msgspec.msgpack.encode(FullState(FULL_STATE_VERSION, [PEER]))
     async with serving() as one:
         for messages in ([], [tale[:5]], [tale]):
             async with dialed(one) as other:
@@ -189,7 +189,7 @@ async def test_those_served_at_once_are_bounded() -> None:
 
 async def test_exchanges_at_once_are_bounded_and_keep_no_probe_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(push_pull, "EXCHANGES_MAX", 1)
-    tale = msgspec.msgpack.encode(FullState(TALE_VERSION, []))
+    tale = msgspec.msgpack.encode(FullState(FULL_STATE_VERSION, []))
     async with serving() as one:
         two = Node("n3")
         await two.start()
@@ -213,7 +213,7 @@ async def test_nothing_is_told_to_who_has_not_proved_itself() -> None:
             await websocket.send_bytes(encode_greeting(hello, Purpose.GOSSIP, bytes(32)))
             await websocket.receive_bytes()  # its greeting
             await websocket.send_bytes(bytes(32))  # no proof
-            await websocket.send_bytes(msgspec.msgpack.encode(FullState(TALE_VERSION, [PEER])))
+            await websocket.send_bytes(msgspec.msgpack.encode(FullState(FULL_STATE_VERSION, [PEER])))
             assert await fault_of_close(websocket) is Fault.SECRET_MISMATCH
         assert list(one.states()) == ["n1"]
 

@@ -212,7 +212,7 @@ HOSTILE = {
     "an odd run": (wire_append(terms=[5, 1, 6]), "terms"),
     "a huge run": (wire_append(terms=[5, 1 << 62]), "terms"),
     "runs that cancel out": wire_append(terms=[5, 3, 6, -1]),
-    "terms that fall": (wire_append(terms=[5, 1, 4, 1]), "fall"),
+    "terms that fall": (wire_append(terms=[5, 1, 4, 1]), "decrease"),
     "a change behind the end": (wire_append(conf_changes=[2]), "configuration change"),
     "an index out of range": (wire_append(first_index=(1 << 63) - 2), "index"),
     "a million messages claimed": b"\x93\x01\xdd\x00\x10\x00\x00",

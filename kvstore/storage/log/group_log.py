@@ -92,11 +92,11 @@ class GroupLogView:
             return []
         cache_first = self._cache_first
         if low >= cache_first:
-            return self._held(low, high, bytes_max)
+            return self._cached(low, high, bytes_max)
         found = self._reader.read_entries(self.group, low=low, high=min(high, cache_first), bytes_max=bytes_max)
         bytes_left = bytes_max - sum(len(entry.data) for entry in found)
         if found[-1].index == cache_first - 1 and high > cache_first and bytes_left > 0:
-            found += self._held(cache_first, high, bytes_left)
+            found += self._cached(cache_first, high, bytes_left)
         return found
 
     def snapshot(self) -> SnapshotMeta | None:
@@ -118,7 +118,7 @@ class GroupLogView:
         """Index of the oldest cached entry, or last + 1 if the cache is empty."""
         return self._last - len(self._cache) + 1
 
-    def _held(self, low: int, high: int, bytes_max: int) -> list[Entry]:
+    def _cached(self, low: int, high: int, bytes_max: int) -> list[Entry]:
         """Cached entries of [low, high), up to and including the one that reaches bytes_max."""
         cache = self._cache
         found: list[Entry] = []
@@ -219,7 +219,7 @@ class GroupLogView:
         """Drop entries from `first` on. The caller appends next, which sets the last term."""
         cache_first = self._cache_first
         for index in range(max(first, cache_first), self._last + 1):
-            self._total -= self._forget(index)
+            self._total -= self._evict(index)
         while self._marks and self._marks[-1][0] >= first:
             self._marks.pop()
         if first < cache_first:
@@ -231,7 +231,7 @@ class GroupLogView:
         self._start_term = self.term(index)
         self._base += self.bytes_behind(index)
         for old in range(self._cache_first, index + 1):
-            self._forget(old)
+            self._evict(old)
         self._start = index
         del self._marks[: bisect_right(self._marks, index, key=lambda mark: mark[0])]
         if self._start == self._last:
@@ -248,9 +248,9 @@ class GroupLogView:
         for index in range(self._cache_first, min(limit, self._last + 1)):
             if self._cache_bytes <= self._cache_bytes_max:
                 break
-            self._forget(index)
+            self._evict(index)
 
-    def _forget(self, index: int) -> int:
+    def _evict(self, index: int) -> int:
         """Evict an entry and return its size."""
         size = len(self._cache.pop(index).data) + ENTRY_OVERHEAD_BYTES
         self._cache_bytes -= size

@@ -147,12 +147,12 @@ class Journal:
         """Ensure space for a record and its mark."""
         needed = self._offset + size + BLOCK_BYTES
         if needed > self._sizes[self._segment] and self._offset > BLOCK_BYTES and needed > self._segment_bytes:
-            self._turn()
+            self._rotate()
             needed = self._offset + size + BLOCK_BYTES
         if needed > self._sizes[self._segment]:
             self._grow(needed)
 
-    def _turn(self) -> None:
+    def _rotate(self) -> None:
         """Switch to a segment whose records are all in LMDB, or add one."""
         for segment, last in enumerate(self._last):
             if segment != self._segment and last <= self._released:
@@ -243,7 +243,7 @@ def _segments(files: JournalFiles, stamp: bytes) -> Iterator[bytes]:
             raise DirectoryLost(f"segment {number} of the journal is missing; acknowledged writes may be lost")
         content = files.read(number)
         head = content[: _SEGMENT.size]
-        if len(head) < _SEGMENT.size or not _is_sound(head, crc32(stamp)):
+        if len(head) < _SEGMENT.size or not _has_valid_crc(head, crc32(stamp)):
             raise DirectoryLost(f"segment {number} of the journal is damaged, or belongs to another directory")
         _, _, size, segments, _ = _SEGMENT.unpack(head)
         if len(content) < size:
@@ -257,7 +257,7 @@ def _segments(files: JournalFiles, stamp: bytes) -> Iterator[bytes]:
         number += 1
 
 
-def _is_sound(head: bytes, seed: int) -> bool:
+def _has_valid_crc(head: bytes, seed: int) -> bool:
     return crc32(head[_TAG.size :], seed) == int(_TAG.unpack_from(head)[1])
 
 
@@ -282,7 +282,7 @@ def _scan(content: bytes, seed: int, epoch: int, stored: int) -> Iterator[tuple[
                 taken = _RECORD.size + head_bytes + entry_bytes
         elif tag == _MARK_TAG:
             mark = content[offset : offset + _MARK.size]
-            if len(mark) == _MARK.size and _is_sound(mark, seed):
+            if len(mark) == _MARK.size and _has_valid_crc(mark, seed):
                 _, _, of, number = _MARK.unpack(mark)
                 if of == epoch and number > stored:
                     yield tag, number, None

@@ -87,7 +87,7 @@ class LeftInJournal:
         """Apply the writes, then record and return the next journal epoch."""
         groups = {write.head.group for write in self.writes}
         sweeps = {group: sweep for group in groups if (sweep := garbage_of(txn, group)) is not None}
-        apply_all(txn, self.writes, sweeps, _go_on)
+        apply_all(txn, self.writes, sweeps, _no_checkpoint)
         txn.put(_JOURNAL_KEY, records.encode_struct(_JOURNAL_KEY, (self.epoch + 1, 0)))
         return self.epoch + 1
 
@@ -392,5 +392,5 @@ class WriterThreads:
         )
 
 
-def _go_on() -> None:
+def _no_checkpoint() -> None:
     """A no-op checkpoint: startup needs no pacing."""

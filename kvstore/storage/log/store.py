@@ -165,15 +165,15 @@ class EnvLogStore(ABC):
     def _load_entries(self, txn: lmdb.Transaction[memoryview], view: GroupLogView, verify_from: int) -> int:
         """Load entry positions up to the first bad record. Returns the last index found on disk."""
         found = view.last_index()
-        sound = True
+        valid = True
         for key, raw in iterate_entries(txn, view.group, found + 1):
             _, _, index = parse_log_key(key)
             found = index
-            if not sound:
+            if not valid:
                 continue
-            sound = index == view.last_index() + 1 and len(raw) >= records.ENTRY_OVERHEAD_BYTES
-            sound = sound and (index < verify_from or records.is_sound(key, raw))
-            if sound:
+            valid = index == view.last_index() + 1 and len(raw) >= records.ENTRY_OVERHEAD_BYTES
+            valid = valid and (index < verify_from or records.is_sound(key, raw))
+            if valid:
                 term = int.from_bytes(raw[:8], "big")
                 view.load_entry(index=index, term=term, data_bytes=len(raw) - records.ENTRY_OVERHEAD_BYTES)
         return found

@@ -41,7 +41,7 @@ IN_PLACE_BYTES = 4 * KIB  # larger records get their own pages anyway, so they b
 Stored = tuple[bytes, bytes | None]
 """A key and record in stored form; None deletes the key."""
 
-_BEHIND_ALL = b"\xff" * 512  # sorts after every valid key
+_AFTER_ALL_KEYS = b"\xff" * 512  # sorts after every valid key
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(list[Stored]).decode
@@ -93,14 +93,14 @@ class FlushJob:
         """Yield the changes in key order, in small batches, and count each shard's growth."""
         data, grown = self.table.data, self._grown
         ranges = iter(sorted((one.start, one.end, group) for group, one in self.changes.items() if one.start < one.end))
-        start, end, group = next(ranges, (_BEHIND_ALL, _BEHIND_ALL, 0))
+        start, end, group = next(ranges, (_AFTER_ALL_KEYS, _AFTER_ALL_KEYS, 0))
         some: list[Stored] = []
         for keys in self.table.ordered_chunks(STEP_KEYS * 8):
             for key in keys:
                 if key not in data:
                     continue  # undone
                 while key >= end:
-                    start, end, group = next(ranges, (_BEHIND_ALL, _BEHIND_ALL, 0))
+                    start, end, group = next(ranges, (_AFTER_ALL_KEYS, _AFTER_ALL_KEYS, 0))
                 stored = DATA + key
                 old = txn.get(stored)
                 try:

@@ -102,7 +102,7 @@ class EnvStateStore(ABC):
             self._env.close()
             raise load_failure(where, error) from error
         self._txn = self._env.begin()
-        self._taken_over_id = self._txn.id()  # the last transaction whose effects the loop knows of
+        self._visible_txn_id = self._txn.id()  # the last transaction whose effects the loop knows of
         self._pacer = pacer
         self._work = StateWork(self._env, pacer)
         self._writer = make_writer(self._commit)
@@ -334,7 +334,7 @@ class EnvStateStore(ABC):
         if image is None:
             return None
         txn = self._env.begin()
-        if self._tables.frozen_queued and txn.id() != self._taken_over_id:
+        if self._tables.frozen_queued and txn.id() != self._visible_txn_id:
             # The thread has committed some or all of a flush, but the loop still has the older images.
             txn.abort()
             return None
@@ -354,7 +354,7 @@ class EnvStateStore(ABC):
 
     def install_begin(self, header: SnapshotHeader, done: Done, *, clear_to: bytes = b"") -> None:
         group, start, end = header.group, header.start, max(header.end, clear_to)
-        self._give_up(group, start, end)
+        self._mark_incomplete(group, start, end)
         self._installs[group] = InstallProgress(group, start, header.end)
         self._submit(InstallBegin(group, start, end), nobody_waits, done)
 
@@ -373,7 +373,7 @@ class EnvStateStore(ABC):
         mark = self._incomplete[group]
 
         def finished() -> None:
-            self._forget_what_was_read()
+            self._clear_cache()
             for absorbed in drop:
                 self._images.pop(absorbed, None)
             if self._incomplete.get(group) is mark:  # otherwise another install or destruction has begun
@@ -383,27 +383,27 @@ class EnvStateStore(ABC):
         self._submit(InstallFinish(group, header.image, tuple(drop)), finished, done)
 
     def destroy_shard(self, group: int, start: bytes, end: bytes, done: Done) -> None:
-        mark = self._give_up(group, start, end)
+        mark = self._mark_incomplete(group, start, end)
         self._installs.pop(group, None)
 
         def destroyed() -> None:
-            self._forget_what_was_read()
+            self._clear_cache()
             if self._incomplete.get(group) is mark:  # else another snapshot began to be installed
                 del self._incomplete[group]
 
         self._submit(DestroyJob(group, start, end), destroyed, done)
 
-    def _give_up(self, group: int, start: bytes, end: bytes) -> tuple[bytes, bytes]:
+    def _mark_incomplete(self, group: int, start: bytes, end: bytes) -> tuple[bytes, bytes]:
         """Mark the shard incomplete. The returned marker's identity distinguishes this operation from later ones."""
         assert start < end
         if forgotten := self._tables.forget_shard(group, start, end):
             self.free(dismantled(forgotten))
-        self._forget_what_was_read()
+        self._clear_cache()
         self._images.pop(group, None)
         self._incomplete[group] = mark = (start, end)
         return mark
 
-    def _forget_what_was_read(self) -> None:
+    def _clear_cache(self) -> None:
         if held := self._cache.clear():
             self.free(dismantled(held))
 
@@ -424,16 +424,16 @@ class EnvStateStore(ABC):
 
     # -- between loop and thread
 
-    def _submit(self, job: StateJob | DefragJob, moved_on: Callable[[], None], done: Done) -> None:
-        """Queue a job. `moved_on`, then `done`, run in the step that makes its writes visible to readers."""
+    def _submit(self, job: StateJob | DefragJob, on_visible: Callable[[], None], done: Done) -> None:
+        """Queue a job. `on_visible`, then `done`, run in the step that makes its writes visible to readers."""
 
         committed_id: list[int] = []  # set by the thread before it notifies the loop
 
         def finish() -> None:
             self._txn.abort()
             self._txn = self._env.begin()
-            self._taken_over_id = committed_id[0]
-            moved_on()
+            self._visible_txn_id = committed_id[0]
+            on_visible()
             done()
 
         self._writer.submit((job, committed_id), finish)
@@ -473,7 +473,7 @@ class EnvStateStore(ABC):
         self._txn = self._env.begin()
         self._work = StateWork(self._env, self._pacer)
         self._work.committed_id = self._txn.id()
-        self._taken_over_id = -1  # ids restart in the copy, so the old one could match by accident
+        self._visible_txn_id = -1  # ids restart in the copy, so the old one could match by accident
 
     def _close_readers(self) -> None:
         self._txn.abort()
