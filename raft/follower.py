@@ -1,9 +1,10 @@
-"""What a replica does on the word of its leader.
+"""Handles a leader's messages on a follower.
 
-Invariant: an append is acknowledged (after it is durable) only up to the last entry that the leader is known to have.
-Invariant: an answer to a heartbeat is sent only when this term is on disk: a lease promise must outlive a restart, and
-           only a replica with a durable term refuses votes after one.
-Called by: raft/step.py.   Paper: 5.3, 7.   Thesis: 3.5, 5, 6.4, 6.4.1.
+Invariant: an append is acknowledged once durable, and only up to the last entry that the leader is known to have.
+Invariant: a heartbeat is answered only once the term is durable. A lease promise must survive a restart, and only a
+           replica with a durable term refuses votes after restarting.
+
+Paper: 5.3, 7. Thesis: 3.5, 5, 6.4, 6.4.1.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ def on_append(core: Core, message: Message) -> None:
     entries = message.entries
     index = message.index
     if entries and (entries[0].index != index + 1 or entries[-1].index != index + len(entries)):
-        raise StepRefused("the entries of an append do not follow its index")
+        raise StepRefused("the entries of an append are not contiguous with its index")
     if index < log.commit:
         _acknowledge(core, message.from_id, log.commit)  # old; all of that is here
         return
@@ -93,7 +94,7 @@ def say_lost(core: Core, message: Message) -> None:
 def on_snapshot(core: Core, message: Message) -> None:
     meta = message.snapshot
     if meta is None:
-        raise StepRefused("a snapshot message without a snapshot")
+        raise StepRefused("the snapshot message has no snapshot")
     if _restore(core, meta):
         _acknowledge(core, message.from_id, meta.index)
     else:

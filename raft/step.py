@@ -1,9 +1,10 @@
-"""Where a message goes: the rules that hold for all types, then the one function for this type and role.
+"""Applies the term rules to a message, then dispatches it by type and role.
 
-Invariant: a message of a higher term makes this replica a follower of that term before anything else, except
-           requests that it refuses while it stands by a leader, and pre-votes, which bind nobody.
-Invariant: a message of a lower term changes nothing; its sender is told the newer term where it could hang otherwise.
-Called by: raft/raw_node.py.   Paper: 5.1.   Thesis: 4.2.3, 9.6.
+Invariant: a higher term first makes the replica a follower of that term, except for pre-votes and for vote requests
+           refused because a leader is active.
+Invariant: a lower term changes nothing. The sender is notified of the current term if it could otherwise get stuck.
+
+Paper: 5.1. Thesis: 4.2.3, 9.6.
 """
 
 from __future__ import annotations
@@ -40,10 +41,10 @@ _FOLLOWER = Role.FOLLOWER
 def step(core: Core, message: Message) -> None:
     """Raises StepRefused."""
     if message.to_id != core.id:
-        raise StepRefused(f"the message is for replica {message.to_id}, this is {core.id}")
+        raise StepRefused(f"the message is for replica {message.to_id}, but this is replica {core.id}")
     sender = message.from_id
     if sender == NO_REPLICA or sender == core.id:
-        raise StepRefused("the message has no sender")
+        raise StepRefused("the message has no valid sender")
     kind = message.type
     if kind is _WAKE and message.term < core.term:
         return  # of a leader, or to one, whose time is over
@@ -126,7 +127,7 @@ def _on_leader(core: Core, message: Message) -> None:
 def _on_peer(core: Core, message: Message) -> None:
     """To the leader of our term."""
     if core.leading is None:
-        raise StepRefused("this replica does not lead")
+        raise StepRefused("this replica is not the leader")
     kind = message.type
     progress = core.tracker.progress.get(message.from_id)
     if kind is _APPEND_REPLY and progress is not None:
@@ -144,4 +145,4 @@ def _on_peer(core: Core, message: Message) -> None:
     elif kind == MessageType.SLEEP_REPLY:
         hibernation.on_sleep_reply(core, message, progress)
     else:
-        raise StepRefused(f"unknown type {kind}")
+        raise StepRefused(f"unknown message type {kind}")

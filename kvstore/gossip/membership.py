@@ -1,15 +1,13 @@
-"""What is believed of every node, and how tales change it: merge, suspicion, death, refutation, leave, forgetting.
+"""The membership state and its transitions: merge, suspicion, death, refutation, leave and expiry.
 
-Invariant: what is believed of a node is the join (member.merged) of all tales heard of it, as long as it is not
-    forgotten. Only push-pull weakens a tale first: a *dead* that comes in a copy of somebody's whole state may be old
-    news, so it is taken as a suspicion, which the member can refute.
-Invariant: this node never believes itself suspect or dead: it refutes with a higher incarnation. Once it leaves, it
-    stays LEFT, whatever is told.
-Invariant: a change is told on (Broadcasts) and handed out (MemberChanged) once, in the order in which it happened.
-Invariant: who was gone when first heard of is kept (`hearsay`) so that old tales do not revive it, but is not told on:
-    otherwise nodes would remind each other for ever of members that all had forgotten once.
+Invariant: until it expires, a node's record is the merge of all updates received. The exception is a DEAD state from
+           push-pull, which may be outdated and is treated as a suspicion that the member can refute.
+Invariant: this node refutes any report that it is suspect or dead. Once it leaves, it stays LEFT.
+Invariant: each change is queued for broadcast and emitted as MemberChanged once, in order.
+Invariant: a member first seen as dead or left is stored so that old updates cannot revive it. It is not
+           forwarded, or nodes would keep reintroducing expired members to each other.
 
-Source: SWIM, section 4.2; Lifeguard, sections 4.2 and 4.3; the weaker *dead* in push-pull is memberlist's.
+Source: SWIM, section 4.2; Lifeguard, sections 4.2 and 4.3; the push-pull exception follows memberlist.
 """
 
 from __future__ import annotations
@@ -26,15 +24,15 @@ from kvstore.gossip.broadcast import Broadcasts
 from kvstore.gossip.counters import Counters
 from kvstore.gossip.events import Event, Forgotten, MemberChanged, NameConflict
 from kvstore.gossip.member import INCARNATION_MAX, Member, MemberState, check, overrides
-from kvstore.gossip.packet import Told, encode_told
+from kvstore.gossip.packet import MemberUpdate, encode_update
 from kvstore.gossip.roster import Entry, Roster, mark
 from kvstore.gossip.settings import GossipSettings
 from kvstore.gossip.suspicion import Suspicion
 
 HEAP_SLACK = 64
-"""The heap of suspicions' ends is rebuilt when it has so many more entries than there may be valid ones."""
+"""Extra stale entries tolerated before the heap of suspicion deadlines is rebuilt."""
 RECENT_MAX = 8
-"""Changes that are told again to a peer whose digest differs: what it missed is mostly among the last few."""
+"""Changes resent to a peer whose digest differs. A missed update is usually a recent one."""
 
 
 class Membership:
@@ -48,71 +46,71 @@ class Membership:
         counters: Counters,
         awareness: Awareness,
     ) -> None:
-        """Raises Invalid for a record that would not be taken elsewhere."""
-        wrong = check(me)
-        if wrong is not None:
-            raise Invalid(f"This node cannot be told to others: {wrong}.")
+        """Raises Invalid if peers would reject `me`."""
+        problem = check(me)
+        if problem is not None:
+            raise Invalid(f"This node's member record is invalid: {problem}.")
         self.me = me
         self.my_id = bytes.fromhex(me.node)
         self.since = now
         self.leaving = me.state == MemberState.LEFT
         self.roster = Roster(rng)
-        self.news = Broadcasts()
+        self.updates = Broadcasts()
         self._settings = settings
         self._counters = counters
         self._awareness = awareness
         self._events: list[Event] = []
-        self._ends: list[tuple[float, str]] = []  # heap of (when the suspicion ends, node); old ones stay until popped
+        self._ends: list[tuple[float, str]] = []  # heap of (suspicion deadline, node); may hold stale entries
         self._suspected = 0  # entries with a suspicion
         self._conflicts: dict[tuple[str, str], None] = {}
         self._gone = 0
         self._recent: dict[str, None] = {me.node: None}  # nodes, the latest change last
-        self.news.put(me.node, encode_told(me))
+        self.updates.put(me.node, encode_update(me))
 
     @property
     def members(self) -> int:
-        """Neither dead nor gone, this node included."""
+        """The number of alive or suspect members, including this node."""
         return self.roster.living + 1
 
     @property
     def digest(self) -> int:
-        """Of who lives at which incarnation. Two nodes that differ should tell each other their `recent`."""
+        """Digest of live members and their incarnations. Nodes whose digests differ exchange `recent`."""
         return self.roster.digest if self.leaving else self.roster.digest ^ mark(self.me)
 
     def recent(self) -> list[msgspec.Raw]:
-        """The latest changes told from here, as they stand now, the latest first."""
+        """The current records of the most recently changed members, newest first."""
         members = [self.me if node == self.me.node else self._known(node) for node in reversed(self._recent)]
-        return [encode_told(each) for each in members if each is not None]
+        return [encode_update(each) for each in members if each is not None]
 
     def take_events(self) -> list[Event]:
         events, self._events = self._events, []
         return events
 
-    # --- tales from elsewhere
+    # --- remote updates
 
-    def hear(self, told: Told, now: float) -> None:
-        """A tale from a packet."""
-        if told.node == self.my_id:
-            self._hear_of_me(told.member())
+    def hear(self, update: MemberUpdate, now: float) -> None:
+        """Merge an update from a packet."""
+        if update.node == self.my_id:
+            self._on_own_record(update.member())
             return
-        member = told.member()
+        member = update.member()
         entry = self.roster.get(member.node)
-        accuser = told.accuser.hex() if told.state == MemberState.SUSPECT and len(told.accuser) == 16 else ""
-        self._merge(entry, member, accuser, now, tell=True)
+        accuser = update.accuser.hex() if update.state == MemberState.SUSPECT and len(update.accuser) == 16 else ""
+        self._merge(entry, member, accuser, now, broadcast=True)
 
     def push_state(self) -> list[Member]:
-        return [self.me, *(entry.member for entry in self.roster if not entry.hearsay)]
+        return [self.me, *(entry.member for entry in self.roster if not entry.first_seen_gone)]
 
     def pull_state(self, members: Sequence[Member], now: float) -> None:
-        """A copy of what another node believes."""
-        # Who knows nobody yet has all of it from members that know it already: there is no news in it.
-        tell = len(self.roster) > 0
+        """Merge a peer's full state."""
+        # Do not rebroadcast the first state received: the other members already have it.
+        broadcast = len(self.roster) > 0
         for member in members[: self._settings.members_max]:
-            wrong = check(member)
-            if wrong is not None:
+            problem = check(member)
+            if problem is not None:
                 self._counters.refuse("bad record")
             elif member.node == self.me.node:
-                self._hear_of_me(member)
+                self._on_own_record(member)
             else:
                 entry = self.roster.get(member.node)
                 accuser = ""
@@ -120,9 +118,9 @@ class Membership:
                     member = _with(member, state=MemberState.SUSPECT)
                 if member.state == MemberState.SUSPECT:
                     accuser = self.me.node
-                self._merge(entry, member, accuser, now, tell=tell)
+                self._merge(entry, member, accuser, now, broadcast=broadcast)
 
-    def _merge(self, entry: Entry | None, member: Member, accuser: str, now: float, *, tell: bool) -> None:
+    def _merge(self, entry: Entry | None, member: Member, accuser: str, now: float, *, broadcast: bool) -> None:
         if entry is not None:
             old = entry.member
             if member.state == MemberState.SUSPECT and member.rank == old.rank:
@@ -134,22 +132,22 @@ class Membership:
             return
         if entry is None and not self._make_room(member):
             return
-        self._accept(entry, member, accuser, now, tell=tell)
+        self._accept(entry, member, accuser, now, broadcast=broadcast)
 
-    def _accept(self, entry: Entry | None, member: Member, accuser: str, now: float, *, tell: bool) -> None:
+    def _accept(self, entry: Entry | None, member: Member, accuser: str, now: float, *, broadcast: bool) -> None:
         old = entry.member if entry is not None else None
         entry = self.roster.put(member, now)
-        entry.hearsay = member.is_gone and (old is None or entry.hearsay)
+        entry.first_seen_gone = member.is_gone and (old is None or entry.first_seen_gone)
         self._gone += member.is_gone - (old is not None and old.is_gone)
         self._renew_suspicion(entry, old, accuser, now)
-        if tell and not entry.hearsay:
-            self.news.put(member.node, encode_told(member, accuser))
+        if broadcast and not entry.first_seen_gone:
+            self.updates.put(member.node, encode_update(member, accuser))
             self._note_recent(member.node)
         elif old is not None:
-            self.news.drop(member.node)
-        self._tell(MemberChanged(old, member))
+            self.updates.drop(member.node)
+        self._emit(MemberChanged(old, member))
         if not member.is_gone:
-            self._look_for_namesakes(member)
+            self._check_name_conflicts(member)
 
     def _known(self, node: str) -> Member | None:
         entry = self.roster.get(node)
@@ -169,12 +167,12 @@ class Membership:
         if entry is None or entry.member.incarnation != incarnation:
             return
         if entry.member.state == MemberState.ALIVE:
-            self._accept(entry, _with(entry.member, state=MemberState.SUSPECT), self.me.node, now, tell=True)
+            self._accept(entry, _with(entry.member, state=MemberState.SUSPECT), self.me.node, now, broadcast=True)
         elif entry.member.state == MemberState.SUSPECT:
             self._confirm(entry, self.me.node)
 
     def _renew_suspicion(self, entry: Entry, old: Member | None, accuser: str, now: float) -> None:
-        """An equal rank keeps the time that it has; a suspicion of a new incarnation starts anew."""
+        """Start or clear the suspicion timer. A record of equal rank keeps the running timer."""
         suspect = entry.member.state == MemberState.SUSPECT
         if suspect and old is not None and old.rank == entry.member.rank:
             return
@@ -190,25 +188,25 @@ class Membership:
         if accuser and entry.suspicion.confirm(accuser):
             self._push_end(entry)
             # The others should count this accuser, too.
-            self.news.put(entry.member.node, encode_told(entry.member, accuser))
+            self.updates.put(entry.member.node, encode_update(entry.member, accuser))
 
     def next_end(self) -> float | None:
-        """When a suspicion may run out."""
+        """The earliest time at which a suspicion may expire."""
         return self._ends[0][0] if self._ends else None
 
     def expire(self, now: float) -> None:
-        """Declare dead who did not refute in time."""
+        """Declare suspects dead if they did not refute in time."""
         while self._ends and self._ends[0][0] <= now:
             ends_at, node = heapq.heappop(self._ends)
             entry = self.roster.get(node)
-            # The suspicion may be over, or shorter than this end said: then another entry stands for it.
+            # Skip stale heap entries: the suspicion has ended or has a new deadline.
             if entry is None or entry.suspicion is None or entry.suspicion.ends_at != ends_at:
                 continue
             self._counters.deaths += 1
-            self._accept(entry, _with(entry.member, state=MemberState.DEAD), "", now, tell=True)
+            self._accept(entry, _with(entry.member, state=MemberState.DEAD), "", now, broadcast=True)
 
     def delay(self, seconds: float) -> None:
-        """This process slept so long: suspects could not refute meanwhile, as nobody listened here."""
+        """Extend suspicions by the length of a local pause, during which refutations could not be received."""
         for entry in self.roster:
             if entry.suspicion is not None:
                 entry.suspicion.began += seconds
@@ -228,20 +226,20 @@ class Membership:
 
     # --- this node itself
 
-    def _hear_of_me(self, told: Member) -> None:
-        if not overrides(told, self.me):
+    def _on_own_record(self, update: Member) -> None:
+        if not overrides(update, self.me):
             return
         if self.leaving:
-            # A higher incarnation than mine was made up elsewhere; my leave has to outrank it.
-            self._change_me(incarnation=told.incarnation)
+            # A peer reports a higher incarnation. Adopt it so that our LEFT state wins.
+            self._change_me(incarnation=update.incarnation)
             return
-        if told.incarnation >= INCARNATION_MAX:
+        if update.incarnation >= INCARNATION_MAX:
             self._counters.refuse("incarnation used up")
             return
         self._counters.refutations += 1
-        if told.state in (MemberState.SUSPECT, MemberState.DEAD):
+        if update.state in (MemberState.SUSPECT, MemberState.DEAD):
             self._awareness.shift(1)
-        self._change_me(incarnation=told.incarnation + 1)
+        self._change_me(incarnation=update.incarnation + 1)
 
     def leave(self, now: float) -> None:
         if not self.leaving:
@@ -251,19 +249,19 @@ class Membership:
 
     def _change_me(self, *, incarnation: int | None = None, state: MemberState | None = None) -> None:
         self.me = _with(self.me, incarnation=incarnation, state=state)
-        self.news.put(self.me.node, encode_told(self.me))
+        self.updates.put(self.me.node, encode_update(self.me))
         self._note_recent(self.me.node)
 
-    # --- those that are gone
+    # --- dead and left members
 
     def declare_left(self, node: str, now: float) -> None:
-        """Somebody removed the node for good. One that is not known needs no telling."""
+        """Mark a permanently removed node as LEFT. Unknown nodes are ignored."""
         entry = self.roster.get(node)
         if entry is not None and entry.member.state != MemberState.LEFT:
-            self._accept(entry, _with(entry.member, state=MemberState.LEFT), "", now, tell=True)
+            self._accept(entry, _with(entry.member, state=MemberState.LEFT), "", now, broadcast=True)
 
     def forget(self, now: float) -> None:
-        """Drop who has been gone for so long that no old tale of it can be about any more."""
+        """Drop members that have been gone so long that no update about them can still circulate."""
         if self._gone == 0:
             return
         before = now - self._settings.forget_seconds
@@ -273,12 +271,12 @@ class Membership:
     def _drop(self, node: str) -> None:
         self.roster.remove(node)
         self._gone -= 1
-        self.news.drop(node)
+        self.updates.drop(node)
         self._conflicts = {pair: None for pair in self._conflicts if node not in pair}
-        self._tell(Forgotten(node))
+        self._emit(Forgotten(node))
 
     def _make_room(self, newcomer: Member) -> bool:
-        """Whether a newcomer may be taken in: where all places are taken, one that lives replaces the longest gone."""
+        """Return whether the member fits. In a full roster, a live member evicts the one that is gone longest."""
         if len(self.roster) + 1 < self._settings.members_max:
             return True
         if newcomer.is_gone or self._gone == 0:
@@ -290,7 +288,7 @@ class Membership:
 
     # --- events
 
-    def _look_for_namesakes(self, member: Member) -> None:
+    def _check_name_conflicts(self, member: Member) -> None:
         others = self.roster.namesakes(member)
         if member.name == self.me.name and not self.me.is_gone:
             others.append(self.me)
@@ -303,9 +301,9 @@ class Membership:
                 self._counters.refuse("too many name conflicts")
                 return
             self._conflicts[pair] = None
-            self._tell(NameConflict(one, two))
+            self._emit(NameConflict(one, two))
 
-    def _tell(self, event: Event) -> None:
+    def _emit(self, event: Event) -> None:
         if len(self._events) >= self._settings.events_max:
             self._counters.refuse("too many events")
             return

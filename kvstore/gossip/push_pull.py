@@ -1,18 +1,16 @@
-"""Two members tell each other everything, over TCP: what datagrams may have lost, and where a new member begins.
+"""Full state exchange over TCP, used to join a cluster and to repair lost datagrams.
 
-    dialer                                listener            (behind the hello, purpose GOSSIP)
-      tale                             ->
-                                       <-  tale
-      cargo that the listener lacks    ->
-                                       <-  cargo that the dialer lacks
+    dialer                            listener      (after the handshake, purpose GOSSIP)
+      full state                  ->
+                                  <-  full state
+      items the listener lacks    ->
+                                  <-  items the dialer lacks
 
-A tale holds all members, the highest numbers of datagrams seen (gossip/authentication), and the digests of the cargo's parts. A
-connection that is closed behind the hello is a question whether this node lives, put where datagrams go unanswered.
+The full state holds all members, the highest datagram numbers seen (see authentication) and the piggyback bucket
+digests. A connection that closes right after the handshake is a TCP liveness probe.
 
-Invariant: nothing of a peer is taken over before its hello has proved who it is.
-Invariant: an exchange is bounded in time, and their number at once each way; one that breaks off has merged less, and
-    nothing wrong.
-Called by: driver.
+Invariant: nothing is merged before the peer is authenticated.
+Invariant: exchanges are bounded in duration and concurrency. An interrupted exchange leaves a valid, partial merge.
 """
 
 from __future__ import annotations
@@ -48,20 +46,22 @@ from kvstore.transport.upgrade import GONE_STATUS, upgrade
 
 log = logging.getLogger(__name__)
 
-TALE_VERSION = 1
+FULL_STATE_VERSION = 1
 EXCHANGE_SECONDS_MAX = 5.0
-SERVED_MAX = 64  # connections at once, most of which only ask whether this node lives
-EXCHANGES_MAX = 16  # of these; each may hold a tale of some MiB
+SERVED_MAX = 64  # concurrent inbound connections, mostly liveness probes
+EXCHANGES_MAX = 16  # concurrent inbound exchanges; each may hold several MiB
 DIALS_MAX = 8
-CARGO_ITEMS_MAX = 65_536
+PIGGYBACK_ITEMS_MAX = 65_536
 _ADVICE = {
-    Fault.DUPLICATE_NAME: "start one of the two with another --name; `kvctl node remove NAME` frees the name of a node "
-    "that is gone for good",
-    Fault.CLUSTER_MISMATCH: "that address is another cluster's: check --join and --initial-cluster",
+    Fault.DUPLICATE_NAME: (
+        "start one of them with a different --name, or free the name of a permanently lost node with `kvctl node "
+        "remove NAME`"
+    ),
+    Fault.CLUSTER_MISMATCH: "that address belongs to another cluster: check --join and --initial-cluster",
     Fault.SECRET_MISMATCH: "check --cluster-secret-file on both nodes",
 }
-_ORDINARY = (Fault.NODE_MISMATCH, Fault.OWN_NODE, Fault.LEAVING, Fault.BUSY)
-"""An address has passed to another node; a seed's name means this node, too; the peer stops, or has much to do."""
+_EXPECTED_FAULTS = (Fault.NODE_MISMATCH, Fault.OWN_NODE, Fault.LEAVING, Fault.BUSY)
+"""Expected faults: a reassigned address, a seed that resolves to this node, or a stopping or busy peer."""
 SETTINGS = TransportSettings(hello_seconds_max=3.0, farewell_seconds_max=0.3)
 
 _Count = Annotated[int, msgspec.Meta(ge=0)]
@@ -70,33 +70,35 @@ _Node = Annotated[bytes, msgspec.Meta(min_length=16, max_length=16)]
 
 
 class FullState(msgspec.Struct, array_like=True):
-    """All that a member knows."""
+    """A node's complete gossip state."""
 
     version: int
     members: Annotated[list[Member], msgspec.Meta(max_length=16_384)]
     seen: Annotated[list[tuple[_Node, _Boots, _Count]], msgspec.Meta(max_length=16_384)] = []
-    buckets: Annotated[bytes, msgspec.Meta(max_length=4_096)] = b""  # of the cargo
+    buckets: Annotated[bytes, msgspec.Meta(max_length=4_096)] = b""  # piggyback bucket digests
 
 
 class StateExchanger(Protocol):
-    """Whose knowledge it is."""
+    """Provides the local state and merges a peer's."""
 
     def tell(self) -> FullState: ...
-    def hear(self, tale: FullState) -> None: ...
+    def hear(self, state: FullState) -> None: ...
     def lacking(self, buckets: bytes) -> list[msgspec.Raw]:
-        """The cargo that a node with these digests lacks, as far as one message may hold."""
+        """Return the items that a peer with these digests may lack, up to one message."""
 
     def receive_payload(self, items: Sequence[msgspec.Raw]) -> None: ...
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode_tale = msgspec.msgpack.Decoder(FullState).decode
-_decode_cargo = msgspec.msgpack.Decoder(Annotated[list[msgspec.Raw], msgspec.Meta(max_length=CARGO_ITEMS_MAX)]).decode
+_decode_state = msgspec.msgpack.Decoder(FullState).decode
+_decode_items = msgspec.msgpack.Decoder(
+    Annotated[list[msgspec.Raw], msgspec.Meta(max_length=PIGGYBACK_ITEMS_MAX)]
+).decode
 _MALFORMED = (msgspec.DecodeError, UnicodeDecodeError, RecursionError, FrameError)
 
 
 class PushPull:
-    """Both ends of it, for one node."""
+    """The push-pull client and server of one node."""
 
     def __init__(self, identity: Identity, exchanger: StateExchanger, secrets: Sequence[bytes]) -> None:
         self._identity = identity
@@ -105,7 +107,7 @@ class PushPull:
         self._quiet = QuietLog(log)
         self._served: dict[asyncio.Task[Any], web.Request] = {}
         self._dialing = 0
-        self._exchanging = 0  # of those served
+        self._exchanging = 0  # inbound exchanges in progress
         self._open = False
         self.done = 0
         self.failed = 0
@@ -121,7 +123,7 @@ class PushPull:
         self._secrets = tuple(secrets)
 
     async def close(self) -> None:
-        """End what is under way; dials are the caller's tasks."""
+        """Abort inbound connections. The caller cancels its own outbound exchanges."""
         self._open = False
         tasks = list(self._served)
         for request in self._served.values():
@@ -130,21 +132,21 @@ class PushPull:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    # -- as the side that connects
+    # -- client
 
     async def exchange(self, address: str, *, node: str = "") -> bool:
-        """With the member at HOST:PORT, which must be `node` ("" = any). Whether it came to its end."""
+        """Exchange state with `node` (any node if empty) at `address`. Returns whether the exchange completed."""
         try:
             async with asyncio.timeout(EXCHANGE_SECONDS_MAX), self._dialed(address, node) as websocket:
                 await _send(websocket, _encode(self._exchanger.tell()))
-                tale = await _receive_tale(websocket)
-                self._exchanger.hear(tale)
-                await _send(websocket, _encode(self._exchanger.lacking(tale.buckets)))
-                self._exchanger.receive_payload(await _receive_cargo(websocket))
+                state = await _receive_state(websocket)
+                self._exchanger.hear(state)
+                await _send(websocket, _encode(self._exchanger.lacking(state.buckets)))
+                self._exchanger.receive_payload(await _receive_items(websocket))
         except HelloError as error:
             self._log_refusal(error, address)
         except (ConnectionError, aiohttp.ClientError, TimeoutError) as error:
-            log.debug("no exchange with %s: %s", address, error or type(error).__name__)
+            log.debug("push-pull with %s failed: %s", address, error or type(error).__name__)
         else:
             self.done += 1
             self._quiet.forget(address)
@@ -153,7 +155,7 @@ class PushPull:
         return False
 
     async def answers(self, address: str, *, node: str, seconds_max: float) -> bool:
-        """Whether this very node is there and greets."""
+        """Whether `node` completes a handshake at `address`."""
         try:
             async with asyncio.timeout(seconds_max), self._dialed(address, node):
                 return True
@@ -166,7 +168,7 @@ class PushPull:
     @asynccontextmanager
     async def _dialed(self, address: str, node: str) -> AsyncIterator[WebSocket]:
         if self._dialing >= DIALS_MAX:
-            raise ConnectionError("too many exchanges at once")
+            raise ConnectionError("too many concurrent push-pull exchanges")
         self._dialing += 1
         try:
             async with dial(
@@ -181,11 +183,11 @@ class PushPull:
         finally:
             self._dialing -= 1
 
-    # -- as the side that is connected to
+    # -- server
 
     async def _serve(self, request: web.Request) -> web.StreamResponse:
         if not self._open or len(self._served) >= SERVED_MAX:
-            raise web.HTTPServiceUnavailable(text="the node does not take part in gossip now")
+            raise web.HTTPServiceUnavailable(text="the node is not accepting gossip connections")
         websocket = web.WebSocketResponse(
             compress=False, max_msg_size=WEBSOCKET_BYTES_MAX, timeout=SETTINGS.farewell_seconds_max
         )
@@ -202,11 +204,11 @@ class PushPull:
                 )
                 await self._answer(websocket)
         except TimeoutError:
-            await self._refuse(websocket, request, HelloError(Fault.TOO_SLOW, "the exchange took too long"))
+            await self._refuse(websocket, request, HelloError(Fault.TOO_SLOW, "the push-pull exchange timed out"))
         except HelloError as error:
             await self._refuse(websocket, request, error)
         except (ConnectionError, aiohttp.ClientError):
-            pass  # the other side has broken off; it tries again with somebody
+            pass  # the peer disconnected and will retry
         finally:
             del self._served[task]
             _abort(request)
@@ -214,24 +216,24 @@ class PushPull:
         return websocket
 
     async def _answer(self, websocket: WebSocket) -> None:
-        part = await _receive_part(websocket)  # more than this is not taken until it is its turn
+        part = await _receive_part(websocket)  # buffer only one part before the concurrency check
         if self._exchanging >= EXCHANGES_MAX:
-            raise HelloError(Fault.BUSY, "too many exchanges at once")
+            raise HelloError(Fault.BUSY, "too many concurrent push-pull exchanges")
         self._exchanging += 1
         try:
-            tale = await _receive_tale(websocket, part)
+            state = await _receive_state(websocket, part)
             await _send(websocket, _encode(self._exchanger.tell()))
-            self._exchanger.hear(tale)
-            items = await _receive_cargo(websocket)
-            await _send(websocket, _encode(self._exchanger.lacking(tale.buckets)))
+            self._exchanger.hear(state)
+            items = await _receive_items(websocket)
+            await _send(websocket, _encode(self._exchanger.lacking(state.buckets)))
             self._exchanger.receive_payload(items)
-            await websocket.receive()  # the dialer closes, when it has all
+            await websocket.receive()  # wait for the dialer to close
         finally:
             self._exchanging -= 1
 
     def _admit(self, _: PeerHello) -> None:
         if not self._open:
-            raise HelloError(Fault.LEAVING, "the node stops")
+            raise HelloError(Fault.LEAVING, "the node is shutting down")
 
     async def _refuse(self, websocket: web.WebSocketResponse, request: web.Request, error: HelloError) -> None:
         self._log_refusal(error, f"a connection from {request.remote}")
@@ -239,8 +241,8 @@ class PushPull:
             await refuse(websocket, error.fault, error.text, seconds_max=SETTINGS.farewell_seconds_max)
 
     def _log_refusal(self, error: HelloError, whom: str) -> None:
-        """Once a minute: what is misconfigured is tried again and again."""
-        if error.fault in _ORDINARY:
+        """Log at most once a minute, because misconfigured peers keep retrying."""
+        if error.fault in _EXPECTED_FAULTS:
             log.debug("%s: %s", whom, error)
             return
         me = f"{self._identity.name} at {self._identity.address}"
@@ -259,7 +261,7 @@ async def _send(websocket: WebSocket, message: bytes) -> None:
 
 
 async def _receive_part(websocket: WebSocket) -> bytes:
-    """Raises ConnectionError at the end of the connection, HelloError for a named one."""
+    """Raises HelloError if the peer closed with a fault code, or ConnectionError for any other close."""
     message = await websocket.receive()
     if message.type is WSMsgType.BINARY:
         part: bytes = message.data
@@ -270,7 +272,7 @@ async def _receive_part(websocket: WebSocket) -> bytes:
 
 
 async def _receive(websocket: WebSocket, part: bytes | None = None) -> bytes:
-    """The next whole message, of which `part` has come already."""
+    """Receive a complete message. `part` is its first part, if already read."""
     assembler = Assembler()
     while True:
         try:
@@ -282,21 +284,21 @@ async def _receive(websocket: WebSocket, part: bytes | None = None) -> bytes:
         part = None
 
 
-async def _receive_tale(websocket: WebSocket, part: bytes | None = None) -> FullState:
+async def _receive_state(websocket: WebSocket, part: bytes | None = None) -> FullState:
     try:
-        tale = _decode_tale(await _receive(websocket, part))
+        state = _decode_state(await _receive(websocket, part))
     except _MALFORMED as error:
-        raise HelloError(Fault.MALFORMED, f"not a tale: {error}"[:100]) from None
-    if tale.version != TALE_VERSION:
-        raise HelloError(Fault.PROTOCOL_MISMATCH, f"a tale of version {tale.version}")
-    return tale
+        raise HelloError(Fault.MALFORMED, f"malformed push-pull state: {error}"[:100]) from None
+    if state.version != FULL_STATE_VERSION:
+        raise HelloError(Fault.PROTOCOL_MISMATCH, f"unsupported push-pull state version {state.version}")
+    return state
 
 
-async def _receive_cargo(websocket: WebSocket) -> list[msgspec.Raw]:
+async def _receive_items(websocket: WebSocket) -> list[msgspec.Raw]:
     try:
-        items: list[msgspec.Raw] = _decode_cargo(await _receive(websocket))
+        items: list[msgspec.Raw] = _decode_items(await _receive(websocket))
     except _MALFORMED as error:
-        raise HelloError(Fault.MALFORMED, f"not cargo: {error}"[:100]) from None
+        raise HelloError(Fault.MALFORMED, f"malformed push-pull payload: {error}"[:100]) from None
     return items
 
 

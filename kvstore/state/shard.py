@@ -1,9 +1,10 @@
-"""The replicated state of one shard: what the replica applies entries to and reads from.
+"""The replicated state of one shard, used by its replica on the event loop.
 
-Invariant: entries are applied in the order of their indexes, each once; applied_index is that of the last one.
-Invariant: the stamp never goes back.
-Invariant: range and epoch are checked after the look-up of a known answer and before execution, in the same step.
-Called by: replica, on the loop's thread. Read command.py for how an entry becomes the arguments of `apply_entry`.
+See command.py for how an entry becomes the arguments of `apply_entry`.
+
+Invariant: entries are applied once, in index order; applied_index is the last one applied.
+Invariant: the timestamp never decreases.
+Invariant: range and shard epoch are checked after the stored-result lookup and before execution, in the same step.
 """
 
 from __future__ import annotations
@@ -49,10 +50,12 @@ from kvstore.storage.protocol import ShardChange, ShardImage
 from raft.types import ConfState
 
 SESSION_EXPIRED: Final = Failure(
-    int(Code.SESSION_EXPIRED), "The shard no longer knows whether this mutation was done; this attempt did nothing."
+    int(Code.SESSION_EXPIRED),
+    "The shard no longer records whether this mutation was applied; this attempt changed nothing.",
 )
 ISSUED_AHEAD: Final = Failure(
-    int(Code.INVALID), "issued_at lies too far ahead of the shard's stamp; count it from the stamp of the last answer."
+    int(Code.INVALID),
+    "issued_at is too far ahead of the shard's timestamp; derive it from the stamp field of the latest response.",
 )
 KEY_REUSED: Final = Failure(
     int(Code.INVALID), "This Idempotency-Key was already used for a different request. Use a new key for each request."
@@ -294,7 +297,7 @@ class ShardState:
         whole = merged(self.descriptor, self.conf_state, commit)
         if isinstance(whole, Failure):
             return whole
-        assert source is not None, f"group {self.group}: shard {commit.source.id} is not here"
+        assert source is not None, f"group {self.group}: merge source {commit.source.id} is missing"
         merging = source.merging
         assert merging is not None, f"shard {source.group} is not frozen"
         assert (merging.index, merging.target) == (commit.index, self.group)
@@ -332,7 +335,7 @@ class ShardState:
         assert (descriptor.id, descriptor.keyspace) == (old.id, old.keyspace)
         assert (descriptor.start, descriptor.end, descriptor.version) == (old.start, old.end, old.version)
         assert descriptor.conf >= old.conf
-        assert self.merging is None, "the membership of a frozen shard changes"
+        assert self.merging is None, "membership change on a frozen shard"
         self._check_next(index, term)
         self._advance(index, term)
         self.conf_state = conf_state

@@ -1,10 +1,10 @@
-"""What a shard's image says beside data, index, term and conf state, and its bytes.
+"""The state machine's metadata in a shard image.
 
-Layout: one byte FORMAT, then a MessagePack array of ShardMeta's fields.
+Layout: the FORMAT byte, then a MessagePack array of ShardMeta's fields.
 
-Invariant: fields are only added at the end, with a default; the meaning of a field never changes under one FORMAT.
-Invariant: everything that steers `apply` and is not in an entry is in here, so that replicas of two versions of the
-           program, or with two configurations, go on computing the same.
+Invariant: fields are added only at the end, with a default, and keep their meaning within one FORMAT.
+Invariant: every parameter of `apply` that is not in an entry is stored here, so replicas with different versions or
+           settings compute the same state.
 """
 
 from __future__ import annotations
@@ -99,11 +99,13 @@ def encode_meta(meta: ShardMeta) -> bytes:
 def decode_meta(data: bytes) -> ShardMeta:
     """Raises DamagedRecord."""
     if data[:1] != _FORMAT_BYTE:
-        raise DamagedRecord(f"shard meta of unknown format {data[:1].hex() or 'nothing'}; this program reads {FORMAT}")
+        raise DamagedRecord(
+            f"shard metadata has unknown format {data[:1].hex() or '(empty)'}; this version reads format {FORMAT}"
+        )
     try:
         return _metas.decode(memoryview(data)[1:])
     except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError, AssertionError) as error:
-        raise DamagedRecord(f"shard meta cannot be decoded: {error}") from None
+        raise DamagedRecord(f"shard metadata cannot be decoded: {error}") from None
 
 
 def conf_to_tuple(conf: ConfState) -> ConfTuple:

@@ -1,12 +1,12 @@
-"""One open, authenticated connection to a peer: a bounded queue, a writer that joins what waits, a reader.
+"""One authenticated peer connection, with a bounded send queue, a writer and a reader.
 
-`send` only queues. Everything that was queued since the writer last ran leaves as one WebSocket message, so a turn
-of the loop in which a hundred groups speak to a peer costs one message. Who knows that nothing more is to come can have
-it sent at once, which saves the writer's turn.
+`send` only queues. The writer coalesces queued messages, so all groups share one WebSocket message per loop iteration.
+A caller that has finished queueing can send immediately instead of waiting for the writer.
 
-Invariant: frames are handed to the handler in the order in which the peer queued them, and none after `stop`.
-Invariant: at most settings.queue_bytes_max wait; what does not fit is dropped and counted, as Raft repeats it.
-Called by: peer_link, which owns the task that `run` is in.
+Invariant: the handler receives frames in the order that the peer queued them, and none after `stop`.
+Invariant: messages beyond settings.queue_bytes_max are dropped and counted; Raft retransmits them.
+
+Called by: peer_link, which owns the task that calls `run`.
 """
 
 from __future__ import annotations
@@ -107,7 +107,7 @@ class PeerConnection:
         size = sum(sizes)
         if max(sizes, default=0) > PEER_MESSAGE_BYTES_MAX:
             # Raft would repeat it for ever: somebody let an entry grow beyond base.limits.
-            log.error("a message of more than %d bytes for %s can't be sent", PEER_MESSAGE_BYTES_MAX, self.hello.name)
+            log.error("can't send a message larger than %d bytes to %s", PEER_MESSAGE_BYTES_MAX, self.hello.name)
             stats.messages_dropped += len(messages)
             return False
         if self.queued_bytes + size > self._settings.queue_bytes_max:
@@ -140,7 +140,7 @@ class PeerConnection:
         if self._silent_beats >= self._settings.silent_beats_max:
             self._open = False
             self._cut()
-            self.stop(Fault.TOO_SLOW, "nothing was heard from the peer")
+            self.stop(Fault.TOO_SLOW, "timed out waiting for a heartbeat")
 
     def stop(self, fault: Fault, text: str) -> None:
         """End it; `run` says goodbye and returns soon."""
@@ -218,7 +218,7 @@ class PeerConnection:
         if (refusal := fault_of(message)) is not None:
             self.ending = refusal
         elif message.type is WSMsgType.TEXT:
-            self.stop(Fault.MALFORMED, "a text message")
+            self.stop(Fault.MALFORMED, "unexpected text message")
 
     async def _write(self) -> None:
         send_bytes = self._websocket.send_bytes

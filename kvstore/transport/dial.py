@@ -1,6 +1,6 @@
-"""Open a connection to a peer: TCP, WebSocket, hello; and cut it for certain when it is no longer wanted.
+"""Opens a peer connection: TCP, WebSocket upgrade and handshake.
 
-Invariant: when the `async with` is left nothing of the connection is left, whether the peer answers or not.
+Invariant: leaving the `async with` block releases the connection, even if the peer is unresponsive.
 """
 
 from __future__ import annotations
@@ -81,7 +81,9 @@ async def dial(
                         await refuse(websocket, error.fault, error.text, seconds_max=settings.farewell_seconds_max)
                     raise
         except TimeoutError:
-            raise ConnectionError(f"{address} did not finish the hello in {settings.hello_seconds_max} s") from None
+            raise ConnectionError(
+                f"the handshake with {address} timed out after {settings.hello_seconds_max} s"
+            ) from None
         except (aiohttp.ClientError, ValueError, OSError) as error:
             raise ConnectionError(f"{address}: {error}") from error
         yield Dialed(websocket, hello, sockets)

@@ -1,16 +1,14 @@
-"""Raft messages as bytes: what one WebSocket message between two nodes contains.
+"""The wire encoding of Raft messages.
 
-A frame is the MessagePack array [version, messages, removed] with the traffic of many groups. An APPEND's entries
-are written as columns (first index, runs of equal terms, places of configuration changes, payloads), so that a
-payload is copied once when it is encoded and once when it is decoded, and costs no map of field names.
+A frame is MessagePack [version, messages, removed] and carries many groups. Entries are stored in columns (first index,
+run-length encoded terms, configuration change offsets, payloads), so encoding and decoding each copy a payload once.
 
-A frame above `PART_BYTES_MAX` is cut into parts, so that nobody can make the receiver buffer more than a part
-before it has said who it is. A part begins with 0xC1, the one byte that MessagePack never uses.
+Frames above `PART_BYTES_MAX` are sent in parts, which limits what an unauthenticated peer can make the receiver buffer.
+A part starts with 0xC1, which MessagePack never uses.
 
-Invariant: `decode` gives a Frame or raises FrameError, whatever the bytes; it takes at most about 20 times the
-    frame's size of memory while it works.
-Invariant: fields are only added at the end of an array, with a default; older nodes skip them.
-Invariant: entries of a message have contiguous indexes and terms that never fall (raft/log.py keeps them so).
+Invariant: `decode` returns a Frame or raises FrameError for any input, using at most about 20 times its size in memory.
+Invariant: fields are added only at the end of an array, with a default; older nodes skip them.
+Invariant: a message's entries have contiguous indexes and non-decreasing terms.
 """
 
 from __future__ import annotations
@@ -141,15 +139,15 @@ def encode(messages: Sequence[GroupMessage], removed: Sequence[Removed] = ()) ->
 def decode(data: bytes) -> Frame:
     """The frame of the bytes. Raises FrameError."""
     if len(data) > PEER_MESSAGE_BYTES_MAX:
-        raise FrameError(f"a frame of {len(data)} bytes; at most {PEER_MESSAGE_BYTES_MAX} are allowed")
+        raise FrameError(f"frame has {len(data)} bytes; at most {PEER_MESSAGE_BYTES_MAX} are allowed")
     try:
         frame = _decode_frame(data)
     except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as error:
         raise FrameError(_why_undecodable(data, error)) from None
     if frame.version != FRAME_VERSION:
-        raise FrameError(f"frame version {frame.version}; this node speaks {FRAME_VERSION}")
+        raise FrameError(f"unsupported frame version {frame.version}; this node uses {FRAME_VERSION}")
     if sum([len(wire.payloads) for wire in frame.messages]) > ENTRIES_MAX:
-        raise FrameError(f"a frame with more than {ENTRIES_MAX} entries")
+        raise FrameError(f"frame has more than {ENTRIES_MAX} entries")
     return Frame([GroupMessage(wire.group, _message(wire)) for wire in frame.messages], frame.removed)
 
 
@@ -160,7 +158,7 @@ def _why_undecodable(data: bytes, error: Exception) -> str:
     except (msgspec.DecodeError, RecursionError, UnicodeDecodeError):
         version = FRAME_VERSION
     if version != FRAME_VERSION:
-        return f"frame version {version}; this node speaks {FRAME_VERSION}"
+        return f"unsupported frame version {version}; this node uses {FRAME_VERSION}"
     return f"malformed frame: {error}"
 
 
@@ -253,18 +251,18 @@ def _entries(wire: _WireMessage) -> tuple[Entry, ...]:
         entries = tuple(map(Entry, _unfolded(terms, len(payloads)), count(first), repeat(EntryKind.NORMAL), payloads))
     for offset in wire.conf_changes:
         if offset >= len(entries):
-            raise FrameError("a configuration change lies behind the message's last entry")
+            raise FrameError("a configuration change offset is past the message's last entry")
         entries[offset].kind = EntryKind.CONF_CHANGE
     return entries
 
 
 def _unfolded(runs: Sequence[int], length: int) -> list[int]:
     if len(runs) % 2 or sum(runs[1::2]) != length:
-        raise FrameError("the terms of the entries do not match their number")
+        raise FrameError("the number of terms does not match the number of entries")
     terms: list[int] = []
     for position in range(0, len(runs), 2):
         if terms and runs[position] < terms[-1]:
-            raise FrameError("the terms of the entries fall")
+            raise FrameError("entry terms decrease")
         terms += repeat(runs[position], runs[position + 1])
     return terms
 
@@ -305,14 +303,14 @@ class Assembler:
         """The next whole frame, or None while parts are missing. Raises FrameError."""
         if not data or data[0] != _PART:
             if self._parts:
-                raise FrameError("a frame begins inside another one")
+                raise FrameError("a new frame started before the previous one was complete")
             return data
         if len(data) < 3 or data[1] > 1:
             raise FrameError("malformed part of a frame")
         self._parts.append(memoryview(data)[2:])
         self._size += len(data) - 2
         if self._size > self._bytes_max:
-            raise FrameError(f"a frame of more than {self._bytes_max} bytes")
+            raise FrameError(f"frame has more than {self._bytes_max} bytes")
         if data[1] == 0:
             return None
         whole = b"".join(self._parts)

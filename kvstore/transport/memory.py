@@ -1,13 +1,11 @@
-"""The transport without sockets: many nodes in one process, on any asyncio loop, with faults that a seed decides.
+"""An in-process transport with seeded faults, for simulations and tests.
 
-It keeps the contract of `protocol` and, beyond it, behaves as TCP does: in order while a connection lasts; what was
-under way when a process died still arrives; what is sent into a cut is held and arrives late if the cut heals in
-time; a cut ends the connection by silence and is no evidence, a dead process refuses and is. `loss` drops whole
-frames, which a full queue would also do.
+It implements `protocol` and mimics TCP. Delivery is ordered within a connection, and data in flight survives the
+sender's crash. Data sent into a partition arrives late if the partition heals in time; otherwise the connection times
+out. Only a dead process triggers crash detection. `loss` drops whole frames, as a full queue would.
 
-Invariant: all time is the loop's, all chance the given generator's: the same seed on a virtual loop gives the same run.
-Invariant: frames pass through `frames`, so no two nodes ever share an object, and a simulation runs the real codec.
-Called by: simulations and tests.
+Invariant: time comes from the loop and randomness from the given generator, so runs on a virtual loop are reproducible.
+Invariant: frames pass through the real codec, so nodes never share objects.
 """
 
 from __future__ import annotations
@@ -284,7 +282,7 @@ class MemoryTransport:
             task.cancel()
             stream.lose()  # in a simulation nothing of a dead process runs, so the task does not end
         for stream in self._sending:
-            stream.fail(ConnectionResetError("the sender is gone"))
+            stream.fail(ConnectionResetError("the sender has stopped"))
 
     # -- connections; what the network calls back
 
@@ -404,7 +402,7 @@ class MemoryTransport:
                 if attempt >= settings.snapshot_attempts_max or self._closed:
                     raise
             except BaseException:
-                stream.fail(ConnectionResetError("the sender gave up"))
+                stream.fail(ConnectionResetError("the sender aborted the snapshot"))
                 raise
             finally:
                 del self._sending[stream]
@@ -444,7 +442,7 @@ class MemoryTransport:
         if self._closed or self.network.is_cut(self.node, node) or self.network.is_cut(node, self.node):
             raise ConnectionResetError(f"node {node[:8]} can't be reached")
         if target is None or target.node != node:
-            raise ConnectionRefusedError(f"node {node[:8]} is not there")
+            raise ConnectionRefusedError(f"node {node[:8]} is not running")
         return target
 
     async def _begin_install(self, node: str, header: bytes, stream: _Stream) -> int:
@@ -514,7 +512,7 @@ class _Stream(AsyncIterator[tuple[int, bytes]]):
 
     async def _change(self) -> None:
         if self._lost:
-            raise ConnectionResetError("the receiver is gone")
+            raise ConnectionResetError("the receiver has stopped")
         self._changed.clear()
         await self._changed.wait()
 

@@ -1,15 +1,14 @@
-"""The node's connections to all its peers, over WebSockets: `PeerTransport` as the node uses it.
+"""Implements `PeerTransport` over WebSockets, with one Raft connection per pair of nodes.
 
-There is one connection for Raft traffic per pair of nodes. Of two that know each other the one with the lower id dials
-it; a node that the other one does not know (it was removed, or the other has not heard of it yet) dials whatever its
-id. A keeper task per peer redials and looks for evidence: whenever there is no connection, *both* sides try a fresh TCP
-connect, at once and then with growing pauses, and report the peer gone when it is refused. So a killed process is
-noticed within milliseconds, and a cut network is not mistaken for it.
+The node with the lower id dials. The other dials only if the peer does not know it (it is new or was removed). A keeper
+task per peer reconnects and detects crashes: while disconnected, *both* sides try TCP connects with backoff and report
+the peer gone on a refusal. This detects a killed process quickly without mistaking a partition for one.
 
-Invariant: at most one connection per peer counts. A new one from the same node replaces the old one, as the peer
-    dials only when it has lost it (or is a new process, told by its boot id).
-Invariant: nothing of the handler is called before `start` or after `close`.
-Called by: kvstore/node/node.py, which mounts `routes()`, names the node with `identify`, and passes it to the host.
+Invariant: each peer has at most one active connection. A new one replaces the old, since a peer dials only after losing
+           its connection or restarting.
+Invariant: the handler is never called before `start` or after `close`.
+
+Called by: kvstore/node, which mounts `routes()`, calls `identify` and passes the transport to the host.
 """
 
 from __future__ import annotations
@@ -175,7 +174,7 @@ class WebSocketTransport:
         self._closed = True
         connections = [peer.connection for peer in self._peers.values() if peer.connection is not None]
         for connection in connections:
-            connection.stop(Fault.LEAVING, "the node stops")
+            connection.stop(Fault.LEAVING, "the node is shutting down")
         for request in self._greetings.values():
             _abort(request)
         await self._snapshot_sender.close()
@@ -201,7 +200,7 @@ class WebSocketTransport:
     def _forget(self, peer: _Peer) -> None:
         del self._peers[peer.node]
         if peer.connection is not None:
-            peer.connection.stop(Fault.LEAVING, "this node no longer counts the peer as one")
+            peer.connection.stop(Fault.LEAVING, "removed from this node's peer set")
         elif peer.keeper is not None:
             peer.keeper.cancel()
         peer.address = None
@@ -284,7 +283,7 @@ class WebSocketTransport:
             if error.fault is not Fault.WRONG_DIALER:
                 peer.backoff.slow_down()
         except ConnectionError as error:
-            log.debug("no connection to node %s: %s", peer.node[:8], error)
+            log.debug("can't connect to node %s: %s", peer.node[:8], error)
         return None
 
     def _dial_for_snapshot(self, node: str) -> AbstractAsyncContextManager[Dialed]:
@@ -313,7 +312,7 @@ class WebSocketTransport:
     async def _serve(self, request: web.Request, purpose: Purpose) -> web.StreamResponse:
         settings, handler = self._settings, self._handler
         if handler is None or self._closed or len(self._greetings) >= settings.greetings_max:
-            raise web.HTTPServiceUnavailable(text="the node does not take connections of peers now")
+            raise web.HTTPServiceUnavailable(text="the node is not accepting peer connections")
         websocket = web.WebSocketResponse(
             compress=False,
             max_msg_size=WEBSOCKET_BYTES_MAX,
@@ -330,7 +329,7 @@ class WebSocketTransport:
             elif hello is not None:
                 await self._snapshot_receiver.serve(websocket, hello.node, handler)
         except AssertionError as error:
-            _report_bug("a snapshot could not be handled", error)
+            _report_bug("failed to handle a snapshot", error)
         finally:
             _abort(request)
             let_go(websocket)
@@ -350,7 +349,7 @@ class WebSocketTransport:
                     websocket, self._identity, self._secrets, purpose=purpose, admit=partial(self._admit, purpose)
                 )
         except TimeoutError:
-            refusal = HelloError(Fault.TOO_SLOW, "the hello took too long")
+            refusal = HelloError(Fault.TOO_SLOW, "the handshake timed out")
         except HelloError as error:
             refusal = error
         except (ConnectionError, aiohttp.ClientError):
@@ -366,7 +365,7 @@ class WebSocketTransport:
         """The last check of a node that has proved who it is. Raises HelloError."""
         assert self._identity is not None
         if self._closed:
-            raise HelloError(Fault.LEAVING, "the node stops")
+            raise HelloError(Fault.LEAVING, "the node is shutting down")
         if purpose is Purpose.RAFT and hello.node > self._identity.node and hello.node in self._addresses:
             raise HelloError(Fault.WRONG_DIALER, "this node has the lower id and opens the connection")
         stranger = purpose is Purpose.RAFT and hello.node not in self._peers
@@ -379,18 +378,18 @@ class WebSocketTransport:
         peer = self._peer(hello.node)
         connection = PeerConnection(websocket, hello, cut, self._settings, peer.stats)
         if peer.connection is not None:
-            peer.connection.stop(Fault.REPLACED, "the node has connected anew")
+            peer.connection.stop(Fault.REPLACED, "replaced by a new connection from the same node")
         peer.connection = connection
         peer.boot = hello.boot
         peer.stats.connects += 1
         peer.changed.set()
         self._quiet.forget(peer.node)
-        log.info("connected with %s (node %s, boot %s)", hello.name, hello.node[:8], hello.boot[:8])
+        log.info("connected to %s (node %s, boot %s)", hello.name, hello.node[:8], hello.boot[:8])
         try:
             self._handler.on_peer_up(hello.node, hello.boot, hello.wall_ms)
             await connection.run(self._handler)
         except Exception as error:
-            _report_bug("a peer's message could not be handled", error)
+            _report_bug("failed to handle a peer message", error)
         finally:
             if peer.connection is connection:
                 peer.connection = None
@@ -404,7 +403,7 @@ class WebSocketTransport:
         try:
             self._handler.on_peer_gone(peer.node)
         except Exception as error:
-            _report_bug("a peer's end could not be handled", error)
+            _report_bug("failed to handle a peer crash", error)
 
     async def _beat(self) -> None:
         while True:

@@ -134,7 +134,7 @@ async def test_cut_file_is_set_aside_in_one_line(tmp_path: Path, part: str) -> N
         await cluster.start("n2")
         assert await cluster["n2"].ended() == 2
         output = cluster["n2"].output(since)
-        assert len([line for line in output if "is cut off" in line]) == 1, output
+        assert len([line for line in output if "is truncated" in line]) == 1, output
         assert "belongs to another node" in output[-1], output
         assert "node remove n2" in output[-1], output
         assert [entry for entry in os.listdir(tmp_path) if entry.startswith("n2.lost-")], "the lost one is kept"

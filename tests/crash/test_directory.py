@@ -64,7 +64,7 @@ async def test_directories_that_are_refused(tmp_path: Path) -> None:
         (tmp_path / "n3").mkdir()
         (tmp_path / "n3" / "holiday.jpg").touch()
         refusal = await _refusal(NodeProcess("n3", tmp_path, port=free_port(), flags=[]))
-        assert "is no directory of kvstore" in refusal
+        assert "is not a kvstore data directory" in refusal
 
         format_file = tmp_path / "n1" / "FORMAT"
         sound = format_file.read_text()

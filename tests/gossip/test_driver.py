@@ -148,7 +148,7 @@ async def test_a_restarted_receiver_refuses_what_others_have_seen() -> None:
 
 def numbers_seen(node: Node) -> dict[str, tuple[int, int]]:
     """(boots, counter) of the newest datagram that it knows of, by sender."""
-    return {sender.hex(): (boots, counter) for sender, boots, counter in node.driver._seal.seen()}
+    return {sender.hex(): (boots, counter) for sender, boots, counter in node.driver._authenticator.seen()}
 
 
 async def test_a_rotation_of_the_secret_suspects_nobody() -> None:
@@ -169,10 +169,10 @@ async def test_a_rotation_of_the_secret_suspects_nobody() -> None:
 async def test_the_forgotten_make_room_for_others() -> None:
     settings = with_settings(forget_seconds=0.5, sweep_seconds=0.1)
     async with cluster(secrets=(SECRET,), settings=settings) as (one, _two, three):
-        await until(lambda: bytes.fromhex(three.id) in one.driver._seal._windows)
+        await until(lambda: bytes.fromhex(three.id) in one.driver._authenticator._windows)
         await three.stop(leave=True)
         await until(lambda: one.driver.member(three.id) is None)
-        assert bytes.fromhex(three.id) not in one.driver._seal._windows
+        assert bytes.fromhex(three.id) not in one.driver._authenticator._windows
 
 
 async def test_two_clusters_and_other_secrets_keep_apart_and_say_so(caplog: pytest.LogCaptureFixture) -> None:
@@ -193,7 +193,7 @@ async def test_two_clusters_and_other_secrets_keep_apart_and_say_so(caplog: pyte
     for line in lines:
         assert one.address in line
         assert namesake.address in line
-        assert "another --name" in line
+        assert "a different --name" in line
     await stop_all(*nodes)
 
 
@@ -204,8 +204,8 @@ async def test_two_nodes_of_one_name_that_others_know_are_told_of_in_the_log(cap
     namesake = Node("n1", node=IDS["n4"], seeds=[third.address])
     for node in (third, one, namesake):
         await node.start()
-    await until(lambda: "two nodes are called n1" in caplog.text)
-    line = next(record.getMessage() for record in caplog.records if "two nodes are called" in record.getMessage())
+    await until(lambda: "two nodes are named n1" in caplog.text)
+    line = next(record.getMessage() for record in caplog.records if "two nodes are named" in record.getMessage())
     assert one.address in line
     assert namesake.address in line
     await stop_all(third, one, namesake)
@@ -323,7 +323,7 @@ async def test_a_flood_changes_nothing_and_costs_little(kind: str) -> None:
                 await asyncio.sleep(0.01)
         await until(lambda: sum(one.driver.refused().values()) - before >= sent * 0.9)
         assert set(one.driver.refused()) <= {"size", "version", "cluster", "forged", "replayed"}
-        assert len(one.driver._seal.seen()) == 3
+        assert len(one.driver._authenticator.seen()) == 3
         assert [node.driver._swim.me for node in (one, two, three)] == believed
         for node in (one, two, three):
             assert set(node.states().values()) == {ALIVE}
@@ -362,8 +362,8 @@ async def test_refusals_are_told_once_a_minute(caplog: pytest.LogCaptureFixture)
             one.driver._on_datagram(foreign.wrap(b"x"), ("10.0.0.9", 7001))
         lines = [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
         assert lines == [
-            "a datagram from 10.0.0.9:7001 is refused: it is of another cluster; check --join and --initial-cluster of "
-            "the node there"
+            "rejected a datagram from 10.0.0.9:7001: the sender belongs to another cluster; "
+            "check its --join and --initial-cluster"
         ]
         assert one.driver.refused() == {"cluster": 100}
 

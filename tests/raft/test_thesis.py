@@ -179,7 +179,7 @@ def test_one_change_at_a_time() -> None:
     leader.lead_with_commit()
     change = ConfChange((ConfChangeSingle(ConfChangeKind.ADD_LEARNER, 4),))
     leader.node.propose_conf_change(change)
-    with pytest.raises(Exception, match="under way"):
+    with pytest.raises(Exception, match="in progress"):
         leader.node.propose_conf_change(change)
     leader.drain()
     leader.acknowledge(2)
@@ -192,7 +192,7 @@ def test_a_new_leader_waits_for_what_it_found() -> None:
     leader = Lone(terms=[1, 1])
     leader.become_leader()
     change = ConfChange((ConfChangeSingle(ConfChangeKind.ADD_LEARNER, 4),))
-    with pytest.raises(Exception, match="under way"):
+    with pytest.raises(Exception, match="in progress"):
         leader.node.propose_conf_change(change)
     leader.acknowledge(2)
     leader.node.propose_conf_change(change)

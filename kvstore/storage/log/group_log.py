@@ -1,10 +1,12 @@
-"""One group's log as the loop sees it: positions, recent entries in memory, older ones through a reader of the disk.
+"""The event loop's view of one group's log: recent entries are cached, older ones are read from LMDB.
 
-Invariant: first <= last + 1; the entries in memory are contiguous and end at `last`.
-Invariant: an entry leaves the memory only when no write that LMDB does not have yet touches it or anything before it,
-           so what is read from there is whole and never about to be replaced.
-Invariant: the commit index never rises above the last entry; a hard state that says so means that entries were lost.
-Called by: log_store and memory_log (which share it), and the Raft core through LogReader.
+Invariant: first <= last + 1. Cached entries are contiguous and end at `last`.
+Invariant: an entry is evicted only when LMDB has every write that affects it or an earlier entry, so disk reads never
+           return entries that are about to be replaced.
+Invariant: the commit index never rises above the last entry. A stored hard state that exceeds it indicates lost
+           entries.
+
+Updated by `log.store`; read by the Raft core through LogReader.
 """
 
 from __future__ import annotations
@@ -19,12 +21,12 @@ from kvstore.storage.protocol import LogWrite, ReplicaIdentity
 from raft.errors import LogCompacted, LogUnavailable
 from raft.types import ConfState, Entry, HardState, SnapshotMeta
 
-ENTRY_OVERHEAD_BYTES = 150  # of an Entry object with its numbers and its bytes' head
-_MARK_BYTES = 64 * KIB  # how fine `bytes_behind` knows sizes
+ENTRY_OVERHEAD_BYTES = 150  # Python object overhead of one Entry
+_MARK_BYTES = 64 * KIB  # granularity of `bytes_behind`
 
 
 class EntryReader(Protocol):
-    """Entries of one group in LMDB, by index. What is asked for exists unless it was damaged."""
+    """Reads a group's entries from LMDB. A requested entry can be missing only through corruption."""
 
     def read_term(self, group: int, index: int) -> int:
         """Raises DamagedRecord."""
@@ -34,7 +36,7 @@ class EntryReader(Protocol):
 
 
 class GroupLogView:
-    """Fulfils `protocol.GroupLog`. Only the store changes it."""
+    """Implements `protocol.GroupLog`. Only the store changes it."""
 
     def __init__(self, group: int, reader: EntryReader, *, cache_bytes_max: int = LOG_CACHE_BYTES) -> None:
         self.group = group
@@ -44,14 +46,14 @@ class GroupLogView:
         self._snapshot: SnapshotMeta | None = None
         self._reader = reader
         self._cache_bytes_max = cache_bytes_max
-        self._start = 0  # index of the last entry no longer held
+        self._start = 0  # index of the last compacted entry
         self._start_term = 0
         self._last = 0
         self._last_term = 0
-        self._cache: dict[int, Entry] = {}  # the last entries, by index; no list, which Python's collector would walk
+        self._cache: dict[int, Entry] = {}  # recent entries by index; a list would be traversed by the GC
         self._cache_bytes = 0
-        self._unstored: deque[int] = deque()  # the lowest index that each write touches that LMDB does not have yet
-        # Sizes: bytes appended up to and with an index, kept every _MARK_BYTES; _base is what lies behind _start.
+        self._unstored: deque[int] = deque()  # lowest index affected by each write not yet in LMDB
+        # (index, cumulative bytes), sampled every _MARK_BYTES. _base is the cumulative size at _start.
         self._marks: list[tuple[int, int]] = []
         self._total = 0
         self._base = 0
@@ -78,23 +80,23 @@ class GroupLogView:
         if index < self._start:
             raise LogCompacted(f"group {self.group}: entry {index} is compacted, the log begins at {self._start + 1}")
         if index > self._last:
-            raise LogUnavailable(f"group {self.group}: entry {index} lies behind the last one, {self._last}")
+            raise LogUnavailable(f"group {self.group}: entry {index} is past the last index {self._last}")
         return self._reader.read_term(self.group, index)
 
     def entries(self, *, low: int, high: int, bytes_max: int) -> Sequence[Entry]:
         if low <= self._start:
             raise LogCompacted(f"group {self.group}: entry {low} is compacted, the log begins at {self._start + 1}")
         if high > self._last + 1:
-            raise LogUnavailable(f"group {self.group}: entry {high - 1} lies behind the last one, {self._last}")
+            raise LogUnavailable(f"group {self.group}: entry {high - 1} is past the last index {self._last}")
         if low >= high:
             return []
         cache_first = self._cache_first
         if low >= cache_first:
-            return self._held(low, high, bytes_max)
+            return self._cached(low, high, bytes_max)
         found = self._reader.read_entries(self.group, low=low, high=min(high, cache_first), bytes_max=bytes_max)
         bytes_left = bytes_max - sum(len(entry.data) for entry in found)
         if found[-1].index == cache_first - 1 and high > cache_first and bytes_left > 0:
-            found += self._held(cache_first, high, bytes_left)
+            found += self._cached(cache_first, high, bytes_left)
         return found
 
     def snapshot(self) -> SnapshotMeta | None:
@@ -113,11 +115,11 @@ class GroupLogView:
 
     @property
     def _cache_first(self) -> int:
-        """Index of the oldest entry in memory; behind the last one when there is none."""
+        """Index of the oldest cached entry, or last + 1 if the cache is empty."""
         return self._last - len(self._cache) + 1
 
-    def _held(self, low: int, high: int, bytes_max: int) -> list[Entry]:
-        """Entries of [low, high), all in memory, up to and with the one that reaches bytes_max."""
+    def _cached(self, low: int, high: int, bytes_max: int) -> list[Entry]:
+        """Cached entries of [low, high), up to and including the one that reaches bytes_max."""
         cache = self._cache
         found: list[Entry] = []
         size = 0
@@ -132,7 +134,7 @@ class GroupLogView:
     # -- the store
 
     def load(self, *, start: int, start_term: int) -> None:
-        """Begin empty behind `start`."""
+        """Reset to an empty log that begins after `start`."""
         self._start = self._last = start
         self._start_term = self._last_term = start_term
         self._cache.clear()
@@ -141,15 +143,17 @@ class GroupLogView:
         self._total = self._base = 0
 
     def load_entry(self, *, index: int, term: int, data_bytes: int) -> None:
-        """An entry found on the disk at the start, in the order of the indices."""
+        """Register an entry found on disk. Call in index order."""
         assert index == self._last + 1
         self._count(index, data_bytes)
         self._last = index
         self._last_term = term
 
     def apply(self, write: LogWrite) -> tuple[int, int]:
-        """Make a write visible. Gives the range [low, high) of entries that were there and are dropped behind the new
-        end or by the reset; those at and below the start, the former or the new one, are not in it (they are swept)."""
+        """Make a write visible, and return the range [low, high) of entries that it truncates or resets.
+
+        Entries at or below the old or new log start are excluded; a sweep deletes them later.
+        """
         last_before = self._last
         touched = self._last + 1
         stale = (0, 0)
@@ -168,9 +172,9 @@ class GroupLogView:
         if write.hard_state is not None:
             commit, known = write.hard_state.commit, self.hard_state.commit
             self.hard_state = write.hard_state
-            # A log that was reset because its records were lost still knows how far it was committed once.
+            # A log that was reset after losing records keeps its earlier commit index.
             assert commit <= max(self._last, known), (
-                f"group {self.group}: commit {commit} would lie behind the last entry {self._last}"
+                f"group {self.group}: commit {commit} is past the last index {self._last}"
             )
         if write.compact_to > self._start:
             self._compact(write.compact_to)
@@ -194,9 +198,9 @@ class GroupLogView:
     def _append(self, entries: Sequence[Entry]) -> None:
         first = entries[0].index
         assert first > self._start, (
-            f"group {self.group}: entry {first} would overwrite what is compacted ({self._start})"
+            f"group {self.group}: entry {first} is in the compacted prefix (up to {self._start})"
         )
-        assert first <= self._last + 1, f"group {self.group}: entry {first} would leave a gap behind {self._last}"
+        assert first <= self._last + 1, f"group {self.group}: entry {first} would leave a gap after {self._last}"
         if first <= self._last:
             self._truncate(first)
         cache = self._cache
@@ -212,10 +216,10 @@ class GroupLogView:
         self._last_term = entries[-1].term
 
     def _truncate(self, first: int) -> None:
-        """Drop the entries at and after `first`; others follow at once, so the last term need not be known."""
+        """Drop entries from `first` on. The caller appends next, which sets the last term."""
         cache_first = self._cache_first
         for index in range(max(first, cache_first), self._last + 1):
-            self._total -= self._forget(index)
+            self._total -= self._evict(index)
         while self._marks and self._marks[-1][0] >= first:
             self._marks.pop()
         if first < cache_first:
@@ -223,11 +227,11 @@ class GroupLogView:
         self._last = first - 1
 
     def _compact(self, index: int) -> None:
-        assert index <= self._last, f"group {self.group}: compaction to {index} behind the last entry {self._last}"
+        assert index <= self._last, f"group {self.group}: compaction to {index} is past the last index {self._last}"
         self._start_term = self.term(index)
         self._base += self.bytes_behind(index)
         for old in range(self._cache_first, index + 1):
-            self._forget(old)
+            self._evict(old)
         self._start = index
         del self._marks[: bisect_right(self._marks, index, key=lambda mark: mark[0])]
         if self._start == self._last:
@@ -239,15 +243,15 @@ class GroupLogView:
             self._marks.append((index, self._total))
 
     def _trim(self) -> None:
-        """Back to the bound, as far as LMDB has the entries."""
+        """Shrink the cache to its limit, evicting only entries that are in LMDB."""
         limit = min(self._unstored, default=self._last + 1)
         for index in range(self._cache_first, min(limit, self._last + 1)):
             if self._cache_bytes <= self._cache_bytes_max:
                 break
-            self._forget(index)
+            self._evict(index)
 
-    def _forget(self, index: int) -> int:
-        """Drop an entry from the memory; the bytes that it took."""
+    def _evict(self, index: int) -> int:
+        """Evict an entry and return its size."""
         size = len(self._cache.pop(index).data) + ENTRY_OVERHEAD_BYTES
         self._cache_bytes -= size
         return size
