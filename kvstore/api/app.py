@@ -35,7 +35,7 @@ from kvstore.api.rest.ranges import RangeEndpoint
 from kvstore.api.stream.socket import REFUSALS, STREAMS, StreamEndpoint
 from kvstore.base.limits import Limits
 from kvstore.base.metrics import Metrics
-from kvstore.service.protocol import Admin, Router
+from kvstore.service.protocol import Admin, DataService
 
 WITHOUT_HEAD = ("/v1/stream", "/v1/events", "/v1/shards/{id}/backup")
 """Routes with a streaming response."""
@@ -54,7 +54,7 @@ class Endpoint:
 
 
 def build_app(
-    router: Router,
+    service: DataService,
     admin: Admin,
     *,
     limits: Limits,
@@ -77,7 +77,7 @@ def build_app(
     guard = guard or BrowserGuard()
     refusals = RefusalPace()
     streams = StreamEndpoint(
-        router, limits=limits, metrics=metrics, node=node_name, cluster=cluster_id, refusals=refusals
+        service, limits=limits, metrics=metrics, node=node_name, cluster=cluster_id, refusals=refusals
     )
     in_flight = InFlight()
     around = edge(metrics=metrics, fatal=fatal, in_flight=in_flight, guard=guard, now=now)
@@ -87,20 +87,20 @@ def build_app(
     app[REFUSALS] = refusals
     app[IN_FLIGHT] = in_flight
     app[DATA_PATH] = DataPath(
-        router, limits=limits, metrics=metrics, in_flight=in_flight, fatal=fatal, guard=guard, now=now
+        service, limits=limits, metrics=metrics, in_flight=in_flight, fatal=fatal, guard=guard, now=now
     )
-    events = EventsEndpoint(router, admin, node_name=node_name, cluster_id=cluster_id, writes=dashboard_writes)
+    events = EventsEndpoint(service, admin, node_name=node_name, cluster_id=cluster_id, writes=dashboard_writes)
     app.on_shutdown.append(events.close)
     backup = BackupEndpoint(
-        router, admin.backups, limits=limits, bodies=bodies, node_name=node_name, cluster_id=cluster_id
+        service, admin.backups, limits=limits, bodies=bodies, node_name=node_name, cluster_id=cluster_id
     )
     app.on_shutdown.append(backup.close)
 
-    _add_keys(app, KeyEndpoint(router, limits=limits, bodies=bodies), limits)
+    _add_keys(app, KeyEndpoint(service, limits=limits, bodies=bodies), limits)
     for endpoint in _endpoints(
-        RangeEndpoint(router, limits=limits),
-        BatchEndpoint(router, limits=limits, bodies=bodies),
-        AdminEndpoint(router, admin, limits=limits, metrics=metrics, bodies=bodies, node_name=node_name),
+        RangeEndpoint(service, limits=limits),
+        BatchEndpoint(service, limits=limits, bodies=bodies),
+        AdminEndpoint(service, admin, limits=limits, metrics=metrics, bodies=bodies, node_name=node_name),
         PlacementEndpoint(admin.placement, bodies=bodies),
         DefragEndpoint(admin),
         KeyspaceEndpoint(admin.keyspaces, bodies=bodies),

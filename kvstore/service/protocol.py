@@ -38,7 +38,7 @@ class LeaderHere(Protocol):
         """The shard's current time, for a write whose caller gave no `issued_at`."""
 
 
-class Router(Protocol):
+class DataService(Protocol):
     # -- frames that name their shard
     def mutate(self, frame: Mutate, reply: ReplyTo) -> None:
         """Stage at the local leader, or refuse (NOT_LEADER, STALE_ROUTE, OVERLOADED, ...)."""

@@ -36,7 +36,7 @@ NO_OPERATIONS = msgspec.Raw(b"\x90")  # for a read whose operations are passed b
 
 
 class Service:
-    """Implements `protocol.Router`, which documents the methods."""
+    """Implements `protocol.DataService`, which documents the methods."""
 
     def __init__(self, router: ShardRouter, limits: Limits, gate: Gate | None = None) -> None:
         self._router = router

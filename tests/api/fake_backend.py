@@ -221,7 +221,7 @@ class FakeLeader:
 
 
 class FakeRouter:
-    """Fulfils `service.protocol.Router`."""
+    """Fulfils `service.protocol.DataService`."""
 
     def __init__(self, *, limits: Limits | None = None, cuts: Sequence[bytes] = ()) -> None:
         self.limits = limits or Limits()

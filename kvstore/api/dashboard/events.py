@@ -27,7 +27,7 @@ from kvstore.api.rest.arguments import query_of
 from kvstore.api.sockets import reset
 from kvstore.base.clock import SystemClock
 from kvstore.base.errors import KVError, Overloaded
-from kvstore.service.protocol import Admin, Router
+from kvstore.service.protocol import Admin, DataService
 
 logger = logging.getLogger(__name__)
 
@@ -102,8 +102,8 @@ class Subscriber:
 class EventFeed:
     """Produces events while there are subscribers."""
 
-    def __init__(self, router: Router, admin: Admin, *, hello: Mapping[str, Any]) -> None:
-        self._router = router
+    def __init__(self, service: DataService, admin: Admin, *, hello: Mapping[str, Any]) -> None:
+        self._service = service
         self._admin = admin
         self._hello = dict(hello)
         self._subscribers: dict[Subscriber, None] = {}
@@ -189,7 +189,7 @@ class EventFeed:
                 return
             await asyncio.sleep(pause)
             with contextlib.suppress(KVError):  # too many waiters; the next update checks again
-                await self._router.wait_routes(self._version, due - loop.time())
+                await self._service.wait_routes(self._version, due - loop.time())
             self._send_map()
 
     def _map_pause(self) -> float:
@@ -198,10 +198,10 @@ class EventFeed:
     # -- the messages ----------------------------------------------------------------------------------------------
 
     def _send_map(self) -> None:
-        routing = self._router.routing(self._version if self._version >= 0 else 0)
+        routing = self._service.routing(self._version if self._version >= 0 else 0)
         if routing.version == self._version:
             return
-        routing = self._router.routing()
+        routing = self._service.routing()
         self._version = routing.version
         self._shard_ids = [route.id for route in routing.routes]
         data = message("map", self._maps.make(routing))
@@ -243,9 +243,9 @@ class EventFeed:
 class EventsEndpoint:
     """Streams the feed, with one subscription per request."""
 
-    def __init__(self, router: Router, admin: Admin, *, node_name: str, cluster_id: str, writes: bool) -> None:
+    def __init__(self, service: DataService, admin: Admin, *, node_name: str, cluster_id: str, writes: bool) -> None:
         hello = {"node": node_name, "cluster": cluster_id, "version": __version__, "writes": writes}
-        self.feed = EventFeed(router, admin, hello=hello)
+        self.feed = EventFeed(service, admin, hello=hello)
 
     async def handle(self, request: web.Request) -> web.StreamResponse:
         query_of(request, frozenset())

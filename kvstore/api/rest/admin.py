@@ -21,7 +21,7 @@ from kvstore.api.rest.encoding import document, route_json
 from kvstore.base.errors import Invalid, NotFound
 from kvstore.base.limits import KIB, ROUTES_WAIT_MS_MAX, Limits
 from kvstore.base.metrics import Metrics
-from kvstore.service.protocol import Admin, Router
+from kvstore.service.protocol import Admin, DataService
 
 _ADMIN_BODY_BYTES_MAX = 64 * KIB
 _T = TypeVar("_T")
@@ -62,7 +62,7 @@ class AdminEndpoint:
 
     def __init__(
         self,
-        router: Router,
+        service: DataService,
         admin: Admin,
         *,
         limits: Limits,
@@ -70,7 +70,7 @@ class AdminEndpoint:
         bodies: BodyReader,
         node_name: str,
     ) -> None:
-        self._router = router
+        self._service = service
         self._admin = admin
         self._limits = limits
         self._metrics = metrics
@@ -84,10 +84,10 @@ class AdminEndpoint:
         wait_ms = integer_in(query, "wait_ms", 0, low=0, high=ROUTES_WAIT_MS_MAX)
         if "version" in query:
             version = integer_in(query, "version", 0, low=0, high=_VERSION_MAX)
-            await self._router.wait_routes(version, wait_ms / 1_000)
+            await self._service.wait_routes(version, wait_ms / 1_000)
         elif wait_ms:
             raise Invalid("wait_ms requires the version parameter")
-        routing = self._router.routing()
+        routing = self._service.routing()
         names = {number: name for name, number in routing.keyspaces.items()}
         shards = [
             {**route_json(route), "keyspace": names.get(route.keyspace, str(route.keyspace))}

@@ -27,7 +27,7 @@ from kvstore.backup.frames import Kind, PieceEnd, PieceHeader, encode_end, encod
 from kvstore.base.errors import DamagedRecord, Invalid, NotFound, TooLarge
 from kvstore.base.limits import KEY_BYTES_MAX, MIB, SNAPSHOT_CHUNK_BYTES, SNAPSHOT_SECONDS_MAX, Limits
 from kvstore.base.operations import Item, Restore, Restored, check_restore
-from kvstore.service.protocol import Backups, BackupSource, Router
+from kvstore.service.protocol import Backups, BackupSource, DataService
 from kvstore.storage.errors import SnapshotLost
 from kvstore.storage.state.chunks import decode_chunk
 from kvstore.transport.rate_limit import TokenBucket
@@ -51,7 +51,7 @@ _bodies = msgspec.msgpack.Decoder(RestoreBody)
 class BackupEndpoint:
     def __init__(
         self,
-        router: Router,
+        service: DataService,
         backups: Backups,
         *,
         limits: Limits,
@@ -59,7 +59,7 @@ class BackupEndpoint:
         node_name: str,
         cluster_id: str,
     ) -> None:
-        self._router = router
+        self._service = service
         self._backups = backups
         self._limits = limits
         self._bodies = bodies
@@ -80,7 +80,7 @@ class BackupEndpoint:
         try:
             source = await self._backups.open(shard, start, end)
         except NotFound:
-            routes = self._router.routes()[2] if request.headers.get(FORWARD_HEADER) == "true" else []
+            routes = self._service.routes()[2] if request.headers.get(FORWARD_HEADER) == "true" else []
             addresses = [address for route in routes if route.id == shard for _, address, _ in route.replicas]
             if not addresses:
                 raise
@@ -117,7 +117,7 @@ class BackupEndpoint:
 
     def _header(self, source: BackupSource) -> PieceHeader:
         descriptor = source.descriptor
-        names = {number: name for name, number in self._router.routes()[1].items()}
+        names = {number: name for name, number in self._service.routes()[1].items()}
         return PieceHeader(
             cluster=self._cluster_id,
             node=self._node_name,
@@ -146,6 +146,6 @@ class BackupEndpoint:
         given = decode_body(_bodies.decode, body, "restore")
         operation = Restore(0, given.key, given.revision, given.records)
         check_restore(operation, self._limits)
-        result = single(await self._router.execute(keyspace, [operation], timeout_ms=timeout_ms))
+        result = single(await self._service.execute(keyspace, [operation], timeout_ms=timeout_ms))
         assert type(result) is Restored, f"a restore was answered by {type(result).__name__}"
         return document(request, {"revision": result.revision, **bytes_field("end", result.end)})

@@ -30,7 +30,7 @@ from kvstore.base.operations import (
     check_key,
     check_value,
 )
-from kvstore.service.protocol import Router
+from kvstore.service.protocol import DataService
 
 BATCH_PARAMETERS = frozenset({"timeout_ms"})
 _REVISION_MAX = (1 << 63) - 1
@@ -76,8 +76,8 @@ _decode_msgpack = msgspec.msgpack.Decoder(PackedBatch).decode
 
 
 class BatchEndpoint:
-    def __init__(self, router: Router, *, limits: Limits, bodies: BodyReader) -> None:
-        self._router = router
+    def __init__(self, service: DataService, *, limits: Limits, bodies: BodyReader) -> None:
+        self._service = service
         self._limits = limits
         self._bodies = bodies
 
@@ -89,7 +89,7 @@ class BatchEndpoint:
         session = session_of(request, keyspace)
         body = await self._bodies.read(request, self._limits.request_bytes_max, "batch")
         operations = decode_batch(body, request.content_type, self._limits)
-        results = await self._router.execute(
+        results = await self._service.execute(
             keyspace,
             [Batch(session.seq, operations)],
             timeout_ms=timeout_ms,

@@ -52,7 +52,7 @@ from kvstore.base.operations import Delete, Found, Get, Mismatch, Put, check_key
 from kvstore.base.stream import Refused, Results
 from kvstore.router.attempts import settles
 from kvstore.service.idempotency import checked_result
-from kvstore.service.protocol import LeaderHere, Router
+from kvstore.service.protocol import DataService, LeaderHere
 
 logger = logging.getLogger(__name__)
 
@@ -105,7 +105,7 @@ class DataPath:
 
     def __init__(
         self,
-        router: Router,
+        service: DataService,
         *,
         limits: Limits,
         metrics: Metrics,
@@ -115,7 +115,7 @@ class DataPath:
         now: Callable[[], float] = time.perf_counter,
     ) -> None:
         self._guard = guard or BrowserGuard()
-        self._router = router
+        self._service = service
         self._limits = limits
         self._metrics = metrics
         self._in_flight = in_flight
@@ -150,7 +150,7 @@ class DataPath:
                     session = session_of(message, keyspace)
         except KVError:
             return False
-        leader = self._router.leader_here(keyspace, key)
+        leader = self._service.leader_here(keyspace, key)
         if leader is None:
             return False
         if session.id and not session.issued_at:
@@ -194,7 +194,7 @@ class DataPath:
         left_ms = request.timeout_ms - int((self._now() - request.began) * 1_000)
         session = request.session
         try:
-            last = await self._router.go_on(
+            last = await self._service.go_on(
                 request.keyspace,
                 request.operation,
                 answer,

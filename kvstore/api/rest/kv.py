@@ -41,7 +41,7 @@ from kvstore.base.errors import Conflict, NotFound
 from kvstore.base.limits import Limits
 from kvstore.base.operations import Failure, Found, Get, Mismatch, Mutation, Result
 from kvstore.base.stream import LINEARIZABLE
-from kvstore.service.protocol import Router
+from kvstore.service.protocol import DataService
 
 READ_PARAMETERS = frozenset({"consistency", "max_staleness_ms", "timeout_ms"})
 WRITE_PARAMETERS = CONDITION_PARAMETERS | {"timeout_ms"}
@@ -51,8 +51,8 @@ _encode_json = msgspec.json.Encoder().encode
 class KeyEndpoint:
     """Single-key handlers."""
 
-    def __init__(self, router: Router, *, limits: Limits, bodies: BodyReader) -> None:
-        self._router = router
+    def __init__(self, service: DataService, *, limits: Limits, bodies: BodyReader) -> None:
+        self._service = service
         self._limits = limits
         self._bodies = bodies
 
@@ -60,7 +60,7 @@ class KeyEndpoint:
         keyspace, key = address_of(request)
         query = query_of(request, READ_PARAMETERS)
         staleness = staleness_of(query)
-        results, applied, age_ms = await self._router.query(
+        results, applied, age_ms = await self._service.query(
             keyspace,
             [Get(0, key)],
             timeout_ms=timeout_of(request, query, self._limits),
@@ -107,7 +107,7 @@ class KeyEndpoint:
         return document(request, {"deleted": revision > 0, "revision": revision})
 
     async def _mutate(self, keyspace: str, operation: Mutation, *, timeout_ms: int, session: Session) -> int:
-        results = await self._router.execute(
+        results = await self._service.execute(
             keyspace,
             [operation],
             timeout_ms=timeout_ms,

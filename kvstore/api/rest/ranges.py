@@ -31,7 +31,7 @@ from kvstore.base.limits import KEY_BYTES_MAX, Limits
 from kvstore.base.operations import DeleteRange, Page, RangeDeleted, Scan
 from kvstore.base.shards import Route
 from kvstore.base.stream import LINEARIZABLE
-from kvstore.service.protocol import Router
+from kvstore.service.protocol import DataService
 
 RANGE_PARAMETERS = frozenset({"prefix", "start", "end", "limit", "cursor", "timeout_ms"})
 SCAN_PARAMETERS = RANGE_PARAMETERS | {"reverse", "consistency", "max_staleness_ms"}
@@ -45,8 +45,8 @@ _REPLAN_SECONDS = 0.02  # time for the new routes to arrive
 class RangeEndpoint:
     """Paged scans and range deletes."""
 
-    def __init__(self, router: Router, *, limits: Limits) -> None:
-        self._router = router
+    def __init__(self, service: DataService, *, limits: Limits) -> None:
+        self._service = service
         self._limits = limits
 
     async def scan(self, request: web.Request) -> web.Response:
@@ -113,7 +113,7 @@ class RangeEndpoint:
             piece = piece_of(span, self._routes(keyspace), reverse=reverse)
             scan = Scan(0, piece.span.start, piece.span.end, limit, self._limits.scan_bytes_max, reverse)
             try:
-                results, applied, age_ms = await self._router.query(
+                results, applied, age_ms = await self._service.query(
                     keyspace, [scan], timeout_ms=_left_ms(deadline), max_staleness_ms=staleness
                 )
                 page = single(results)
@@ -139,7 +139,7 @@ class RangeEndpoint:
             piece = piece_of(span, self._routes(keyspace), reverse=False)
             seq = max(session.seq, piece.version) if session.id else 0
             try:
-                results = await self._router.execute(
+                results = await self._service.execute(
                     keyspace,
                     [DeleteRange(seq, piece.span.start, piece.span.end, limit)],
                     timeout_ms=_left_ms(deadline),
@@ -160,7 +160,7 @@ class RangeEndpoint:
 
     def _routes(self, keyspace: str) -> list[Route]:
         """The keyspace's routes, in key order."""
-        _, keyspaces, routes = self._router.routes()
+        _, keyspaces, routes = self._service.routes()
         number = keyspaces.get(keyspace)
         return [route for route in routes if route.keyspace == number]
 

@@ -47,7 +47,7 @@ from kvstore.base.stream import (
     decode_requests,
     encode,
 )
-from kvstore.service.protocol import Router
+from kvstore.service.protocol import DataService
 
 FRAMES_PER_MESSAGE_MAX = CLIENT_FRAMES_MAX  # bounds one synchronous step; 4 MiB could hold a million pings
 STEP_MESSAGE_BYTES = 64 << 10  # smaller messages (up to about 10,000 operations) are dispatched in one step
@@ -82,7 +82,7 @@ class StreamSession:
         "_out",
         "_out_bytes",
         "_read_done",
-        "_router",
+        "_service",
         "_unanswered",
         "_wake",
         "_watch",
@@ -95,7 +95,7 @@ class StreamSession:
 
     def __init__(
         self,
-        router: Router,
+        service: DataService,
         *,
         limits: Limits,
         metrics: Metrics,
@@ -103,7 +103,7 @@ class StreamSession:
         cluster: str,
         wake: Callable[[], None],
     ) -> None:
-        self._router = router
+        self._service = service
         self._limits = limits
         self._metrics = metrics
         self._node = node
@@ -182,7 +182,7 @@ class StreamSession:
             self._close_if_idle()
 
     def _dispatch(self, frames: Iterable[Request]) -> None:
-        router = self._router
+        service = self._service
         reads = False
         for frame in frames:
             kind = type(frame)
@@ -192,17 +192,17 @@ class StreamSession:
                     return
             elif kind is Mutate:
                 self._unanswered += 1
-                router.mutate(frame, self._mutated)  # type: ignore[arg-type]  # narrowed by type()
+                service.mutate(frame, self._mutated)  # type: ignore[arg-type]  # narrowed by type()
             elif kind is Read:
                 self._unanswered += 1
                 reads = True
-                router.read(frame, self._read_done)  # type: ignore[arg-type]
+                service.read(frame, self._read_done)  # type: ignore[arg-type]
             else:
                 self._on_control(frame)
                 if self.closing is not None:
                     break
         if reads:
-            router.begin_reads()
+            service.begin_reads()
 
     def take(self) -> bytes | None:
         """The next message, with as many buffered replies as fit, or None if there are none."""
@@ -272,13 +272,13 @@ class StreamSession:
         else:
             self._greeted = True
             self.client = frame.client[:128]
-            stamp, limits = self._router.stamp_ms(), asdict(self._limits)
+            stamp, limits = self._service.stamp_ms(), asdict(self._limits)
             self._push(Welcome(STREAM_PROTOCOL, self._node, self._cluster, stamp, limits, forwards=True))
 
     def _on_control(self, frame: Request) -> None:
         """Handle a frame that needs no shard."""
         if type(frame) is Ping:
-            self._push(Pong(frame.id, self._router.stamp_ms()))
+            self._push(Pong(frame.id, self._service.stamp_ms()))
         elif type(frame) is GetRoutes:
             self._on_get_routes(frame)
         else:
@@ -291,14 +291,14 @@ class StreamSession:
             self._metrics.count_stream("routes", Code.OVERLOADED.name)
             self._refuse(frame.id, Code.OVERLOADED, "the client has too many unread replies")
             return
-        routes = self._router.routing(frame.version)
+        routes = self._service.routing(frame.version)
         if frame.wait_ms <= 0 or routes.version != frame.version or self._draining:
             self._push_routes(frame, routes)
             return
         self._end_watch()
         seconds = min(frame.wait_ms, ROUTES_WAIT_MS_MAX) / 1_000
         try:
-            cancel = self._router.watch_routes(frame.version, self._on_watched, seconds=seconds)
+            cancel = self._service.watch_routes(frame.version, self._on_watched, seconds=seconds)
         except Overloaded as error:
             self._metrics.count_stream("routes", error.code.name)
             self._push(self._refusal(frame.id, error.code, error.message))
@@ -309,7 +309,7 @@ class StreamSession:
         assert self._watch is not None
         frame, _ = self._watch
         self._watch = None
-        self._push_routes(frame, self._router.routing(frame.version))
+        self._push_routes(frame, self._service.routing(frame.version))
 
     def _end_watch(self) -> None:
         """Complete the waiting GetRoutes now."""
@@ -395,7 +395,7 @@ class StreamSession:
         info = CODES[code]
         return Refused(
             id=request,
-            stamp=self._router.stamp_ms(),
+            stamp=self._service.stamp_ms(),
             code=code,
             message=message,
             definite=info.definite if definite is None else definite,

@@ -22,7 +22,7 @@ from kvstore.api.stream.session import CloseCode, StreamSession
 from kvstore.base.at_once import hand_over, room
 from kvstore.base.limits import Limits
 from kvstore.base.metrics import Metrics
-from kvstore.service.protocol import Router
+from kvstore.service.protocol import DataService
 from kvstore.transport.dial import let_go
 from kvstore.transport.upgrade import GONE_STATUS, upgrade
 
@@ -38,7 +38,7 @@ class StreamEndpoint:
 
     def __init__(
         self,
-        router: Router,
+        service: DataService,
         *,
         limits: Limits,
         metrics: Metrics,
@@ -47,7 +47,7 @@ class StreamEndpoint:
         refusals: RefusalPace | None = None,
         heartbeat_seconds: float = HEARTBEAT_SECONDS,
     ) -> None:
-        self._router = router
+        self._service = service
         self._limits = limits
         self._metrics = metrics
         self._node = node
@@ -66,7 +66,9 @@ class StreamEndpoint:
         )
         if not await upgrade(socket, request):
             return web.Response(status=GONE_STATUS)
-        connection = _Connection(request, socket, self._refusals, self._heartbeat_seconds, self._router.after_iteration)
+        connection = _Connection(
+            request, socket, self._refusals, self._heartbeat_seconds, self._service.after_iteration
+        )
         connection.session = self.session(connection.wake)
         self._open[connection] = None
         try:
@@ -79,7 +81,7 @@ class StreamEndpoint:
     def session(self, wake: Callable[[], None]) -> StreamSession:
         """Create a session for a new client, on any transport."""
         return StreamSession(
-            self._router,
+            self._service,
             limits=self._limits,
             metrics=self._metrics,
             node=self._node,
@@ -89,7 +91,7 @@ class StreamEndpoint:
 
     async def drain(self) -> None:
         """Complete route long polls (REST too), finish requests for up to DRAIN_SECONDS, and close all streams."""
-        self._router.end_watches()
+        self._service.end_watches()
         for connection in self._open:
             connection.session.drain()
         deadline = asyncio.get_running_loop().time() + DRAIN_SECONDS

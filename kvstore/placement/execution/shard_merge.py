@@ -84,7 +84,9 @@ class ShardMerge:
         except (KVError, TimeoutError) as error:
             if self._is_taken_in(source):
                 return True  # the answer was lost, or another leader of the source was faster
-            logger.warning("group %d: rolling back the merge: %s", self._shard, str(error) or "a replica is too far behind")
+            logger.warning(
+                "group %d: rolling back the merge: %s", self._shard, str(error) or "a replica is too far behind"
+            )
         else:
             return True
         try:
