@@ -12,7 +12,7 @@ from tests.cli.conftest import ClusterThread, Kvctl
 
 async def settled(cluster: LocalCluster) -> None:
     async def passes() -> bool:
-        if not all(node.host.environment.cluster_version.complete for node in cluster.nodes.values()):
+        if not all(node.host.environment.cluster_version.at_least("0.3.0") for node in cluster.nodes.values()):
             return False
         reports = [await cluster.nodes["n1"].admin.check_consistency(shard) for shard in (1, 2)]
         return all(report["status"] == "consistent" for report in reports)

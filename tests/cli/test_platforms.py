@@ -54,7 +54,7 @@ def test_kvctl_without_uvloop_and_posix(tmp_path: Path) -> None:
         *("--help", "put a 1", "get a", "cas a 2 --expect 1", "scan", "explain a", "export a.gz", "export ./a.gz"),
         *("delete a", "import a.gz", "backup folder", "backup b.tar", "backup verify b.tar"),
         *("delete-range --all --yes", "restore b.tar", "top --once", "status", "members", "keyspaces", "shards"),
-        *("routes", "operators", "settings get", "node undrain n1"),
+        *("routes", "operators", "settings get", "node undrain n1", "check", "defrag"),
         "bench --duration 0.1 --warmup 0 --keys 10 --clients 1",
     ]
     others = ["doctor", "replicas add 2 n9", "recover plan missing --out plan", "recover survey ."]
