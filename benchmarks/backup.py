@@ -1,11 +1,10 @@
-"""What a backup costs those who write meanwhile, and how long it and a restore take.
+"""Measure the duration of backup and restore, and a backup's effect on write latency.
 
     python -m benchmarks.backup [--megabytes 1000] [--value-bytes 1024] [--puts 500] [--rate MIB] [--restore-nodes 1,3]
 
-Three real processes on this machine are filled; half of every value is noise, half text. Then puts are begun at a
-steady rate, whether the ones before were answered or not, so that a stall is counted by all that had to wait for it.
-Their latencies are told for quiet times before and after `kvctl backup`, and for its own. Then it is verified, and
-restored into new clusters. The load average is told beside each number: nodes, kvctl and the load share the machine.
+Fills three node processes with half-random values. Puts then arrive in an open loop, and their latency is reported
+before, during and after `kvctl backup`. The backup is verified and restored into new clusters. Each result includes
+the load average, because the nodes, kvctl and the generator share the machine.
 """
 
 from __future__ import annotations
@@ -141,7 +140,7 @@ async def back_up(folder: Path, backup: str, arguments: argparse.Namespace) -> i
         loading.cancel()
         await asyncio.gather(loading, return_exceptions=True)
         ratio = busy / max((before + after) / 2, 0.001)
-        print(f"{told}\nbackup: {ended - began:.1f} s, p99 {ratio:.2f} times that of quiet times, {load.failed} failed")
+        print(f"{told}\nbackup: {ended - began:.1f} s, p99 {ratio:.2f} times the baseline, {load.failed} failed")
     return keys
 
 
@@ -166,8 +165,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--megabytes", type=int, default=1_000)
     parser.add_argument("--value-bytes", type=int, default=1_024)
-    parser.add_argument("--puts", type=int, default=500, help="a second")
-    parser.add_argument("--rate", type=float, help="of kvctl backup, MiB a second")
+    parser.add_argument("--puts", type=int, default=500, help="background puts per second")
+    parser.add_argument("--rate", type=float, help="rate limit of kvctl backup, in MiB/s")
     parser.add_argument("--restore-nodes", default="1,3")
     arguments = parser.parse_args()
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:

@@ -1,9 +1,9 @@
-"""How long clients wait when the leader goes: killed twenty times, paused five times.
+"""Measure how long writes are unavailable after the leader is killed or paused.
 
     python -m benchmarks.failover [--kills 20] [--pauses 5]
 
-Three real processes on this machine, four writers, each with one put at a time. Measured is the time from the signal
-to the acknowledgement of the first put that was begun after it; what was acknowledged is checked at the end.
+Runs three node processes and four writers. Each sample lasts from the signal until a put started after it is
+acknowledged. All acknowledged writes are verified at the end.
 """
 
 from __future__ import annotations

@@ -1,15 +1,11 @@
-"""How fast news travels, what it costs, and how often the living are declared dead: gossip simulated.
+"""Simulate gossip and measure convergence time, traffic and false positives.
 
-    python -m benchmarks.gossip [--nodes 10,100,1000] [--loss 0,5,20] [--seeds 3] [--minutes 5] [--events 10]
-                                [--jobs 1] [--plot OUT.png] [--json OUT.json] [--from EARLIER.json]
+The real protocol runs on a virtual clock (benchmarks/gossip_sim.py). Packets take 0.2 to 2 ms and are lost with the
+given probability; a TCP probe fails if any of its four packets is lost. An idle period yields traffic and false
+positives. Then members join, leave and crash one at a time, and each event is timed until all live members know of it.
+The last table repeats Lifeguard's experiment with slow members, with and without local health awareness.
 
-The real cores run on a virtual clock (benchmarks/gossip_sim.py); packets take 0.2 to 2 ms, each is lost with the given
-chance (percent), and a TCP probe fails when one of its four packets is lost. First the cluster is left alone, which
-gives the traffic and the false positives; then members join, leave and crash one after another, and for each it is
-measured how long it takes until every member that lives knows it. The last table repeats Lifeguard's question: some
-members are slow; how often are members declared dead that live, with local health and without?
-
-What the papers say is printed only as far as it is in their abstracts, or follows from their formulas.
+Figures attributed to papers come from their abstracts or follow from their formulas.
 """
 
 from __future__ import annotations
@@ -119,7 +115,7 @@ class Watch:
     def seconds(self) -> float:
         """Runs the world until all know."""
         reached = self._world.run_until(lambda: not self._left, seconds_max=WAIT_SECONDS_MAX, step=0.25)
-        assert reached, f"{len(self._left)} nodes never knew it"
+        assert reached, f"{len(self._left)} nodes never learned of the event"
         self.stop()
         return self._last - self._began
 
@@ -244,7 +240,7 @@ def _pair(values: Sequence[float]) -> str:
 def tell(cells: Sequence[Cell], slow: Sequence[SlowCell]) -> str:
     settings = GossipSettings()
     lines = [
-        "Seconds until every member knows it, median / p99 (of so many events):",
+        "Seconds until every member knows of an event, median / p99:",
         "",
         "| nodes | loss | events | join | leave | crash: first suspicion | crash: declared dead, known to all "
         "| the papers' formulas: first suspicion, mean | declared dead, mean |",
@@ -258,10 +254,10 @@ def tell(cells: Sequence[Cell], slow: Sequence[SlowCell]) -> str:
     ]
     lines += [
         "",
-        "At rest, for each node; and what was wrongly said of members that live, in the whole cluster:",
+        "Idle traffic per node, and false positives in the whole cluster:",
         "",
         "| nodes | loss | packets/s sent | bytes/s sent, on the wire | push-pull bytes/s | false suspicions/h "
-        "| false deaths/h | hours watched |",
+        "| false deaths/h | simulated hours |",
         "|---:|---:|---:|---:|---:|---:|---:|---:|",
     ]
     lines += [
@@ -284,7 +280,7 @@ def tell(cells: Sequence[Cell], slow: Sequence[SlowCell]) -> str:
 def _tell_slow(slow: Sequence[SlowCell]) -> list[str]:
     lines = [
         "",
-        f"{SLOW_MEMBERS} of {SLOW_NODES} members are stopped again and again; declared dead an hour though they live:",
+        f"{SLOW_MEMBERS} of {SLOW_NODES} members are paused repeatedly. Live members declared dead, per hour:",
         "",
         "| stopped for | runs for | healthy members, SWIM | healthy members, Lifeguard | all, SWIM | all, Lifeguard |",
         "|---:|---:|---:|---:|---:|---:|",
@@ -317,7 +313,7 @@ def plot(cells: Sequence[Cell], path: Path) -> None:
     figure, panels = pyplot.subplots(2, 3, figsize=(15, 8.5), layout="constrained")
     sizes = sorted({each.nodes for each in cells})
     colours = dict(zip(sorted({each.loss_percent for each in cells}), ("#1b6ca8", "#e08214", "#b2182b"), strict=False))
-    rest = ("packets/s sent, per node", "bytes/s sent on the wire, per node", "living members suspected, an hour")
+    rest = ("packets/s sent, per node", "bytes/s sent on the wire, per node", "false suspicions per hour")
     titles = ("join known to all, s", "leave known to all, s", "crash declared and known to all, s", *rest)
 
     def values(each: Cell, panel: int) -> tuple[float, float]:
@@ -359,13 +355,13 @@ def main() -> None:
     parser = argparse.ArgumentParser(description="Gossip, simulated: times, traffic, false positives.")
     parser.add_argument("--nodes", type=_numbers, default=[10, 100, 1_000])
     parser.add_argument("--loss", type=_numbers, default=[0, 5, 20], help="percent")
-    parser.add_argument("--seeds", type=int, default=3, help="clusters of each kind")
-    parser.add_argument("--minutes", type=float, default=5.0, help="virtual minutes at rest, of each cluster")
-    parser.add_argument("--events", type=int, default=10, help="joins, leaves and crashes of each cluster")
+    parser.add_argument("--seeds", type=int, default=3, help="clusters per configuration")
+    parser.add_argument("--minutes", type=float, default=5.0, help="simulated idle minutes per cluster")
+    parser.add_argument("--events", type=int, default=10, help="joins, leaves and crashes per cluster")
     parser.add_argument("--jobs", type=int, default=1, help="processes")
     parser.add_argument("--plot", type=Path, help="a PNG file")
-    parser.add_argument("--json", type=Path, help="all measured values")
-    parser.add_argument("--from", dest="earlier", type=Path, help="show what --json has kept of an earlier run")
+    parser.add_argument("--json", type=Path, help="save all samples to this file")
+    parser.add_argument("--from", dest="earlier", type=Path, help="print a result saved with --json")
     options = parser.parse_args()
     if options.earlier:
         found = json.loads(options.earlier.read_text())

@@ -1,17 +1,13 @@
-"""What thousands of Raft groups cost while they have nothing to do, and how soon all of them have a leader again.
+"""Measure the cost of many idle Raft groups, and how quickly they all elect leaders.
 
     python -m benchmarks.groups [--groups 1000] [--idle 30]
 
-Three real processes on this machine found a cluster and stop; then every directory is given the replicas of that many
-more groups, each with a range of its own (as founding does it), and the nodes start as usual. Measured are
+Bootstraps three node processes, adds the groups to their data directories offline, and restarts them. It measures:
 
-    start    from the start of the processes until every group has a leader
-    sleep    until every replica sleeps
-    rest     until the placement driver has spread the leaders, too
-    idle     CPU of each process over that time, and its anonymous memory (smaps_rollup)
-    gather   one node is made the leader of all groups, and all sleep again
-    kill     that node is killed (SIGKILL): until every group has another leader
-    back     it starts again: until all replicas sleep
+    start     time until every group has a leader, every replica hibernates, and leaders are balanced
+    idle      CPU and anonymous memory of each process
+    failover  time until every group has a new leader, after SIGKILL of a node that led them all
+    rejoin    time until all replicas hibernate after that node restarts
 """
 
 from __future__ import annotations
@@ -239,7 +235,7 @@ async def measure(cluster: ProcessCluster, http: aiohttp.ClientSession, groups: 
         await cluster[name].stop()
     began = time.monotonic()
     await add_groups({name: cluster[name].data for name in names}, groups)
-    print(f"{groups} groups founded on {len(names)} nodes in {time.monotonic() - began:.1f} s")
+    print(f"{groups} groups created on {len(names)} nodes in {time.monotonic() - began:.1f} s")
 
     for round_ in ("first start", "restart"):
         began = time.monotonic()
@@ -247,7 +243,7 @@ async def measure(cluster: ProcessCluster, http: aiohttp.ClientSession, groups: 
         await watch.until(everything, *names)
         print(f"{round_}: every group has a leader after {time.monotonic() - began:.2f} s{spent(cluster, names)}")
         await watch.until(everything, *names, asleep=True)
-        print(f"{round_}: every replica sleeps after {time.monotonic() - began:.2f} s{spent(cluster, names)}")
+        print(f"{round_}: all replicas hibernate after {time.monotonic() - began:.2f} s{spent(cluster, names)}")
         if round_ == "first start":
             await cluster.kill(*names)
     await watch.until_rest(names[0])
@@ -270,7 +266,7 @@ async def lose_one(
         counts = await watch.counts(victim)
         if counts is not None and counts.leader == everything:
             break
-    print(f"{victim} leads all {everything} groups, which sleep")
+    print(f"{victim} leads all {everything} groups, which are hibernating")
 
     survivors = names[1:]
     await asyncio.sleep(2.0)
@@ -285,9 +281,7 @@ async def lose_one(
     await cluster[victim].ended()
     await watch.until(everything, *survivors, asleep=True)
     took = time.monotonic() - began
-    print(
-        f"every replica of the others sleeps after {took:.2f} s{spent(cluster, survivors, before)}, with {victim} dead"
-    )
+    print(f"surviving replicas hibernate after {took:.2f} s{spent(cluster, survivors, before)}, with {victim} dead")
     await tell_idle(cluster, survivors, idle)
 
     before = sum(cpu_seconds(cluster[name].pid) for name in survivors)
@@ -295,7 +289,7 @@ async def lose_one(
     await cluster.start(victim)
     await watch.until(everything, *names, asleep=True)
     took = time.monotonic() - began
-    print(f"{victim} is back: every replica sleeps after {took:.2f} s{spent(cluster, names, before)}")
+    print(f"{victim} is back: all replicas hibernate after {took:.2f} s{spent(cluster, names, before)}")
 
 
 async def tell_idle(cluster: ProcessCluster, names: list[str], seconds: float) -> None:

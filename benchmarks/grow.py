@@ -1,16 +1,13 @@
-"""A cluster that changes under load: a fourth node joins, one is drained, one is lost. How long, and what callers feel.
+"""Measure the duration and latency impact of adding, draining and losing a node under load.
 
     python -m benchmarks.grow [--mib 96] [--split-mib 4] [--callers 64] [--rate 0] [--at-once N] [--quiet 15]
 
-Real processes on this machine and disk. A keyspace is filled until it has split into many shards; then callers read and
-write values of 1,000 bytes, half and half, all the while. Before each change they run undisturbed for --quiet seconds:
-the p99 of that time is what the p99 during the change is held against. The change counts until the cluster is as it
-should be: replicas and leaderships of each node within 10 % of the mean (and one) after a join, nothing left on the
-node that is drained, all replicas on nodes that live after a loss (dead after 5 s). Each line has the machine's load
-average, since other work on the same cores is measured along.
+Fills a keyspace until it has split into many shards, then runs 50% reads and 50% writes of 1,000-byte values. The p99
+during each change is compared with that of the --quiet seconds before it. A join ends when every node's replica and
+leader counts are within 10% (plus one) of the mean, a drain when the node is empty, and a loss when all replicas are
+on live nodes.
 
---rate: operations a second in all; 0 = as many as the callers get done, which takes all processors there are, so that
-a process more makes every answer later whatever it does.
+With --rate 0 the load saturates the CPUs, so an extra process raises latency whatever it does.
 """
 
 from __future__ import annotations
@@ -227,14 +224,14 @@ async def run(cluster: ProcessCluster, grow: Grow) -> None:
     async def drain() -> None:
         await cluster.ask(through, "POST", f"/v1/members/{driver}/drain")
 
-    await grow.change("one is drained, that of the placement driver", drain, lambda: grow.without(driver))
+    await grow.change("the placement driver's node is drained", drain, lambda: grow.without(driver))
     await cluster.ask(through, "DELETE", f"/v1/members/{driver}/drain")
     await reached(grow.balanced)
 
     async def lose() -> None:
         await cluster.kill(victim)
 
-    await grow.change(f"one is lost (dead after {DEAD_AFTER_SECONDS} s)", lose, lambda: grow.without(victim))
+    await grow.change(f"a node is lost (dead after {DEAD_AFTER_SECONDS} s)", lose, lambda: grow.without(victim))
 
 
 async def sizes(cluster: ProcessCluster) -> list[int]:
@@ -243,11 +240,11 @@ async def sizes(cluster: ProcessCluster) -> list[int]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="Join, drain and loss of a node under load.")
-    parser.add_argument("--mib", type=int, default=96, help="of values that are stored")
+    parser.add_argument("--mib", type=int, default=96, help="total size of the values")
     parser.add_argument("--split-mib", type=int, default=4)
     parser.add_argument("--callers", type=int, default=64)
-    parser.add_argument("--rate", type=float, default=0.0, help="operations a second in all; 0 = as many as possible")
-    parser.add_argument("--at-once", type=int, default=0, help="replicas on their way to, and from, a node")
+    parser.add_argument("--rate", type=float, default=0.0, help="total operations/s; 0 means unlimited")
+    parser.add_argument("--at-once", type=int, default=0, help="concurrent replica moves to or from a node")
     parser.add_argument("--quiet", type=float, default=15.0, help="seconds before each change")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="kvstore-grow-") as folder:

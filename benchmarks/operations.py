@@ -1,16 +1,15 @@
-"""What an operation costs, and where: rate, latency, and CPU of leader, followers and client for each.
+"""Measure throughput, latency and CPU per operation, optionally paired with another checkout.
 
     python -m benchmarks.operations [--workload get] [--callers 64,1000] [--keys 100000] [--rounds 3] [--seconds 2]
                                     [--lease] [--against CHECKOUT]
 
-Three real nodes on this machine, keys of 24 bytes, values of 100, `--callers` callers in one process, each with one
-operation under way; the workloads are those of `kvctl bench`. With `--against` a second cluster runs the code of
-another checkout, client included, and the two take turns within each round, so that whatever else this machine does
-meets both alike; of each figure the median of the rounds is printed, and of two sides the median of the rounds' ratios.
+Runs a `kvctl bench` workload on three node processes, with 24-byte keys and 100-byte values. With --against, a second
+cluster and client run the other checkout's code, and the two alternate within each round. Figures and ratios are
+medians over the rounds.
 
-    ops/s, p50, p99      ms for the latencies
-    leader, followers, client    us of CPU per operation; the two followers together
-    frame, round         operations per frame of the stream, and per message that the leader sent to other nodes
+    p50, p99                   latency in ms
+    leader, followers, client  microseconds of CPU per operation; both followers together
+    frame, round               operations per stream frame, and per message from the leader to its peers
 """
 
 from __future__ import annotations
@@ -149,7 +148,7 @@ class SideProcess:
     def _read(self) -> dict[str, float]:
         assert self._process.stdout is not None
         line = self._process.stdout.readline()
-        assert line, f"{self.name} has ended"
+        assert line, f"{self.name} exited"
         return dict(json.loads(line))
 
     def turn(self, workload: str, callers: int, seconds: float) -> dict[str, float]:
@@ -190,12 +189,12 @@ def compare(sides: list[SideProcess], workload: str, callers: int, rounds: int, 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--workload", default="get", help="one or more of those of `kvctl bench`, by comma")
+    parser.add_argument("--workload", default="get", help="comma-separated `kvctl bench` workloads")
     parser.add_argument("--callers", default="64,1000")
     parser.add_argument("--keys", type=int, default=100_000)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=2.0)
-    parser.add_argument("--lease", action="store_true", help="reads by the leader's lease")
+    parser.add_argument("--lease", action="store_true", help="use leader-lease reads")
     parser.add_argument("--against", type=Path, help="another checkout of this project")
     parser.add_argument("--side", action="store_true", help=argparse.SUPPRESS)
     arguments = parser.parse_args()

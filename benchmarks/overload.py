@@ -1,23 +1,20 @@
-"""More load than a cluster can carry: what it still does, what it refuses, how long it takes, how much memory it needs.
+"""Measure goodput, rejections, latency and memory when the load exceeds the cluster's capacity.
 
     python -m benchmarks.overload [--by stream,rest] [--factors 0.5,1,2,10] [--seconds 5] [--lanes 64] [--frame 16]
 
-Three real nodes on this machine. First the capacity is looked for: the rate that callers in a closed loop reach. Then
-puts are offered in an open loop, at multiples of it: arrivals follow the clock, whether earlier ones have been answered
-or not, as those of many clients who do not know of each other. One line for each:
+Finds the closed-loop capacity of three node processes, then offers puts at multiples of it in an open loop: requests
+arrive on schedule, whether or not earlier ones were answered. Columns:
 
-    offered   arrivals a second; of these
-    unsent    could not even be sent: as much as a client lets be under way is on each stream, or no connection of REST
-              is free
-    goodput   acknowledged in time; share: of the best goodput of all lines
-    refused   OVERLOADED, each with its Retry-After
-    other     any other refusal
-    p50, p99  ms from the arrival to the acknowledgement; refused p99: to the refusal
-    RSS       MiB of the largest node, at most, anonymous
-    CPU       cores of all nodes, and of this process
+    offered   arrivals per second
+    unsent    arrivals dropped because every stream or REST connection was at its in-flight limit
+    goodput   acknowledged before the deadline; share: relative to the best row
+    refused   rejected with OVERLOADED and Retry-After
+    other     rejected with any other error
+    p50, p99  ms from arrival to acknowledgement; refused p99: to the rejection
+    RSS       peak anonymous memory of the largest node, in MiB
+    CPU       cores used by all nodes, and by the generator
 
-The generator has a core of its own, the last one, and the nodes have the others: clients are on other machines, and
-what they offer takes nothing away from the nodes but what these spend on it.
+The generator is pinned to the last core and the nodes to the others, as if clients ran on another machine.
 """
 
 from __future__ import annotations
@@ -427,13 +424,13 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--by", default="stream,rest")
     parser.add_argument("--factors", default="0.5,1,2,10", help="multiples of the capacity that are offered")
-    parser.add_argument("--capacity", type=float, help="operations a second, instead of looking for it")
-    parser.add_argument("--callers", type=int, default=512, help="that look for the capacity")
+    parser.add_argument("--capacity", type=float, help="capacity in operations/s [default: measure it]")
+    parser.add_argument("--callers", type=int, default=512, help="callers used to measure the capacity")
     parser.add_argument("--seconds", type=float, default=5.0)
     parser.add_argument("--lanes", type=int, default=64, help="streams")
     parser.add_argument("--connections", type=int, default=1_000, help="of REST")
     parser.add_argument("--frame", type=int, default=16, help="operations in a frame of a stream")
-    parser.add_argument("--folder", help="where the data goes to: a disk, not memory [the temporary folder]")
+    parser.add_argument("--folder", help="data directory, on a real disk [default: a temporary directory]")
     arguments = parser.parse_args()
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(run(arguments))

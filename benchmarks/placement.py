@@ -1,10 +1,9 @@
-"""Placement on paper: a cluster of values, the schedulers as they are, and the moves that it takes to come to rest.
+"""Run the real schedulers on a model cluster and count the moves until it converges.
 
     python -m benchmarks.placement [--nodes 50] [--shards 20000] [--seed 1]
 
-For each change (nodes join, one dies, one is drained, load is skewed) it prints how many replicas and leaderships were
-moved, the least that could have been enough, the largest distance from the mean afterwards, and the processor's time.
-A second later nothing may move any more: what moves then is printed as "restless".
+For each change (join, loss, drain, skewed load), prints the replica moves and leader transfers, their lower bounds, the
+largest remaining deviation from the mean, and CPU time. "restless" counts moves after convergence and must be 0.
 """
 
 from __future__ import annotations
@@ -97,7 +96,7 @@ class PaperCluster:
                 last = number
             elif number - last > self.view.thresholds.rest_seconds:
                 return last
-        raise AssertionError("it does not come to rest")
+        raise AssertionError("placement did not converge")
 
     def _elect(self) -> None:
         """Leaders on nodes that are down are followed by others, where there is a quorum."""
@@ -249,7 +248,7 @@ def scenarios(nodes: int, shards: int, seed: int) -> list[Result]:
     rules = cluster.view.thresholds
     dead, drained = sorted(cluster.view.nodes)[:2]
     cluster.change_node(dead, health=Health.DOWN, down_since=cluster.view.now - rules.dead_after_seconds)
-    results.append(measure("a node dies for ever", cluster))
+    results.append(measure("a node is lost", cluster))
     cluster.change_node(drained, draining=True)
     results.append(measure("a node is drained", cluster))
     busy = sorted(cluster.view.nodes)[2:5]  # three nodes lead all that is hot
@@ -257,7 +256,7 @@ def scenarios(nodes: int, shards: int, seed: int) -> list[Result]:
     for rank, shard in enumerate(hot):
         known = cluster.view.shards[shard]
         cluster.view.put_shard(replace(known, reads=int(9_000 / (1 + rank) ** 0.7), writes=0))
-    results.append(measure("three nodes lead what is hot", cluster))
+    results.append(measure("hot leaders on three nodes", cluster))
     large = rng.sample(hot, shards // 100)
     for shard in large:
         cluster.view.put_shard(replace(cluster.view.shards[shard], data_bytes=256 * MIB))
@@ -282,7 +281,7 @@ def main() -> None:
             f"{one.leader_least:14}{one.replicas_off:14.1%}{one.leaders_off:14.1%}{one.load_off:14.1%}{one.restless:14}{one.seconds:8.1f}"
         )
     if any(one.restless for one in results):
-        sys.exit("it did not come to rest")
+        sys.exit("placement did not converge")
 
 
 if __name__ == "__main__":

@@ -1,13 +1,11 @@
-"""What splits and merges cost: the steps in which shards divide and unite, with full session tables; and how long
-writes wait for it.
+"""Measure how long splits and merges block the event loop and pause writes.
 
     python -m benchmarks.reshape
 
-First the state machine alone, with 150,000 answers in few or in many sessions: the longest step that holds the loop at
-the split, at the first write behind it, in the preparation of the child's first flush, and at the merge of the two.
-Then a cluster of three real processes: writers by the client, and splits and merges in turns. Told is for how long no
-write to the right half was acknowledged while it was cut off (at most 20 ms are wanted) or taken in again, and beside
-that the longest such time in moments as long as a split in which nothing happened.
+The first part times the state machine alone, with 150,000 stored results in few or many sessions: the split, the first
+write after it, preparing the child's first flush, and the merge. The second part alternates splits and merges on three
+node processes under load. It reports the pause in acknowledged writes to the right half (target for a split: 20 ms),
+and the same figure for equally long periods without a change.
 """
 
 from __future__ import annotations

@@ -1,19 +1,16 @@
-"""What it costs to have the same keys in many shards: throughput and CPU per operation with 3, 16, 64, 256 of them.
+"""Measure throughput and CPU per operation with the same keys divided into different numbers of shards.
 
     python -m benchmarks.shards [--shards 3,16,64,256] [--callers 4000] [--rounds 3] [--seconds 5]
 
-For each number of shards a cluster of three real processes on this machine, the benchmark's keys split evenly over the
-shards, the shards' leaders spread evenly over the nodes. All clusters stand at the same time, and take their turns at
-the load in every round, so that whatever else this machine does meets all of them alike; those whose turn it is not
-sleep, and which one begins changes. Several numbers of callers (`--callers 1000,4000,12000`) take turns as well: what a
-cluster carries is its best median of them all, which the last table compares. Per number of shards and of callers the
-median of the rounds is printed:
+Each shard count gets a cluster of three processes, with keys and leaders spread evenly. The clusters get load in turn,
+in rotating order, so background noise affects them equally. With several caller counts (`--callers 1000,4000`), the
+last table compares each cluster's best result. Columns are medians over the rounds:
 
-    ops/s     of all callers, which are in this process, each with one operation under way, uniformly chosen keys
-    CPU       user and system seconds of the three nodes, and of this process, per 1,000 operations
-    entries   log entries that the leaders proposed, per operation
-    log txn   fsynced transactions of all three logs, per operation
-    messages  Raft messages that the nodes sent, per operation
+    ops/s     total of all callers; each has one request in flight, for a uniformly chosen key
+    CPU       user and system seconds per 1,000 operations, of the nodes and this process
+    entries   log entries proposed per operation
+    log txn   fsynced log transactions per operation, on all nodes
+    messages  Raft messages per operation
 """
 
 from __future__ import annotations
@@ -234,7 +231,7 @@ async def run(arguments: argparse.Namespace) -> None:
 
 def print_best(rounds: Rounds, workloads: list[str], sizes: list[int]) -> None:
     """What each cluster carries: of the numbers of callers the one that suits it best."""
-    print("\nthe best of all numbers of callers")
+    print("\nbest result over all caller counts")
     for name in workloads:
         base = 0.0
         for size in sizes:
@@ -252,13 +249,11 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--shards", default="3,16,64,256", help="numbers of shards; ratios are to the first one")
     parser.add_argument("--workloads", default="put,get")
-    parser.add_argument(
-        "--callers", default="4000", help="each with one operation under way; several numbers take turns"
-    )
+    parser.add_argument("--callers", default="4000", help="concurrent callers; a comma-separated list runs each count")
     parser.add_argument("--keys", type=int, default=100_000)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=5.0)
-    parser.add_argument("--folder", help="where the data goes to: a disk, not memory [the temporary folder]")
+    parser.add_argument("--folder", help="data directory, on a real disk [default: a temporary directory]")
     arguments = parser.parse_args()
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(run(arguments))

@@ -1,10 +1,8 @@
-"""`python -m benchmarks.compare`: start what is installed, run the turns, print the tables.
+"""Compare kvstore with etcd, ZooKeeper and Redis, if they are installed.
 
-make bench                                 the full run, at most 30 minutes, into bench-runs/
-python -m benchmarks.compare --quick       three minutes
-python -m benchmarks.compare --sustained   puts, and a million keys, in turns that hold a flush: ten minutes
-python -m benchmarks.compare --publish     and into docs/: benchmarks.json, its tables in benchmarks.md, the plot
-python -m benchmarks.compare --from FILE   print the tables of an earlier run again
+python -m benchmarks.compare               full run, up to 30 minutes; results in bench-runs/
+python -m benchmarks.compare --quick       about 3 minutes
+python -m benchmarks.compare --sustained   samples long enough to include a flush; about 10 minutes
 """
 
 from __future__ import annotations
@@ -29,12 +27,13 @@ from benchmarks.compare.store import Store
 from benchmarks.compare.turns import FULL, QUICK, SMOKE, SUSTAINED, Turns
 
 DOCS = Path(__file__).parents[2] / "docs"
+PUBLISHED = DOCS.parent / "benchmarks" / "published"
 SCALES = {"full": FULL, "quick": QUICK, "sustained": SUSTAINED, "smoke": SMOKE}
 RUN_SECONDS_MAX = 40 * 60.0  # a backstop: the mixes are bounded by themselves
 
 
 def available(folder: Path, wanted: set[str], run: Run) -> list[Store]:
-    """The stores that can be started here; what is missing is told of."""
+    """Return the installed stores, and report the missing ones."""
     makers: dict[str, tuple[str, Callable[[Path], Store]]] = {
         "kvstore": ("", own.Own),
         "kvstore-lease": ("", lambda path: own.Own(path, lease=True)),
@@ -96,7 +95,7 @@ async def measure(scale: str, wanted: set[str], *, base: str | None, out: Path) 
         folder = Path(name)
         run = Run(taken=time.strftime("%Y-%m-%d"), mode=scale, machine=machine(folder))
         if run.machine["file_system"] == "tmpfs":
-            sys.exit(f"{folder} is in memory, where fsync costs nothing: give --folder on a disk")
+            sys.exit(f"{folder} is on tmpfs, where fsync is free: pass --folder with a directory on a disk")
         async with asyncio.timeout(RUN_SECONDS_MAX), contextlib.AsyncExitStack() as stack:
             stores = available(folder, wanted, run)
             for store in stores:
@@ -108,8 +107,8 @@ async def measure(scale: str, wanted: set[str], *, base: str | None, out: Path) 
 
 
 def publish(run: Run) -> None:
-    results.write(run, DOCS / "benchmarks.json")
-    run = results.read(DOCS / "benchmarks.json")  # which rounds; the page is made of what was published
+    results.write(run, PUBLISHED / "benchmarks.json")
+    run = results.read(PUBLISHED / "benchmarks.json")  # render the rounded values, as they were saved
     path = DOCS / "benchmarks.md"
     path.write_text(page.renewed(path.read_text(), run))
     plot.draw(run, DOCS / "benchmarks.png")
@@ -119,12 +118,18 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--quick", dest="scale", action="store_const", const="quick", default="full")
     parser.add_argument("--sustained", dest="scale", action="store_const", const="sustained")
-    parser.add_argument("--smoke", dest="scale", action="store_const", const="smoke", help="does it run at all?")
+    parser.add_argument(
+        "--smoke",
+        dest="scale",
+        action="store_const",
+        const="smoke",
+        help="minimal run that only checks the benchmark itself",
+    )
     parser.add_argument("--stores", default="kvstore,kvstore-lease,etcd,zookeeper,redis,lmdb")
-    parser.add_argument("--folder", help="where the stores' data goes to: a disk, not memory [the temporary folder]")
+    parser.add_argument("--folder", help="data directory, on a real disk [default: a temporary directory]")
     parser.add_argument("--out", type=Path, help="folder for benchmarks.json and .png [bench-runs/DATE-TIME]")
-    parser.add_argument("--publish", action="store_true", help="write the results into docs/, too")
-    parser.add_argument("--from", dest="source", type=Path, help="a benchmarks.json: measure nothing, print it")
+    parser.add_argument("--publish", action="store_true", help="update docs/benchmarks.md and benchmarks/published/")
+    parser.add_argument("--from", dest="source", type=Path, help="print a saved result instead of measuring")
     arguments = parser.parse_args()
     out = arguments.out or Path("bench-runs") / time.strftime("%Y%m%d-%H%M%S")
     if arguments.source:
@@ -135,7 +140,7 @@ def main() -> None:
             wanted = set(arguments.stores.split(","))
             run = runner.run(measure(arguments.scale, wanted, base=arguments.folder, out=out))
         drawn = plot.draw(run, out / "benchmarks.png")
-        tell(f"results are in {out}" + ("" if drawn else "; no plot: pip install 'kvstore[bench]' brings matplotlib"))
+        tell(f"results are in {out}" + ("" if drawn else "; for a plot, run pip install 'kvstore[bench]'"))
     tell(page.tables(run))
     if arguments.publish:
         publish(run)

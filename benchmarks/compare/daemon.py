@@ -40,7 +40,7 @@ class Daemon:
 
     async def start(self) -> None:
         """It is not ready yet."""
-        assert not self.running, f"{self.name} runs already"
+        assert not self.running, f"{self.name} is already running"
         with self.log.open("ab") as log:
             self._process = await asyncio.create_subprocess_exec(
                 *self._command,

@@ -124,7 +124,7 @@ class Etcd:
         )
         outcome = await by_native(told, self.pids(), "h2load")
         if put and await self._revision(leader) - before < outcome.operations:
-            raise native.GeneratorError("etcd acknowledged puts that it has not done")
+            raise native.GeneratorError("etcd acknowledged puts that it did not apply")
         return outcome
 
     async def _let_go_of_buffer(self, leader: int) -> None:
@@ -199,7 +199,7 @@ class Etcd:
 
         async def ready() -> bool:
             for member in self._members:
-                assert member.running, f"{member.name} has ended: {member.last_words()}"
+                assert member.running, f"{member.name} exited: {member.last_words()}"
             question = {"key": base64.b64encode(b"warm").decode()}
             return None not in [await self._ask(number, "kv/range", question) for number in range(NODES)]
 

@@ -99,7 +99,7 @@ def read_h2load(output: str, log: str, *, seconds: float) -> Told:
     """The log has a line a request: begin (us), HTTP status, duration (us)."""
     found = re.search(r"(\d+) succeeded, (\d+) failed, (\d+) errored, (\d+) timeout", output)
     if found is None:
-        raise GeneratorError(f"h2load told: {output[-300:]}")
+        raise GeneratorError(f"unexpected h2load output: {output[-300:]}")
     succeeded, *bad = (int(number) for number in found.groups())
     latencies = Histogram()
     latencies.record_all(int(line.rsplit("\t", 1)[1]) * 1_000 for line in log.splitlines())
@@ -125,7 +125,7 @@ def read_redis_benchmark(output: str) -> Told:
     done = re.search(r"(\d+) requests completed in ([\d.]+) seconds", output)
     points = [(float(share), float(ms)) for share, ms in re.findall(r"([\d.]+)% <= ([\d.]+) milliseconds", output)]
     if done is None or not points:
-        raise GeneratorError(f"redis-benchmark told: {output[-300:]}")
+        raise GeneratorError(f"unexpected redis-benchmark output: {output[-300:]}")
 
     def percentile(percent: float) -> float:
         return next((ms for share, ms in points if share >= percent), points[-1][1])
@@ -200,7 +200,7 @@ async def wrk(address: str, make: str, *, keys: int, seconds: float, folder: Pat
 def read_wrk(output: str) -> Told:
     lines = [line for line in output.splitlines() if line.startswith("{")]
     if not lines:
-        raise GeneratorError(f"wrk told: {output[-300:]}")
+        raise GeneratorError(f"unexpected wrk output: {output[-300:]}")
     told = json.loads(lines[-1])
     return Told(
         operations=told["requests"],

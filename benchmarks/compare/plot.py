@@ -38,7 +38,7 @@ def draw(run: Run, path: Path) -> bool:
         mine = sorted(
             (cell for cell in cells if cell.workload == workload and cell.keys == keys), key=attrgetter("callers")
         )
-        for row, (name, unit) in enumerate((("rate", "operations a second"), ("p99", "p99, ms"))):
+        for row, (name, unit) in enumerate((("rate", "operations/s"), ("p99", "p99, ms"))):
             plot = axes[row][at]
             for store in run.stores:
                 points = [(cell.callers, run.median(store, cell, attrgetter(name))) for cell in mine]

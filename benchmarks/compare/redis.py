@@ -59,7 +59,7 @@ class Redis:
         await self._server.kill()
 
     async def _answers(self) -> bool:
-        assert self._server.running, f"redis has ended: {self._server.last_words()}"
+        assert self._server.running, f"redis exited: {self._server.last_words()}"
         fleet = Fleet(iter(()))
         try:
             await fleet.open([("127.0.0.1", self._port)], RedisWire, callers=1)
@@ -117,4 +117,4 @@ class Redis:
         return None
 
     async def failover(self) -> float:
-        raise AssertionError("one Redis has nobody to take over")
+        raise AssertionError("a single Redis has no failover")

@@ -75,7 +75,7 @@ class Cell:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class MemoryTold:
+class MemorySample:
     """Bytes of a store's largest process."""
 
     store: str
@@ -93,7 +93,7 @@ class Run:
     skipped: list[str] = field(default_factory=list)
     failures: list[str] = field(default_factory=list)
     turns: list[Turn] = field(default_factory=list)
-    memory: list[MemoryTold] = field(default_factory=list)
+    memory: list[MemorySample] = field(default_factory=list)
     failover: dict[str, list[float]] = field(default_factory=dict)  # seconds
 
     def cells(self, phase: str) -> list[Cell]:
@@ -154,5 +154,5 @@ def write(run: Run, path: Path) -> None:
 def read(path: Path) -> Run:
     content = json.loads(path.read_text())
     turns = [Turn(**turn) for turn in content.pop("turns")]
-    memory = [MemoryTold(**told) for told in content.pop("memory")]
+    memory = [MemorySample(**told) for told in content.pop("memory")]
     return Run(**content, turns=turns, memory=memory)

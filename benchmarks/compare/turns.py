@@ -25,7 +25,7 @@ from benchmarks.compare import results
 from benchmarks.compare.daemon import memory_of, usage_of
 from benchmarks.compare.loads import Incomplete
 from benchmarks.compare.native import GeneratorError, children_cpu
-from benchmarks.compare.results import BULK, MIXES, WEB, Cell, MemoryTold, Run
+from benchmarks.compare.results import BULK, MIXES, WEB, Cell, MemorySample, Run
 from benchmarks.compare.store import Outcome, Store
 from benchmarks.compare.wire import WireError
 from benchmarks.compare.workloads import WORKLOADS, Spec
@@ -178,7 +178,7 @@ class Turns:
                 continue
             largest = max(told, key=lambda memory: memory.anonymous)
             self._run.memory.append(
-                MemoryTold(store=store.name, when=when, anonymous=largest.anonymous, resident=largest.resident)
+                MemorySample(store=store.name, when=when, anonymous=largest.anonymous, resident=largest.resident)
             )
 
     async def _failover(self) -> None:

@@ -47,7 +47,7 @@ class OneLmdb:
         return []
 
     async def load(self, spec: Spec) -> Outcome:
-        raise AssertionError("one LMDB is there for bulk loads")
+        raise AssertionError("LMDB supports only the bulk load")
 
     async def bulk(self, *, total: int, existing: int) -> Outcome:
         """A batch a time, in a thread, so that the run can be ended meanwhile."""
@@ -70,4 +70,4 @@ class OneLmdb:
         return None
 
     async def failover(self) -> float:
-        raise AssertionError("one LMDB has nobody to take over")
+        raise AssertionError("LMDB has no failover")

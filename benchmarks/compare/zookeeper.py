@@ -144,7 +144,7 @@ class ZooKeeper:
     async def _wait_ready(self) -> None:
         async def ready() -> bool:
             for server in self._servers:
-                assert server.running, f"{server.name} has ended: {server.last_words()}"
+                assert server.running, f"{server.name} exited: {server.last_words()}"
             modes = [await self._mode(number) for number in range(NODES)]
             return sorted(modes) == ["follower", "follower", "leader"]
 

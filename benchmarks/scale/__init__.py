@@ -1,11 +1,8 @@
-"""How the store grows: rates, latencies and CPU of puts and gets over keys, shards, nodes and sizes of values.
+"""Measures puts and gets by number of keys, shards and nodes, and by value size: `make scale`.
 
-    python -m benchmarks.scale [--quick | --full] [--publish]
+Read points.py first (what is measured), then subject.py (the cluster for one point), results.py and page.py.
 
-Read in this order: points (what is measured), subject (a cluster that is one point), results, page, plot, __main__.
-
-What must stay true:
-- The clusters of one axis stand at the same time and take turns in every round, so that whatever else the machine does
-  meets all of them alike. A cluster whose turn it is not has no load.
-- What is printed, plotted and published is computed from the JSON alone.
+Invariants:
+- The clusters of one axis run side by side and get load in turn, so background noise affects them equally.
+- Everything printed, plotted or published is computed from the result JSON alone.
 """

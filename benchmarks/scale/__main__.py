@@ -1,11 +1,8 @@
-"""`python -m benchmarks.scale`: how rates, latencies and CPU change as keys, shards, nodes and values grow.
+"""Measure throughput, latency and CPU by number of keys, shards and nodes, and by value size.
 
-make scale                                  some fifteen minutes, into bench-runs/
-python -m benchmarks.scale --quick          four minutes
-python -m benchmarks.scale --full           ten million keys as well
-python -m benchmarks.scale --axes shards    one axis only
-python -m benchmarks.scale --publish        and into docs/: scale.json, its tables in benchmarks.md, the plot
-python -m benchmarks.scale --from FILE      print the tables of an earlier run again
+python -m benchmarks.scale                 about 15 minutes; results in bench-runs/
+python -m benchmarks.scale --quick         about 4 minutes
+python -m benchmarks.scale --axes shards   one axis only
 """
 
 from __future__ import annotations
@@ -28,6 +25,7 @@ from benchmarks.scale.subject import Others, Subject
 from kvstore.base.errors import KVError
 
 DOCS = Path(__file__).parents[2] / "docs"
+PUBLISHED = DOCS.parent / "benchmarks" / "published"
 WORKLOADS = ("put", "get")
 FAILURES = (OSError, KVError, AssertionError, TimeoutError, ExceptionGroup)
 
@@ -81,8 +79,8 @@ def fail(run: Run, line: str) -> None:
 
 
 def publish(run: Run) -> None:
-    results.write(run, DOCS / "scale.json")
-    run = results.read(DOCS / "scale.json")  # which rounds; the page is made of what was published
+    results.write(run, PUBLISHED / "scale.json")
+    run = results.read(PUBLISHED / "scale.json")  # render the rounded values, as they were saved
     path = DOCS / "benchmarks.md"
     path.write_text(page.renewed(path.read_text(), run))
     plot.draw(run, DOCS / "scale.png")
@@ -91,13 +89,19 @@ def publish(run: Run) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--quick", dest="scale", action="store_const", const="quick", default="usual")
-    parser.add_argument("--full", dest="scale", action="store_const", const="full", help="ten million keys as well")
-    parser.add_argument("--smoke", dest="scale", action="store_const", const="smoke", help="does it run at all?")
+    parser.add_argument("--full", dest="scale", action="store_const", const="full", help="include 10 million keys")
+    parser.add_argument(
+        "--smoke",
+        dest="scale",
+        action="store_const",
+        const="smoke",
+        help="minimal run that only checks the benchmark itself",
+    )
     parser.add_argument("--axes", default=",".join(Axis), help="of " + ", ".join(Axis))
-    parser.add_argument("--folder", help="where the data goes to: a disk, not memory [the temporary folder]")
+    parser.add_argument("--folder", help="data directory, on a real disk [default: a temporary directory]")
     parser.add_argument("--out", type=Path, help="folder for scale.json and .png [bench-runs/DATE-TIME]")
-    parser.add_argument("--publish", action="store_true", help="write the results into docs/, too")
-    parser.add_argument("--from", dest="source", type=Path, help="a scale.json: measure nothing, print it")
+    parser.add_argument("--publish", action="store_true", help="update docs/benchmarks.md and benchmarks/published/")
+    parser.add_argument("--from", dest="source", type=Path, help="print a saved result instead of measuring")
     arguments = parser.parse_args()
     if arguments.source:
         run = results.read(arguments.source)
@@ -111,11 +115,11 @@ def main() -> None:
         ):
             run = Run(taken=time.strftime("%Y-%m-%d"), mode=arguments.scale, machine=machine(Path(folder)))
             if run.machine["file_system"] == "tmpfs":
-                sys.exit(f"{folder} is in memory, where fsync costs nothing: give --folder on a disk")
+                sys.exit(f"{folder} is on tmpfs, where fsync is free: pass --folder with a directory on a disk")
             work = measure(SCALES[arguments.scale], axes, run, folder=Path(folder), save=out / "scale.json")
             runner.run(work)
         drawn = plot.draw(run, out / "scale.png")
-        tell(f"results are in {out}" + ("" if drawn else "; no plot: pip install 'kvstore[bench]' brings matplotlib"))
+        tell(f"results are in {out}" + ("" if drawn else "; for a plot, run pip install 'kvstore[bench]'"))
     tell(page.tables(run))
     if arguments.publish:
         publish(run)

@@ -9,7 +9,7 @@ from benchmarks.scale.page import size_text
 from benchmarks.scale.points import Axis
 from benchmarks.scale.results import Run
 
-ROWS = (("rate", "operations a second"), ("p99", "p99, ms"), ("server_us", "CPU of all nodes, us per operation"))
+ROWS = (("rate", "operations/s"), ("p99", "p99, ms"), ("server_us", "CPU of all nodes, us per operation"))
 COLOURS = {"put": "#c1440e", "get": "#0b6e4f"}
 
 

@@ -1,11 +1,8 @@
-"""What holds a node's event loop: a mixed run on real processes, each watched from inside.
+"""Finds what blocks a node's event loop, under a mixed workload on real processes.
 
-    python -m benchmarks.stalls [--seconds 600] [--quick]
+Read watch.py first (the monitor inside each node), then node.py, work.py (the workloads) and report.py.
 
-Read in this order: watch (in each node's process: how long, on whose time, in which line), node (the process that is
-watched), work (what the run asks for, all at the same time), report, __main__.
-
-What must stay true:
-- A node that is watched is `kvstore serve` as it stands; the watch costs it a timer and a thread that mostly sleep.
-- Time that the loop's thread had no processor is told apart: on a shared machine most stalls are other people's work.
+Invariants:
+- A monitored node is an unmodified `kvstore serve`, plus one timer and one mostly idle thread.
+- Time spent waiting for a CPU is reported separately: on a shared machine it causes most stalls.
 """

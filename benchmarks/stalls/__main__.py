@@ -1,10 +1,8 @@
-"""`python -m benchmarks.stalls`: ten minutes of everything at once, and how long the nodes' loops stood still.
+"""Measure event loop stalls under a mixed workload. Exits with 1 if a node blocks its loop for more than 50 ms.
 
-python -m benchmarks.stalls                       600 s; the exit code is 1 where the bound of 50 ms was broken
+python -m benchmarks.stalls                       600 s
 python -m benchmarks.stalls --quick               60 s
-python -m benchmarks.stalls --only callers,bulk   some kinds of work (see work)
-python -m benchmarks.stalls --publish             and into docs/: stalls.json, and its tables in benchmarks.md
-python -m benchmarks.stalls --from FILE           print the tables of an earlier run again
+python -m benchmarks.stalls --only callers,bulk   selected workloads (see benchmarks/stalls/work.py)
 """
 
 from __future__ import annotations
@@ -28,6 +26,7 @@ from kvstore.client import Client
 from kvstore.testing.process_cluster import NodeProcess, ProcessCluster
 
 DOCS = Path(__file__).parents[2] / "docs"
+PUBLISHED = DOCS.parent / "benchmarks" / "published"
 LAST_LINES = 40
 MEMORY = Path("/dev/shm")
 KINDS = ("callers", "scans", "bulk", "large", "sessions", "hostile", "reshapes", "moves", "status")
@@ -61,10 +60,7 @@ async def watch_nodes(cluster: ProcessCluster) -> None:
     while all(process.running for process in cluster.nodes.values()):  # noqa: ASYNC110 (it happens elsewhere)
         await asyncio.sleep(0.5)
     lines = [
-        f"{name} has ended: {line}"
-        for name, one in cluster.nodes.items()
-        if not one.running
-        for line in last_words(one)
+        f"{name} exited: {line}" for name, one in cluster.nodes.items() if not one.running for line in last_words(one)
     ]
     raise RuntimeError("\n".join(lines))
 
@@ -106,13 +102,13 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seconds", type=float, default=600.0)
     parser.add_argument("--quick", dest="seconds", action="store_const", const=60.0)
-    parser.add_argument("--only", default=",".join(KINDS), help="kinds of work")
-    parser.add_argument("--rate", type=float, default=1_500.0, help="of the callers, operations a second in all")
+    parser.add_argument("--only", default=",".join(KINDS), help="comma-separated workloads")
+    parser.add_argument("--rate", type=float, default=1_500.0, help="total operations/s of the callers workload")
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--folder", help="where the nodes' data goes to: a disk, not memory [the temporary folder]")
-    parser.add_argument("--out", type=Path, help="the results' file [bench-runs/DATE-TIME-stalls.json]")
-    parser.add_argument("--publish", action="store_true", help="write the results into docs/, too")
-    parser.add_argument("--from", dest="source", type=Path, help="a stalls.json: measure nothing, print it")
+    parser.add_argument("--folder", help="data directory, on a real disk [default: a temporary directory]")
+    parser.add_argument("--out", type=Path, help="result file [bench-runs/DATE-TIME-stalls.json]")
+    parser.add_argument("--publish", action="store_true", help="update docs/benchmarks.md and benchmarks/published/")
+    parser.add_argument("--from", dest="source", type=Path, help="print a saved result instead of measuring")
     arguments = parser.parse_args()
     if arguments.source:
         run = report.read(arguments.source)
@@ -131,7 +127,7 @@ def main() -> None:
     for kind, count in sorted(run.failed.items()):
         print(f"    {kind}: {count}")
     if arguments.publish:
-        report.write(run, DOCS / "stalls.json")
+        report.write(run, PUBLISHED / "stalls.json")
         path = DOCS / "benchmarks.md"
         path.write_text(report.renewed(path.read_text(), run))
     sys.exit(0 if run.passed else 1)

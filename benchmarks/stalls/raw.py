@@ -57,7 +57,7 @@ class RawStream:
         are none."""
         found = [key for key in keys if (route := self._route(key)) is not None and route.address == self._address]
         if not found:
-            raise aiohttp.ClientConnectionError("nothing of this is led here any more")
+            raise aiohttp.ClientConnectionError("this node no longer leads any of these shards")
         return found
 
     def _route(self, key: bytes) -> Route | None:

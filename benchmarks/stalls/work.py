@@ -219,7 +219,7 @@ class Work:
         for route in await self._client.routes():
             if route.start <= key and (not route.end or key < route.end):
                 return route.id
-        raise Unavailable("nobody knows the shard of the key yet")
+        raise Unavailable("no route for the key yet")
 
     async def _move(self) -> None:
         names = list(self._cluster.nodes)

@@ -13,9 +13,10 @@ import pytest
 
 from benchmarks.compare import page, plot, results
 from benchmarks.compare.goals import verdicts
-from benchmarks.compare.results import BULK, MIXES, Cell, MemoryTold, Run, Turn
+from benchmarks.compare.results import BULK, MIXES, Cell, MemorySample, Run, Turn
 
 DOCS = Path(__file__).parents[2] / "docs"
+PUBLISHED = DOCS.parent / "benchmarks" / "published"
 PUT = Cell(MIXES, "put", 64, 100_000)
 
 
@@ -71,7 +72,7 @@ def test_ratios_are_taken_round_by_round() -> None:
     assert run.ratio(PUT, "etcd", attrgetter("rate")) == 2.5
 
 
-@pytest.mark.parametrize(("ours", "word"), [(199, "missed"), (200, "reached"), (300, "reached, and the wish")])
+@pytest.mark.parametrize(("ours", "word"), [(199, "missed"), (200, "met"), (300, "stretch target met")])
 def test_verdicts(ours: int, word: str) -> None:
     run = made_up()
     run.turns = [turn("kvstore", 0, ours), turn("etcd", 0, 100)]
@@ -84,7 +85,7 @@ def test_verdicts_of_what_is_to_be_low() -> None:
     run.failover = {"kvstore": [0.1, 0.2, 0.3], "etcd": [1.0]}
     found = {one.about: (round(one.ratio, 3), one.word) for one in verdicts(run)}
     assert found["CPU of all servers per put, 256 callers (at most)"] == (1.2, "missed")
-    assert found["leader killed to the next write (at most)"] == (0.2, "reached, and the wish")
+    assert found["failover time (at most)"] == (0.2, "stretch target met")
 
 
 def test_a_bulk_load_is_held_against_one_lmdb_as_well() -> None:
@@ -96,17 +97,17 @@ def test_a_bulk_load_is_held_against_one_lmdb_as_well() -> None:
         for store, operations in (("kvstore", 300), ("etcd", 100), ("lmdb", 2_000))
     ]
     found = {one.about: (one.ratio, one.word) for one in verdicts(run)}
-    assert found["bulk load, keys a second"] == (3.0, "missed")
-    assert found["the same to one process that writes to one LMDB"] == (0.15, "reached")
+    assert found["bulk load, keys/s"] == (3.0, "missed")
+    assert found["bulk load relative to a single LMDB"] == (0.15, "met")
     text = page.tables(run)
     assert "| bulk load of 100,000 keys, /s | 150 | 50.0 | 1,000 |" in text
-    assert "| kvstore to the other, rate | etcd | etcd, p50 |" in text
+    assert "| throughput ratio of kvstore to | etcd | etcd, p50 |" in text
 
 
 def test_tables_show_what_is_missing_and_what_failed() -> None:
     run = made_up()
     run.turns.append(turn("kvstore", 0, 70_000, phase=BULK, workload="bulk", callers=0))
-    run.memory = [MemoryTold(store="etcd", when="100,000 keys", anonymous=50 << 20, resident=90 << 20)]
+    run.memory = [MemorySample(store="etcd", when="100,000 keys", anonymous=50 << 20, resident=90 << 20)]
     run.skipped, run.failures = ["zookeeper: it is not installed"], ["etcd, scan with 1 caller: TimeoutError: late"]
     text = page.tables(run)
     assert "| put, 64 callers | 2.00 | 1.00 | 1.00 | 1.00 | 0.50 | 1.00 |" in text
@@ -133,6 +134,7 @@ def test_a_page_is_renewed_between_its_marks() -> None:
     assert first.startswith("before\n")
     assert first.endswith("\nafter\n")
     assert "old" not in first
+    assert "| put, 64 callers | 2,500 | 1,250 | – | – | 2.00 | – | 2.00/2.00 |" in first
     assert page.renewed(first, run) == first
     with pytest.raises(AssertionError):
         page.renewed("no marks", run)
@@ -148,6 +150,6 @@ def test_a_plot_is_drawn_where_matplotlib_is(tmp_path: Path) -> None:
 
 
 def test_the_published_page_is_made_of_the_published_results() -> None:
-    """`python -m benchmarks.compare --from docs/benchmarks.json --publish` repairs it."""
+    """`python -m benchmarks.compare --from benchmarks/published/benchmarks.json --publish` repairs it."""
     text = (DOCS / "benchmarks.md").read_text()
-    assert page.renewed(text, results.read(DOCS / "benchmarks.json")) == text
+    assert page.renewed(text, results.read(PUBLISHED / "benchmarks.json")) == text

@@ -13,6 +13,7 @@ from benchmarks.scale.points import FULL, QUICK, SMOKE, USUAL, Axis, Point, Scal
 from benchmarks.scale.results import Asked, Run, Turn
 
 DOCS = Path(__file__).parents[2] / "docs"
+PUBLISHED = DOCS.parent / "benchmarks" / "published"
 
 
 def turn(size: int, number: int, cpu: float, *, workload: str = "put", axis: Axis = Axis.SHARDS) -> Turn:
@@ -89,4 +90,4 @@ def test_large_values_are_few_and_not_all_on_their_way_at_once() -> None:
 
 def test_the_page_is_made_of_the_published_run() -> None:
     text = (DOCS / "benchmarks.md").read_text()
-    assert page.renewed(text, results.read(DOCS / "scale.json")) == text
+    assert page.renewed(text, results.read(PUBLISHED / "scale.json")) == text

@@ -14,6 +14,7 @@ from benchmarks.stalls import report
 from benchmarks.stalls.report import Run, Stall
 
 DOCS = Path(__file__).parents[2] / "docs"
+PUBLISHED = DOCS.parent / "benchmarks" / "published"
 ROOT = Path(__file__).parents[2]
 HELD_UP = """
 import asyncio, sys, time
@@ -81,11 +82,12 @@ def test_the_worst_is_told_and_judged(tmp_path: Path) -> None:
     run = made_up()
     assert run.passed
     text = report.tables(run)
-    assert "at most 30.0 ms on this program's own account (50 are allowed: reached), 70.0 ms by the clock;" in text
-    assert "at most 25.0 ms at a stretch" in text
-    assert "was 1.5 to 2.0; the same piece of work took it 9 to 18 ms of CPU. Done: 1,000 callers." in text
+    assert "30.0 ms caused by the node (50 ms target met), 70.0 ms including waits for a CPU" in text
+    assert "25.0 ms of CPU time" in text
+    assert "1.5 to 2.0; a fixed calibration task took 9 to 18 ms of CPU" in text
+    assert "Completed, by workload: 1,000 callers." in text
     assert "| up to 100 ms | 2 |" in text
-    assert "more" not in text.split("|---")[1].split("mostly")[0], "rows without anything are left out"
+    assert "more" not in text.split("|---")[1].split("top stack")[0], "rows without anything are left out"
     report.write(run, tmp_path / "stalls.json")
     assert report.read(tmp_path / "stalls.json") == run
     run.stalls.append(stall(80))
@@ -101,4 +103,4 @@ def test_the_metric_is_read_as_buckets() -> None:
 
 def test_the_page_is_made_of_the_published_run() -> None:
     text = (DOCS / "benchmarks.md").read_text()
-    assert report.renewed(text, report.read(DOCS / "stalls.json")) == text
+    assert report.renewed(text, report.read(PUBLISHED / "stalls.json")) == text
