@@ -7,9 +7,11 @@ Invariant: of what waits for real clocks, sockets or processes, two tests run at
 
 from __future__ import annotations
 
+import asyncio
 import signal
 from collections.abc import Generator
 from pathlib import Path
+from types import FrameType
 
 import pytest
 
@@ -20,9 +22,7 @@ WAITS_ALL_THE_SAME = {f"jepsen/test_{name}.py" for name in ("administration", "p
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption(
-        "--rewrite", action="store_true", help="record anew what the Raft transcripts print; read the diff"
-    )
+    parser.addoption("--rewrite", action="store_true", help="regenerate the Raft transcripts; review the diff")
 
 
 def pytest_configure() -> None:
@@ -41,8 +41,37 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 @pytest.hookimpl(wrapper=True)
+def pytest_timeout_set_timer() -> Generator[None, object, object]:
+    """Event loops log and discard the failure that pytest-timeout raises in a callback, but let SystemExit through."""
+    result = yield
+    fail = signal.getsignal(signal.SIGALRM)
+    if not callable(fail):  # --timeout-method=thread
+        return result
+
+    def on_alarm(number: int, frame: FrameType | None) -> None:
+        try:
+            fail(number, frame)
+        except pytest.fail.Exception as failure:
+            try:
+                tasks = asyncio.all_tasks()
+            except RuntimeError:  # no loop is running
+                raise failure from None
+            raise SystemExit("\n".join([f"{failure} Pending tasks:", *map(repr, tasks)])) from None
+
+    signal.signal(signal.SIGALRM, on_alarm)
+    return result
+
+
+@pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """What a test has logged goes from process to process as UTF-8, and some log what is none."""
+    """xdist sends captured output as UTF-8, and some tests log lone surrogates."""
     report = yield
     report.sections = [(title, text.encode(errors="backslashreplace").decode()) for title, text in report.sections]
     return report
+
+
+@pytest.fixture
+def no_drain_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A stopping node never gives up on a request, so a drain that waits for the wrong thing hangs the test."""
+    for name in ("server.DRAIN_SECONDS", "stream.socket.DRAIN_SECONDS", "stream.socket.CLOSE_SECONDS"):
+        monkeypatch.setattr(f"kvstore.api.{name}", 3_600.0)

@@ -64,6 +64,7 @@ async def test_a_put_begun_after_the_kill_is_what_counts() -> None:
         loop.call_later(0.05, lambda: tasks.append(loop.create_task(recover())))
 
     tasks: list[asyncio.Task[None]] = []
+    began = loop.time()
     waited = await accepted_after_kill(kill, [("127.0.0.1", port)], RedisWire)
-    assert 0.04 <= waited < 5
+    assert 0.04 <= waited <= loop.time() - began
     servers[0].close()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 
 from kvstore.testing import LocalCluster
 
@@ -38,10 +37,7 @@ async def test_a_cluster_at_rest_sleeps_and_wakes() -> None:
 
         await rest(cluster)
         victim = await cluster.leader()
-        killed_at = time.monotonic()
         await cluster.kill(victim)
         await kv.put(b"k", b"2")
-        waited = time.monotonic() - killed_at
-        print(f"a sleeping shard's leader killed to the next write: {waited:.2f} s")
-        assert waited < 5.0
+        assert await cluster.leader() != victim  # tests/host/test_hibernation.py bounds the delay, on virtual time
         await rest(cluster)  # the dead node keeps nobody awake
