@@ -1,39 +1,45 @@
-# Works on a fresh Debian with python3 (3.11 or newer), python3-venv and gcc. Everything stays in .venv of this folder.
-#   make run     a three-node cluster on 127.0.0.1:7001-7003, shown live, with what to try next; Ctrl-C stops it
-#   make test    style, types and the whole test suite; TEST_JOBS=1: in one process, not two
-#   make lint    style and types only             make sim SEED=7     replay one simulated run of a Raft group
-#   make bench   this store beside etcd, ZooKeeper and Redis, where installed: 30 minutes; BENCH_ARGS=--quick: three
-#   make scale   how rates and latencies change as keys, shards, nodes and values grow; SCALE_ARGS=--quick: four minutes
-#   make load    measure the running cluster (LOAD_ARGS: see kvctl bench --help, docs/benchmarks.md)
-#   make docs    the manual as a site, in site/
-#   make secret  once, before docker compose up: the secret that its nodes share
-#   make compose-test  the containers, attacked and healed (needs a Docker engine and compose; docs/operations.md)
-#   make jepsen  500 simulated seeds, and attacks on real processes, judged: six to ten minutes (docs/testing.md); make jepsen-long
-#   make bugs    bugs of real systems put back into the store, one by one: the seed that shows each, a few minutes
+# Needs Python 3.11 or newer, python3-venv and gcc. Everything is installed into .venv.
+## make run           start a three-node cluster on 127.0.0.1:7001-7003; Ctrl-C stops it
+## make test          lint and the quick tests (under 5 minutes on two cores)
+## make test-slow     only the tests marked slow; the upgrade tests need the full git history
+## make test-all      lint and all tests; TEST_JOBS=1 uses one process, PYTEST_ARGS goes to pytest
+## make lint          check style and types
+## make sim SEED=7    replay one simulation of a Raft group
+## make jepsen        500 simulation seeds, then fault injection on real processes (6 to 10 minutes)
+## make jepsen-long   an hour of fault injection on real processes
+## make bugs          plant known bugs one at a time, and find a seed that exposes each
+## make compose-test  inject faults into the containers (needs Docker with compose)
+## make bench         compare with etcd, ZooKeeper and Redis (30 minutes; 3 with BENCH_ARGS=--quick)
+## make scale         measure scaling by keys, shards, nodes and value size (4 minutes with SCALE_ARGS=--quick)
+## make load          benchmark the running cluster; LOAD_ARGS goes to kvctl bench
+## make docs          build the manual into site/
+## make secret        create the cluster secret; run it once before docker compose up
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 SEED ?= 1
 PYTEST_ARGS ?=
-TEST_JOBS ?= 2
+# Many tests mostly wait, so four workers suit two cores. At most 8: each worker has its own port range.
+TEST_JOBS ?= 4
+PYTEST := $(BIN)/python -m pytest $(if $(filter-out 1,$(TEST_JOBS)),-n $(TEST_JOBS) --dist loadgroup --no-loadscope-reorder)
 BENCH_ARGS ?=
 SCALE_ARGS ?=
 LOAD_ARGS ?=
 JEPSEN_ARGS ?=
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
-# Where nothing may be kept, each of the hundreds of processes of the tests compiles all modules anew: half a second.
+# The tests start hundreds of processes. Without cached bytecode, each would recompile every module.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: run test lint sim bench scale load docs secret compose-test jepsen jepsen-long bugs lock clean
+.PHONY: run test test-slow test-all lint sim bench scale load docs secret compose-test jepsen jepsen-long bugs lock clean
 .DEFAULT_GOAL := help
 .PHONY: help
 help:
-	@sed -n '2,12s/^# \{0,1\}//p' Makefile
+	@sed -n 's/^## //p' Makefile
 
-# The stamps are newer than pyproject.toml exactly when what it asks for is installed.
+# Stamp files: dependencies are reinstalled when pyproject.toml changes.
 $(VENV)/installed: pyproject.toml
 	$(PYTHON) -c 'import sys; sys.exit("Python 3.11 or newer is needed, this is " + sys.version.split()[0] if sys.version_info < (3, 11) else 0)'
-	@echo "installing into $(VENV), once ..."
+	@echo "installing into $(VENV) ..."
 	$(PYTHON) -m venv $(VENV)
 	$(BIN)/python -m pip install --quiet --editable .
 	@touch $@
@@ -59,7 +65,13 @@ lint: $(VENV)/installed-test
 	$(BIN)/mypy raft kvstore jepsen benchmarks
 
 test: lint
-	$(BIN)/python -m pytest $(if $(filter-out 1,$(TEST_JOBS)),-n $(TEST_JOBS) --dist loadgroup) $(PYTEST_ARGS)
+	$(PYTEST) -m 'not slow' $(PYTEST_ARGS)
+
+test-slow: $(VENV)/installed-test
+	$(PYTEST) -m slow $(PYTEST_ARGS)
+
+test-all: lint
+	$(PYTEST) $(PYTEST_ARGS)
 
 sim: $(VENV)/installed-test
 	$(BIN)/python -m tests.raft.sim --seed $(SEED)
@@ -76,20 +88,20 @@ scale: $(VENV)/installed-bench
 load: $(VENV)/installed
 	$(BIN)/kvctl bench $(LOAD_ARGS)
 
-# Readable for the containers' user, which is not this one; the folder keeps other users of this machine out.
+# The file is world-readable because the containers run as another user. The directory's mode keeps local users out.
 SECRET := deploy/secrets/cluster
 secret: $(SECRET)
 $(SECRET):
 	@mkdir -p -m 700 $(@D)
 	@head -c 32 /dev/urandom | base64 > $@.new && chmod 444 $@.new && mv $@.new $@
-	@echo "$@ is made; it is never replaced by this command"
+	@echo "created $@; this command never overwrites it"
 
 compose-test: $(VENV)/installed-test
 	KVSTORE_COMPOSE_TEST=1 $(BIN)/python -m pytest tests/compose -rs $(PYTEST_ARGS)
 
-# Each run on processes draws a seed, prints it, and leaves a report in jepsen-runs/. The first one that fails ends it.
-# The second run begins with the faults that the first one had no time for: each kind strikes in one of them. In the long
-# form those with three faults at once are on real links, where this machine allows it.
+# Each run on real processes prints its random seed and writes a report to jepsen-runs/. The first failure stops make.
+# The second run starts with the faults that the first did not reach, so every kind is injected at least once.
+# jepsen-long uses network namespaces, if available, for the runs with three concurrent faults.
 JEPSEN_OUT := jepsen-runs/$(shell date +%Y%m%d-%H%M%S)
 NETNS := $(shell [ "$$(id -u)" = 0 ] && command -v ip >/dev/null && echo netns || echo proxy)
 JEPSEN := $(BIN)/python -m jepsen run --workload all --nemesis all

@@ -1,8 +1,7 @@
-"""Options of the whole suite, and what it takes to run it in several processes.
+"""Suite-wide options, the slow tier, and the distribution of tests over xdist workers.
 
-Invariant: of what waits for real clocks, sockets or processes, two tests run at a time, in however many processes of
-           pytest: they have time-outs that hold on a machine that is busy, not on one that is swamped. What computes,
-           mostly on virtual time, goes wherever there is room.
+`make test` runs every test that is not marked slow. Those tests must pass without git history or files outside the
+clone. A file runs on one worker, so that its module-scoped fixtures, some of them expensive, are built once.
 """
 
 from __future__ import annotations
@@ -14,11 +13,44 @@ from pathlib import Path
 from types import FrameType
 
 import pytest
+from hypothesis import HealthCheck, settings
 
 FOLDER = Path(__file__).parent
-COMPUTES = {"benchmarks", "jepsen", "manual", "placement", "raft", "replica", "state"}
-UNDER_ATTACK = {"crash", "jepsen", "node", "upgrade"}  # about half of what waits, by time
-WAITS_ALL_THE_SAME = {f"jepsen/test_{name}.py" for name in ("administration", "preload", "router", "run", "switch")}
+SLOW_FILES = {
+    "api/test_dashboard_browser.py",
+    "api/test_openapi.py",
+    "backup/test_cluster.py",
+    "cli/test_dev.py",
+    "cli/test_placement.py",
+    "cli/test_readme.py",
+    "cli/test_serve.py",
+    "client/test_single_address.py",
+    "crash/test_rotten_parts.py",
+    "crash/test_snapshots.py",
+    "gossip/test_benchmark.py",
+    "host/test_hibernation_chaos.py",
+    "jepsen/test_against_brute_force.py",
+    "jepsen/test_run_report.py",
+    "jepsen/test_sim_faults.py",
+    "jepsen/test_simulate.py",
+    "manual/test_samples.py",
+    "node/test_embedding.py",
+    "node/test_keyspaces.py",
+    "node/test_membership.py",
+    "node/test_merge.py",
+    "node/test_placement.py",
+    "node/test_routes.py",
+    "node/test_split.py",
+    "recovery/test_cluster.py",
+    "replica/test_churn.py",
+    "replica/test_merge_churn.py",
+    "replica/test_split_churn.py",
+}
+"""Every test in these files is slow. Elsewhere, mark a test that takes more than about 3 s with `pytest.mark.slow`."""
+
+# By default, Hypothesis fails a test whose examples are slow to generate or run, which depends on the machine.
+settings.register_profile("kvstore", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.load_profile("kvstore")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -32,12 +64,18 @@ def pytest_configure() -> None:
             signal.signal(number, lambda *_: None)  # still ignored here, but exec resets a handler to the default
 
 
+@pytest.hookimpl(tryfirst=True)  # before -m and xdist read the markers
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    if missing := sorted(name for name in SLOW_FILES if not (FOLDER / name).exists()):
+        raise pytest.UsageError(f"SLOW_FILES in tests/conftest.py names files that do not exist: {missing}")
     for item in items:
         path = item.path.relative_to(FOLDER)
-        if path.parts[0] not in COMPUTES or path.as_posix() in WAITS_ALL_THE_SAME:
-            group = "clusters under attack" if path.parts[0] in UNDER_ATTACK else "real time"
-            item.add_marker(pytest.mark.xdist_group(group))
+        if path.as_posix() in SLOW_FILES:
+            item.add_marker(pytest.mark.slow)
+        if path.parts[0] == "compose":  # one at a time: they share the Docker engine
+            item.add_marker(pytest.mark.xdist_group("compose"))
+        elif path.parts[0] != "upgrade":  # these are long, independent and last, so all workers share them
+            item.add_marker(pytest.mark.xdist_group(path.as_posix()))
 
 
 @pytest.hookimpl(wrapper=True)

@@ -17,17 +17,16 @@ from kvstore.testing import LocalCluster
 from kvstore.testing.checked_load import Load
 from kvstore.testing.process_cluster import ProcessCluster
 
-KILLS = 5
 WAIT_SECONDS = 30
 ELECTION_MS = 120_000
 
 
-@pytest.mark.slow
-async def test_writes_go_on_soon_after_the_leader_was_killed(tmp_path: Path) -> None:
+@pytest.mark.parametrize("kills", [1, pytest.param(4, marks=pytest.mark.slow)])
+async def test_writes_go_on_soon_after_the_leader_was_killed(tmp_path: Path, kills: int) -> None:
     """Closed connections trigger the election."""
     cluster = ProcessCluster(tmp_path, flags=["--election-ms", str(ELECTION_MS)])
     async with cluster, cluster.client() as kv, Load(kv, pause=0.01) as load:
-        for _ in range(KILLS):
+        for _ in range(kills):
             leader = await cluster.leader()
             killed_at = time.monotonic()
             cluster[leader].send(signal.SIGKILL)

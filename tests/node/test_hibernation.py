@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from kvstore.testing import LocalCluster
 
 ELECTION_MS = 400
@@ -28,6 +30,7 @@ def sent(cluster: LocalCluster) -> list[int]:
     return [node.metrics.raft_messages_sent for node in cluster.nodes.values()]
 
 
+@pytest.mark.slow
 async def test_a_cluster_at_rest_sleeps_and_wakes() -> None:
     settings = {"election_ms": ELECTION_MS, "heartbeat_ms": 100}
     async with LocalCluster(nodes=3, **settings) as cluster, cluster.client() as kv:

@@ -22,6 +22,7 @@ def verdicts() -> dict[str, Verdict]:
     return {verdict.mutation: verdict for verdict in judge_all(names)}
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("name", MUTATIONS)
 def test_mutation_is_found(verdicts: dict[str, Verdict], name: str) -> None:

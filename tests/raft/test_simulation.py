@@ -1,6 +1,6 @@
 """Goal: nothing that the seeded simulation can do to a group makes it break a promise. Method: run very many seeds.
 
-The first SEEDS seeds pass in every test run; `python -m tests.raft.sim --seeds A..B` runs any others. A seed that fails
+The first SEEDS seeds pass in every full test run; `python -m tests.raft.sim --seeds A..B` runs any others. A seed that fails
 prints the command that replays it. A seed means another run as soon as anything is drawn differently, so what keeps a
 mended bug mended is not its seed but a mutation that brings it back (sim/mutations.py), found anew in each test run.
 """
@@ -68,6 +68,7 @@ def swarm() -> Summary:
     return total
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_all_seeds_pass(swarm: Summary) -> None:
     assert not swarm.failures, explain(swarm)
@@ -75,11 +76,13 @@ def test_all_seeds_pass(swarm: Summary) -> None:
     print(f"{swarm.runs} seeds, {swarm.events} events: {dict(sorted(swarm.marks.items()))}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mark", HAPPENS)
 def test_runs_are_not_idle(swarm: Summary, mark: str) -> None:
     assert swarm.marks[mark] >= 20
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("profile", PROFILES)
 def test_profile_passes(profile: str) -> None:
     """The regions of the option space, of which the swarm only dips into each now and then."""
@@ -92,6 +95,7 @@ def test_options_depend_on_the_seed_alone() -> None:
     assert options_of(5) != options_of(6)
 
 
+@pytest.mark.slow
 def test_a_seed_is_the_same_run_whatever_the_hash_seed() -> None:
     outputs = set()
     for hash_seed in ("0", "1", "4242"):
