@@ -1,8 +1,8 @@
-"""Goal: nothing that the seeded simulation can do to a group makes it break a promise. Method: run very many seeds.
+"""Runs many seeds of the Raft simulation; none may violate an invariant.
 
-The first SEEDS seeds pass in every full test run; `python -m tests.raft.sim --seeds A..B` runs any others. A seed that fails
-prints the command that replays it. A seed means another run as soon as anything is drawn differently, so what keeps a
-mended bug mended is not its seed but a mutation that brings it back (sim/mutations.py), found anew in each test run.
+The slow tier runs the first SEEDS seeds, and `python -m tests.raft.sim --seeds A..B` runs any others. A failing seed
+prints its replay command. Any change to the random draws changes what a seed does, so the regression test for a fixed
+bug is a mutation that reintroduces it (sim/mutations.py), not a seed.
 """
 
 from __future__ import annotations
