@@ -18,6 +18,7 @@ from tests.cli.conftest import Kvctl
 SHORT = ("--duration", "1", "--warmup", "0.05", "--clients", "8", "--keys", "300", "--value-size", "20")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workload", list(WORKLOADS))
 def test_every_workload_runs_and_reports(ctl: Kvctl, workload: str) -> None:
     told = ctl.json("bench", "--workload", workload, *SHORT)

@@ -8,12 +8,15 @@ import sys
 from collections import Counter
 from pathlib import Path
 
+import pytest
+
 from kvstore.client import Conflict, KVError
 from kvstore.testing import LocalCluster
 
 GUIDE = Path(__file__).parents[2] / "docs" / "client.md"
 
 
+@pytest.mark.slow
 async def test_the_programs_of_the_guide_run() -> None:
     programs = re.findall(r"```python\n(.*?)```", GUIDE.read_text(), re.DOTALL)
     assert len(programs) == 4

@@ -7,7 +7,6 @@ Method: two or three of them that hand each other items as the core would; the p
 from __future__ import annotations
 
 import random
-import time
 from collections.abc import Sequence
 
 import msgspec
@@ -21,6 +20,7 @@ from kvstore.gossip.hint_digests import PARTS_BYTES, HintDigests
 from kvstore.gossip.hint_queue import HintQueue
 from kvstore.gossip.leader_hints import BULK_ITEMS, QUEUE_MAX, LeaderHints
 from kvstore.gossip.packet import BUCKETS_BYTES_MAX, Gossip, encode_body, room
+from tests.cost import at_most_lines
 from tests.gossip.histories import History, Shard, even_shards, node_bytes
 from tests.gossip.test_hint_table import shard
 
@@ -376,13 +376,11 @@ def test_an_overflow_of_the_queue_is_repaired() -> None:
     assert len(other) == 300
 
 
-def test_merging_twenty_thousand_hints_takes_well_under_a_second() -> None:
-    """In random order, so that the list of ranges is inserted into everywhere. A bound that a busy machine keeps, too:
-    it takes about 0.3 s on one of 2020."""
+def test_merging_twenty_thousand_hints_takes_constant_work_for_each() -> None:
+    """In random order, so that insertions happen all over the list of ranges."""
     items = raw(even_shards(20_000))
     random.Random(1).shuffle(items)
     hints = hints_of(9)
-    began = time.process_time()
-    hints.receive(items, 0.0)
-    assert time.process_time() - began < 2.0
+    with at_most_lines(200 * len(items)):
+        hints.receive(items, 0.0)
     assert len(hints) == 20_000

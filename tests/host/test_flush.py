@@ -27,6 +27,7 @@ async def flush(world: World, node: SimNode) -> None:
     await world.until(lambda: not node.host.flusher.in_flight)
 
 
+@pytest.mark.slow
 @simulated
 async def test_a_flush_is_put_off_while_that_saves_pages() -> None:
     """For some intervals, while writes come, and not where somebody waits for it."""

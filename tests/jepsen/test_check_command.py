@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+import time
 from pathlib import Path
 from typing import Any
 
@@ -42,10 +43,11 @@ def _run(*arguments: str | Path) -> tuple[Result, dict[str, Any]]:
     ],
 )
 def test_the_last_line_and_the_exit_code_say_the_verdict(name: str, valid: bool, ops: int, code: int) -> None:
+    began = time.monotonic()
     result, last = _run(DATA / name)
     assert result.exit_code == code
     assert (last["valid"], last["ops"]) == (valid, ops)
-    assert 0 <= last["seconds"] < 5
+    assert 0 <= last["seconds"] <= time.monotonic() - began
     assert set(last) == {"valid", "ops", "seconds"}
     assert ("linearizable" in result.stdout) and ("counterexample" in result.stdout) is not valid
 

@@ -16,6 +16,7 @@ from jepsen.checker.cycles import RW, WR, WW, Graph, classify, components, find
 from jepsen.checker.history import Event, History, Value, pair
 from jepsen.checker.list_append import Lists, check, steps_of
 from jepsen.checker.model import ModelError
+from tests.cost import at_most_lines
 from tests.jepsen.brute import Recorder, linearizable
 
 Step = tuple[str, Value, Value]
@@ -263,13 +264,15 @@ def test_components_of_random_graphs_agree_with_reachability() -> None:
         assert bool(find(graph)) is bool(found), "every component has a cycle of some name"
 
 
-def test_ten_thousand_transactions_are_judged_in_seconds() -> None:
+@pytest.mark.slow
+def test_ten_thousand_transactions_take_bounded_work_for_each() -> None:
     rng = random.Random(1)
     calls: list[tuple[str, Value, Value]] = []
     for number in range(10_000):
         key = number // 50
         steps = (("append", key, number), ("r", key + rng.randrange(2), None))
         calls.append(("txn", None, steps))
-    verdict = check(Recorder(rng, clients=10, lost=0.001).record(calls, _apply))
+    history = Recorder(rng, clients=10, lost=0.001).record(calls, _apply)
+    with at_most_lines(2_000 * len(calls)):
+        verdict = check(history)
     assert verdict.valid is True
-    assert verdict.seconds < 10

@@ -22,9 +22,7 @@ from jepsen.checker.models import guess, model_named
 
 DATA = Path(__file__).parent / "data"
 FOLDER = os.environ.get("KVSTORE_HISTORIES")
-SLOW_S = 0.1
-"""What takes porcupine longer may take 20 times as long here; all else only has to be quick."""
-SECONDS_MAX = 2.0
+CONFIGURATIONS_PER_OPERATION_MAX = 10  # bounds the search, which is exponential without its pruning
 
 
 def _expected(folder: Path, name: str = "expected.json") -> dict[str, dict[str, Any]]:
@@ -41,8 +39,8 @@ def _judged(path: Path, expected: dict[str, Any]) -> tuple[Model, Verdict]:
         assert guess(history) == model.name
     verdict = check(history, model)
     assert verdict.valid is expected["linearizable"], path
-    seconds = expected["porcupine_seconds"] or 0.0
-    assert verdict.seconds < (20 * seconds if seconds > SLOW_S else SECONDS_MAX)
+    searched = sum(part.result.configurations for part in verdict.parts if part.result is not None)
+    assert searched <= CONFIGURATIONS_PER_OPERATION_MAX * (1 + len(history.operations)), path
     return model, verdict
 
 

@@ -151,6 +151,7 @@ def _rendered(tmp_path: Path, text: str, fragment: str = "") -> str:
     return re.sub(r"<script.*?</script>", "", done.stdout, flags=re.DOTALL)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(BROWSER is None, reason="no Chromium is installed to open the page with")
 def test_a_browser_shows_the_verdict_and_the_contradiction(tmp_path: Path) -> None:
     text = _page(formats.read(DATA / "kv/c10-bad.txt"))
@@ -163,6 +164,7 @@ def test_a_browser_shows_the_verdict_and_the_contradiction(tmp_path: Path) -> No
     assert ">Operation<" in document, "the address chose one"
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(BROWSER is None, reason="no Chromium is installed to open the page with")
 def test_a_browser_shows_nasty_text_as_text(tmp_path: Path) -> None:
     document = _rendered(tmp_path, _page(_nasty()))

@@ -26,6 +26,7 @@ def test_nodes_that_join_are_filled_with_few_moves(seed: int) -> None:
     assert result.replica_moves <= 1.25 * result.replica_least
 
 
+@pytest.mark.slow
 def test_fifty_nodes_and_twenty_thousand_shards() -> None:
     """Five nodes join, one dies for ever, one is drained, three lead all that is hot, two hundred shards grow."""
     for result in scenarios(50, 20_000, seed=1):
@@ -62,6 +63,7 @@ def test_balance_never_worsens_the_spread() -> None:
     assert not view.crowded
 
 
+@pytest.mark.slow
 def test_load_that_varies_does_not_keep_leaders_moving() -> None:
     """Every second each shard's load is another one, by a third up or down, and smoothed as reports are: after the
     first minutes hardly anything moves."""

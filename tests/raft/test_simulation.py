@@ -1,8 +1,8 @@
-"""Goal: nothing that the seeded simulation can do to a group makes it break a promise. Method: run very many seeds.
+"""Runs many seeds of the Raft simulation; none may violate an invariant.
 
-The first SEEDS seeds pass in every test run; `python -m tests.raft.sim --seeds A..B` runs any others. A seed that fails
-prints the command that replays it. A seed means another run as soon as anything is drawn differently, so what keeps a
-mended bug mended is not its seed but a mutation that brings it back (sim/mutations.py), found anew in each test run.
+The slow tier runs the first SEEDS seeds, and `python -m tests.raft.sim --seeds A..B` runs any others. A failing seed
+prints its replay command. Any change to the random draws changes what a seed does, so the regression test for a fixed
+bug is a mutation that reintroduces it (sim/mutations.py), not a seed.
 """
 
 from __future__ import annotations
@@ -69,6 +69,7 @@ def swarm() -> Summary:
     return total
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_all_seeds_pass(swarm: Summary) -> None:
     assert not swarm.failures, explain(swarm)
@@ -76,11 +77,13 @@ def test_all_seeds_pass(swarm: Summary) -> None:
     print(f"{swarm.runs} seeds, {swarm.events} events: {dict(sorted(swarm.marks.items()))}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mark", HAPPENS)
 def test_runs_are_not_idle(swarm: Summary, mark: str) -> None:
     assert swarm.marks[mark] >= 20
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("profile", PROFILES)
 def test_profile_passes(profile: str) -> None:
     """The regions of the option space, of which the swarm only dips into each now and then."""
@@ -93,6 +96,7 @@ def test_options_depend_on_the_seed_alone() -> None:
     assert options_of(5) != options_of(6)
 
 
+@pytest.mark.slow
 def test_a_seed_is_the_same_run_whatever_the_hash_seed() -> None:
     outputs = set()
     for hash_seed in ("0", "1", "4242"):

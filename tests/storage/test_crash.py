@@ -123,6 +123,7 @@ async def check(folder: Path, told: Told) -> None:
         directory.close()
 
 
+@pytest.mark.slow
 async def test_sigkill_at_random_moments(tmp_path: Path) -> None:
     rng = random.Random(20)
     told = Told()

@@ -471,6 +471,7 @@ async def test_a_call_that_fails_once(tmp_path: Path, fault: str) -> None:
         store.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", ["new", "killed"])
 def test_a_node_whose_disk_fails_while_it_starts_says_so_in_one_line(tmp_path: Path, place: str) -> None:
     with fuse_folder(tmp_path) as (folder, control):

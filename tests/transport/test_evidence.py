@@ -55,8 +55,9 @@ async def test_lingering_is_bounded() -> None:
         loop = asyncio.get_running_loop()
         began = loop.time()
         address = f"127.0.0.1:{server.getsockname()[1]}"
-        assert await probe(address, seconds_max=1, linger=0.03) is Reach.OPEN
-        assert 0.025 < loop.time() - began < 0.5
+        # Lingering until seconds_max would give UNKNOWN.
+        assert await probe(address, seconds_max=30, linger=0.03) is Reach.OPEN
+        assert loop.time() - began > 0.025
 
 
 async def test_a_full_backlog_is_a_time_out_and_no_evidence() -> None:

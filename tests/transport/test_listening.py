@@ -16,6 +16,7 @@ from aiohttp import web
 from kvstore.transport.listening import ListeningSite
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("turns", range(8))
 async def test_no_connection_is_lost_when_the_site_stops(turns: int) -> None:
     runner = web.AppRunner(web.Application())

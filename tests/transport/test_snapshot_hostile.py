@@ -165,6 +165,7 @@ async def read_ten(number: int) -> bytes | None:
     return b"x" if number < 10 else None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "messages",
     [
