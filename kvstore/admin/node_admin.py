@@ -23,6 +23,7 @@ from kvstore.admin.meta_group import META_TIMEOUT_MS
 from kvstore.admin.observation import Observation
 from kvstore.admin.peer_api import PeerClient, encode_records
 from kvstore.admin.placement import PlacementAdmin
+from kvstore.admin.policy import PolicyAdmin
 from kvstore.admin.shards import ShardAdmin
 from kvstore.admin.status import NodeStatus
 from kvstore.base.errors import (
@@ -39,6 +40,7 @@ from kvstore.host.driver import HostDriver
 from kvstore.meta.bootstrap import Founders
 from kvstore.meta.member_status import Gossip
 from kvstore.meta.members import Records, read_records
+from kvstore.meta.policy_cache import PolicyCache
 from kvstore.placement.coordinator import Coordinator
 from kvstore.replica.environment import Environment
 from kvstore.replica.replica import Replica
@@ -59,6 +61,7 @@ class NodeAdmin:
         founders: Founders,
         gossip: Gossip,
         started_ms: int,
+        policy: PolicyCache | None = None,
     ) -> None:
         self._host = host
         self._environment = environment
@@ -66,6 +69,7 @@ class NodeAdmin:
         self._peers = peers
         self._gossip = gossip
         self.coordinator: Coordinator | None = None
+        self.policy = PolicyAdmin(environment, self, peers, gossip, policy or PolicyCache())
         self.placement = PlacementAdmin(host, self)
         self.known_keyspaces = router.keyspaces
         self.keyspaces = KeyspaceAdmin(
@@ -122,6 +126,7 @@ class NodeAdmin:
             **self._membership.operations,
             **self._shards.operations,
             **self.placement.operations,
+            **self.policy.operations,
             **self.defrag.operations,
             **self.merges.operations,
             **self.consistency.operations,

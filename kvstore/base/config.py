@@ -23,6 +23,14 @@ class ReadMode(StrEnum):
     LEASE = "lease"
 
 
+class Phase(StrEnum):
+    """A step in turning on a protection without downtime. Nodes in adjacent phases work together."""
+
+    ACCEPT = "accept"  # accept both forms, send the unprotected one
+    SEND = "send"  # accept both forms, send the protected one
+    REQUIRE = "require"
+
+
 _SECRETS_MAX = 8  # the new and the old one, each as stored and as decoded text, with and without a byte order mark
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 
@@ -38,7 +46,14 @@ class NodeConfig:
     initial_cluster: Mapping[str, str] = field(default_factory=dict)  # name -> address, this node included
     join: tuple[str, ...] = ()
     labels: Mapping[str, str] = field(default_factory=dict)
-    cluster_secrets: tuple[bytes, ...] = ()  # the first signs; all are accepted, which allows rotation
+    cluster_secrets: tuple[bytes, ...] = field(default=(), repr=False)  # the first signs; all are accepted
+    secret_mode: Phase = Phase.REQUIRE
+    tls_cert: Path | None = None
+    tls_key: Path | None = None
+    tls_ca: Path | None = None
+    tls_mode: Phase = Phase.REQUIRE
+    root_tokens: tuple[str, ...] = field(default=(), repr=False)  # any turns authentication on; two during rotation
+    auth_mode: Phase = Phase.REQUIRE  # ACCEPT still serves callers that send no credentials
     insecure: bool = False  # listen beyond loopback without a secret
     read_mode: ReadMode = ReadMode.INDEX
     tick_ms: int = 50

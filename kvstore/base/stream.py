@@ -48,6 +48,7 @@ class Mutate(msgspec.Struct, array_like=True, tag=2, gc=False):
     keyspace: KeyspaceNumber = 0  # locates the keys if `shard` is unknown
     forward: bool = False  # a node that does not lead the shard passes the frame on instead of refusing it
     fingerprint: Annotated[bytes, msgspec.Meta(max_length=16)] = b""  # set when the session stands for one request
+    principal: str = ""  # the caller; the service overwrites it unless an authenticated peer forwarded the frame
 
 
 class Read(msgspec.Struct, array_like=True, tag=3, gc=False):
@@ -59,6 +60,7 @@ class Read(msgspec.Struct, array_like=True, tag=3, gc=False):
     operations: msgspec.Raw
     keyspace: KeyspaceNumber = 0  # as in Mutate
     forward: bool = False
+    principal: str = ""
 
 
 class GetRoutes(msgspec.Struct, array_like=True, tag=4, gc=False):

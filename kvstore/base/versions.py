@@ -31,6 +31,7 @@ class Feature(StrEnum):
     KEYSPACES = "creating a keyspace"
     CONSISTENCY_CHECK = "checking the consistency of replicas"
     REQUEST_FINGERPRINT = "detecting a reused idempotency key"
+    POLICY = "managing credentials and tenants"
 
 
 SINCE: Mapping[Feature, str] = {
@@ -39,6 +40,7 @@ SINCE: Mapping[Feature, str] = {
     Feature.KEYSPACES: "0.2.0",
     Feature.CONSISTENCY_CHECK: "0.3.0",
     Feature.REQUEST_FINGERPRINT: "0.3.0",
+    Feature.POLICY: "0.3.0",
 }
 assert set(SINCE) == set(Feature)
 

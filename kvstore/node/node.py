@@ -19,6 +19,7 @@ import socket
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from typing import Protocol
 
 import msgspec
@@ -40,6 +41,7 @@ from kvstore.host.defrag import Defragmenter
 from kvstore.host.driver import HostDriver
 from kvstore.host.gauges import add_host_gauges
 from kvstore.meta.bootstrap import Founding, founding_shards
+from kvstore.meta.policy_cache import PolicyCache
 from kvstore.node.gauges import add_byte_gauges
 from kvstore.node.gossip import NodeGossip
 from kvstore.node.http import NodeHttp, bind
@@ -78,6 +80,7 @@ class NodeStores:
     space: Callable[[], tuple[int, int]]  # (free, total) bytes of the disk
     is_full: Callable[[], bool]
     make_defragmenter: Callable[[HostDriver], Defragmenter] | None = None  # simulated stores have no files
+    policy_file: Path | None = None
 
 
 class NodeTransport(PeerTransport, Protocol):
@@ -231,7 +234,7 @@ class Node:
         host.on_routes_change = shard_map.touch
         shard_map.attach(gossip.hints, gossip.alive)
         gossip.on_members = shard_map.on_members
-        router = self._make_router(environment, host, shard_map, peers, started_ms)
+        router = self._make_router(environment, host, shard_map, peers, stores, started_ms)
         placement_service = self._make_placement_service(environment, host, transport, stores)
         coordinator = self._make_coordinator(environment, host, transport, placement_service)
         host.on_peers_change = gossip.on_address = coordinator.connect
@@ -262,6 +265,7 @@ class Node:
         self.exits.push_async_callback(self.admin.merges.close)
         self._spawn(placement_service.report(), "reports")
         self._spawn(self.admin.observation.run(), "event-log")
+        self._spawn(self.admin.policy.run(), "policy")
         self._spawn(self.admin.consistency.run(), "consistency-check")
         self._spawn(self.admin.placement.large_groups.run(), "large-groups")
         self.metrics.add_gauge("kvstore_operators", placement_service.counts)
@@ -302,6 +306,7 @@ class Node:
             partial(disk_space, directory.path),
             lambda: watch.poll(state.sizes()["reclaimable_bytes"]),
             partial(Defragmenter, log=log, state=state, watch=watch),
+            directory.path / "policy",
         )
 
     def set_aside(self, why: str) -> object:
@@ -363,7 +368,13 @@ class Node:
             stores.log.set_node_identity(self._identity)
 
     def _make_router(
-        self, environment: Environment, host: HostDriver, shard_map: ShardMap, peers: PeerClient, started_ms: int
+        self,
+        environment: Environment,
+        host: HostDriver,
+        shard_map: ShardMap,
+        peers: PeerClient,
+        stores: NodeStores,
+        started_ms: int,
     ) -> ShardRouter:
         """Build the router and the administration on top of it."""
         assert self._identity is not None
@@ -379,6 +390,7 @@ class Node:
             founders=self._identity.founders,
             gossip=self.gossip.driver,
             started_ms=started_ms,
+            policy=PolicyCache(stores.policy_file, self._identity.cluster),
         )
         return router
 

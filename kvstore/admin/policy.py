@@ -1,0 +1,112 @@
+"""Changes the policy on the meta leader, and keeps every node's copy current.
+
+The leader notifies all live members before it acknowledges a change. Nodes also poll, in case they missed that.
+
+Invariant: a node takes a policy only from a meta leader that has applied all earlier terms, never from a local replica
+           that may still be replaying revoked credentials.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import contextlib
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Any
+
+import msgspec
+
+from kvstore.admin.access import NodeAccess
+from kvstore.admin.peer_api import PeerClient
+from kvstore.base.errors import KVError, NotLeader, Unavailable
+from kvstore.base.ids import META_SHARD
+from kvstore.base.operations import Cas, Delete, Put
+from kvstore.base.versions import Feature
+from kvstore.meta.member_status import Gossip
+from kvstore.meta.policy import Policy, policy_change, policy_version, read_policy
+from kvstore.meta.policy_cache import PolicyCache
+from kvstore.replica.environment import Environment
+from kvstore.state.shard import ShardState
+
+POLL_SECONDS = 0.75
+REQUEST_SECONDS = 1.0
+
+
+class PolicyAdmin:
+    def __init__(
+        self, environment: Environment, node: NodeAccess, peers: PeerClient, gossip: Gossip, cache: PolicyCache
+    ) -> None:
+        self.cache = cache
+        self._environment = environment
+        self._node = node
+        self._peers = peers
+        self._gossip = gossip
+        self._changing = asyncio.Lock()
+        self.operations: Mapping[str, Callable[..., Awaitable[dict[str, Any]]]] = {
+            "policy": self._policy_here,
+            "policy_changed": self._on_changed,
+        }
+
+    async def run(self) -> None:
+        while True:
+            with contextlib.suppress(KVError):
+                await self.refresh()
+            await asyncio.sleep(POLL_SECONDS)
+
+    async def refresh(self, seconds: float = REQUEST_SECONDS) -> Policy:
+        """Fetch the policy from the meta leader if it has changed, and return it. Raises KVError."""
+        self._require_version()
+        return await self._fetch(seconds)
+
+    async def change(self, edit: Callable[[Policy], Policy], also: Sequence[Put | Delete | Cas] = ()) -> Policy:
+        """On the meta leader: commit `edit(policy)`, atomically with `also`. Raises KVError, which `edit` may too."""
+        self._require_version()
+        async with self._changing:
+            old = read_policy(self._leader_state())
+            batch = policy_change(old, new := edit(old))
+            batch.operations += also
+            await self._node.write_meta(batch)
+        await asyncio.gather(*map(self._notify, self._live_addresses()), self._notify(None))
+        return new
+
+    def _require_version(self) -> None:
+        version = self._environment.cluster_version
+        if not version.allows(Feature.POLICY):
+            raise Unavailable(version.refusal(Feature.POLICY))
+
+    def _leader_state(self) -> ShardState:
+        replica = self._node.led(META_SHARD)
+        if replica.leads is None or replica.state is None:
+            raise NotLeader("the meta leader is still catching up")
+        return replica.state
+
+    def _live_addresses(self) -> list[str]:
+        members = [view.member for view in self._gossip.members()]
+        return [one.address for one in members if not one.is_gone and one.node != self._environment.node]
+
+    async def _notify(self, address: str | None) -> None:
+        """None stands for this node."""
+        with contextlib.suppress(KVError):
+            if address is None:
+                await self._on_changed()
+            else:
+                await self._peers.admin(address, "policy_changed", {}, seconds=REQUEST_SECONDS)
+
+    async def _on_changed(self) -> dict[str, Any]:
+        await self._fetch(REQUEST_SECONDS)
+        return {}
+
+    async def _fetch(self, seconds: float) -> Policy:
+        known = -1 if self.cache.current is None else self.cache.current.version
+        response = await self._node.at_leader(META_SHARD, "policy", {"known": known}, seconds=seconds)
+        with contextlib.suppress(KeyError, ValueError, TypeError):
+            self.cache.learn(msgspec.msgpack.decode(base64.b64decode(response["policy"]), type=Policy))
+        if self.cache.current is None:
+            raise Unavailable("the meta leader returned no valid policy")
+        return self.cache.current
+
+    async def _policy_here(self, *, known: int) -> dict[str, Any]:
+        state = self._leader_state()
+        if policy_version(state) <= known:
+            return {}
+        return {"policy": base64.b64encode(msgspec.msgpack.encode(read_policy(state))).decode()}

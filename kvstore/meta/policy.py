@@ -1,0 +1,109 @@
+"""The access policy: credentials and tenant limits, stored as records of the meta group.
+
+Keys of the system keyspace: `policy/credentials/NAME`, `policy/tenants/NUMBER` and `policy/version`.
+
+Invariant: every change rewrites `policy/version` in the same batch, by compare-and-set. That key's revision is the
+           policy's version, so a higher version is always the newer policy.
+Invariant: a token is stored only as its SHA-256 hash.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping
+from typing import Literal
+
+import msgspec
+
+from kvstore.base.errors import TooLarge
+from kvstore.base.limits import BATCH_OPERATIONS_MAX, MIB
+from kvstore.base.operations import Batch, Cas, Delete, Get, Put
+from kvstore.meta.members import all_items
+from kvstore.state.shard import ShardState
+
+POLICY_BYTES_MAX = 2 * MIB  # every node holds the whole policy, and fetches it in one response
+_VERSION_KEY = b"policy/version"
+_CREDENTIALS = b"policy/credentials/"
+_TENANTS = b"policy/tenants/"
+
+Access = Literal["read", "write", "admin"]  # each includes those before it
+Role = Literal["", "monitor", "admin"]  # cluster-wide; "" = none
+
+
+class Grant(msgspec.Struct, frozen=True):
+    keyspace: str
+    access: Access
+    prefix: bytes = b""
+
+
+class Credential(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A principal, what it may do, and how it proves its identity."""
+
+    name: str
+    grants: tuple[Grant, ...] = ()
+    role: Role = ""
+    token_hash: bytes = b""  # empty: it has no token
+    certificate: bool = False  # a client certificate with this common name identifies it
+    created_ms: int = 0  # Unix time, like the other two
+    expires_ms: int = 0  # 0 = never
+    previous_hash: bytes = b""  # the token before the last rotation
+    previous_expires_ms: int = 0
+
+
+class Tenant(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The limits of one keyspace. 0 means unlimited."""
+
+    quota_bytes: int = 0
+    rate_limit: int = 0  # operations per second, over the whole cluster
+    suspended: bool = False
+    deleted: bool = False  # permanent: keyspace numbers are never reused
+
+
+class Policy(msgspec.Struct, frozen=True):
+    """Never modified: a change makes a new instance."""
+
+    version: int = 0
+    credentials: dict[str, Credential] = {}  # by name
+    tenants: dict[int, Tenant] = {}  # by keyspace number
+
+
+def hash_token(token: str) -> bytes:
+    """Tokens are long and random, so a fast hash is enough."""
+    return hashlib.sha256(token.encode("utf-8", "surrogatepass")).digest()
+
+
+def policy_version(meta: ShardState) -> int:
+    found = meta.get(_VERSION_KEY)
+    return 0 if found is None else found.mod_revision
+
+
+def read_policy(meta: ShardState) -> Policy:
+    def records(prefix: bytes) -> dict[str, bytes]:
+        return {item.key[len(prefix) :].decode(): item.value for item in all_items(meta, prefix, prefix[:-1] + b"0")}
+
+    return Policy(
+        policy_version(meta),
+        {name: msgspec.msgpack.decode(data, type=Credential) for name, data in records(_CREDENTIALS).items()},
+        {int(number): msgspec.msgpack.decode(data, type=Tenant) for number, data in records(_TENANTS).items()},
+    )
+
+
+def policy_change(old: Policy, new: Policy) -> Batch:
+    """The batch that turns `old` into `new`, and fails if the stored policy is no longer `old`. Raises TooLarge."""
+    size = len(msgspec.msgpack.encode(new))
+    if size > POLICY_BYTES_MAX and size > len(msgspec.msgpack.encode(old)):
+        raise TooLarge(f"credentials and tenant limits may take {POLICY_BYTES_MAX // MIB} MiB; revoke unused tokens")
+    before, after = _records(old), _records(new)
+    writes: list[Put | Delete | Cas | Get] = [Cas(0, _VERSION_KEY, b"", old.version)]
+    writes += [Delete(0, key) for key in before if key not in after]
+    writes += [Put(0, key, msgspec.msgpack.encode(one)) for key, one in after.items() if before.get(key) != one]
+    if len(writes) > BATCH_OPERATIONS_MAX:
+        raise TooLarge(f"one request may change at most {BATCH_OPERATIONS_MAX - 1} credentials and tenants")
+    return Batch(0, writes)
+
+
+def _records(policy: Policy) -> Mapping[bytes, Credential | Tenant]:
+    return {
+        **{_CREDENTIALS + name.encode(): one for name, one in policy.credentials.items()},
+        **{_TENANTS + b"%d" % number: one for number, one in policy.tenants.items()},
+    }

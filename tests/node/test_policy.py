@@ -1,0 +1,39 @@
+"""A policy change reaches every node, and a node keeps its copy while the meta group is unavailable."""
+
+from msgspec.structs import replace
+
+from kvstore.meta.policy import Credential, Policy, Tenant
+from kvstore.meta.policy_cache import PolicyCache
+from tests.node.test_http import running
+
+CREDENTIALS = {"app": Credential("app", token_hash=b"hash")}
+
+
+async def test_a_change_reaches_every_node_and_survives_a_restart_without_quorum():
+    async with running(nodes=4) as (cluster, _):
+        leader = cluster.nodes[await cluster.leader(1)]
+        await leader.admin.policy.refresh(10)
+        await leader.admin.policy.change(lambda old: replace(old, credentials=CREDENTIALS, tenants={1: Tenant(5)}))
+
+        async def everywhere():
+            copies = [node.admin.policy.cache.current for node in cluster.nodes.values()]
+            return all(one and (one.credentials, one.tenants) == (CREDENTIALS, {1: Tenant(5)}) for one in copies)
+
+        await cluster.until(everywhere)
+        for name in list(cluster.nodes):
+            await cluster.kill(name)
+        await cluster.start("n4")
+        assert await everywhere()
+
+
+def test_the_cache_ignores_older_foreign_and_damaged_policies(tmp_path):
+    path = tmp_path / "policy"
+    cache = PolicyCache(path, "one")
+    cache.learn(Policy(7, CREDENTIALS))
+    cache.learn(Policy(6))
+    assert PolicyCache(path, "one").current == Policy(7, CREDENTIALS)
+    assert PolicyCache(path, "other").current is None
+    data = path.read_bytes()
+    for at in range(len(data)):
+        path.write_bytes(data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :])
+        assert PolicyCache(path, "one").current is None
