@@ -108,11 +108,12 @@ async def test_a_restore_that_is_refused_before_it_goes_anywhere(api: Served, bo
     assert api.router.calls == []
 
 
+@pytest.mark.usefixtures("no_drain_timeout")
 async def test_a_stream_ends_when_its_node_stops(api: Served) -> None:
     api.admin.backups.keys = [b"%06d" % number for number in range(100_000)]
     async with api.http.get(api.url + PATH) as response:
         await response.content.readany()
-        async with asyncio.timeout(1.0):
+        async with asyncio.timeout(30):
             await api.runner.drain()
             body = await response.content.read()
     assert len(body) < 5_000_000

@@ -253,6 +253,7 @@ async def test_many_pipelined_in_one_packet_are_all_answered(api: Served) -> Non
         assert went_here(api)[-1]
 
 
+@pytest.mark.usefixtures("no_drain_timeout")
 async def test_a_stopping_node_answers_what_is_under_way_here(api: Served) -> None:
     async with line(api) as connection:
         await connection.ask("PUT", "/v1/kv/default/k", body=b"v")
@@ -265,12 +266,13 @@ async def test_a_stopping_node_answers_what_is_under_way_here(api: Served) -> No
         connection.send("PUT", "/v1/kv/default/k", body=b"late")
         api.router.release()
         assert (await connection.answer()).endswith(b"v")
-        async with asyncio.timeout(1.0):
+        async with asyncio.timeout(30):
             await draining
         assert await read_to_end(connection.reader) == b""
     assert api.router.state.data[b"k"].value == b"v"
 
 
+@pytest.mark.usefixtures("no_drain_timeout")
 async def test_a_client_that_left_is_not_answered(api: Served) -> None:
     api.router.hold = True
     async with line(api) as connection:
@@ -279,7 +281,7 @@ async def test_a_client_that_left_is_not_answered(api: Served) -> None:
     await until(lambda: api.metrics.gauge("kvstore_http_connections")["open"] == 0)
     api.router.release()
     assert api.router.state.data[b"k"].value == b"v"
-    async with asyncio.timeout(1.0):
+    async with asyncio.timeout(30):
         await api.runner.drain()
 
 

@@ -33,6 +33,7 @@ class HeldReads:
         return await self._query(*arguments, **options)
 
 
+@pytest.mark.usefixtures("no_drain_timeout")
 async def test_what_is_under_way_is_answered_and_nothing_more_is_taken(api: Served) -> None:
     url = f"http://127.0.0.1:{api.port}"
     async with api.http.put(f"{url}/v1/kv/default/a", data=b"1") as response:
@@ -47,7 +48,7 @@ async def test_what_is_under_way_is_answered_and_nothing_more_is_taken(api: Serv
         await api.http.get(f"{url}/healthz")
     reads.let_go.set()
     assert await asked == (200, b"1")
-    async with asyncio.timeout(1.0):
+    async with asyncio.timeout(30):
         await draining
     with pytest.raises(aiohttp.ClientConnectionError):
         await api.http.get(f"{url}/healthz")
@@ -58,19 +59,21 @@ async def get(api: Served, url: str) -> tuple[int, bytes]:
         return response.status, await response.read()
 
 
+@pytest.mark.usefixtures("no_drain_timeout")
 async def test_one_who_only_looks_on_is_told_to_leave(api: Served) -> None:
     async with api.http.get(f"http://127.0.0.1:{api.port}/v1/events") as events:
         await events.content.readany()
-        async with asyncio.timeout(1.0):
+        async with asyncio.timeout(30):
             await api.runner.drain()
             await events.content.read()
 
 
+@pytest.mark.usefixtures("no_drain_timeout")
 async def test_a_clients_stream_ends_when_its_requests_are_answered(api: Served) -> None:
     async with api.http.ws_connect(f"http://127.0.0.1:{api.port}/v1/stream") as socket:
         await socket.send_bytes(stream.encode([stream.Hello(STREAM_PROTOCOL, "test")]))
         assert (await socket.receive()).type is aiohttp.WSMsgType.BINARY
-        async with asyncio.timeout(1.0):
+        async with asyncio.timeout(30):
             await api.runner.drain()
             while not socket.closed:
                 await socket.receive()

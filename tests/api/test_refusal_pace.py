@@ -47,41 +47,45 @@ def test_who_keeps_the_pace_never_waits() -> None:
     assert all(pace.reserve(now / 100) <= now / 100 + 1e-9 for now in range(1_000, 2_000))
 
 
-async def refused_again(connection: Line) -> float:
-    """Seconds until a second request on the connection is answered."""
-    assert b"429" in await connection.ask("PUT", "/v1/kv/default/k", body=b"v")
-    began = time.monotonic()
+async def assert_refused(connection: Line) -> None:
     answer = await connection.ask("PUT", "/v1/kv/default/k", body=b"v")
     assert b"429" in answer
     assert b"Retry-After: 1" in answer
-    return time.monotonic() - began
 
 
 @pytest.mark.parametrize("leads", [True, False])
-async def test_a_refused_connection_is_read_late_and_others_are_not(slow: Served, leads: bool) -> None:
+async def test_a_refused_connection_is_read_late_and_others_are_not(
+    slow: Served, leads: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     slow.router.leads = leads
     slow.router.fail = None if leads else Overloaded()
     async with line(slow) as other, line(slow) as connection:
-        await connection.ask("PUT", "/v1/kv/default/k", body=b"v")  # takes the turn that is free
-        again = asyncio.create_task(refused_again(connection))
-        await asyncio.sleep(TURN_SECONDS / 10)
         began = time.monotonic()
+        for _ in range(3):  # the first refusal is free; the second delays the third request
+            await assert_refused(connection)
+        assert time.monotonic() - began >= TURN_SECONDS / 2
+        monkeypatch.setattr(RefusalPace, "turn", lambda self, now: now + 3_600)
+        await assert_refused(connection)
         assert b"key_bytes_max" in await other.ask("GET", "/v1/limits")
-        assert time.monotonic() - began < TURN_SECONDS / 2
-        assert await again >= TURN_SECONDS / 2
 
 
-async def test_a_refused_stream_is_read_late_and_answered_at_once(slow: Served) -> None:
+async def test_a_refused_stream_is_read_late_and_answered_at_once(
+    slow: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with stream(slow) as socket:
-        await ask(socket, put(1))
         began = time.monotonic()
+        await ask(socket, put(1))
         (refused,) = await ask(socket, put(2))
         assert isinstance(refused, Refused)
-        assert time.monotonic() - began < TURN_SECONDS / 2, "the refusal itself does not wait"
         slow.router.refuse = lambda frame: None
         (done,) = await ask(socket, put(3))
         assert isinstance(done, Results)
         assert time.monotonic() - began >= TURN_SECONDS / 2
+        monkeypatch.setattr(RefusalPace, "turn", lambda self, now: now + 3_600)
+        slow.router.refuse = refusal(Code.OVERLOADED)
+        (refused,) = await ask(socket, put(4))
+        assert isinstance(refused, Refused), "the refusal itself does not wait"
+        await asyncio.gather(slow.runner.drain(), closed(socket))
 
 
 async def test_a_connection_that_waits_for_its_turn_can_end(slow: Served) -> None:

@@ -46,6 +46,7 @@ def python(*arguments: str, cwd: Path | None = None) -> str:
     return output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     [

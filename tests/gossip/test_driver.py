@@ -8,7 +8,6 @@ import asyncio
 import logging
 import random
 import socket
-import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager
 
@@ -21,6 +20,7 @@ from kvstore.gossip.endpoint import WAITING_MAX, UdpEndpoint, bind_datagrams
 from kvstore.gossip.events import MemberChanged
 from kvstore.gossip.member import MemberState
 from kvstore.gossip.resolver import NAMES_MAX, text_of
+from tests.cost import at_most_lines
 from tests.gossip.rig import CLUSTER, FAST, IDS, Node, bind_both, start_all, stop_all, until, with_settings
 
 pytestmark = pytest.mark.usefixtures("nothing_left_behind")
@@ -328,17 +328,10 @@ async def test_a_flood_changes_nothing_and_costs_little(kind: str) -> None:
         for node in (one, two, three):
             assert set(node.states().values()) == {ALIVE}
             assert DEAD not in [state for other in ("n1", "n2", "n3") for state in told(node, other)]
-        microseconds = cost_of_refusal(one, [next(flood) for _ in range(2_000)])
-        print(f"{kind}: {microseconds:.1f} us for each refused packet")
-        assert microseconds < 100
-
-
-def cost_of_refusal(node: Node, datagrams: list[bytes]) -> float:
-    """Of this process's time: the machine may have other things to do."""
-    began = time.process_time()
-    for datagram in datagrams:
-        node.driver._on_datagram(datagram, ("127.0.0.1", 9))
-    return (time.process_time() - began) / len(datagrams) * 1e6
+        datagrams = [next(flood) for _ in range(2_000)]
+        with at_most_lines(60 * len(datagrams)):
+            for datagram in datagrams:
+                one.driver._on_datagram(datagram, ("127.0.0.1", 9))
 
 
 async def test_what_is_too_long_is_refused_and_not_cut() -> None:

@@ -186,6 +186,7 @@ def test_a_new_node_at_an_old_address_is_another_member() -> None:
     assert belief(world.nodes[0], new).state is ALIVE
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_swarm(seed: int) -> None:
     """Faults of all kinds at random, then peace: everybody agrees."""

@@ -92,6 +92,7 @@ def value(answer: Answer) -> bytes | None:
 # -- falling asleep and waking up
 
 
+@pytest.mark.slow
 @simulated
 async def test_idle_groups_sleep_and_nothing_is_sent() -> None:
     async with World(more=20) as world:

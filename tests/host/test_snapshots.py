@@ -88,6 +88,7 @@ async def test_the_replica_of_a_large_shard_catches_up_under_steady_writes(monke
         writing.cancel()
 
 
+@pytest.mark.slow
 @simulated
 async def test_a_snapshot_that_is_overtaken_by_the_log_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """More is written than there was, long before it is through: its receiver would need another one at once."""

@@ -23,6 +23,7 @@ MORE_SEEDS = 60
 FOUND_BY_THE_STORE_MIN = 15
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", BUGS)
 def test_a_bug_is_found(name: str) -> None:
     hint = hints.load()[name]
@@ -67,6 +68,7 @@ def test_a_patch_of_code_that_has_moved_on_fails_loudly() -> None:
         pass
 
 
+@pytest.mark.slow
 def test_the_command_reports_what_was_found_and_what_was_not() -> None:
     good = CliRunner().invoke(jepsen, ["bugs", "--only", "batch-not-atomic,old-term-counted", "--seeds-max", "20"])
     assert good.exit_code == 0, good.output

@@ -261,6 +261,7 @@ async def test_a_drained_node_is_empty_and_a_dead_one_replaced() -> None:
         assert cluster.voters(META_SHARD) == set("cde")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_the_driver_dies_in_the_middle_again_and_again(seed: int) -> None:
     """While a node is drained, the node that leads the meta group crashes and comes back, some times, at random

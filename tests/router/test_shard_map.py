@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-import time
 from types import SimpleNamespace
 from typing import cast
 
@@ -28,6 +27,7 @@ from kvstore.meta.keyspaces import KeyspaceRecord, encode_keyspace
 from kvstore.replica.environment import NodeAddress, NodeAddresses
 from kvstore.router import shard_map as shard_map_module
 from kvstore.router.shard_map import ShardMap
+from tests.cost import at_most_lines
 from tests.gossip.histories import History, Shard, even_shards, node_bytes
 
 ME = 9
@@ -420,10 +420,9 @@ def test_a_look_up_among_thousands_builds_nothing() -> None:
     place.hear(*even_shards(5_000))
     keys = [f"user{number:08}".encode() for number in random.Random(1).choices(range(5_000), k=10_000)]
     place.map.find(1, b"k")
-    began = time.process_time()
-    for key in keys:
-        place.map.find(1, key)
-    assert time.process_time() - began < 0.5, "about 3 microseconds each"
+    with at_most_lines(50 * len(keys)):
+        for key in keys:
+            place.map.find(1, key)
     one = place.map.find(1, keys[0])
     assert one is place.map.find(1, keys[0])
 

@@ -9,8 +9,9 @@ import asyncio
 import threading
 import time
 from collections.abc import Sequence
+from unittest import mock
 
-from kvstore.storage.pace import GRACE_SECONDS, SLICE_SECONDS_MAX, SLICE_SECONDS_MIN, Pacer
+from kvstore.storage.pace import SLICE_SECONDS_MIN, Pacer
 from kvstore.storage.writer import WriterThread
 
 
@@ -149,13 +150,15 @@ async def test_a_slice_that_is_held_up_does_not_hold_the_loop() -> None:
 
     thread = threading.Thread(target=work)
     thread.start()
-    begun = time.perf_counter()
-    for _ in range(20):
-        await asyncio.sleep(0.001)
-    # One wait for the slice, not one a turn; generous, since the machine may be busy.
-    assert time.perf_counter() - begun < 0.02 + SLICE_SECONDS_MAX + GRACE_SECONDS + 1.0
-    go_on.set()
-    await asyncio.to_thread(thread.join)
+    with mock.patch.object(pacer, "_grant", wraps=pacer._grant) as grant:
+        try:
+            for _ in range(20):
+                await asyncio.sleep(0.001)
+            assert thread.is_alive(), "the loop must keep running while the slice is blocked"
+            assert grant.call_count <= 1, "the loop waits once per slice, not once per iteration"
+        finally:
+            go_on.set()
+            await asyncio.to_thread(thread.join)
 
 
 async def test_a_released_pacer_asks_nobody() -> None:
