@@ -31,7 +31,8 @@ from kvstore.replica.read_queue import Reads, Round
 from kvstore.replica.requests import AdminRequest, ReadRequest, ReplyTo, WriteRequest, refusal
 from kvstore.replica.routes import route_of
 from kvstore.replica.split_hints import SplitHints
-from kvstore.state.command import AdminCommand, DecodedWrite, FingerprintedWrite, PrepareMerge, Write
+from kvstore.replica.write_command import command_of
+from kvstore.state.command import AdminCommand, DecodedWrite, PrepareMerge
 from kvstore.state.shard import ShardState
 from kvstore.state.stamp import StampClock
 from kvstore.storage.protocol import GroupLog
@@ -245,17 +246,7 @@ class Replica:
             self.environment.metrics.proposals_dropped += len(operations) if refused.code == Code.OVERLOADED else 0
             reply(self._known_answer(frame, operations) or refused)
             return None
-        write = Write(
-            version=frame.version,
-            session=frame.session,
-            low=frame.low,
-            issued_at=frame.issued_at,
-            operations=frame.operations,
-        )
-        if frame.fingerprint and version.allows(Feature.REQUEST_FINGERPRINT):
-            write = FingerprintedWrite(
-                frame.version, frame.session, frame.low, frame.issued_at, frame.operations, frame.fingerprint
-            )
+        write = command_of(frame, self.environment)
         now_ms = self.environment.clock.boot_ms()
         request = WriteRequest(
             frame_id=frame.id,
@@ -308,14 +299,9 @@ class Replica:
         """The stored results of a retry that cannot be staged. Without this, both halves of a split would refuse a
         batch that was applied before the split and now spans them."""
         state = self.state
-        if (
-            not frame.session
-            or state is None
-            or not self.is_leader
-            or state.is_reused(frame.session, frame.fingerprint)
-        ):
+        if not frame.session or state is None or not self.is_leader:
             return None
-        known = state.known_answers(frame.session, [operation.seq for operation in operations])
+        known = state.known_answers(command_of(frame, self.environment), [operation.seq for operation in operations])
         return None if known is None else Results(frame.id, state.stamp, known)
 
     def stamp_now(self) -> int:

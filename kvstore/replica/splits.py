@@ -72,5 +72,5 @@ def _refuse_overtaken(replica: Replica, state: ShardState) -> None:
             break
         write, operations = request.write.write, request.write.operations
         assert write.version < state.descriptor.version
-        if not state.knows_any(write.session, [operation.seq for operation in operations]):
+        if not state.knows_any(write, [operation.seq for operation in operations]):
             request.answer(replica.refuse_route(request.frame_id, operations))

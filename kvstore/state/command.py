@@ -21,6 +21,8 @@ from kvstore.base.operations import Batch, DeleteRange, Mutation, Put, Restore, 
 from kvstore.base.shards import ShardDescriptor
 
 FORMAT = 1
+PRINCIPAL_BYTES_MAX = 64
+_OWNED_ID_BYTES = range(SESSION_BYTES, SESSION_BYTES + PRINCIPAL_BYTES_MAX + 1)
 _FORMAT_BYTE = bytes([FORMAT])
 
 
@@ -38,6 +40,17 @@ class FingerprintedWrite(Write, tag=16):
     """A write whose session stands for one request. It is rejected if the session has another fingerprint."""
 
     fingerprint: bytes
+
+
+class OwnedWrite(FingerprintedWrite, tag=17):
+    """A write by an authenticated caller.
+
+    A session has a shared id (the client's 16 bytes) and a private one (those bytes and the principal's name), which no
+    other caller can name. Results are stored under `session` and looked up under `alias` too, so a retry is recognised
+    while the cluster moves from shared ids to private ones.
+    """
+
+    alias: bytes
 
 
 class Split(msgspec.Struct, array_like=True, tag=2, frozen=True, forbid_unknown_fields=True):
@@ -88,7 +101,7 @@ class BarMerge(msgspec.Struct, array_like=True, tag=6, frozen=True, forbid_unkno
 
 AdminCommand = Split | PrepareMerge | CommitMerge | RollbackMerge | BarMerge
 """What changes the shard itself, and not its data."""
-Command = Write | FingerprintedWrite | AdminCommand
+Command = Write | FingerprintedWrite | OwnedWrite | AdminCommand
 
 
 class Payload(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=True):
@@ -134,7 +147,7 @@ def decode_payload(data: bytes) -> Payload:
         if not isinstance(command, Write):
             if len(payload.commands) > 1:
                 raise DamagedRecord("entry combines a split or merge with other commands")
-        elif len(command.session) not in (0, SESSION_BYTES):
+        elif len(command.session) not in (_OWNED_ID_BYTES if type(command) is OwnedWrite else (0, SESSION_BYTES)):
             raise DamagedRecord(f"entry has an invalid session id length: {len(command.session)} bytes")
     return payload
 

@@ -9,7 +9,7 @@ Invariant: range and shard epoch are checked after the stored-result lookup and 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, cast
 
 import msgspec
@@ -23,6 +23,7 @@ from kvstore.state.command import (
     CommitMerge,
     DecodedWrite,
     FingerprintedWrite,
+    OwnedWrite,
     PrepareMerge,
     RollbackMerge,
     Split,
@@ -195,7 +196,7 @@ class ShardState:
         self._executor.begin_entry()
         try:
             results = [
-                self._apply_in_session(decoded) if decoded.write.session else self._apply_plainly(decoded)
+                self._apply_once(decoded) if decoded.write.session else self._apply_plainly(decoded)
                 for decoded in writes
             ]
         except BaseException:
@@ -360,11 +361,25 @@ class ShardState:
             for operation in decoded.operations
         ]
 
+    def _apply_once(self, decoded: DecodedWrite) -> list[Result]:
+        """Apply a write with a session, except for operations that were already applied under its alias."""
+        write = decoded.write
+        alias = self._sessions.table.get(write.alias) if type(write) is OwnedWrite else None
+        if alias is None or self._is_reused(write):
+            return self._apply_in_session(decoded)
+        done = {one.seq for one in decoded.operations if one.seq in alias.answers or one.seq < alias.low}
+        rest = DecodedWrite(write, [one for one in decoded.operations if one.seq not in done])
+        results = iter(self._apply_in_session(rest))
+        return [
+            self._refuse(alias, one.seq, SESSION_EXPIRED) if one.seq in done else next(results)
+            for one in decoded.operations
+        ]
+
     def _apply_in_session(self, decoded: DecodedWrite) -> list[Result]:
         """The order of the tests is part of the promise; docs/state.md says why."""
         write = decoded.write
-        fingerprint = write.fingerprint if type(write) is FingerprintedWrite else b""
-        if fingerprint and self.is_reused(write.session, fingerprint):
+        fingerprint = write.fingerprint if isinstance(write, FingerprintedWrite) else b""
+        if fingerprint and self._is_reused(write):
             return [KEY_REUSED] * len(decoded.operations)
         session, added = self._sessions.enter(write.session, write.low, fingerprint)
         refusal = self._refusal(write)
@@ -432,24 +447,28 @@ class ShardState:
             return Code.STALE_ROUTE
         return None
 
-    def is_reused(self, session_id: bytes, fingerprint: bytes) -> bool:
+    def _sessions_of(self, write: Write) -> list[Session]:
+        ids = (write.session, write.alias) if type(write) is OwnedWrite else (write.session,)
+        return [self._sessions.table[one] for one in ids if one in self._sessions.table]
+
+    def _is_reused(self, write: Write) -> bool:
         """Whether a different request created the session. Its results must never be returned for this one."""
-        session = self._sessions.table.get(session_id) if fingerprint else None
-        return session is not None and session.fingerprint not in (b"", fingerprint)
+        if not isinstance(write, FingerprintedWrite) or not write.fingerprint:
+            return False
+        return any(one.fingerprint not in (b"", write.fingerprint) for one in self._sessions_of(write))
 
-    def known_answers(self, session_id: bytes, seqs: Iterable[int]) -> list[Result] | None:
-        """What these mutations of the session were answered, if all of them are known here. An answer never changes, so
-        it may be given again outside the log, also for keys that a split has taken away since."""
-        session = self._sessions.table.get(session_id)
-        if session is None:
-            return None
-        known = [session.answers.get(seq) for seq in seqs]
-        return [answer.result for answer in known if answer is not None] if None not in known else None
+    def known_answers(self, write: Write, seqs: Sequence[int]) -> list[Result] | None:
+        """The stored results of these operations, if all have one.
 
-    def knows_any(self, session_id: bytes, seqs: Iterable[int]) -> bool:
-        """Whether one of these mutations of the session was answered, and the answer is known here."""
-        session = self._sessions.table.get(session_id)
-        return session is not None and not session.answers.keys().isdisjoint(seqs)
+        A result never changes, so it may be returned outside the log, even for keys that a split has since moved.
+        """
+        sessions = [] if self._is_reused(write) else self._sessions_of(write)
+        known = {seq: one.answers[seq].result for one in sessions for seq in seqs if seq in one.answers}
+        return [known[seq] for seq in seqs] if known.keys() == set(seqs) else None
+
+    def knows_any(self, write: Write, seqs: Sequence[int]) -> bool:
+        """Whether any of these operations has a stored result."""
+        return any(not one.answers.keys().isdisjoint(seqs) for one in self._sessions_of(write))
 
     def get(self, key: bytes) -> Found | None:
         """key: the user's. The caller has checked range and epoch in the same step (check_keys)."""
