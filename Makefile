@@ -30,7 +30,7 @@ export PIP_DISABLE_PIP_VERSION_CHECK := 1
 # The tests start hundreds of processes. Without cached bytecode, each would recompile every module.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: run test test-slow test-all lint sim bench scale load docs secret compose-test jepsen jepsen-long bugs lock clean
+.PHONY: run test test-slow test-all lint sim bench scale load docs secret credentials compose-test jepsen jepsen-long bugs lock clean
 .DEFAULT_GOAL := help
 .PHONY: help
 help:
@@ -96,6 +96,21 @@ $(SECRET):
 	@head -c 32 /dev/urandom | base64 > $@.new && chmod 444 $@.new && mv $@.new $@
 	@echo "created $@; this command never overwrites it"
 
+# Certificates and a root token for deploy/compose.secure.yml and Kubernetes. The CA key is never mounted.
+HOSTS ?= n1,n2,n3,n4,n5,localhost,127.0.0.1
+KVCTL ?= $(BIN)/kvctl
+SECRETS := deploy/secrets
+$(BIN)/kvctl: | $(VENV)/installed ;
+credentials: $(SECRETS)/node/root-token
+$(SECRETS)/node/root-token: | $(SECRET) $(KVCTL)
+	test -e $(SECRETS)/ca.key || $(KVCTL) certs ca --dir $(SECRETS)
+	$(KVCTL) certs node node --host '$(HOSTS)' --dir $(SECRETS) --force
+	install -d -m 755 $(SECRETS)/node $(SECRETS)/monitor
+	install -m 644 $(SECRETS)/ca.crt $(SECRETS)/node.crt $(SECRETS)/node.key $(SECRETS)/node
+	install -m 644 $(SECRETS)/ca.crt $(SECRETS)/monitor
+	install -m 644 /dev/null $(SECRETS)/monitor/token
+	umask 022; head -c 32 /dev/urandom | base64 > $@
+
 compose-test: $(VENV)/installed-test
 	KVSTORE_COMPOSE_TEST=1 $(BIN)/python -m pytest tests/compose -rs $(PYTEST_ARGS)
 
@@ -107,7 +122,7 @@ NETNS := $(shell [ "$$(id -u)" = 0 ] && command -v ip >/dev/null && echo netns |
 JEPSEN := $(BIN)/python -m jepsen run --workload all --nemesis all
 jepsen: $(VENV)/installed-bench
 	$(BIN)/python -m jepsen simulate --seeds 1..500
-	$(JEPSEN) --time 60 --nodes 3 --out $(JEPSEN_OUT)-a $(JEPSEN_ARGS)
+	$(JEPSEN) --time 60 --nodes 3 --secure --out $(JEPSEN_OUT)-a $(JEPSEN_ARGS)
 	$(JEPSEN) --time 60 --nodes 5 --read-mode lease --faults-at-once 3 --after $(JEPSEN_OUT)-a --out $(JEPSEN_OUT)-b $(JEPSEN_ARGS)
 
 jepsen-long: $(VENV)/installed-bench

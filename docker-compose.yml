@@ -7,7 +7,7 @@
 #   docker compose down                      stop the cluster; add -v to delete its data
 #
 # Prometheus is at http://localhost:9090, Grafana at http://localhost:3000. All ports are published on 127.0.0.1 only:
-# clients are not authenticated. KVSTORE_PUBLISH=ADDRESS publishes them elsewhere.
+# clients are not authenticated unless you add deploy/compose.secure.yml. KVSTORE_PUBLISH=ADDRESS publishes them elsewhere.
 # REST and the client library work from the host through any published port: every node forwards.
 
 x-node: &node

@@ -1,11 +1,11 @@
 """Measure throughput, latency and CPU per operation, optionally paired with another checkout.
 
     python -m benchmarks.operations [--workload get] [--callers 64,1000] [--keys 100000] [--rounds 3] [--seconds 2]
-                                    [--lease] [--against CHECKOUT]
+                                    [--lease] [--against CHECKOUT | --secure]
 
 Runs a `kvctl bench` workload on three node processes, with 24-byte keys and 100-byte values. With --against, a second
 cluster and client run the other checkout's code, and the two alternate within each round. Figures and ratios are
-medians over the rounds.
+medians over the rounds. With --secure, a cluster with TLS and a named token is paired with a plain one.
 
     p50, p99                   latency in ms
     leader, followers, client  microseconds of CPU per operation; both followers together
@@ -60,7 +60,7 @@ class Side:
     async def fill(self) -> None:
         from kvstore.cli.workloads import key_of
 
-        url = f"http://{self._cluster.endpoints[0]}/v1/settings"
+        url = self._cluster.url("n1") + "/v1/settings"
         async with self._http.patch(url, json=UNTOUCHED) as response:
             assert response.status == 200, await response.text()
         rng = random.Random(1)
@@ -69,7 +69,7 @@ class Side:
             await self._client.put_many([(key_of(at), values[at % 64]) for at in range(first, first + 1_000)])
 
     async def _counts(self, leader: str) -> dict[str, float]:
-        async with self._http.get(f"http://{self._cluster[leader].address}/metrics") as response:
+        async with self._http.get(self._cluster.url(leader) + "/metrics") as response:
             text = await response.text()
         counts = dict.fromkeys(COUNTED.values(), 0.0)
         for line in text.splitlines():
@@ -116,14 +116,27 @@ class Side:
         }
 
 
-async def serve_side(keys: int, *, lease: bool) -> None:
+async def serve_side(keys: int, *, lease: bool, secure: bool) -> None:
     """Commands on stdin, one a line: workload, callers, seconds; a line of JSON for each."""
+    from kvstore.client.credentials import Credentials
+
     from kvstore.testing.process_cluster import ProcessCluster
+    from kvstore.testing.secure import secure_flags
 
     loop = asyncio.get_running_loop()
     with tempfile.TemporaryDirectory(prefix="kvstore-operations-") as folder:
-        cluster = ProcessCluster(Path(folder), flags=["--read-mode", "lease" if lease else "index"])
-        async with cluster, cluster.client() as client, aiohttp.ClientSession() as http:
+        flags = secure_flags(Path(folder, "credentials")) if secure else []
+        cluster = ProcessCluster(Path(folder), flags=[*flags, "--read-mode", "lease" if lease else "index"])
+        root = Credentials(**cluster.credentials)
+        connector = aiohttp.TCPConnector(ssl=root.ssl_context() or True)
+        grant = {"name": "bench", "grants": [{"keyspace": "default", "access": "write"}]}
+        async with (
+            cluster,
+            cluster.client(
+                token=(await cluster.ask("n1", "POST", "/v1/tokens", grant))["token"] if secure else ""
+            ) as client,
+            aiohttp.ClientSession(connector=connector, headers=root.headers()) as http,
+        ):
             side = Side(cluster, client, http, keys)
             await side.fill()
             print("{}", flush=True)
@@ -133,10 +146,11 @@ async def serve_side(keys: int, *, lease: bool) -> None:
 
 
 class SideProcess:
-    def __init__(self, checkout: Path, keys: int, *, lease: bool) -> None:
-        self.name = str(checkout)
+    def __init__(self, checkout: Path, keys: int, *, lease: bool, secure: bool = False) -> None:
+        self.name = "TLS and authentication" if secure else str(checkout)
+        flags = ["--lease"] * lease + ["--secure"] * secure
         self._process = subprocess.Popen(
-            [sys.executable, __file__, "--side", "--keys", str(keys), *(["--lease"] if lease else [])],
+            [sys.executable, "-m", "benchmarks.operations", "--side", "--keys", str(keys), *flags],
             cwd=checkout,
             env={**os.environ, "PYTHONPATH": str(checkout)},
             stdin=subprocess.PIPE,
@@ -163,7 +177,7 @@ class SideProcess:
         self._process.wait()
 
 
-def told(name: str, figures: dict[str, float]) -> str:
+def row(name: str, figures: dict[str, float]) -> str:
     return f"  {name:24}" + "".join(f"{figures[one]:>11,.{0 if one == 'ops/s' else 2}f}" for one in FIGURES)
 
 
@@ -177,11 +191,11 @@ def compare(sides: list[SideProcess], workload: str, callers: int, rounds: int, 
     print(f"  {'':24}" + "".join(f"{one:>11}" for one in FIGURES))
     for side, taken in zip(sides, turns, strict=True):
         middle = {one: statistics.median(turn[one] for turn in taken) for one in FIGURES}
-        print(told(side.name[-24:], middle))
+        print(row(side.name[-24:], middle))
     for taken in turns[1:]:
         pairs = list(zip(turns[0], taken, strict=True))
         print(
-            told(
+            row(
                 "ratio, first to second", {one: statistics.median(a[one] / b[one] for a, b in pairs) for one in FIGURES}
             )
         )
@@ -196,13 +210,16 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=2.0)
     parser.add_argument("--lease", action="store_true", help="use leader-lease reads")
     parser.add_argument("--against", type=Path, help="another checkout of this project")
+    parser.add_argument("--secure", action="store_true", help="compare TLS and authentication with neither")
     parser.add_argument("--side", action="store_true", help=argparse.SUPPRESS)
     arguments = parser.parse_args()
     if arguments.side:
-        uvloop.run(serve_side(arguments.keys, lease=arguments.lease))
+        uvloop.run(serve_side(arguments.keys, lease=arguments.lease, secure=arguments.secure))
         return
     checkouts = [Path(__file__).parents[1], *([arguments.against.resolve()] if arguments.against else [])]
     sides = [SideProcess(checkout, arguments.keys, lease=arguments.lease) for checkout in checkouts]
+    if arguments.secure:
+        sides.insert(0, SideProcess(checkouts[0], arguments.keys, lease=arguments.lease, secure=True))
     try:
         for workload, callers in product(arguments.workload.split(","), arguments.callers.split(",")):
             compare(sides, workload, int(callers), arguments.rounds, arguments.seconds)

@@ -80,6 +80,7 @@ EXIT_TERMINATED = 128 + signal.SIGTERM
     show_default=True,
     help="Confirm reads with ReadIndex or with the leader lease.",
 )
+@click.option("--secure", is_flag=True, help="Run with a cluster secret, TLS and authentication.")
 @click.pass_context
 def run(
     context: click.Context,
@@ -96,6 +97,7 @@ def run(
     out: Path | None,
     net: str,
     read_mode: str,
+    secure: bool,
 ) -> None:
     """Inject faults into a real cluster and check its histories.
 
@@ -123,6 +125,7 @@ def run(
         faults_at_once=faults_at_once,
         first=first,
         net=net,
+        secure=secure,
         flags=["--read-mode", read_mode],
     )
     click.echo(f"seed {seed}, {nodes} nodes, {seconds:.0f} s, report in {folder}")

@@ -15,10 +15,12 @@ from pathlib import Path
 from typing import Any, Self
 
 import aiohttp
+from kvstore.client.credentials import Credentials
 
 from jepsen.checker import cover
 from jepsen.real.links import Network
 from kvstore.client import Client
+from kvstore.testing.secure import secure_flags
 from kvstore.testing.serve_process import ServeProcess
 
 START_SECONDS_MAX = 30.0
@@ -28,6 +30,7 @@ REMOVE_SECONDS_MAX = 8.0
 """Longer than a node's six-second timeout for membership changes."""
 REMOVED_SECONDS_MAX = 120.0
 COVER_SECONDS_MAX = 20.0
+CERTIFIED_NODES = 99  # including those that join during the run
 POLL_SECONDS = 0.05
 ERROR = re.compile(r" (ERROR|CRITICAL) |^Traceback|^\w*Error\b")
 
@@ -90,10 +93,18 @@ class NodeProcess(ServeProcess):
 class Cluster:
     """A context manager for nodes n1, n2, ..., connected through the faulty network."""
 
-    def __init__(self, folder: Path, nodes: int, *, network: Network, flags: Sequence[str] = ()) -> None:
+    def __init__(
+        self, folder: Path, nodes: int, *, network: Network, flags: Sequence[str] = (), secure: bool = False
+    ) -> None:
         self.folder = folder
         self.network = network
         self._flags = [*flags, *self.network.flags]
+        self._access: dict[str, Any] = {"token": ""}  # arguments of `Client`
+        if secure:
+            hosts = [_parse(one)[0] for number in range(1, CERTIFIED_NODES + 1) for one in network.addresses(number)]
+            self._flags += secure_flags(keys := folder / "credentials", hosts)
+            self._access = {"ca_file": keys / "ca.crt", "token": (keys / "root-token").read_text()}
+        self._root = Credentials(**self._access)
         self.nodes: dict[str, NodeProcess] = {}
         self._ever: dict[str, NodeProcess] = {}  # with those that were removed
         self._number = 0  # of the node that was added last
@@ -114,14 +125,16 @@ class Cluster:
     # -- life ------------------------------------------------------------------------------------------------------
 
     async def __aenter__(self) -> Self:
-        operators = aiohttp.TCPConnector(local_addr=self.network.operators_from)
-        self._http = aiohttp.ClientSession(connector=operators)
+        operators = aiohttp.TCPConnector(local_addr=self.network.operators_from, ssl=self._root.ssl_context() or True)
+        self._http = aiohttp.ClientSession(connector=operators, headers=self._root.headers())
         try:
             await self._start_network()
             for node in self.nodes.values():
                 await self._connect(node)
             await self.start(*self.nodes)
             await self.wait_ready()
+            if self._root.tls:
+                await self._use_named_token()
         except BaseException:
             await self._end()
             raise
@@ -129,6 +142,19 @@ class Cluster:
 
     async def __aexit__(self, *_: object) -> None:
         await self._end()
+
+    async def _use_named_token(self) -> None:
+        """Unlike the root token, this one works only where the policy has survived the faults."""
+        body = {"name": "workloads", "grants": [{"keyspace": "default", "access": "write"}]}
+        status, answer = await self.ask("n1", "/v1/tokens", method="POST", body=body, seconds=START_SECONDS_MAX)
+        if status not in (200, 201):
+            raise ClusterError(f"cannot create a token: {status} {answer}")
+        self._access["token"] = answer["token"]
+
+    @property
+    def credentials(self) -> Credentials:
+        """For the workloads."""
+        return Credentials(**self._access)
 
     async def _start_network(self) -> None:
         try:
@@ -235,7 +261,7 @@ class Cluster:
 
     def client(self, **options: Any) -> Client:
         """Return an unopened client."""
-        return Client(self.endpoints, **options)
+        return Client(self.endpoints, **self._access, **options)
 
     def crashed(self) -> list[str]:
         """Describe the nodes that exited unexpectedly, with their last log lines."""
@@ -256,7 +282,7 @@ class Cluster:
     ) -> tuple[int, Any]:
         """Query a node directly, unaffected by partitions. Return (status, JSON), or (0, None) without a response."""
         assert self._http is not None
-        url = f"http://{self.nodes[name].listen}{path}"
+        url = self._root.url(self.nodes[name].listen) + path
         timeout = aiohttp.ClientTimeout(total=seconds)
         try:
             async with self._http.request(method, url, json=body, timeout=timeout) as response:

@@ -27,12 +27,14 @@ class Options:
     net: str = "proxy"  # or "netns"
     first: Sequence[str] = ()  # faults to inject before the others
     flags: Sequence[str] = ()  # for kvstore serve
+    secure: bool = False  # with a cluster secret, TLS and authentication
 
     def command(self) -> str:
         """Return the command that repeats this run. Responses and timing will differ."""
         words = ["python -m jepsen run", f"--workload {','.join(self.workloads)}"]
         words += [f"--nemesis {','.join(self.nemeses) or 'none'}", f"--time {self.seconds:g}", f"--nodes {self.nodes}"]
         words += [f"--seed {self.seed}", f"--clients {self.clients}", f"--rate {self.rate:g}"]
+        words += ["--secure"] if self.secure else []
         first = [f"--first {','.join(self.first)}"] if self.first else []
         return " ".join([*words, f"--faults-at-once {self.faults_at_once}", f"--net {self.net}", *first, *self.flags])
 

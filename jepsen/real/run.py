@@ -53,7 +53,7 @@ class Run:
         self._say = say
         rng = random.Random(f"{options.seed} network")
         network = Switch(rng) if home is None else Router(rng, home, options.out)
-        self._cluster = Cluster(options.out, options.nodes, network=network, flags=options.flags)
+        self._cluster = Cluster(options.out, options.nodes, network=network, flags=options.flags, secure=options.secure)
         self._machine = Machine(self._cluster)
         self._attack = Attack(self._cluster, self._machine, random.Random(f"{options.seed} attack"))
         self._workloads = {name: WORKLOADS[name](random.Random(f"{options.seed} {name}")) for name in options.workloads}
@@ -115,6 +115,7 @@ class Run:
             for name, workload in self._workloads.items():
                 if isinstance(workload, OverRest):
                     workload.endpoints = self._cluster.endpoints
+                    workload.credentials = self._cluster.credentials
                     stack.push_async_callback(workload.close)
                 async with self._cluster.client(timeout=30.0) as client:
                     await workload.setup(client)

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 
 import aiohttp
 import orjson
+from kvstore.client.credentials import Credentials
 
 from jepsen.workloads.base import Workload
 from kvstore.base.errors import ERRORS, Code, Conflict, KVError, Timeout, Unavailable
@@ -36,10 +37,15 @@ class OverRest(Workload):
     def __init__(self, rng: random.Random) -> None:
         super().__init__(rng)
         self.endpoints: list[str] = []
+        self.credentials = Credentials(token="")
         self._http: aiohttp.ClientSession | None = None
 
     async def setup(self, client: Client) -> None:
-        self._http = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=SECONDS_MAX))
+        self._http = aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(ssl=self.credentials.ssl_context() or True),
+            headers=self.credentials.headers(),
+            timeout=aiohttp.ClientTimeout(total=SECONDS_MAX),
+        )
         self._http._retry_connection = False  # no public way to say so; a node is not asked twice without our knowing
 
     async def close(self) -> None:
@@ -77,7 +83,9 @@ class OverRest(Workload):
         """Once. Raises KVError."""
         assert self._http is not None
         try:
-            async with self._http.request(method, f"http://{node}{path}", data=body, headers=headers) as response:
+            async with self._http.request(
+                method, self.credentials.url(node) + path, data=body, headers=headers
+            ) as response:
                 answer = Answered(
                     response.status,
                     {name.lower(): value for name, value in response.headers.items()},

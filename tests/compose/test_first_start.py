@@ -11,11 +11,14 @@ import os
 import re
 import shlex
 import shutil
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+import yaml
 
+from kvstore.client import SyncClient, Unauthenticated
 from tests.compose.compose import BUILD_SECONDS_MAX, ROOT, Compose, engine_missing, own_address, run
 
 FOUNDERS = ("n1", "n2", "n3")
@@ -82,3 +85,58 @@ def test_the_documented_first_start(compose: Compose) -> None:
     with pytest.raises(AssertionError) as forgotten:
         compose("up", "-d", "n1")
     assert "bind source path does not exist" in str(forgotten.value), "the page says what this means"
+
+
+def make_credentials(compose, hosts):
+    run(
+        "make",
+        "credentials",
+        f"KVCTL={Path(sys.executable).with_name('kvctl')}",
+        f"HOSTS={hosts}",
+        folder=compose.folder,
+    )
+    return compose.folder / "deploy" / "secrets" / "node"
+
+
+def test_the_override_with_tls_and_authentication(compose):
+    secrets = make_credentials(compose, f"n1,n2,n3,{compose.address}")
+    compose.environment["COMPOSE_FILE"] = "docker-compose.yml:deploy/compose.secure.yml"
+    compose("up", "-d", seconds=BUILD_SECONDS_MAX)
+    compose.wait_healthy(FOUNDERS)
+    token = compose("exec", "-T", "n1", "kvctl", "tokens", "create", "app", "--grant", "default:write").strip()
+    endpoint = f"https://{compose.address}:7002"
+    with SyncClient(endpoint, ca_file=secrets / "ca.crt", token=token, timeout=30) as kv:
+        kv.put("key", "value")
+    assert compose("exec", "-T", "n3", "kvctl", "get", "key").strip() == "value"
+    with pytest.raises(Unauthenticated), SyncClient(endpoint, ca_file=secrets / "ca.crt") as kv:
+        kv.get("key")
+
+
+def test_the_kubernetes_pods_form_a_cluster(compose):
+    """Runs the StatefulSet's container, with its command, variables and DNS names, as four Compose services."""
+    secrets = make_credentials(compose, "*.kvstore.test.svc")
+    shutil.copy(secrets.parent / "cluster", secrets)
+    compose("build", "n1", seconds=BUILD_SECONDS_MAX)
+    *_, stateful_set = yaml.safe_load_all((ROOT / "deploy/kubernetes/kvstore.yaml").read_text())
+    (container,) = stateful_set["spec"]["template"]["spec"]["containers"]
+
+    def pod(name):
+        fields, variables = {"metadata.name": name, "metadata.namespace": "test", "spec.nodeName": name}, {}
+        for one in container["env"]:
+            value = one.get("value") or fields[one["valueFrom"]["fieldRef"]["fieldPath"]]
+            variables[one["name"]] = re.sub(r"\$\((\w+)\)", lambda found: variables[found[1]], value)
+        return {
+            "image": compose.environment["KVSTORE_IMAGE"],
+            "entrypoint": [word.replace("$", "$$") for word in container["command"]],
+            "environment": variables,
+            "read_only": True,
+            "volumes": [f"{secrets}:/etc/kvstore:ro"],
+            "networks": {"default": {"aliases": [f"{name}.kvstore.test.svc"]}},
+        }
+
+    names = [f"kvstore-{ordinal}" for ordinal in range(4)]
+    (compose.folder / "docker-compose.yml").write_text(yaml.safe_dump({"services": {one: pod(one) for one in names}}))
+    compose("up", "-d")
+    compose.wait_healthy(names)
+    compose("exec", "-T", names[3], "kvctl", "put", "key", "value")
+    assert compose("exec", "-T", names[0], "kvctl", "get", "key").strip() == "value"

@@ -1,0 +1,32 @@
+# prometheus.yml with TLS and a monitor token, for deploy/compose.secure.yml.
+global:
+  scrape_interval: 5s
+  evaluation_interval: 5s
+
+rule_files:
+  - alerts.yml
+
+scrape_configs:
+  - job_name: kvstore
+    scheme: https
+    tls_config: {ca_file: /etc/kvstore/ca.crt, server_name: n1}  # one certificate names all nodes
+    authorization: {credentials_file: /etc/kvstore/token}
+    static_configs:
+      - targets: ["n1:7001", "n2:7002", "n3:7003"]
+    # n4 and n5 exist only with `--profile five`. DNS discovery avoids reporting them as down otherwise.
+    dns_sd_configs:
+      - names: [n4]
+        type: A
+        port: 7004
+        refresh_interval: 10s
+      - names: [n5]
+        type: A
+        port: 7005
+        refresh_interval: 10s
+    relabel_configs:  # instance is the node's name, as in kvctl
+      - source_labels: [__address__]
+        regex: "([a-zA-Z].*):[0-9]+"
+        target_label: instance
+      - source_labels: [__meta_dns_name]
+        regex: "(.+)"
+        target_label: instance

@@ -1,0 +1,27 @@
+"""Throwaway credentials for a cluster that runs with a secret, TLS and authentication."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Sequence
+from pathlib import Path
+
+from kvstore.base.certificates import make_ca, make_node
+
+
+def secure_flags(folder: Path, hosts: Sequence[str] = ("127.0.0.1",)) -> list[str]:
+    """Create `folder` with ca.crt, node.crt, node.key, root-token and secret. Returns the `kvstore serve` flags."""
+    folder.mkdir(mode=0o700, parents=True)
+    ca = make_ca()
+    (folder / "ca.crt").write_bytes(ca.cert)
+    make_node(ca, "node", hosts).write(folder, "node")
+    for name in ("root-token", "secret"):
+        (folder / name).write_text(secrets.token_urlsafe(32))
+    files = {
+        "--tls-ca": "ca.crt",
+        "--tls-cert": "node.crt",
+        "--tls-key": "node.key",
+        "--root-token-file": "root-token",
+        "--cluster-secret-file": "secret",
+    }
+    return [word for flag, name in files.items() for word in (flag, str(folder / name))]
