@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from typing import Any
 
 import aiohttp
@@ -22,6 +22,7 @@ from kvstore.transport.dial import PEER_HEADER, set_socket_options
 
 logger = logging.getLogger(__name__)
 
+SIGNATURE_HEADER = "Kv-Peer-Signature"  # proves that a node is forwarding, so the principals that it names count
 CONNECT_SECONDS = 1.0
 ANSWER_SECONDS = 0.5  # grace after the deadline, since the leader's response may be definite
 CLOSE_SECONDS = 0.5  # how long a closing side waits for the other one, which may hang
@@ -71,6 +72,7 @@ class Forwarder:
         self._failures: dict[str, tuple[float, str]] = {}  # the last one of each address: loop time, and why
         self._tasks: dict[asyncio.Task[None], None] = {}  # ordered, so that simulations are repeatable
         self._closed = False
+        self.sign: Callable[[str], str] = lambda path: "unsigned"  # the value of SIGNATURE_HEADER
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
         """Run `work` in the background; `close` cancels it."""
@@ -135,7 +137,7 @@ class Forwarder:
             self._session = aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0))  # one per node
         socket = await self._session.ws_connect(
             f"http://{address}/v1/stream",
-            headers={PEER_HEADER: "1"},
+            headers={PEER_HEADER: "1", SIGNATURE_HEADER: self.sign("/v1/stream")},
             max_msg_size=STREAM_REPLY_BYTES_MAX,
             compress=0,
             timeout=aiohttp.ClientWSTimeout(ws_close=CLOSE_SECONDS),

@@ -34,7 +34,7 @@ class Relay:
 
     def send(self, address: str, frame: Mutate | Read, reply: ReplyTo) -> None:
         """Calls `reply` once, unless this node stops first."""
-        size = len(frame.operations) + FRAME_ENVELOPE_BYTES
+        size = len(frame.operations) + len(frame.principal.encode()) + FRAME_ENVELOPE_BYTES
         if size > self._limits.request_bytes_max:  # the leader would close a connection that other clients share
             reply(refusal(frame.id, Code.TOO_LARGE, "the frame is too large to forward"))
         elif self._frames >= CLIENT_FRAMES_MAX or self._bytes >= BYTES_MAX:

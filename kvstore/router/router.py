@@ -150,6 +150,7 @@ class ShardRouter:
         *,
         timeout_ms: int,
         max_staleness_ms: int = -1,
+        principal: str = "",
     ) -> tuple[list[Result], int, int]:
         """Read from one shard: at its leader, or here if stale data is allowed. Raises KVError."""
         frame = Read(
@@ -159,6 +160,7 @@ class ShardRouter:
             timeout_ms=timeout_ms,
             max_staleness_ms=max_staleness_ms,
             operations=msgspec.Raw(ops.encode(list(operations))),
+            principal=principal,
         )
         answer = await self.send(await self.keyspace_number(keyspace), operations[0], frame)
         return answer.results, answer.applied, answer.age_ms

@@ -1,6 +1,7 @@
 """Decides whether a batch of operations may proceed.
 
 Invariant: the gate runs before a write is proposed, never in apply, so its refusals are definite.
+Invariant: no caller reads or writes the system keyspace, which holds the credentials.
 """
 
 from __future__ import annotations
@@ -10,10 +11,22 @@ from collections.abc import Sequence
 from kvstore.base.errors import Forbidden
 from kvstore.base.ids import SYSTEM_KEYSPACE
 from kvstore.base.operations import Mutation, ReadOperation
+from kvstore.service.authenticator import ANONYMOUS, Caller
+from kvstore.service.authorizer import Authorizer
 
 
 class Gate:
-    def admit(self, keyspace: int, operations: Sequence[Mutation | ReadOperation], *, write: bool) -> None:
+    def __init__(self, *, authorizer: Authorizer | None = None) -> None:
+        self.authorizer = authorizer  # None if authentication is off
+
+    def admit(
+        self, keyspace: int, operations: Sequence[Mutation | ReadOperation], *, write: bool, caller: Caller = ANONYMOUS
+    ) -> None:
         """Raises KVError if the batch is not allowed."""
-        if write and keyspace == SYSTEM_KEYSPACE:
+        forwarded = caller.peer  # a verified peer has already admitted this batch
+        if self.authorizer is not None:
+            self.authorizer.check_batch(caller, keyspace, operations, write=write)
+            if write and not forwarded:
+                self.authorizer.audit_restore(caller, keyspace, operations)
+        if keyspace == SYSTEM_KEYSPACE:
             raise Forbidden("the system keyspace is reserved for the store")

@@ -12,6 +12,8 @@ from typing import Any, Protocol
 from kvstore.base.operations import Delete, Get, Mutation, Put, ReadOperation, Result
 from kvstore.base.shards import Route, ShardDescriptor
 from kvstore.base.stream import Mutate, Read, Refused, Results, Routes
+from kvstore.meta.policy import Access
+from kvstore.service.authenticator import Caller
 from kvstore.storage.protocol import ShardImage
 
 ReplyTo = Callable[[Results | Refused], None]
@@ -39,6 +41,16 @@ class LeaderHere(Protocol):
 
 
 class DataService(Protocol):
+    # -- access control
+    def acting_for(self, caller: Caller) -> DataService:
+        """The same service with the caller's permissions. Without this, reads and writes are anonymous."""
+
+    def check_range(self, keyspace: str, access: Access, start: bytes, end: bytes) -> None:
+        """Authorize a whole range before its first page is read or deleted. Raises KVError."""
+
+    def may_back_up(self, shard: int) -> bool:
+        """Raises KVError."""
+
     # -- frames that name their shard
     def mutate(self, frame: Mutate, reply: ReplyTo) -> None:
         """Stage at the local leader, or refuse (NOT_LEADER, STALE_ROUTE, OVERLOADED, ...)."""
@@ -101,7 +113,10 @@ class DataService(Protocol):
         """(version, keyspace names to numbers, routes of all shards in key order)."""
 
     def routing(self, since: int = 0) -> Routes:
-        """The routes and nodes as a frame, or only the changes since a version that this node issued."""
+        """The routes and nodes as a frame, or only the changes since a version that this node issued.
+
+        After `acting_for`, it omits keyspaces that the caller may not see, and can raise KVError.
+        """
 
     def watch_routes(self, version: int, wake: Callable[[], None], *, seconds: float) -> Callable[[], None]:
         """Call `wake` once: on a change, after `seconds` or at shutdown. Returns a canceller. Raises Overloaded."""

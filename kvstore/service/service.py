@@ -1,6 +1,7 @@
 """The one entry for reads and writes, whichever front end they come from.
 
-Invariant: every batch of operations passes `Gate.admit` exactly once on this node before the router sees it.
+Invariant: every batch of operations passes `Gate.admit` on this node before the router sees it.
+Invariant: a frame's `principal` is set here. Only a verified peer's claim is kept.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from kvstore.base import operations as ops
 from kvstore.base.errors import (
     Code,
     KVError,
+    Timeout,
 )
 from kvstore.base.limits import Limits
 from kvstore.base.operations import (
@@ -25,10 +27,12 @@ from kvstore.base.operations import (
 )
 from kvstore.base.shards import Route
 from kvstore.base.stream import LINEARIZABLE, Mutate, Read, Refused, Results, Routes
+from kvstore.meta.policy import Access
 from kvstore.replica.replica import Replica
 from kvstore.replica.requests import ReplyTo, refusal
 from kvstore.router.local import overloaded
 from kvstore.router.router import ShardRouter
+from kvstore.service.authenticator import ANONYMOUS, Caller
 from kvstore.service.gate import Gate
 from kvstore.service.idempotency import checked_result, fingerprint_of
 
@@ -38,10 +42,37 @@ NO_OPERATIONS = msgspec.Raw(b"\x90")  # for a read whose operations are passed b
 class Service:
     """Implements `protocol.DataService`, which documents the methods."""
 
-    def __init__(self, router: ShardRouter, limits: Limits, gate: Gate | None = None) -> None:
+    def __init__(
+        self, router: ShardRouter, limits: Limits, gate: Gate | None = None, caller: Caller = ANONYMOUS
+    ) -> None:
         self._router = router
         self._limits = limits
         self._gate = gate or Gate()
+        self._caller = caller
+
+    # -- access control --------------------------------------------------------------------------------------------
+
+    def acting_for(self, caller: Caller) -> Service:
+        return self if caller is self._caller else Service(self._router, self._limits, self._gate, caller)
+
+    def check_range(self, keyspace: str, access: Access, start: bytes, end: bytes) -> None:
+        if self._gate.authorizer is not None:
+            self._gate.authorizer.check_range(self._caller, keyspace, access, start, end)
+
+    def may_back_up(self, shard: int) -> bool:
+        if self._gate.authorizer is None:
+            return True
+        replica = self._router.replica(shard)
+        found = self._router.route_of(shard) if replica is None or replica.state is None else replica.state.descriptor
+        return self._gate.authorizer.may_back_up(self._caller, None if found is None else found.keyspace)
+
+    def _bind_caller(self, frame: Mutate | Read) -> Caller:
+        """Set the frame's principal, and return the caller that it is authorized as."""
+        caller = self._caller
+        if caller.peer:
+            caller = Caller(caller.address, "" if self._gate.authorizer is None else frame.principal, peer=True)
+        frame.principal = caller.name
+        return caller
 
     # -- frames that name their shard ------------------------------------------------------------------------------
 
@@ -52,7 +83,7 @@ class Service:
             if isinstance(keyspace, Refused):
                 return reply(keyspace)
             operations = operations or ops.decode_mutations(frame.operations, self._limits)
-            self._gate.admit(keyspace, operations, write=True)
+            self._gate.admit(keyspace, operations, write=True, caller=self._bind_caller(frame))
         except KVError as error:
             return reply(_refusal(frame, error))
         return self._router.mutate(frame, operations, reply)
@@ -63,7 +94,7 @@ class Service:
             if isinstance(keyspace, Refused):
                 return reply(keyspace)
             operations = operations or ops.decode_reads(frame.operations, self._limits)
-            self._gate.admit(keyspace, operations, write=False)
+            self._gate.admit(keyspace, operations, write=False, caller=self._bind_caller(frame))
         except KVError as error:
             return reply(_refusal(frame, error))
         return self._router.read(frame, operations, reply)
@@ -104,16 +135,18 @@ class Service:
         request: Mutation | None = None,
     ) -> list[Result]:
         number = await self._router.keyspace_number(keyspace)
-        self._gate.admit(number, operations, write=True)
         frame = _write_frame(operations, timeout_ms, session, low, issued_at, request)
+        self._gate.admit(number, operations, write=True, caller=self._bind_caller(frame))
         answer = await self._router.send(number, operations[0], frame)
         return list(map(checked_result, operations, answer.results)) if session else answer.results
 
     async def query(
         self, keyspace: str, operations: Sequence[ReadOperation], *, timeout_ms: int, max_staleness_ms: int = -1
     ) -> tuple[list[Result], int, int]:
-        self._gate.admit(await self._router.keyspace_number(keyspace), operations, write=False)
-        return await self._router.query(keyspace, operations, timeout_ms=timeout_ms, max_staleness_ms=max_staleness_ms)
+        self._gate.admit(await self._router.keyspace_number(keyspace), operations, write=False, caller=self._caller)
+        return await self._router.query(
+            keyspace, operations, timeout_ms=timeout_ms, max_staleness_ms=max_staleness_ms, principal=self._caller.name
+        )
 
     def leader_here(self, keyspace: str, key: bytes) -> LocalLeader | None:
         found = self._router.local_leader(keyspace, key)
@@ -130,13 +163,20 @@ class Service:
         low: int = 0,
         issued_at: int = 0,
     ) -> Results:
-        """The first attempt passed the gate: the router never retries the gate's refusals."""
+        """The retry passes the gate too, because `answer` may be the gate's own temporary refusal."""
         frame: Mutate | Read
         if isinstance(operation, Get):
             frame = Read(0, 0, 0, timeout_ms, LINEARIZABLE, msgspec.Raw(ops.encode((operation,))))
         else:
             frame = _write_frame((operation,), timeout_ms, session, low, issued_at)
-        return await self._router.send(await self._router.keyspace_number(keyspace), operation, frame, answered=answer)
+        try:
+            number = await self._router.keyspace_number(keyspace)
+            self._gate.admit(number, (operation,), write=isinstance(frame, Mutate), caller=self._bind_caller(frame))
+        except KVError as error:
+            if isinstance(answer, Refused) and not answer.definite:
+                raise Timeout("an earlier attempt may have taken effect") from error
+            raise
+        return await self._router.send(number, operation, frame, answered=answer)
 
     # -- the routing table -----------------------------------------------------------------------------------------
 
@@ -144,7 +184,10 @@ class Service:
         return self._router.routes()
 
     def routing(self, since: int = 0) -> Routes:
-        return self._router.routing(since)
+        routing = self._router.routing(since)
+        if self._gate.authorizer is None or self._caller is ANONYMOUS:  # not acting for a request
+            return routing
+        return self._gate.authorizer.visible(self._caller, routing)
 
     def watch_routes(self, version: int, wake: Callable[[], None], *, seconds: float) -> Callable[[], None]:
         return self._router.watch_routes(version, wake, seconds=seconds)

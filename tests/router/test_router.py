@@ -299,5 +299,5 @@ async def test_without_a_known_shard_or_keyspace() -> None:
     with pytest.raises(NotFound, match="does not exist"):
         await Service(router, Limits()).execute("nope", [Put(0, b"k", b"v")], timeout_ms=100)
     router = Place().router(Script(OK))
-    with pytest.raises(Unavailable, match="does not know the shard"):
+    with pytest.raises(Unavailable, match="no route for the key"):
         await put(router, timeout_ms=50)

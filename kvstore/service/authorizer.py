@@ -1,0 +1,88 @@
+"""Checks data access against the caller's grants, and hides the keyspaces that it has no grant for.
+
+Invariant: a denial names no keyspace and carries no routes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+
+import msgspec
+
+from kvstore.base.errors import Forbidden, KVError, NotFound, Unavailable
+from kvstore.base.ids import SYSTEM_KEYSPACE
+from kvstore.base.operations import Mutation, ReadOperation, Restore
+from kvstore.base.stream import Routes
+from kvstore.meta.policy import Access
+from kvstore.service.authenticator import NO_GRANT, Authenticator, Caller
+
+
+class Authorizer:
+    """The checks raise Unauthenticated, Forbidden, or Unavailable if this node cannot decide yet."""
+
+    def __init__(self, authenticator: Authenticator, keyspaces: Callable[[], Mapping[str, int]]) -> None:
+        self._authenticator = authenticator
+        self._keyspaces = keyspaces
+        self._names: dict[int, str] = {}
+
+    def check_batch(
+        self, caller: Caller, keyspace: int, operations: Sequence[Mutation | ReadOperation], *, write: bool
+    ) -> None:
+        try:
+            if keyspace == SYSTEM_KEYSPACE:
+                raise Forbidden("the system keyspace is reserved for the store")
+            principal = self._authenticator.principal(caller)
+            if principal.role != "admin" and not principal.allows(self._known(keyspace), operations, write=write):
+                raise Forbidden(NO_GRANT)
+        except KVError as error:
+            action = f"{'write' if write else 'read'} {self._name(keyspace) or keyspace}"
+            self._authenticator.denied(caller, action, error)
+            raise
+        self._authenticator.count_anonymous(caller)
+
+    def check_range(self, caller: Caller, keyspace: str, access: Access, start: bytes, end: bytes) -> None:
+        try:
+            if not self._authenticator.principal(caller).covers(keyspace, access, start, end):
+                raise Forbidden("the range must lie within one of the caller's grants")
+        except KVError as error:
+            self._authenticator.denied(caller, f"{access} {keyspace}", error)
+            raise
+
+    def may_back_up(self, caller: Caller, keyspace: int | None) -> bool:
+        """`keyspace` is None for an unknown shard."""
+        principal = self._authenticator.principal(caller)
+        if keyspace == SYSTEM_KEYSPACE:
+            return False
+        if principal.role == "admin":
+            return True
+        if keyspace is None:
+            raise NotFound("this node does not know that shard")
+        return principal.covers(self._known(keyspace), "read")
+
+    def audit_restore(self, caller: Caller, keyspace: int, operations: Sequence[Mutation | ReadOperation]) -> None:
+        if Restore in map(type, operations):
+            action = f"restore {self._name(keyspace) or keyspace}"
+            self._authenticator.audit.record("restore", principal=caller.name, address=caller.address, action=action)
+
+    def visible(self, caller: Caller, routing: Routes) -> Routes:
+        principal = self._authenticator.principal(caller)
+        if principal.role:
+            return routing
+        keyspaces = {name: number for name, number in routing.keyspaces.items() if principal.sees(name)}
+        numbers = set(keyspaces.values())
+        routes = [route for route in routing.routes if route.keyspace in numbers]
+        return msgspec.structs.replace(routing, keyspaces=keyspaces, routes=routes, filtered=True)
+
+    def _name(self, keyspace: int) -> str | None:
+        numbers = self._keyspaces()
+        if numbers.get(self._names.get(keyspace, "")) != keyspace:
+            self._names = {number: name for name, number in numbers.items()}
+        return self._names.get(keyspace)
+
+    def _known(self, keyspace: int) -> str:
+        if (name := self._name(keyspace)) is not None:
+            return name
+        policy = self._authenticator.policy.current
+        if policy is not None and keyspace in policy.tenants and policy.tenants[keyspace].deleted:
+            raise NotFound("the keyspace has been deleted")
+        raise Unavailable("this node does not know the keyspace yet")

@@ -1,0 +1,71 @@
+"""A principal's role and grants, in a form that is cheap to check for every batch."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import get_args
+
+from kvstore.base.operations import Batch, Cas, Delete, DeleteRange, Get, Mutation, Put, ReadOperation, Restore, Scan
+from kvstore.meta.policy import Access, Grant, Role
+
+_LEVELS: tuple[Access, ...] = get_args(Access)
+
+
+class Principal:
+    def __init__(self, name: str, role: Role = "", grants: Sequence[Grant] = ()) -> None:
+        self.name = name
+        self.role = role
+        self.grants = grants
+        prefixes: dict[tuple[str, Access], set[bytes]] = {}
+        for grant in grants:
+            for access in _LEVELS[: _LEVELS.index(grant.access) + 1]:
+                prefixes.setdefault((grant.keyspace, access), set()).add(grant.prefix)
+        self._prefixes = {key: tuple(sorted(found)) for key, found in prefixes.items()}  # b"" comes first
+
+    def sees(self, keyspace: str) -> bool:
+        """Whether it may know the keyspace's name and shard bounds."""
+        return bool(self.role) or self.has_grant(keyspace, "read")
+
+    def has_grant(self, keyspace: str, access: Access) -> bool:
+        """Whether it has this access to any part of the keyspace."""
+        return self.role == "admin" or (keyspace, access) in self._prefixes
+
+    def covers(self, keyspace: str, access: Access, start: bytes = b"", end: bytes = b"") -> bool:
+        """Whether one grant contains all of [start, end). An empty `end` is unbounded."""
+        if self.role == "admin":
+            return True
+        for prefix in self._prefixes.get((keyspace, access), ()):
+            if start.startswith(prefix):
+                stem = prefix.rstrip(b"\xff")
+                if not stem or b"" < end <= stem[:-1] + bytes((stem[-1] + 1,)):
+                    return True
+        return False
+
+    def allows(self, keyspace: str, operations: Sequence[Mutation | ReadOperation], *, write: bool) -> bool:
+        """With a grant on the whole keyspace, no key is examined."""
+        if write and Restore in map(type, operations):  # it sets the revision of a whole shard
+            return self.covers(keyspace, "admin")
+        return self.covers(keyspace, "write" if write else "read") or self._allows_each(keyspace, operations)
+
+    def _allows_each(self, keyspace: str, operations: Sequence[Mutation | ReadOperation]) -> bool:
+        readable = self._prefixes.get((keyspace, "read"), ())
+        writable = self._prefixes.get((keyspace, "write"), ())
+        for operation in operations:
+            if type(operation) is Get:
+                allowed = operation.key.startswith(readable)
+            elif type(operation) is Put or type(operation) is Delete or type(operation) is Cas:
+                allowed = operation.key.startswith(writable)
+            elif type(operation) is Scan:
+                allowed = self.covers(keyspace, "read", operation.start, operation.end)
+            elif type(operation) is DeleteRange:
+                allowed = self.covers(keyspace, "write", operation.start, operation.end)
+            else:
+                allowed = type(operation) is Batch and self._allows_each(keyspace, operation.operations)
+            if not allowed:
+                return False
+        return True
+
+
+ROOT = Principal("root", "admin")
+UNRESTRICTED = Principal("", "admin")
+"""A caller without credentials where none are required, or a peer's own request."""
