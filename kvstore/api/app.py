@@ -14,9 +14,11 @@ from functools import cache
 import msgspec
 from aiohttp import web
 
+from kvstore.api.access import AccessControl
 from kvstore.api.browser_guard import BrowserGuard
 from kvstore.api.dashboard import page
 from kvstore.api.dashboard.events import EventsEndpoint
+from kvstore.api.identity import AUTHENTICATOR
 from kvstore.api.in_flight import IN_FLIGHT, InFlight
 from kvstore.api.middleware import Fatal, edge
 from kvstore.api.refusal_pace import RefusalPace
@@ -32,9 +34,11 @@ from kvstore.api.rest.kv import KeyEndpoint
 from kvstore.api.rest.openapi import openapi_document
 from kvstore.api.rest.placement import PlacementEndpoint
 from kvstore.api.rest.ranges import RangeEndpoint
+from kvstore.api.rest.whoami import whoami
 from kvstore.api.stream.socket import REFUSALS, STREAMS, StreamEndpoint
 from kvstore.base.limits import Limits
 from kvstore.base.metrics import Metrics
+from kvstore.service.authenticator import Authenticator
 from kvstore.service.protocol import Admin, DataService
 
 WITHOUT_HEAD = ("/v1/stream", "/v1/events", "/v1/shards/{id}/backup")
@@ -66,6 +70,7 @@ def build_app(
     bodies: BodyReader | None = None,
     dashboard_writes: bool = False,
     guard: BrowserGuard | None = None,
+    authenticator: Authenticator | None = None,
     now: Callable[[], float] = time.perf_counter,
 ) -> web.Application:
     """Build one node's application.
@@ -80,14 +85,17 @@ def build_app(
         service, limits=limits, metrics=metrics, node=node_name, cluster=cluster_id, refusals=refusals
     )
     in_flight = InFlight()
-    around = edge(metrics=metrics, fatal=fatal, in_flight=in_flight, guard=guard, now=now)
+    access = None if authenticator is None else AccessControl(authenticator, service)
+    around = edge(metrics=metrics, fatal=fatal, in_flight=in_flight, guard=guard, access=access, now=now)
     app = web.Application(middlewares=(around,), client_max_size=limits.request_bytes_max)
     app.on_response_prepare.append(guard.add_headers)
+    if authenticator is not None:
+        app[AUTHENTICATOR] = authenticator
     app[STREAMS] = streams
     app[REFUSALS] = refusals
     app[IN_FLIGHT] = in_flight
     app[DATA_PATH] = DataPath(
-        service, limits=limits, metrics=metrics, in_flight=in_flight, fatal=fatal, guard=guard, now=now
+        service, authenticator, limits=limits, metrics=metrics, in_flight=in_flight, fatal=fatal, guard=guard, now=now
     )
     events = EventsEndpoint(service, admin, node_name=node_name, cluster_id=cluster_id, writes=dashboard_writes)
     app.on_shutdown.append(events.close)
@@ -109,18 +117,25 @@ def build_app(
         streams,
         events,
     ):
-        app.router.add_route(
-            endpoint.method, endpoint.path, endpoint.handler, expect_handler=permission(limits.request_bytes_max)
-        )
-        if endpoint.method == "GET" and endpoint.path not in WITHOUT_HEAD:
-            app.router.add_route("HEAD", endpoint.path, endpoint.handler)
+        _add_endpoint(app, endpoint, limits)
+    _add_description(app, limits)
+    app.add_routes(extra_routes)
+    return app
 
+
+def _add_endpoint(app: web.Application, endpoint: Endpoint, limits: Limits) -> None:
+    app.router.add_route(
+        endpoint.method, endpoint.path, endpoint.handler, expect_handler=permission(limits.request_bytes_max)
+    )
+    if endpoint.method == "GET" and endpoint.path not in WITHOUT_HEAD:
+        app.router.add_route("HEAD", endpoint.path, endpoint.handler)
+
+
+def _add_description(app: web.Application, limits: Limits) -> None:
     async def description(_: web.Request) -> web.Response:
         return web.Response(body=_description(limits), content_type="application/json")
 
     app.router.add_get("/openapi.json", description)
-    app.add_routes(extra_routes)
-    return app
 
 
 def _add_keys(app: web.Application, endpoint: KeyEndpoint, limits: Limits) -> None:
@@ -182,6 +197,7 @@ def _endpoints(
         Endpoint("PATCH", "/v1/settings", "changeSettings", placement.set_settings),
         Endpoint("GET", "/v1/status", "status", admin.status),
         Endpoint("GET", "/v1/limits", "limits", admin.limits),
+        Endpoint("GET", "/v1/whoami", "whoami", whoami),
         Endpoint("GET", "/v1/stream", "stream", streams.handle),
         Endpoint("GET", "/metrics", "metrics", admin.metrics),
         Endpoint("GET", "/healthz", "healthz", admin.healthz),

@@ -59,7 +59,7 @@ class BrowserGuard:
             return None
         headers = {
             "Access-Control-Allow-Methods": "GET, HEAD, PUT, POST, PATCH, DELETE",
-            "Access-Control-Allow-Headers": "*",
+            "Access-Control-Allow-Headers": "*, Authorization",  # the wildcard excludes it
             "Access-Control-Max-Age": "600",
         }
         return web.Response(status=204, headers=headers)

@@ -1,4 +1,4 @@
-"""The middleware: checks the origin, converts errors to problem documents and counts responses.
+"""The middleware: checks the origin and access, converts errors to problem documents and counts responses.
 
 Invariant: a KVError becomes the problem for its code. An AssertionError or StorageFault goes to `fatal` and is
            re-raised. A disconnected client gets no response. Any other exception is logged and returns 500 with an
@@ -14,6 +14,7 @@ from collections.abc import Callable
 from aiohttp import web
 from aiohttp.typedefs import Handler, Middleware
 
+from kvstore.api.access import AccessControl
 from kvstore.api.browser_guard import BrowserGuard
 from kvstore.api.in_flight import InFlight
 from kvstore.api.rest.conditions import refuse_unsupported
@@ -34,6 +35,7 @@ def edge(
     fatal: Fatal,
     in_flight: InFlight,
     guard: BrowserGuard | None = None,
+    access: AccessControl | None = None,
     now: Callable[[], float] = time.perf_counter,
 ) -> Middleware:
     """The one middleware of the application. `now` times requests; uvloop's clock has only milliseconds."""
@@ -50,7 +52,10 @@ def edge(
             guard.check(request.headers)
             refuse_unsupported(request)
             preflight = guard.preflight(request)
-            response = await handler(request) if preflight is None else preflight
+            if preflight is None:
+                response = await (handler(request) if access is None else access.handle(request, handler))
+            else:
+                response = preflight
         except web.HTTPException as error:
             response = _http_problem(error)
             error.__traceback__ = None  # break the cycle error -> traceback -> request -> error

@@ -276,6 +276,11 @@ class FakeRouter:
 
     def begin_reads(self) -> None: ...
 
+    def acting_for(self, caller: object) -> FakeRouter:
+        return self
+
+    def check_range(self, keyspace: str, access: str, start: bytes, end: bytes) -> None: ...
+
     def after_iteration(self, callback: Callable[[], None]) -> None:
         asyncio.get_running_loop().call_soon(callback)
 

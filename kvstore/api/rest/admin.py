@@ -15,10 +15,11 @@ import msgspec
 from aiohttp import web
 from prometheus_client.exposition import choose_encoder
 
+from kvstore.api.identity import AUTHENTICATOR, caller_of
 from kvstore.api.rest.arguments import NAME_PATTERN, decode_name, integer, integer_in, query_of, segment_of
 from kvstore.api.rest.body import BodyReader, decode_json
 from kvstore.api.rest.encoding import document, route_json
-from kvstore.base.errors import Invalid, NotFound
+from kvstore.base.errors import Invalid, NotFound, Unavailable
 from kvstore.base.limits import KIB, ROUTES_WAIT_MS_MAX, Limits
 from kvstore.base.metrics import Metrics
 from kvstore.service.protocol import Admin, DataService
@@ -87,7 +88,7 @@ class AdminEndpoint:
             await self._service.wait_routes(version, wait_ms / 1_000)
         elif wait_ms:
             raise Invalid("wait_ms requires the version parameter")
-        routing = self._service.routing()
+        routing = self._service.acting_for(caller_of(request)).routing()
         names = {number: name for name, number in routing.keyspaces.items()}
         shards = [
             {**route_json(route), "keyspace": names.get(route.keyspace, str(route.keyspace))}
@@ -127,6 +128,9 @@ class AdminEndpoint:
         return document(request, {"status": "alive", "node": self._node_name})
 
     async def readyz(self, request: web.Request) -> web.Response:
+        authenticator = request.app.get(AUTHENTICATOR)
+        if authenticator is not None and authenticator.required and authenticator.policy.current is None:
+            raise Unavailable("this node has not received the access policy yet")
         return document(request, await self._admin.ready())
 
     async def metrics(self, request: web.Request) -> web.Response:

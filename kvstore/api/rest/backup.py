@@ -16,6 +16,7 @@ import time
 import msgspec
 from aiohttp import web
 
+from kvstore.api.identity import caller_of
 from kvstore.api.rest.admin import shard_of
 from kvstore.api.rest.arguments import decode_name, query_of, segment_of, timeout_of
 from kvstore.api.rest.backup_relay import FORWARD_HEADER, BackupRelay
@@ -146,6 +147,7 @@ class BackupEndpoint:
         given = decode_body(_bodies.decode, body, "restore")
         operation = Restore(0, given.key, given.revision, given.records)
         check_restore(operation, self._limits)
-        result = single(await self._service.execute(keyspace, [operation], timeout_ms=timeout_ms))
+        service = self._service.acting_for(caller_of(request))
+        result = single(await service.execute(keyspace, [operation], timeout_ms=timeout_ms))
         assert type(result) is Restored, f"a restore was answered by {type(result).__name__}"
         return document(request, {"revision": result.revision, **bytes_field("end", result.end)})

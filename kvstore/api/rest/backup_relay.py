@@ -9,15 +9,16 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
-from urllib.parse import quote_from_bytes
+from urllib.parse import quote, quote_from_bytes
 
 import aiohttp
 from aiohttp import web
 
+from kvstore.api.identity import AUTHENTICATOR, PRINCIPAL_HEADER, caller_of
 from kvstore.api.rest.openapi_schemas import BACKUP
 from kvstore.base.errors import Overloaded, Unavailable
 from kvstore.base.limits import SNAPSHOT_SECONDS_MAX
-from kvstore.router.forward import CONNECT_SECONDS
+from kvstore.router.forward import CONNECT_SECONDS, SIGNATURE_HEADER
 
 FORWARD_HEADER = "Kvstore-Forward"  # not a query parameter, because 0.2 nodes refuse unknown ones
 STREAMS_MAX = 4
@@ -46,6 +47,7 @@ class BackupRelay:
                 for address in (*addresses[first:], *addresses[:first]):
                     if session.closed:
                         raise Unavailable("the node is stopping")
+                    session.headers.update(_caller_headers(request, path))
                     try:
                         source = await session.get(f"http://{address}{path}", allow_redirects=False)
                     except (aiohttp.ClientError, OSError) as error:
@@ -62,6 +64,15 @@ class BackupRelay:
     async def close(self) -> None:
         for session in list(self._sessions):
             await session.close()
+
+
+def _caller_headers(request: web.Request, path: str) -> dict[str, str]:
+    """Name the caller under this node's signature. Its own credentials are never passed on."""
+    if AUTHENTICATOR not in request.app:
+        return {}
+    name = caller_of(request).name
+    signature = request.app[AUTHENTICATOR].peer_signature(path.partition("?")[0], name)
+    return {SIGNATURE_HEADER: signature, PRINCIPAL_HEADER: quote(name)}
 
 
 async def _copy(source: aiohttp.ClientResponse, request: web.Request) -> web.StreamResponse:

@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
+from kvstore.api.identity import caller_of
 from kvstore.api.rest.arguments import decode_name, query_of, segment_of, session_of, timeout_of
 from kvstore.api.rest.body import BodyReader, decode_body, decode_json
 from kvstore.api.rest.conditions import refuse_conditions
@@ -89,7 +90,7 @@ class BatchEndpoint:
         session = session_of(request, keyspace)
         body = await self._bodies.read(request, self._limits.request_bytes_max, "batch")
         operations = decode_batch(body, request.content_type, self._limits)
-        results = await self._service.execute(
+        results = await self._service.acting_for(caller_of(request)).execute(
             keyspace,
             [Batch(session.seq, operations)],
             timeout_ms=timeout_ms,

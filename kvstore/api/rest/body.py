@@ -16,6 +16,7 @@ from typing import TypeVar
 import msgspec
 from aiohttp import web
 
+from kvstore.api.identity import recheck
 from kvstore.api.rest.problems import problem
 from kvstore.base.errors import CODES, Code, Invalid, Overloaded, TooLarge
 from kvstore.base.limits import MIB
@@ -115,4 +116,5 @@ class BodyReader:
             raise Invalid(f"the {what} did not arrive within {self._seconds_max:g} s") from None
         finally:
             self._reserved -= reserve
+        recheck(request)  # a slow upload must not outlast its credentials
         return bytes(body)

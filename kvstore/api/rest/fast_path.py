@@ -20,6 +20,7 @@ from collections.abc import Callable
 from aiohttp import web
 
 from kvstore.api.browser_guard import GUARD_HEADERS, BrowserGuard
+from kvstore.api.identity import identify
 from kvstore.api.in_flight import InFlight
 from kvstore.api.middleware import Fatal, problem_for
 from kvstore.api.request_scanner import ScannedRequest
@@ -51,6 +52,7 @@ from kvstore.base.metrics import Metrics
 from kvstore.base.operations import Delete, Found, Get, Mismatch, Put, check_key
 from kvstore.base.stream import Refused, Results
 from kvstore.router.attempts import settles
+from kvstore.service.authenticator import Authenticator
 from kvstore.service.idempotency import checked_result
 from kvstore.service.protocol import DataService, LeaderHere
 
@@ -64,7 +66,9 @@ SLOW_HEADERS = frozenset(
     {"If-Match", "If-None-Match", "Content-Encoding", "Expect", "Upgrade", "Origin", *UNSUPPORTED_ON_WRITES}
 )
 """A request with one of these is left to aiohttp, as is one whose `Accept` is not `*/*`."""
-WANTED_HEADERS = {name.lower().encode(): name for name in (*OWN_HEADERS, *SLOW_HEADERS, *GUARD_HEADERS, "Accept")}
+WANTED_HEADERS = {
+    name.lower().encode(): name for name in (*OWN_HEADERS, *SLOW_HEADERS, *GUARD_HEADERS, "Accept", "Authorization")
+}
 """The only headers that `begin` can see."""
 
 Send = Callable[[bytes, bool], None]
@@ -74,11 +78,12 @@ Send = Callable[[bytes, bool], None]
 class KeyRequest:
     """A request in flight on the fast path."""
 
-    __slots__ = ("began", "keyspace", "method", "operation", "path", "send", "session", "timeout_ms")
+    __slots__ = ("began", "keyspace", "method", "operation", "path", "send", "service", "session", "timeout_ms")
 
     def __init__(
         self,
         path: DataPath,
+        service: DataService,
         method: str,
         keyspace: str,
         operation: Put | Delete | Get,
@@ -88,6 +93,7 @@ class KeyRequest:
         began: float,
     ) -> None:
         self.path = path
+        self.service = service  # acting for the caller
         self.method = method
         self.keyspace = keyspace
         self.operation = operation
@@ -106,6 +112,7 @@ class DataPath:
     def __init__(
         self,
         service: DataService,
+        authenticator: Authenticator | None = None,
         *,
         limits: Limits,
         metrics: Metrics,
@@ -116,6 +123,7 @@ class DataPath:
     ) -> None:
         self._guard = guard or BrowserGuard()
         self._service = service
+        self._authenticator = authenticator if authenticator is not None and authenticator.enabled else None
         self._limits = limits
         self._metrics = metrics
         self._in_flight = in_flight
@@ -124,7 +132,7 @@ class DataPath:
         self._now = now
         self._tasks: set[asyncio.Task[None]] = set()  # retries through the router
 
-    def begin(self, message: ScannedRequest, send: Send) -> bool:
+    def begin(self, message: ScannedRequest, send: Send, transport: asyncio.BaseTransport | None = None) -> bool:
         """Try to accept a request. If this returns True, `send` gets the response, possibly synchronously."""
         method = message.method
         if method == "PUT":
@@ -140,8 +148,14 @@ class DataPath:
             return False
         keyspace, _, text = path[len(PREFIX) :].partition("/")
         session, timeout_ms = NO_SESSION, DEADLINE_MS_DEFAULT
+        service = self._service
         try:
             self._guard.check(headers)
+            if self._authenticator is not None:
+                caller = identify(self._authenticator, headers, transport)
+                if not self._authenticator.principal(caller).has_grant(keyspace, "read"):
+                    return False  # the middleware reports this, and failed authentication
+                service = service.acting_for(caller)
             key = decode_percent(text, "key")
             check_key(key)
             if not OWN_HEADERS.isdisjoint(headers):
@@ -150,7 +164,7 @@ class DataPath:
                     session = session_of(message, keyspace)
         except KVError:
             return False
-        leader = self._service.leader_here(keyspace, key)
+        leader = service.leader_here(keyspace, key)
         if leader is None:
             return False
         if session.id and not session.issued_at:
@@ -160,7 +174,8 @@ class DataPath:
             operation = Put(session.seq, key, message.body)
         else:
             operation = Get(0, key) if method == "GET" else Delete(session.seq, key)
-        self._start(KeyRequest(self, method, keyspace, operation, session, timeout_ms, send, self._now()), leader)
+        request = KeyRequest(self, service, method, keyspace, operation, session, timeout_ms, send, self._now())
+        self._start(request, leader)
         return True
 
     def _start(self, request: KeyRequest, leader: LeaderHere) -> None:
@@ -194,7 +209,7 @@ class DataPath:
         left_ms = request.timeout_ms - int((self._now() - request.began) * 1_000)
         session = request.session
         try:
-            last = await self._service.go_on(
+            last = await request.service.go_on(
                 request.keyspace,
                 request.operation,
                 answer,

@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
+from kvstore.api.identity import caller_of
 from kvstore.api.rest.arguments import (
     Session,
     address_of,
@@ -60,7 +61,7 @@ class KeyEndpoint:
         keyspace, key = address_of(request)
         query = query_of(request, READ_PARAMETERS)
         staleness = staleness_of(query)
-        results, applied, age_ms = await self._service.query(
+        results, applied, age_ms = await self._service.acting_for(caller_of(request)).query(
             keyspace,
             [Get(0, key)],
             timeout_ms=timeout_of(request, query, self._limits),
@@ -92,7 +93,7 @@ class KeyEndpoint:
         timeout_ms = timeout_of(request, query, self._limits)
         value = await self._bodies.read(request, self._limits.value_bytes_max, "value")
         operation = conditional_put(session.seq, key, value, expected)
-        revision = await self._mutate(keyspace, operation, timeout_ms=timeout_ms, session=session)
+        revision = await self._mutate(request, keyspace, operation, timeout_ms=timeout_ms, session=session)
         return document(request, {"revision": revision}, etag=revision)
 
     async def delete(self, request: web.Request) -> web.Response:
@@ -102,12 +103,14 @@ class KeyEndpoint:
         session = session_of(request, keyspace)
         operation = conditional_delete(session.seq, key, expected)
         revision = await self._mutate(
-            keyspace, operation, timeout_ms=timeout_of(request, query, self._limits), session=session
+            request, keyspace, operation, timeout_ms=timeout_of(request, query, self._limits), session=session
         )
         return document(request, {"deleted": revision > 0, "revision": revision})
 
-    async def _mutate(self, keyspace: str, operation: Mutation, *, timeout_ms: int, session: Session) -> int:
-        results = await self._service.execute(
+    async def _mutate(
+        self, request: web.Request, keyspace: str, operation: Mutation, *, timeout_ms: int, session: Session
+    ) -> int:
+        results = await self._service.acting_for(caller_of(request)).execute(
             keyspace,
             [operation],
             timeout_ms=timeout_ms,

@@ -50,7 +50,9 @@ def openapi_document(limits: Limits) -> Json:
         },
         "servers": [{"url": "/"}],
         "paths": _paths(limits),
+        "security": [{}, {"token": []}],
         "components": {
+            "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
             "schemas": schemas(limits),
             "parameters": _parameters(limits),
             "responses": _responses(),
@@ -238,7 +240,7 @@ def _operation(
         "tags": [tag],
         "summary": summary,
         "parameters": [{"$ref": f"#/components/parameters/{name}"} for name in parameters],
-        "responses": {**success, **_problems(codes)},
+        "responses": {**success, **_problems(dict.fromkeys((*codes, Code.UNAUTHENTICATED, Code.FORBIDDEN)))},
     }
     if body is not None:
         operation["requestBody"] = {"required": body_required, "content": body}
@@ -462,6 +464,9 @@ def _node_operations() -> Json:
         "/v1/members/{name}/defrag": {"post": defrag},
         "/v1/status": plain("status", "Get this node's status.", _document("The status.", "Object"), _LIST_CODES),
         "/v1/limits": plain("limits", "Get request limits.", _document("The limits.", "Limits"), (Code.INVALID,)),
+        "/v1/whoami": plain(
+            "whoami", "Get the caller's name, role and grants.", _document("The caller.", "Object"), _LIST_CODES
+        ),
         "/v1/stream": {"get": stream},
         "/v1/events": plain(
             "events",

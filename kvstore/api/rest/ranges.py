@@ -11,6 +11,7 @@ from collections.abc import Mapping
 
 from aiohttp import web
 
+from kvstore.api.identity import caller_of
 from kvstore.api.rest.arguments import (
     Session,
     decode_name,
@@ -57,11 +58,19 @@ class RangeEndpoint:
         staleness = staleness_of(query)
         timeout_ms = timeout_of(request, query, self._limits)
         span = span_of(query, reverse=reverse)
+        service = self._service.acting_for(caller_of(request))
+        service.check_range(keyspace, "read", span.start, span.end)
         if span.empty:
             page, rest, applied, age_ms = Page([], None, 0), None, 0, 0
         else:
             page, rest, applied, age_ms = await self._page(
-                keyspace, span, limit=limit, reverse=reverse, staleness=staleness, deadline=_deadline(timeout_ms)
+                service,
+                keyspace,
+                span,
+                limit=limit,
+                reverse=reverse,
+                staleness=staleness,
+                deadline=_deadline(timeout_ms),
             )
         shape = item_json if format_of(request) is Format.JSON else item_msgpack
         response = document(
@@ -90,11 +99,13 @@ class RangeEndpoint:
             raise Invalid("specify either a range (prefix, start or end) or all=true to delete every key")
         session = session_of(request, keyspace)
         span = span_of(query, reverse=False)
+        service = self._service.acting_for(caller_of(request))
+        service.check_range(keyspace, "write", span.start, span.end)
         deleted: RangeDeleted = RangeDeleted(0, 0, None)
         rest: Span | None = None
         if not span.empty:
             deleted, rest = await self._delete_page(
-                keyspace, span, limit=limit, session=session, deadline=_deadline(timeout_ms)
+                service, keyspace, span, limit=limit, session=session, deadline=_deadline(timeout_ms)
             )
         return document(
             request,
@@ -106,14 +117,22 @@ class RangeEndpoint:
         )
 
     async def _page(
-        self, keyspace: str, span: Span, *, limit: int, reverse: bool, staleness: int, deadline: float
+        self,
+        service: DataService,
+        keyspace: str,
+        span: Span,
+        *,
+        limit: int,
+        reverse: bool,
+        staleness: int,
+        deadline: float,
     ) -> tuple[Page, Span | None, int, int]:
         """(page, what is left, applied index, age in ms)."""
         for attempt in itertools.count():
             piece = piece_of(span, self._routes(keyspace), reverse=reverse)
             scan = Scan(0, piece.span.start, piece.span.end, limit, self._limits.scan_bytes_max, reverse)
             try:
-                results, applied, age_ms = await self._service.query(
+                results, applied, age_ms = await service.query(
                     keyspace, [scan], timeout_ms=_left_ms(deadline), max_staleness_ms=staleness
                 )
                 page = single(results)
@@ -128,7 +147,7 @@ class RangeEndpoint:
         raise AssertionError("unreachable")
 
     async def _delete_page(
-        self, keyspace: str, span: Span, *, limit: int, session: Session, deadline: float
+        self, service: DataService, keyspace: str, span: Span, *, limit: int, session: Session, deadline: float
     ) -> tuple[RangeDeleted, Span | None]:
         """Delete one page, and return the result and the remaining span.
 
@@ -139,7 +158,7 @@ class RangeEndpoint:
             piece = piece_of(span, self._routes(keyspace), reverse=False)
             seq = max(session.seq, piece.version) if session.id else 0
             try:
-                results = await self._service.execute(
+                results = await service.execute(
                     keyspace,
                     [DeleteRange(seq, piece.span.start, piece.span.end, limit)],
                     timeout_ms=_left_ms(deadline),

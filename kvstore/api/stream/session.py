@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import asdict
 from enum import IntEnum
 
-from kvstore.base.errors import CODES, Code, Invalid, Overloaded
+from kvstore.base.errors import CODES, Code, Invalid, KVError, Overloaded
 from kvstore.base.limits import (
     CLIENT_FRAMES_MAX,
     CLIENT_OUT_BYTES_MAX,
@@ -65,6 +65,7 @@ class CloseCode(IntEnum):
     UNSUPPORTED = 1003  # a text message
     TOO_SLOW = 1008  # the client does not read its answers
     TOO_BIG = 1009  # a message over request_bytes_max
+    UNAUTHENTICATED = 4401  # the credentials were revoked or have expired
 
 
 class StreamSession:
@@ -73,6 +74,7 @@ class StreamSession:
     __slots__ = (
         "_backlog",
         "_cluster",
+        "_denial",
         "_draining",
         "_greeted",
         "_limits",
@@ -111,6 +113,7 @@ class StreamSession:
         self._wake = wake
         self._greeted = False
         self._draining = False
+        self._denial: tuple[Code, str] | None = None  # why it drains, unless the node is stopping
         self._unanswered = 0  # requests handed to the router
         self._watch: tuple[GetRoutes, Callable[[], None]] | None = None  # the waiting request and its canceller
         self._backlog: deque[Request] = deque()  # frames of the last message not yet dispatched
@@ -235,6 +238,11 @@ class StreamSession:
         self._end_watch()
         self._close_if_idle()
 
+    def deny(self, error: KVError) -> None:
+        """Drain because the credentials are no longer valid. Writes in flight still get their true outcome."""
+        self._denial = (error.code, error.message)
+        self.drain()
+
     def lost(self) -> None:
         """Mark the connection as closed. Later replies are dropped."""
         self.closed = True
@@ -260,8 +268,9 @@ class StreamSession:
         """Handle a frame before the handshake or during shutdown."""
         if self._greeted:
             if type(frame) is Mutate or type(frame) is Read:
-                self._metrics.count_stream(_kind_of(frame), Code.UNAVAILABLE.name)
-                self._refuse(frame.id, Code.UNAVAILABLE, "the node is stopping; try another node")
+                code, message = self._denial or (Code.UNAVAILABLE, "the node is stopping; try another node")
+                self._metrics.count_stream(_kind_of(frame), code.name)
+                self._refuse(frame.id, code, message)
             else:
                 self._on_control(frame)
             return
@@ -291,7 +300,8 @@ class StreamSession:
             self._metrics.count_stream("routes", Code.OVERLOADED.name)
             self._refuse(frame.id, Code.OVERLOADED, "the client has too many unread replies")
             return
-        routes = self._service.routing(frame.version)
+        if (routes := self._routes_or_refuse(frame)) is None:
+            return
         if frame.wait_ms <= 0 or routes.version != frame.version or self._draining:
             self._push_routes(frame, routes)
             return
@@ -309,7 +319,16 @@ class StreamSession:
         assert self._watch is not None
         frame, _ = self._watch
         self._watch = None
-        self._push_routes(frame, self._service.routing(frame.version))
+        if (routes := self._routes_or_refuse(frame)) is not None:
+            self._push_routes(frame, routes)
+
+    def _routes_or_refuse(self, frame: GetRoutes) -> Routes | None:
+        try:
+            return self._service.routing(frame.version)
+        except KVError as error:
+            self._metrics.count_stream("routes", error.code.name)
+            self._refuse(frame.id, error.code, error.message)
+            return None
 
     def _end_watch(self) -> None:
         """Complete the waiting GetRoutes now."""
@@ -412,7 +431,10 @@ class StreamSession:
 
     def _close_if_idle(self) -> None:
         if self._unanswered == 0 and not self._backlog and not self.closed:
-            self._close(CloseCode.GOING_AWAY, "the node is stopping")
+            if self._denial is None:
+                self._close(CloseCode.GOING_AWAY, "the node is stopping")
+            else:
+                self._close(CloseCode.UNAUTHENTICATED, self._denial[1])
 
 
 def _ignore(*_: object) -> None:

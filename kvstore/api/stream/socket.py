@@ -17,11 +17,13 @@ from functools import partial
 
 from aiohttp import WSMsgType, web
 
+from kvstore.api.identity import caller_of, watch_access
 from kvstore.api.refusal_pace import RefusalPace
 from kvstore.api.stream.session import CloseCode, StreamSession
 from kvstore.base.at_once import hand_over, room
 from kvstore.base.limits import Limits
 from kvstore.base.metrics import Metrics
+from kvstore.service.authenticator import ANONYMOUS, Caller
 from kvstore.service.protocol import DataService
 from kvstore.transport.dial import let_go
 from kvstore.transport.upgrade import GONE_STATUS, upgrade
@@ -69,19 +71,20 @@ class StreamEndpoint:
         connection = _Connection(
             request, socket, self._refusals, self._heartbeat_seconds, self._service.after_iteration
         )
-        connection.session = self.session(connection.wake)
+        connection.session = self.session(connection.wake, caller_of(request))
         self._open[connection] = None
         try:
-            await connection.run()
+            with watch_access(request, connection.session.deny):
+                await connection.run()
         finally:
             del self._open[connection]
             let_go(socket)
         return socket
 
-    def session(self, wake: Callable[[], None]) -> StreamSession:
+    def session(self, wake: Callable[[], None], caller: Caller = ANONYMOUS) -> StreamSession:
         """Create a session for a new client, on any transport."""
         return StreamSession(
-            self._service,
+            self._service.acting_for(caller),
             limits=self._limits,
             metrics=self._metrics,
             node=self._node,
