@@ -16,9 +16,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from kvstore.base.config import NodeConfig, ReadMode, split_address
+from kvstore.base.config import NodeConfig, Phase, ReadMode, split_address
 from kvstore.base.errors import StartRefused
 from kvstore.base.limits import MIB
+from kvstore.cli.root_token_file import read_root_tokens
 from kvstore.cli.secret_file import read_secrets
 from kvstore.cli.text_input import decode_text, read_bounded
 
@@ -36,6 +37,7 @@ class ServeSettings:
     log_level: str
     secret_file: Path | None = None  # to be read again when the secret is changed
     warnings: tuple[str, ...] = ()  # logged at startup
+    root_token_file: Path | None = None
 
 
 def _text(raw: Any) -> str:
@@ -104,6 +106,10 @@ def _choice(*allowed: str) -> Callable[[Any], str]:
     return parse
 
 
+def _auth_mode(raw: Any) -> Phase:
+    return Phase(_choice(Phase.ACCEPT, Phase.REQUIRE)(raw))
+
+
 def _read_mode(raw: Any) -> ReadMode:
     return ReadMode(_choice(*ReadMode)(raw))
 
@@ -137,9 +143,17 @@ SETTINGS = (
     Setting("join", "join", _addresses, "HOST:PORT,...", "Join an existing cluster through any of these members."),
     Setting("labels", "labels", _names, "zone=a,host=b", "Failure domain labels, used to spread replicas."),
     Setting("cluster-secret-file", "cluster_secrets", _path, "FILE",
-            "File with the shared cluster secret (two lines during rotation). Required beyond loopback."),
+            "File with the shared cluster secret (two lines during rotation). It authenticates nodes to each other, "
+            "not clients. This or --root-token-file is required beyond loopback."),
     Setting("insecure", "insecure", _switch, "",
             "Listen beyond loopback without a secret. Anyone who can connect has full access."),
+    Setting("root-token-file", "root_tokens", _path, "FILE",
+            "Turn on client authentication. The file holds the root token (two lines during rotation), is the same "
+            "on all nodes, and is reloaded on SIGHUP."),
+    Setting("auth-mode", "auth_mode", _auth_mode, "accept|require",
+            "With accept, callers without credentials keep full access; use it only during a rollout. [require]"),
+    Setting("audit-log", "audit_log", _path, "FILE",
+            "Append administrative actions and denials to this file as JSON lines. [the node's log]"),
     Setting("read-mode", "read_mode", _read_mode, "index|lease",
             "Linearizable read method: ReadIndex, or a leader lease, which assumes bounded clock drift. [index]"),
     Setting("max-value-bytes", "value_bytes_max", _number, "BYTES", "Maximum value size. [1048576]"),
@@ -202,6 +216,7 @@ def resolve(*, flags: Mapping[str, Any], variables: Mapping[str, str], config_fi
     from_file = read_file(config_file) if config_file else {}
     chosen: dict[str, Any] = {}
     secret_file: Path | None = None
+    root_token_file: Path | None = None
     warnings: list[str] = []
     for setting in SETTINGS:
         if flags.get(setting.name) is not None:
@@ -217,17 +232,27 @@ def resolve(*, flags: Mapping[str, Any], variables: Mapping[str, str], config_fi
             if setting.field == "cluster_secrets":
                 secret_file = _path(raw)
                 chosen[setting.field] = read_secrets(secret_file, warnings.append)
+            elif setting.field == "root_tokens":
+                root_token_file = _path(raw)
+                chosen[setting.field] = read_root_tokens(root_token_file)
         except ValueError as error:
             raise StartRefused(f"{source}: {error}") from None
     for name in ("name", "data"):
         if name not in chosen:
             raise StartRefused(f"--{name} is missing (or KVSTORE_{name.upper()}, or {name} in the --config file)")
+    if "auth_mode" in chosen and root_token_file is None:
+        raise StartRefused("--auth-mode needs --root-token-file; without it, authentication is off")
     log_format, log_level = chosen.pop("log_format", "text"), chosen.pop("log_level", "info")
     _fill_advertise(chosen)
     config = NodeConfig(**chosen)
     _require_secret(config)
     return ServeSettings(
-        config=config, log_format=log_format, log_level=log_level, secret_file=secret_file, warnings=tuple(warnings)
+        config=config,
+        log_format=log_format,
+        log_level=log_level,
+        secret_file=secret_file,
+        warnings=tuple(warnings),
+        root_token_file=root_token_file,
     )
 
 
@@ -253,7 +278,7 @@ def is_loopback(host: str) -> bool:
 
 
 def _require_secret(config: NodeConfig) -> None:
-    if config.cluster_secrets or config.insecure:
+    if config.cluster_secrets or config.root_tokens or config.insecure:
         return
     host, _ = split_address(config.listen)
     if not is_loopback(host):
