@@ -155,7 +155,7 @@ class Connection(asyncio.Protocol):
             and not (self._draining or self._last_response_sent)
         ):
             self._in_fast_path = True  # before `begin`, which may answer at once
-            if data_path.begin(request, self._send):
+            if data_path.begin(request, self._send, self.transport):
                 return
             self._in_fast_path = False
         self._handler.data_received(data)

@@ -54,6 +54,7 @@ class NodeConfig:
     tls_mode: Phase = Phase.REQUIRE
     root_tokens: tuple[str, ...] = field(default=(), repr=False)  # any turns authentication on; two during rotation
     auth_mode: Phase = Phase.REQUIRE  # ACCEPT still serves callers that send no credentials
+    audit_log: Path | None = None  # None = the node's log
     insecure: bool = False  # listen beyond loopback without a secret
     read_mode: ReadMode = ReadMode.INDEX
     tick_ms: int = 50
@@ -76,7 +77,7 @@ class NodeConfig:
             raise StartRefused(
                 f"--name {self.name!r}: use 1 to 63 letters, digits, dots or dashes, starting with a letter or digit"
             )
-        for name in ("join", "cluster_secrets"):
+        for name in ("join", "cluster_secrets", "root_tokens"):
             if (value := getattr(self, name)) and isinstance(value, str | bytes):
                 raise StartRefused(f"{name} is a tuple, not a single string: write {name}=(value,)")
         for address in (self.listen, self.advertise_address, *self.initial_cluster.values(), *self.join):
@@ -110,6 +111,18 @@ class NodeConfig:
             raise StartRefused("--dead-after must be 1 to 86400 seconds")
         if not 0 < self.value_bytes_max <= 3 * VALUE_BYTES_MAX:
             raise StartRefused(f"--max-value-bytes must be 1 to {3 * VALUE_BYTES_MAX}")
+        self._check_authentication()
+
+    def _check_authentication(self) -> None:
+        if len(self.root_tokens) > 2 or not all(isinstance(token, str) and token for token in self.root_tokens):
+            raise StartRefused("root_tokens must be at most two non-empty strings")
+        if self.auth_mode not in (Phase.ACCEPT, Phase.REQUIRE):
+            raise StartRefused("--auth-mode must be accept or require")
+        if self.root_tokens and self.auth_mode == Phase.REQUIRE and self.secret_mode != Phase.REQUIRE:
+            raise StartRefused(
+                f"--secret-mode {self.secret_mode} lets anyone act as a node and bypass authentication: "
+                "use --auth-mode accept until all nodes run with --secret-mode require"
+            )
 
     @property
     def advertise_address(self) -> str:

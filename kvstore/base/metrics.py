@@ -112,6 +112,10 @@ _COUNTERS: tuple[tuple[str, str, str], ...] = (
      "Client streams closed for protocol violations."),
     ("connections_refused", "kvstore_http_connections_refused",
      "Connections refused at the client connection limit."),
+    ("auth_failures", "kvstore_auth_failures", "Requests with missing, unknown or expired credentials."),
+    ("auth_denials", "kvstore_auth_denials", "Requests refused for lack of a grant or role."),
+    ("auth_anonymous", "kvstore_auth_anonymous", "Requests without credentials served by --auth-mode accept."),
+    ("audit_dropped", "kvstore_audit_dropped", "Audit events dropped by the rate limit."),
     ("connections_cut", "kvstore_http_connections_cut",
      "Connections that timed out sending headers or reading a response."),
 )  # fmt: skip
@@ -230,6 +234,10 @@ class Metrics:
         self.stream_malformed = 0
         self.connections_refused = 0
         self.connections_cut = 0
+        self.auth_failures = 0
+        self.auth_denials = 0
+        self.auth_anonymous = 0
+        self.audit_dropped = 0
 
         self.commit_seconds = Histogram()
         self.fsync_seconds = Histogram()

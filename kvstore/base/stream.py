@@ -122,6 +122,7 @@ class Routes(msgspec.Struct, array_like=True, tag=4):
     nodes: tuple[tuple[str, str], ...] = ()  # (name, HOST:PORT) of all members that are alive
     whole: bool = True  # False: only changes are listed, and empty `nodes` means unchanged
     all_known: bool = True  # False: some keyspaces may be missing; ask another node
+    filtered: bool = False  # only keyspaces that the caller has a grant for are listed
 
 
 class Pong(msgspec.Struct, array_like=True, tag=5):

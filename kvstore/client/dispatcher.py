@@ -14,7 +14,7 @@ import random
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from kvstore.base.errors import Code, KVError, NotFound, Overloaded, Unavailable
+from kvstore.base.errors import Code, Forbidden, KVError, NotFound, Overloaded, Unavailable
 from kvstore.base.limits import BATCH_OPERATIONS_MAX, REQUEST_BYTES_MAX
 from kvstore.base.operations import Failure
 from kvstore.base.shards import Route
@@ -438,7 +438,9 @@ class Dispatcher:
             return False
         unrouted, self._unrouted = self._unrouted, []
         if number is None:
-            error = NotFound(f"there is no keyspace {self._keyspace!r}")
+            error: KVError = NotFound(f"there is no keyspace {self._keyspace!r}")
+            if answer.filtered:
+                error = Forbidden(f"the caller has no grant for keyspace {self._keyspace!r}, or it does not exist")
             for pending in unrouted:
                 self.fail(pending, error)
             return True

@@ -26,6 +26,7 @@ from kvstore.base.config import NodeConfig, split_address
 from kvstore.base.errors import KVError, StartRefused, Unauthenticated
 from kvstore.base.limits import MIB
 from kvstore.base.metrics import Metrics
+from kvstore.service.authenticator import Authenticator
 from kvstore.service.service import Service
 from kvstore.transport.listening import ListeningSite
 
@@ -104,6 +105,7 @@ class NodeHttp:
         *,
         cluster: str,
         fatal: Callable[[BaseException], None],
+        authenticator: Authenticator | None = None,
     ) -> None:
         """Serve the full API."""
         self._admin = admin
@@ -116,6 +118,7 @@ class NodeHttp:
             cluster_id=cluster,
             dashboard_writes=self._config.dashboard_writes,
             guard=self._guard,
+            authenticator=authenticator,
             now=self._clock.perf,
             fatal=fatal,
             bodies=self._bodies,

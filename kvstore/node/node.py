@@ -17,7 +17,7 @@ import logging
 import random
 import socket
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Protocol
@@ -51,6 +51,9 @@ from kvstore.replica.environment import Environment, NodeAddress
 from kvstore.router.forward import Forwarder
 from kvstore.router.router import ShardRouter
 from kvstore.router.shard_map import ShardMap
+from kvstore.service.authenticator import Authenticator, derive_secrets
+from kvstore.service.authorizer import Authorizer
+from kvstore.service.gate import Gate
 from kvstore.service.service import Service
 from kvstore.storage.directory import DataDirectory, DiskWatch
 from kvstore.storage.disk_watch import disk_space
@@ -107,6 +110,7 @@ class NodeServer(Protocol):
         *,
         cluster: str,
         fatal: Callable[[BaseException], None],
+        authenticator: Authenticator | None = None,
     ) -> None: ...
     async def drain(self) -> None: ...
     async def close(self) -> None: ...
@@ -125,6 +129,11 @@ class Node:
         rng: random.Random | None = None,
     ) -> None:
         """`listener` and `datagrams` are sockets already bound to config.listen. The node takes ownership of them."""
+        self._root_tokens = config.root_tokens
+        self._derives_secrets = bool(config.root_tokens) and not config.cluster_secrets
+        if self._derives_secrets:  # open peer routes would bypass authentication
+            config = replace(config, cluster_secrets=derive_secrets(config.root_tokens))
+        self._authenticator: Authenticator | None = None
         self.config = config
         self._listener = listener
         self._datagrams = datagrams
@@ -246,8 +255,15 @@ class Node:
         self._on_secrets.append(gossip.set_secrets)
         gossip.set_secrets(self._secrets)
         routes = [*transport.routes(), *gossip.routes()]
-        service = Service(router, self.config.limits)
-        await server.serve(service, self.admin, routes, cluster=identity.cluster, fatal=self.on_fatal)
+        service = Service(router, self.config.limits, Gate(authorizer=self._make_authorizer(router)))
+        await server.serve(
+            service,
+            self.admin,
+            routes,
+            cluster=identity.cluster,
+            fatal=self.on_fatal,
+            authenticator=self._authenticator,
+        )
         gossip.start()
         self.exits.push_async_callback(gossip.close)
         host.on_leader_change = partial(_call_each, (host.on_leader_change, placement_service.wake))
@@ -392,7 +408,18 @@ class Node:
             started_ms=started_ms,
             policy=PolicyCache(stores.policy_file, self._identity.cluster),
         )
+        self._authenticator = authenticator = Authenticator(
+            self.config, self.admin.policy.cache, self.clock, self.metrics
+        )
+        authenticator.set_root_tokens(self._root_tokens)  # either may have been reloaded during bootstrap
+        authenticator.set_secrets(self._secrets)
+        self._on_secrets.append(authenticator.set_secrets)
+        forwarder.sign = authenticator.peer_signature
         return router
+
+    def _make_authorizer(self, router: ShardRouter) -> Authorizer | None:
+        assert self._authenticator is not None
+        return Authorizer(self._authenticator, router.keyspaces.numbers) if self._authenticator.enabled else None
 
     def _make_placement_service(
         self, environment: Environment, host: HostDriver, transport: NodeTransport, stores: NodeStores
@@ -483,6 +510,18 @@ class Node:
         self._secrets = tuple(secrets)
         for set_them in self._on_secrets:
             set_them(secrets)
+
+    def set_root_tokens(self, tokens: Sequence[str]) -> None:
+        """Replace the root tokens, and the cluster secrets if they are derived from them. Raises ValueError."""
+        if isinstance(tokens, str) or not all(tokens):
+            raise ValueError("root tokens must be a sequence of non-empty strings")
+        if not tokens or not self._root_tokens:
+            raise ValueError("turning authentication on or off needs a restart")
+        self._root_tokens = tuple(tokens)
+        if self._authenticator is not None:
+            self._authenticator.set_root_tokens(tokens)
+        if self._derives_secrets:
+            self.set_secrets(derive_secrets(tokens))
 
     def seeded(self) -> random.Random:
         return random.Random(self.rng.getrandbits(64))

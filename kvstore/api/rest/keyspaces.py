@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 from aiohttp import web
 
+from kvstore.api.identity import principal_of
 from kvstore.api.rest.arguments import decode_name, query_of, segment_of
 from kvstore.api.rest.body import BodyReader, decode_json
 from kvstore.api.rest.encoding import document
@@ -32,7 +33,8 @@ class KeyspaceEndpoint:
 
     async def listing(self, request: web.Request) -> web.Response:
         query_of(request, frozenset())
-        return document(request, await self._keyspaces.all())
+        principal = principal_of(request)
+        return document(request, [row for row in await self._keyspaces.all() if principal.sees(row["name"])])
 
     async def create(self, request: web.Request) -> web.Response:
         query_of(request, frozenset())

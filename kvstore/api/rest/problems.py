@@ -56,6 +56,8 @@ def problem(
     )
     if wait_ms:
         response.headers["Retry-After"] = str(-(-wait_ms // 1000))  # whole seconds, rounded up
+    if info.code == Code.UNAUTHENTICATED:
+        response.headers["WWW-Authenticate"] = 'Bearer realm="kvstore"'
     response.code = info.code
     return response
 
