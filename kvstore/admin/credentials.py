@@ -1,0 +1,228 @@
+"""Creates, lists, rotates and revokes credentials, and exports and imports the policy, through any node.
+
+Invariant: the node that receives the request generates the token. Only its hash is sent to the meta leader.
+Invariant: every request to the leader is idempotent, and is retried when its outcome is unknown.
+Invariant: a node without authentication issues and imports no credentials. Anyone could plant one there, and it would
+           stay valid once authentication is turned on.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import secrets
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from typing import Any, TypeVar
+
+import msgspec
+
+from kvstore.admin.access import META_SECONDS_MAX, NodeAccess
+from kvstore.admin.keyspaces import KeyspaceAdmin
+from kvstore.admin.policy import PolicyAdmin
+from kvstore.base.errors import Conflict, Forbidden, Invalid, Timeout, Unavailable
+from kvstore.base.ids import META_SHARD
+from kvstore.base.limits import BATCH_OPERATIONS_MAX, KIB
+from kvstore.base.policy_document import CredentialEntry, NewCredential, PolicyDocument, TenantEntry
+from kvstore.base.versions import Feature
+from kvstore.meta import policy_edits as edits
+from kvstore.meta.policy import Credential, Policy, hash_token
+from kvstore.replica.environment import Environment
+
+TOKEN_PREFIX = "kvs_"  # recognizable by secret scanners, and never mistaken for a command-line option
+ATTEMPTS = 3
+CHUNK_BYTES = 256 * KIB  # of an import, per request to the leader
+
+_T = TypeVar("_T")
+
+
+class CredentialAdmin:
+    """Implements `service.protocol.Credentials`."""
+
+    def __init__(
+        self, environment: Environment, node: NodeAccess, policy: PolicyAdmin, keyspaces: KeyspaceAdmin
+    ) -> None:
+        self._environment = environment
+        self._node = node
+        self._policy = policy
+        self._keyspaces = keyspaces
+        self.operations: Mapping[str, Callable[..., Awaitable[dict[str, Any]]]] = {
+            "add_credentials": self._add_here,
+            "revoke_credential": self._revoke_here,
+            "rotate_token": self._rotate_here,
+            "import_limits": self._import_limits_here,
+        }
+
+    # -- on any node -------------------------------------------------------------------------------------------------
+
+    async def all(self) -> list[dict[str, Any]]:
+        return [self._describe(one) for _, one in sorted((await self._read()).credentials.items())]
+
+    async def create(self, new: NewCredential) -> dict[str, Any]:
+        self._require_authentication()
+        await self._refresh()
+        token = None if new.certificate else _new_token()
+        now_ms = self._environment.clock.wall_ms()
+        entry = CredentialEntry(
+            name=new.name,
+            grants=tuple(dict.fromkeys(new.grants)),
+            role=new.role,
+            certificate=new.certificate,
+            token_hash=hash_token(token).hex() if token else "",
+            created_ms=now_ms,
+            expires_ms=now_ms + 1_000 * new.expires_seconds if new.expires_seconds else 0,
+        )
+        if (await self._commit("add_credentials", entries=[entry]))["skipped"]:
+            raise Conflict(f"credential {new.name} already exists; rotate or revoke it")
+        return {**self._describe(edits.from_entry(entry)), "token": token}
+
+    async def revoke(self, name: str) -> dict[str, Any]:
+        current = edits.find(await self._refresh(), name)
+        await self._commit("revoke_credential", name=name, created_ms=current.created_ms)
+        return {"name": name, "revoked": True}
+
+    async def rotate(self, name: str, grace_seconds: int) -> dict[str, Any]:
+        self._require_authentication()
+        current = edits.find(await self._refresh(), name)
+        now_ms = self._environment.clock.wall_ms()
+        if not current.token_hash:
+            raise Conflict(f"credential {name} has no token; issue a new client certificate instead")
+        if 0 < current.expires_ms <= now_ms:
+            raise Conflict(f"credential {name} has expired; revoke it and create it again")
+        token = _new_token()
+        until_ms = now_ms + 1_000 * grace_seconds if grace_seconds else 0
+        row = await self._commit(
+            "rotate_token",
+            name=name,
+            old=current.token_hash.hex(),
+            new=hash_token(token).hex(),
+            grace_until_ms=min(until_ms, current.expires_ms or until_ms),
+        )
+        return {**row, "token": token}
+
+    async def export_policy(self) -> PolicyDocument:
+        policy = await self._read()
+        credentials = tuple(edits.to_entry(one) for _, one in sorted(policy.credentials.items()))
+        return PolicyDocument(credentials, edits.limits_by_name(policy, await self._numbers()))
+
+    async def import_policy(self, document: PolicyDocument, *, dry_run: bool) -> dict[str, Any]:
+        """Existing credentials are kept, so an import cannot undo a rotation or lock out its own caller."""
+        if document.credentials:
+            self._require_authentication()
+        credentials = [edits.from_entry(one) for one in document.credentials]
+        # A large import takes several commits, so check all of it first.
+        merged = edits.add(await self._refresh(), credentials)
+        edits.set_limits(merged, document.tenants, await self._numbers())
+        if dry_run:
+            return {"skipped": _skipped(merged, credentials)}
+        skipped = []
+        for chunk in _chunks(document.credentials):
+            skipped += (await self._commit("add_credentials", entries=chunk))["skipped"]
+        for limits in _chunks(document.tenants):
+            await self._commit("import_limits", entries=limits)
+        return {"skipped": skipped}
+
+    def _require_authentication(self) -> None:
+        if not self._environment.config.root_tokens:
+            raise Forbidden(
+                f"authentication is off on node {self._environment.config.name}, so it does not issue or import "
+                "credentials: start the nodes with --root-token-file"
+            )
+
+    async def _read(self) -> Policy:
+        """The leader's policy, which is empty until an upgrade from 0.2 has finished."""
+        if not self._environment.cluster_version.allows(Feature.POLICY):
+            # This node's view of the version may lag, and a backup must not silently omit credentials.
+            stored = {}
+            with contextlib.suppress(Invalid):  # a 0.2 node does not know the operation
+                stored = await self._node.at_leader(META_SHARD, "policy", {"known": 0}, seconds=META_SECONDS_MAX)
+            if "policy" not in stored:
+                return Policy()
+        return await self._refresh()
+
+    async def _refresh(self) -> Policy:
+        """Return the leader's policy. A node that has just started first waits to learn the cluster version."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + META_SECONDS_MAX
+        while True:
+            if self._environment.cluster_version.allows(Feature.POLICY) or loop.time() > deadline:
+                return await self._policy.refresh(META_SECONDS_MAX)
+            await asyncio.sleep(0.05)
+
+    async def _commit(self, operation: str, **arguments: Any) -> dict[str, Any]:
+        encoded = msgspec.to_builtins(arguments)
+        for _ in range(ATTEMPTS):
+            try:
+                return await self._node.at_leader(META_SHARD, operation, encoded, seconds=META_SECONDS_MAX)
+            except (Timeout, Unavailable) as error:  # Unavailable also stands for a lost response
+                cause = error.message
+        raise Timeout(f"{cause}; the change may have been applied")
+
+    async def _numbers(self) -> dict[str, int]:
+        return {row["name"]: row["number"] for row in await self._keyspaces.all()}
+
+    def _describe(self, credential: Credential) -> dict[str, Any]:
+        """The public fields: never a hash."""
+        now_ms = self._environment.clock.wall_ms()
+        return {
+            "name": credential.name,
+            "role": credential.role,
+            "grants": msgspec.to_builtins(edits.to_entry(credential).grants),
+            "certificate": credential.certificate,
+            "created_ms": credential.created_ms,
+            "expires_ms": credential.expires_ms or None,
+            "expired": 0 < credential.expires_ms <= now_ms,
+            "grace_until_ms": credential.previous_expires_ms if credential.previous_expires_ms > now_ms else None,
+        }
+
+    # -- on the meta leader ------------------------------------------------------------------------------------------
+
+    async def _add_here(self, *, entries: object) -> dict[str, Any]:
+        credentials = [edits.from_entry(one) for one in _decode(entries, list[CredentialEntry])]
+        changed = await self._policy.change(lambda policy: edits.add(policy, credentials))
+        return {"skipped": _skipped(changed, credentials)}
+
+    async def _revoke_here(self, *, name: str, created_ms: int) -> dict[str, Any]:
+        await self._policy.change(lambda policy: edits.revoke(policy, name, created_ms))
+        return {}
+
+    async def _rotate_here(self, *, name: str, old: str, new: str, grace_until_ms: int) -> dict[str, Any]:
+        fields = {"name": name, "token_hash": new, "previous_hash": old, "previous_expires_ms": grace_until_ms}
+        checked = edits.from_entry(_decode(fields, CredentialEntry))
+        changed = await self._policy.change(
+            lambda policy: edits.rotate(policy, name, checked.previous_hash, checked.token_hash, grace_until_ms)
+        )
+        return self._describe(changed.credentials[name])
+
+    async def _import_limits_here(self, *, entries: object) -> dict[str, Any]:
+        limits, numbers = _decode(entries, list[TenantEntry]), await self._numbers()
+        await self._policy.change(lambda policy: edits.set_limits(policy, limits, numbers))
+        return {}
+
+
+def _new_token() -> str:
+    return TOKEN_PREFIX + secrets.token_urlsafe(32)
+
+
+def _skipped(policy: Policy, credentials: Sequence[Credential]) -> list[str]:
+    """The names that a different credential holds. An identical one comes from an earlier attempt."""
+    return [one.name for one in credentials if policy.credentials[one.name] != one]
+
+
+def _decode(value: object, kind: type[_T]) -> _T:
+    try:
+        return msgspec.convert(value, kind)
+    except msgspec.ValidationError as error:
+        raise Invalid(f"malformed policy change: {error}") from None
+
+
+def _chunks(entries: Sequence[_T]) -> Iterator[list[_T]]:
+    chunk: list[_T] = []
+    size = 0
+    for entry in entries:
+        chunk.append(entry)
+        size += len(msgspec.json.encode(entry))
+        if size >= CHUNK_BYTES or len(chunk) == BATCH_OPERATIONS_MAX - 1:  # one operation writes the version
+            yield chunk
+            chunk, size = [], 0
+    if chunk:
+        yield chunk

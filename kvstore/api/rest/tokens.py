@@ -1,0 +1,69 @@
+"""/v1/tokens manages credentials. /v1/policy exports and imports them, with tenant limits, for backups."""
+
+from __future__ import annotations
+
+from typing import TypeVar
+
+import msgspec
+from aiohttp import web
+
+from kvstore.api.rest.arguments import decode_name, query_of, segment_of
+from kvstore.api.rest.body import BodyReader, decode_json
+from kvstore.api.rest.encoding import document
+from kvstore.base.errors import Invalid
+from kvstore.base.limits import KIB, REQUEST_BYTES_MAX
+from kvstore.base.policy_document import NewCredential, PolicyDocument, Rotation
+from kvstore.service.protocol import Credentials
+
+_BODY_BYTES_MAX = 256 * KIB
+_T = TypeVar("_T")
+
+
+class TokenEndpoint:
+    def __init__(self, credentials: Credentials, *, bodies: BodyReader) -> None:
+        self._credentials = credentials
+        self._bodies = bodies
+
+    async def listing(self, request: web.Request) -> web.Response:
+        query_of(request, frozenset())
+        return _uncached(request, await self._credentials.all())
+
+    async def create(self, request: web.Request) -> web.Response:
+        query_of(request, frozenset())
+        return _uncached(request, await self._credentials.create(await self._body(request, NewCredential)))
+
+    async def revoke(self, request: web.Request) -> web.Response:
+        return document(request, await self._credentials.revoke(_name(request)))
+
+    async def rotate(self, request: web.Request) -> web.Response:
+        name = _name(request)
+        rotation = await self._body(request, Rotation, default=b"{}")
+        return _uncached(request, await self._credentials.rotate(name, rotation.grace_seconds))
+
+    async def export_policy(self, request: web.Request) -> web.Response:
+        query_of(request, frozenset())
+        return _uncached(request, msgspec.to_builtins(await self._credentials.export_policy()))
+
+    async def import_policy(self, request: web.Request) -> web.Response:
+        dry_run = query_of(request, frozenset({"dry_run"})).get("dry_run", b"false")
+        if dry_run not in (b"true", b"false"):
+            raise Invalid("dry_run must be true or false")
+        policy = await self._body(request, PolicyDocument, REQUEST_BYTES_MAX)
+        return document(request, await self._credentials.import_policy(policy, dry_run=dry_run == b"true"))
+
+    async def _body(
+        self, request: web.Request, kind: type[_T], bytes_max: int = _BODY_BYTES_MAX, *, default: bytes = b""
+    ) -> _T:
+        data = await self._bodies.read(request, bytes_max, "body")
+        return decode_json(msgspec.json.Decoder(kind).decode, data or default, "body")
+
+
+def _name(request: web.Request) -> str:
+    query_of(request, frozenset())
+    return decode_name(segment_of(request, 3), "credential")
+
+
+def _uncached(request: web.Request, body: object) -> web.Response:
+    response = document(request, body)
+    response.headers["Cache-Control"] = "no-store"
+    return response

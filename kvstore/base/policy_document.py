@@ -1,0 +1,125 @@
+"""Credentials and tenant limits as JSON: the form that the REST API and backups use.
+
+Invariant: decoding checks every name and bound, so a decoded document is safe to store.
+Invariant: defaults are omitted when encoding, so a new field does not change the checksum of an existing backup.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Annotated, Literal
+
+import msgspec
+from msgspec import Meta
+
+from kvstore.base.limits import KEY_BYTES_MAX
+
+GRANTS_MAX = 64  # per credential
+DURATION_SECONDS_MAX = 3_650 * 86_400
+RESERVED_NAMES = ("root", "anonymous")
+_NAME = "[A-Za-z0-9][A-Za-z0-9._-]{0,62}"
+
+Name = Annotated[str, Meta(extra_json_schema={"pattern": f"^{_NAME}$"})]  # enforced by check_name
+Access = Literal["read", "write", "admin"]
+Role = Literal["", "monitor", "admin"]
+Hash = Annotated[str, Meta(pattern="^([0-9a-f]{64})?$", max_length=64)]  # SHA-256; empty if there is no token
+UnixMs = Annotated[int, Meta(ge=0, le=10**13)]
+Limit = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]  # 0 = unlimited
+
+
+def check_name(name: str, what: str) -> None:
+    if not re.fullmatch(_NAME, name):
+        raise ValueError(f"a {what} name must be an ASCII letter or digit, then up to 62 letters, digits or . _ -")
+
+
+def check_credential_name(name: str) -> None:
+    check_name(name, "credential")
+    if name.lower() in RESERVED_NAMES:
+        raise ValueError(f"the name {name} is reserved")
+
+
+class _Document(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
+    pass
+
+
+class GrantEntry(_Document, frozen=True):
+    """Access to the keys of a keyspace that start with a prefix."""
+
+    keyspace: Name
+    access: Access
+    prefix: str = ""
+    prefix_base64: bytes = b""
+
+    def __post_init__(self) -> None:
+        check_name(self.keyspace, "keyspace")
+        if self.prefix and self.prefix_base64:
+            raise ValueError("a grant takes prefix or prefix_base64, not both")
+        if len(self.prefix_bytes) > KEY_BYTES_MAX:
+            raise ValueError(f"a grant takes a prefix of at most {KEY_BYTES_MAX} bytes")
+
+    @classmethod
+    def of(cls, keyspace: str, access: Access, prefix: bytes) -> GrantEntry:
+        try:
+            return cls(keyspace, access, prefix.decode())
+        except UnicodeDecodeError:
+            return cls(keyspace, access, prefix_base64=prefix)
+
+    @property
+    def prefix_bytes(self) -> bytes:
+        return self.prefix_base64 or self.prefix.encode()
+
+
+class _Principal(_Document, frozen=True):
+    name: Name
+    grants: Annotated[tuple[GrantEntry, ...], Meta(max_length=GRANTS_MAX)] = ()
+    role: Role = ""
+    certificate: bool = False
+
+    def __post_init__(self) -> None:
+        check_credential_name(self.name)
+
+
+class NewCredential(_Principal, frozen=True):
+    """With `certificate`, a client certificate with this common name identifies it, and no token is issued."""
+
+    expires_seconds: Annotated[int, Meta(ge=1, le=DURATION_SECONDS_MAX)] | None = None
+
+
+class Rotation(_Document, frozen=True):
+    """The previous token stays valid for `grace_seconds`."""
+
+    grace_seconds: Annotated[int, Meta(ge=0, le=DURATION_SECONDS_MAX)] = 0
+
+
+class CredentialEntry(_Principal, frozen=True):
+    """A stored credential, with the SHA-256 hashes of its current and previous token."""
+
+    token_hash: Hash = ""
+    created_ms: UnixMs = 0
+    expires_ms: UnixMs = 0
+    previous_hash: Hash = ""
+    previous_expires_ms: UnixMs = 0
+
+
+class TenantEntry(_Document, frozen=True):
+    """The limits of a keyspace. It is identified by name, because numbers differ between clusters."""
+
+    keyspace: Name
+    quota_bytes: Limit = 0
+    rate_limit: Limit = 0
+    suspended: bool = False
+
+    def __post_init__(self) -> None:
+        check_name(self.keyspace, "keyspace")
+
+
+class PolicyDocument(_Document, frozen=True):
+    """Credentials and tenant limits, for backup and restore."""
+
+    credentials: tuple[CredentialEntry, ...] = ()
+    tenants: tuple[TenantEntry, ...] = ()
+
+    def __post_init__(self) -> None:
+        for names in ([one.name for one in self.credentials], [one.keyspace for one in self.tenants]):
+            if len(set(names)) < len(names):
+                raise ValueError("a credential or tenant is listed twice")

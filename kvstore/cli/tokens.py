@@ -1,0 +1,170 @@
+"""kvctl tokens: create, list, rotate and revoke credentials.
+
+Invariant: without -o json, a new token is the only text on stdout, so it can be redirected to a file.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import time
+from typing import Any, cast, get_args
+
+import click
+import msgspec
+
+from kvstore.base.policy_document import DURATION_SECONDS_MAX, Access, GrantEntry, check_credential_name
+from kvstore.cli import failure
+from kvstore.cli.failure import CommandFailed
+from kvstore.cli.render import note, print_json, print_table
+from kvstore.cli.shard_routes import field_bytes
+from kvstore.cli.target import Target, kvctl_command, target_options
+
+CHANGE_SECONDS = 40.0  # longer than the node's own retries
+_UNITS = {"s": 1, "m": 60, "h": 3_600, "d": 86_400}
+
+
+# click reports a ValueError from these parsers as a usage error.
+def parse_name(text: str) -> str:
+    check_credential_name(text)
+    return text
+
+
+def parse_grant(text: str) -> GrantEntry:
+    keyspace, _, rest = text.partition(":")
+    access, separator, prefix = rest.partition(":")
+    if access not in get_args(Access):
+        raise ValueError("expected KEYSPACE:read|write|admin[:PREFIX]")
+    if separator and not prefix:  # an unset shell variable must not widen the grant
+        raise ValueError("the prefix is empty; omit the last colon to grant the whole keyspace")
+    return GrantEntry.of(keyspace, cast(Access, access), os.fsencode(prefix))
+
+
+def parse_duration(text: str) -> int:
+    found = re.fullmatch("([0-9]{1,10})([smhd])", text)
+    if found is None or (seconds := int(found[1]) * _UNITS[found[2]]) > DURATION_SECONDS_MAX:
+        raise ValueError(f"expected a duration such as 90s, 15m, 12h or 30d, up to {DURATION_SECONDS_MAX // 86_400}d")
+    return seconds
+
+
+@target_options
+@click.group()
+def tokens() -> None:
+    """Create, list, rotate and revoke credentials.
+
+    These commands need the root token or the admin role.
+    """
+
+
+@tokens.command(
+    epilog="\b\nExamples:\n  kvctl tokens create shop --grant orders:write --grant users:read:public/ --expires 30d\n"
+    "  kvctl tokens create prometheus --role monitor"
+)
+@click.argument("name", type=parse_name)
+@click.option(
+    "--grant",
+    "grants",
+    type=parse_grant,
+    multiple=True,
+    metavar="KEYSPACE:read|write|admin[:PREFIX]",
+    help="Access to a keyspace, or to its keys with a prefix. Repeatable.",
+)
+@click.option("--role", type=click.Choice(["monitor", "admin"]), help="A cluster-wide role.")
+@click.option("--expires", type=parse_duration, metavar="DURATION", help="Lifetime, such as 12h or 30d. [unlimited]")
+@click.option("--certificate", is_flag=True, help="Accept a client certificate with this common name; issue no token.")
+@kvctl_command
+async def create(
+    target: Target, name: str, grants: tuple[GrantEntry, ...], role: str | None, expires: int | None, certificate: bool
+) -> None:
+    """Create a credential and print its token, which cannot be shown again."""
+    if expires == 0:
+        raise click.BadParameter("must be at least 1s", param_hint="--expires")
+    body = {"name": name, "grants": grants, "role": role or "", "expires_seconds": expires, "certificate": certificate}
+    response = await _change(target, "POST", "", msgspec.to_builtins(body))
+    if not grants and not role:
+        note(f"{name} has no --grant and no --role, so it can access nothing")
+    if target.json:
+        print_json(response)
+    elif certificate:
+        click.echo(f"created {name} for client certificates with that common name")
+    else:
+        click.echo(response["token"])
+        note(f"created {name}; store the token now, it cannot be shown again")
+
+
+@tokens.command("list")
+@kvctl_command
+async def list_command(target: Target) -> None:
+    """List the credentials, without their tokens."""
+    async with target.rest() as rest:
+        rows = await rest.get("/v1/tokens")
+    if target.json:
+        print_json(rows)
+        return
+    print_table(
+        ("NAME", "TYPE", "ROLE", "GRANTS", "EXPIRES", "OLD TOKEN UNTIL"),
+        [
+            (
+                row["name"],
+                "certificate" if row["certificate"] else "token",
+                row["role"],
+                " ".join(map(_grant_text, row["grants"])),
+                "expired" if row["expired"] else _time_text(row["expires_ms"]),
+                _time_text(row["grace_until_ms"]),
+            )
+            for row in rows
+        ],
+        empty="no credentials",
+    )
+
+
+@tokens.command()
+@click.argument("name", type=parse_name)
+@kvctl_command
+async def revoke(target: Target, name: str) -> None:
+    """Delete a credential. Its tokens and certificates stop working."""
+    response = await _change(target, "DELETE", f"/{name}")
+    if target.json:
+        print_json(response)
+    else:
+        click.echo(f"revoked {name}")
+
+
+@tokens.command()
+@click.argument("name", type=parse_name)
+@click.option("--grace", type=parse_duration, metavar="DURATION", help="How long the old token stays valid. [0s]")
+@kvctl_command
+async def rotate(target: Target, name: str, grace: int | None) -> None:
+    """Replace a credential's token and print the new one.
+
+    Its grants, role and expiry stay the same. The grace period of an earlier rotation ends.
+    """
+    response = await _change(target, "POST", f"/{name}/rotate", {"grace_seconds": grace or 0})
+    if target.json:
+        print_json(response)
+        return
+    click.echo(response["token"])
+    until = _time_text(response["grace_until_ms"])
+    note(f"rotated {name}; the old token is " + (f"valid until {until}" if until else "no longer valid"))
+
+
+async def _change(target: Target, method: str, path: str, body: Any = None) -> Any:
+    try:
+        async with target.rest(seconds=CHANGE_SECONDS) as rest:
+            return await rest.change(method, "/v1/tokens" + path, body)
+    except CommandFailed as failed:
+        if failed.exit_code == failure.UNKNOWN:
+            failed.hint = "check kvctl tokens list; kvctl tokens rotate replaces a token that you did not receive"
+        elif failed.exit_code in (failure.CONFLICT, failure.NOT_FOUND):
+            failed.hint = "see kvctl tokens list"
+        raise
+
+
+def _grant_text(grant: dict[str, str]) -> str:
+    prefix = field_bytes(grant, "prefix").decode(errors="backslashreplace")
+    text = f"{grant['keyspace']}:{grant['access']}" + (f":{prefix}" if prefix else "")
+    return text if text.isprintable() and " " not in text else repr(text)
+
+
+def _time_text(unix_ms: int | None) -> str:
+    return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(unix_ms / 1_000)) if unix_ms else ""

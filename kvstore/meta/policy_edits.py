@@ -1,0 +1,84 @@
+"""Pure changes to the policy's credentials, and conversion to and from their JSON form.
+
+Invariant: repeating a change has no further effect and raises no error, so a lost response can be retried.
+Invariant: a token hash belongs to at most one credential.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from msgspec.structs import asdict, replace
+
+from kvstore.base.errors import Conflict, Invalid, NotFound
+from kvstore.base.policy_document import CredentialEntry, GrantEntry, TenantEntry
+from kvstore.meta.policy import Credential, Grant, Policy, Tenant
+
+_HASHES = ("token_hash", "previous_hash")
+
+
+def to_entry(credential: Credential) -> CredentialEntry:
+    fields = asdict(credential)
+    fields.update({name: fields[name].hex() for name in _HASHES})
+    fields["grants"] = tuple(GrantEntry.of(one.keyspace, one.access, one.prefix) for one in credential.grants)
+    return CredentialEntry(**fields)
+
+
+def from_entry(entry: CredentialEntry) -> Credential:
+    fields = asdict(entry)
+    fields.update({name: bytes.fromhex(fields[name]) for name in _HASHES})
+    fields["grants"] = tuple(Grant(one.keyspace, one.access, one.prefix_bytes) for one in entry.grants)
+    return Credential(**fields)
+
+
+def find(policy: Policy, name: str) -> Credential:
+    if name not in policy.credentials:
+        raise NotFound(f"there is no credential {name!r}")
+    return policy.credentials[name]
+
+
+def add(policy: Policy, credentials: Iterable[Credential]) -> Policy:
+    """Add the credentials whose names are not in use."""
+    merged = {one.name: one for one in credentials} | policy.credentials
+    owners: dict[bytes, str] = {}
+    for one in merged.values():
+        for digest in filter(None, (one.token_hash, one.previous_hash)):
+            if owners.setdefault(digest, one.name) != one.name:
+                raise Invalid(f"credentials {owners[digest]} and {one.name} have the same token")
+    return replace(policy, credentials=merged)
+
+
+def revoke(policy: Policy, name: str, created_ms: int) -> Policy:
+    """`created_ms` keeps a retry from revoking a newer credential of the same name."""
+    kept = {key: one for key, one in policy.credentials.items() if (key, one.created_ms) != (name, created_ms)}
+    return replace(policy, credentials=kept)
+
+
+def rotate(policy: Policy, name: str, old: bytes, new: bytes, grace_until_ms: int) -> Policy:
+    current = find(policy, name)
+    if current.token_hash == new:
+        return policy
+    if current.token_hash != old:
+        raise Conflict(f"the token of {name} was replaced by another request")
+    previous = old if grace_until_ms else b""
+    rotated = replace(current, token_hash=new, previous_hash=previous, previous_expires_ms=grace_until_ms)
+    return replace(policy, credentials={**policy.credentials, name: rotated})
+
+
+def set_limits(policy: Policy, entries: Iterable[TenantEntry], numbers: Mapping[str, int]) -> Policy:
+    tenants = dict(policy.tenants)
+    for entry in entries:
+        number = numbers.get(entry.keyspace)
+        if number is None or tenants.get(number, Tenant()).deleted:
+            raise NotFound(f"there is no keyspace {entry.keyspace!r}")
+        tenants[number] = Tenant(entry.quota_bytes, entry.rate_limit, entry.suspended)
+    return replace(policy, tenants=tenants)
+
+
+def limits_by_name(policy: Policy, numbers: Mapping[str, int]) -> tuple[TenantEntry, ...]:
+    """Omits deleted keyspaces and those without limits."""
+    return tuple(
+        TenantEntry(name, tenant.quota_bytes, tenant.rate_limit, tenant.suspended)
+        for name, number in sorted(numbers.items())
+        if (tenant := policy.tenants.get(number, Tenant())) != Tenant() and not tenant.deleted
+    )
