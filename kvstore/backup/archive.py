@@ -16,7 +16,7 @@ from typing import Self
 
 from kvstore.backup import manifest
 from kvstore.backup.directory import PACKED, BackupDirectory, DirectoryRefused
-from kvstore.backup.files import MANIFEST
+from kvstore.backup.files import MANIFEST, create_private
 from kvstore.backup.piece import PART, sync_folder
 from kvstore.storage.syscalls import sync_file
 
@@ -44,6 +44,7 @@ class ArchiveDirectory(BackupDirectory):
 
     async def seal(self, finished: manifest.Manifest) -> None:
         """Pack the pieces, which doubles the space used. On DirectoryRefused or OSError the pieces are kept."""
+        self._drop_unlisted(finished)
         packed = self.path / PACKED
         try:
             await self._pack(packed, finished)
@@ -59,7 +60,7 @@ class ArchiveDirectory(BackupDirectory):
             self.path.rmdir()
 
     async def _pack(self, packed: Path, finished: manifest.Manifest) -> None:
-        with packed.open("wb") as file:
+        with create_private(packed) as file:
             with tarfile.open(fileobj=file, mode="w", format=tarfile.GNU_FORMAT) as tar:
                 for piece in finished.pieces:
                     with (self.path / piece.file).open("rb") as source:
@@ -74,5 +75,6 @@ class ArchiveDirectory(BackupDirectory):
 def _member(name: str, size: int, finished: manifest.Manifest) -> tarfile.TarInfo:
     member = tarfile.TarInfo(name)
     member.size = size
+    member.mode = 0o600
     member.mtime = finished.ended_ms // 1_000
     return member

@@ -40,7 +40,7 @@ class BackupDirectory:
 
     def __enter__(self) -> Self:
         try:
-            self.path.mkdir(parents=True, exist_ok=True)
+            self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
         except OSError as error:
             raise DirectoryRefused(f"{self.path}: {error.strerror}") from None
         try:
@@ -115,7 +115,15 @@ class BackupDirectory:
             on_piece(info)
         return kept
 
+    def _drop_unlisted(self, finished: manifest.Manifest) -> None:
+        """A backup of one keyspace must not contain another's pieces from an interrupted run."""
+        listed = {piece.file for piece in finished.pieces}
+        for path in list(self.path.iterdir()):
+            if PIECE.fullmatch(path.name) and path.name not in listed:
+                path.unlink()
+
     async def seal(self, finished: manifest.Manifest) -> None:
         """Finish the backup by writing its manifest."""
+        self._drop_unlisted(finished)
         sync_folder(self.path)
         manifest.write(self.path, finished)

@@ -24,6 +24,11 @@ PIECE = re.compile(r"piece-([0-9]{6})\.kvb")
 READ_BYTES = 1 * MIB
 
 
+def create_private(path: Path) -> IO[bytes]:
+    """Open a new file for writing that only its owner can read."""
+    return open(path, "wb", opener=lambda name, flags: os.open(name, flags, 0o600))
+
+
 class BackupFiles:
     """`path` is a directory or a tar file. It is not accessed until the first `read`."""
 

@@ -16,11 +16,15 @@ import msgspec
 
 from kvstore import __version__
 from kvstore.backup.cover import Overlap, gaps
-from kvstore.backup.files import MANIFEST, BackupFiles
+from kvstore.backup.files import MANIFEST, BackupFiles, create_private
 from kvstore.backup.frames import FORMAT, BackupDamaged
 from kvstore.backup.piece import PART, PieceInfo, sync_folder
+from kvstore.base.policy_document import PolicyDocument
 from kvstore.base.shards import keyspace_range
 from kvstore.storage.syscalls import sync_file
+
+POLICY_FORMAT = 2  # adds `policy`. Used only if there is one, so 0.2 can read every other backup.
+_NO_POLICY = PolicyDocument()
 
 
 class Keyspace(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -40,7 +44,12 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     keyspaces: tuple[Keyspace, ...]
     settings: dict[str, Any]  # non-default placement settings
     pieces: tuple[PieceInfo, ...]  # in key order
+    stored_policy: PolicyDocument | msgspec.UnsetType = msgspec.field(default=msgspec.UNSET, name="policy")
     checksum: str = ""  # SHA-256 of this manifest's compact JSON, with this field empty
+
+    @property
+    def policy(self) -> PolicyDocument:
+        return _NO_POLICY if self.stored_policy is msgspec.UNSET else self.stored_policy
 
     @property
     def records(self) -> int:
@@ -63,6 +72,7 @@ def finished(
     settings: Mapping[str, Any],
     ended_ms: int,
     factors: Mapping[str, int] = MappingProxyType({}),
+    policy: PolicyDocument = _NO_POLICY,
 ) -> Manifest:
     """Build the manifest. `factors` holds per-keyspace replication factors. Raises BackupDamaged if incomplete."""
     ordered = tuple(sorted(pieces, key=lambda piece: piece.range))
@@ -77,6 +87,8 @@ def finished(
         settings=dict(settings),
         pieces=ordered,
     )
+    if policy != _NO_POLICY:
+        manifest = msgspec.structs.replace(manifest, format=POLICY_FORMAT, stored_policy=policy)
     complaints = incomplete(manifest)
     if complaints:
         raise BackupDamaged("; ".join(complaints))
@@ -105,6 +117,8 @@ def incomplete(manifest: Manifest) -> list[str]:
     complaints += [
         f"{one.file} belongs to an unlisted keyspace" for one in manifest.pieces if one.header.keyspace not in numbers
     ]
+    unlisted = {one.keyspace for one in manifest.policy.tenants} - {one.name for one in manifest.keyspaces}
+    complaints += [f"there are limits for an unlisted keyspace, {name}" for name in sorted(unlisted)]
     for keyspace in manifest.keyspaces:
         ranges = [piece.range for piece in manifest.pieces if piece.header.keyspace == keyspace.number]
         try:
@@ -126,7 +140,7 @@ def encode(manifest: Manifest) -> bytes:
 def write(folder: Path, manifest: Manifest) -> None:
     """Write the manifest atomically. The rename completes the backup."""
     part = folder / (MANIFEST + PART)
-    with part.open("wb") as file:
+    with create_private(part) as file:
         file.write(encode(manifest))
         file.flush()
         sync_file(file.fileno())
@@ -144,8 +158,8 @@ def read(files: BackupFiles) -> Manifest:
         raise BackupDamaged(f"{MANIFEST}: {error.strerror}") from None
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise BackupDamaged(f"{MANIFEST} can't be decoded: {error}") from None
-    if manifest.format != FORMAT:
-        raise BackupDamaged(f"{MANIFEST} has format {manifest.format}; this program reads {FORMAT}")
+    if manifest.format not in (FORMAT, POLICY_FORMAT):
+        raise BackupDamaged(f"{MANIFEST} has format {manifest.format}; this program reads {FORMAT} and {POLICY_FORMAT}")
     if manifest.checksum != checksum_of(manifest):
         raise BackupDamaged(f"{MANIFEST} does not match its checksum")
     return manifest

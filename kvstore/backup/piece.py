@@ -15,7 +15,7 @@ from typing import IO, Self
 
 import msgspec
 
-from kvstore.backup.files import BackupFiles
+from kvstore.backup.files import BackupFiles, create_private
 from kvstore.backup.frames import (
     BackupDamaged,
     Compressor,
@@ -139,7 +139,7 @@ class PieceWriter:
     def __init__(self, path: Path, *, compress: bool) -> None:
         self._path = path
         self._part = path.with_name(path.name + PART)
-        self._file: IO[bytes] = self._part.open("wb")
+        self._file: IO[bytes] = create_private(self._part)
         self._sha256 = hashlib.sha256()
         self._bytes = 0
         self._compressor = Compressor(enabled=compress)

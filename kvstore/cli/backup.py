@@ -23,6 +23,7 @@ from kvstore.backup.verify import verify
 from kvstore.base.limits import MIB
 from kvstore.cli import failure
 from kvstore.cli.backup_run import BackupRun
+from kvstore.cli.backup_scope import BackupScope, warn_of_ignored_keyspace
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.progress import Progress
 from kvstore.cli.render import bytes_text, counted, note, print_json
@@ -54,6 +55,7 @@ def backup() -> None:
     \b
     kvctl backup /backups/monday            take a backup; rerun to resume
     kvctl backup /backups/monday.tar        write a single file
+    kvctl backup shop.tar --only shop       back up one keyspace
     kvctl backup verify /backups/monday     check every checksum
     kvctl restore /backups/monday           restore into an empty cluster
     """
@@ -68,21 +70,30 @@ def backup() -> None:
     metavar="MIB",
     help=f"Maximum total read rate in MiB/s. [{RATE_MIB:g}]",
 )
+@click.option("--only", multiple=True, metavar="KEYSPACE", help="Back up only this keyspace's data. Repeatable.")
 @click.option("--no-compress", is_flag=True, help="Disable compression.")
 @kvctl_command
-async def take(target: Target, path: Path, rate: float, no_compress: bool) -> None:
+async def take(target: Target, path: Path, rate: float, no_compress: bool, only: tuple[str, ...]) -> None:
     """Write a snapshot of every shard to the directory PATH, or to one file if PATH ends in .tar.
 
     PATH must be new, empty, or an interrupted backup, which is then resumed. A .tar file is staged in PATH.part and
     temporarily needs twice its size. Each shard is captured at its own point in time.
+
+    A full backup includes hashed credentials and tenant limits, and needs the admin role. With --only, an admin grant
+    on the keyspace is enough.
     """
+    warn_of_ignored_keyspace(target, only)
     begun = time.monotonic()
     try:
         with place_for(path) as folder:
             async with target.rest(seconds=30.0) as rest:
-                with Progress("backing up", total_bytes=await _bytes_of(rest)) as progress:
-                    run = BackupRun(rest, folder, progress, bytes_per_second=rate * MIB, compress=not no_compress)
-                    kept = await _begin(run, rest, folder)
+                scope = BackupScope(rest, only)
+                cluster = await scope.check()
+                with Progress("backing up", total_bytes=None if only else await _bytes_of(rest)) as progress:
+                    run = BackupRun(
+                        rest, scope, folder, progress, bytes_per_second=rate * MIB, compress=not no_compress
+                    )
+                    kept = _begin(run, cluster, folder)
                     if hasattr(os, "nice"):
                         os.nice(NICENESS)
                     finished = await run.run()
@@ -100,9 +111,9 @@ async def take(target: Target, path: Path, rate: float, no_compress: bool) -> No
     _print_summary(target, path, finished, kept=kept, seconds=time.monotonic() - begun)
 
 
-async def _begin(run: BackupRun, rest: Rest, folder: BackupDirectory) -> int:
+def _begin(run: BackupRun, cluster: str, folder: BackupDirectory) -> int:
     """Reuse the pieces of an interrupted run, and return their count."""
-    run.cluster = str((await rest.get("/v1/status"))["cluster_id"])
+    run.cluster = cluster
     now_ms = time.time_ns() // 1_000_000
     kept = folder.take_over(cluster=run.cluster, now_ms=now_ms, on_piece=run.adopt, on_dropped=note)
     if kept:
@@ -137,6 +148,7 @@ def _print_summary(target: Target, path: Path, finished: Manifest, *, kept: int,
                 "file_bytes": finished.file_bytes,
                 "seconds": round(seconds, 3),
                 "keyspaces": [{"name": one.name, "revision": one.revision} for one in finished.keyspaces],
+                **policy_counts(finished),
             }
         )
         return
@@ -144,6 +156,7 @@ def _print_summary(target: Target, path: Path, finished: Manifest, *, kept: int,
         f"{path}: {counted(finished.records, 'key')} in {counted(len(finished.pieces), 'piece')}, "
         f"{bytes_text(finished.size)} in {bytes_text(finished.file_bytes)}, in {seconds:.1f} s"
     )
+    note_policy(finished)
 
 
 @backup.command("verify", short_help="Check a backup's checksums and completeness.")
@@ -168,12 +181,29 @@ async def verify_command(target: Target, path: Path) -> None:
     if not target.json:
         pieces = counted(len(found.pieces), "piece")
         click.echo(f"{path} is valid: {counted(found.records, 'key')} in {pieces}")
+        note_policy(found)
 
 
 def _summary(found: Manifest | None) -> dict[str, Any]:
     if found is None:
         return {}
-    return {"cluster": found.cluster, "pieces": len(found.pieces), "records": found.records, "bytes": found.size}
+    return {
+        "cluster": found.cluster,
+        "pieces": len(found.pieces),
+        "records": found.records,
+        "bytes": found.size,
+        **policy_counts(found),
+    }
+
+
+def policy_counts(found: Manifest) -> dict[str, int]:
+    return {"credentials": len(found.policy.credentials), "tenant_limits": len(found.policy.tenants)}
+
+
+def note_policy(found: Manifest) -> None:
+    credentials, tenants = policy_counts(found).values()
+    if credentials or tenants:
+        note(f"includes {counted(credentials, 'credential')} and the limits of {counted(tenants, 'keyspace')}")
 
 
 def checked(files: BackupFiles, what: str) -> tuple[Manifest | None, list[str]]:

@@ -1,10 +1,11 @@
-"""`kvctl restore`: writes a backup's keys, with their revisions, into an empty cluster.
+"""`kvctl restore`: writes a backup's keys, with their revisions, into empty keyspaces.
 
 Every shard's revision is first raised to a floor REVISION_GAP above the backup's highest, so revisions that the old
 cluster issued after the backup are never reused. The floor's low bits come from the manifest checksum. An interrupted
 restore is therefore recognizable: every shard's revision equals the floor.
 
-Invariant: any other non-empty cluster is rejected before it is modified.
+Invariant: any other non-empty keyspace is rejected before the cluster is modified.
+Invariant: limits are restored last, so a restored quota or suspension cannot block the data.
 Invariant: records are sent only after the backup is verified and every shard has the floor.
 Invariant: requests are idempotent: a record never replaces a newer one.
 """
@@ -31,11 +32,13 @@ from kvstore.backup.piece import PieceReader
 from kvstore.base.limits import KEYSPACE_PREFIX_BYTES, KIB, RESTORE_RECORDS_MAX, REVISION_RESTORED_MAX
 from kvstore.base.operations import Item
 from kvstore.cli import failure
-from kvstore.cli.backup import checked
+from kvstore.cli.backup import checked, note_policy, policy_counts
+from kvstore.cli.backup_scope import warn_of_ignored_keyspace
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.progress import Progress
 from kvstore.cli.render import counted, note, print_json
 from kvstore.cli.rest import CONNECT_SECONDS, Rest
+from kvstore.cli.restore_scope import check_policy, restore_policy, select
 from kvstore.cli.shard_routes import RouteIndex, field_bytes, parse_routes
 from kvstore.cli.target import Target, kvctl_command
 from kvstore.storage.keys import DATA
@@ -146,7 +149,7 @@ class KeyspaceRestore:
                 raise CommandFailed(
                     "REFUSED",
                     f"keyspace {self._keyspace} is not empty",
-                    hint="restore into a new cluster, or delete the keys with kvctl delete-range",
+                    hint="restore into a new cluster or --as another name, or delete the keys with kvctl delete-range",
                 )
             key = field_bytes(answer, "end")
             if not key:
@@ -232,26 +235,44 @@ def _batches(reader: PieceReader) -> Iterator[tuple[list[Item], int]]:
 @click.command(
     epilog="Each key keeps its value, create_revision, mod_revision and version. New writes get higher revisions. "
     "Client sessions are not restored: do not retry writes that were sent before the restore.\n\n"
-    "\b\nExamples:\n  kvctl restore /backups/monday\n  kvctl restore /backups/monday --settings",
+    "\b\nExamples:\n  kvctl restore /backups/monday\n  kvctl restore /backups/monday --settings\n"
+    "  kvctl restore /backups/monday --only shop --as shop-monday",
 )
 @click.argument("path", metavar="PATH", type=click.Path(path_type=Path))
 @click.option("--settings", "with_settings", is_flag=True, help="Also restore non-default placement settings.")
+@click.option("--only", multiple=True, metavar="KEYSPACE", help="Restore only this keyspace's data. Repeatable.")
+@click.option("--as", "new_name", metavar="KEYSPACE", help="Restore a single keyspace's data under this name.")
+@click.option("--no-credentials", is_flag=True, help="Do not restore credentials.")
+@click.option("--no-limits", is_flag=True, help="Do not restore quotas, rate limits and suspensions.")
 @kvctl_command
-async def restore(target: Target, path: Path, with_settings: bool) -> None:
-    """Restore a backup into an empty cluster.
+async def restore(
+    target: Target,
+    path: Path,
+    with_settings: bool,
+    only: tuple[str, ...],
+    new_name: str | None,
+    no_credentials: bool,
+    no_limits: bool,
+) -> None:
+    """Restore a backup into empty or new keyspaces.
 
     PATH is a backup directory or .tar file, and is verified first. The cluster can have any number of nodes. Rerun the
-    command to resume an interrupted restore. Do not write to the cluster until it finishes.
+    command to resume an interrupted restore. Do not write to these keyspaces until it finishes; others are unaffected.
     """
+    if with_settings and (only or new_name):
+        raise click.UsageError("--settings affects the whole cluster, so it cannot be combined with --only or --as")
+    warn_of_ignored_keyspace(target, only)
     begun = time.monotonic()
     files = BackupFiles(path)
     manifest, problems = checked(files, "verifying")
     if problems or manifest is None:
         raise CommandFailed("DAMAGED", f"{path} is not a valid backup: {problems[0]}", fields={"problems": problems})
+    manifest = select(manifest, only, new_name, credentials=not no_credentials, limits=not no_limits)
     floors = {keyspace.name: floor_of(keyspace, manifest) for keyspace in manifest.keyspaces}
     timeout = aiohttp.ClientTimeout(total=TIMEOUT_MS / 1_000 + 5.0, connect=CONNECT_SECONDS)
     async with target.rest(seconds=30.0) as rest, aiohttp.ClientSession(timeout=timeout) as session:
         known = {row["name"] for row in await rest.get("/v1/keyspaces")}
+        await check_policy(rest, manifest.policy)
         parts = [KeyspaceRestore(rest, session, one, floors[one.name]) for one in manifest.keyspaces]
         if any([await part.survey() for part in parts if part.name in known]):
             note("resuming an earlier restore of this backup")
@@ -265,6 +286,7 @@ async def restore(target: Target, path: Path, with_settings: bool) -> None:
             for part in parts:
                 position = await part.write(files, manifest, progress, position)
         skipped = await _restore_settings(rest, manifest) if with_settings else []
+        credentials_skipped = await restore_policy(rest, manifest.policy)
     seconds = time.monotonic() - begun
     if target.json:
         print_json(
@@ -274,11 +296,14 @@ async def restore(target: Target, path: Path, with_settings: bool) -> None:
                 "bytes": manifest.size,
                 "revisions": floors,
                 "settings_skipped": skipped,
+                "credentials_skipped": credentials_skipped,
+                **policy_counts(manifest),
                 "seconds": round(seconds, 3),
             }
         )
         return
     click.echo(f"restored {counted(manifest.records, 'key')} in {seconds:.1f} s")
+    note_policy(manifest)
     for name, floor in floors.items():
         note(f"keyspace {name}: the revisions of new writes begin above {floor:,}")
 

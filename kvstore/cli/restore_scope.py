@@ -1,0 +1,69 @@
+"""Selects what to restore from a backup, and restores its credentials and tenant limits."""
+
+from __future__ import annotations
+
+import click
+import msgspec
+from msgspec.structs import replace
+
+from kvstore.backup.manifest import Manifest
+from kvstore.base.policy_document import PolicyDocument, check_name
+from kvstore.cli import failure
+from kvstore.cli.failure import CommandFailed
+from kvstore.cli.render import note
+from kvstore.cli.rest import Rest
+
+
+def select(
+    manifest: Manifest, only: tuple[str, ...], new_name: str | None, *, credentials: bool, limits: bool
+) -> Manifest:
+    """The part to restore. It keeps the whole backup's checksum, which identifies an interrupted restore."""
+    for name in only:
+        if name not in (names := [one.name for one in manifest.keyspaces]):
+            hint = f"it holds {', '.join(names[:20])}"
+            raise CommandFailed(
+                "NOT_FOUND", f"the backup has no keyspace {name!r}", hint=hint, exit_code=failure.NOT_FOUND
+            )
+    keyspaces = tuple(one for one in manifest.keyspaces if not only or one.name in only)
+    if new_name is not None:
+        if len(keyspaces) != 1:
+            raise click.UsageError("--as needs exactly one keyspace; select it with --only")
+        try:
+            check_name(new_name, "keyspace")
+        except ValueError as error:
+            raise click.BadParameter(str(error), param_hint="--as") from None
+        keyspaces = (replace(keyspaces[0], name=new_name),)
+    policy = PolicyDocument() if only or new_name else manifest.policy
+    numbers = {one.number for one in keyspaces}
+    return replace(
+        manifest,
+        keyspaces=keyspaces,
+        pieces=tuple(piece for piece in manifest.pieces if piece.header.keyspace in numbers),
+        stored_policy=PolicyDocument(policy.credentials if credentials else (), policy.tenants if limits else ()),
+    )
+
+
+async def check_policy(rest: Rest, policy: PolicyDocument) -> None:
+    """Raise CommandFailed, before any data is written, if the cluster would refuse the policy."""
+    if policy == PolicyDocument():
+        return
+    try:
+        body = msgspec.to_builtins(PolicyDocument(policy.credentials))  # the tenants may not exist yet
+        await rest.change("PUT", "/v1/policy?dry_run=true", body)
+    except CommandFailed as failed:
+        cause = "the cluster must run 0.3.0 or later" if failed.code == "NOT_FOUND" else failed.message
+        raise CommandFailed(
+            failed.code,
+            f"cannot restore the backup's credentials and limits: {cause}",
+            hint="nothing was restored; --no-credentials, --no-limits or --only KEYSPACE leave them out",
+        ) from None
+
+
+async def restore_policy(rest: Rest, policy: PolicyDocument) -> list[str]:
+    """Returns the names of the credentials that were skipped."""
+    if policy == PolicyDocument():
+        return []
+    skipped: list[str] = (await rest.change("PUT", "/v1/policy", msgspec.to_builtins(policy)))["skipped"]
+    for name in skipped:
+        note(f"skipped the credential {name}: the cluster already has one with that name")
+    return skipped
