@@ -10,11 +10,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
+from functools import cached_property
 from typing import Any
 
 from kvstore.admin import meta_group
 from kvstore.admin.access import CHANGE_SECONDS_MAX
 from kvstore.admin.consistency.operations import ConsistencyAdmin
+from kvstore.admin.credentials import CredentialAdmin
 from kvstore.admin.defrag import DefragAdmin
 from kvstore.admin.keyspaces import KeyspaceAdmin
 from kvstore.admin.membership import MembershipAdmin
@@ -78,6 +80,7 @@ class NodeAdmin:
         router.find_keyspace = self.keyspaces.find
         self.backups = ShardBackups(host)
         self.defrag = DefragAdmin(environment.config.name, peers, self.members)
+        self.credentials = CredentialAdmin(environment, self, self.policy, self.keyspaces)
         self.merges = MergeAdmin(host, self)
         self.consistency = ConsistencyAdmin(host, peers, self.at_leader)
         self.observation = Observation(
@@ -119,15 +122,16 @@ class NodeAdmin:
             merges=self.merges,
             consistency=self.consistency,
         )
-        self._operations = self._peer_operations()
 
-    def _peer_operations(self) -> Mapping[str, Callable[..., Awaitable[dict[str, Any]]]]:
+    @cached_property
+    def _operations(self) -> Mapping[str, Callable[..., Awaitable[dict[str, Any]]]]:
         return {
             **self._membership.operations,
             **self._shards.operations,
             **self.placement.operations,
             **self.policy.operations,
             **self.defrag.operations,
+            **self.credentials.operations,
             **self.merges.operations,
             **self.consistency.operations,
             **self.keyspaces.operations,

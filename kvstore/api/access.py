@@ -18,7 +18,7 @@ from aiohttp.typedefs import Handler
 
 from kvstore.api.identity import CALLER, PRINCIPAL_HEADER, RECHECK, caller_of, identify, watch_access
 from kvstore.api.rest.admin import shard_of
-from kvstore.api.rules import BACKUP, EVENTS, ROUTES, RULES, STREAM, Need, route_name
+from kvstore.api.rules import BACKUP, CREDENTIAL_CHANGES, EVENTS, ROUTES, RULES, STREAM, Need, route_name
 from kvstore.api.sockets import reset
 from kvstore.base.errors import Forbidden, KVError, Unauthenticated
 from kvstore.router.forward import SIGNATURE_HEADER
@@ -78,6 +78,8 @@ class AccessControl:
         caller = caller_of(request)
         try:
             principal = self._authenticator.principal(caller)
+            if caller.proof is None and route in CREDENTIAL_CHANGES:
+                raise Unauthenticated("changing credentials requires an admin token, even with --auth-mode accept")
             match need:
                 case Need.IDENTITY:
                     return

@@ -34,6 +34,7 @@ from kvstore.api.rest.kv import KeyEndpoint
 from kvstore.api.rest.openapi import openapi_document
 from kvstore.api.rest.placement import PlacementEndpoint
 from kvstore.api.rest.ranges import RangeEndpoint
+from kvstore.api.rest.tokens import TokenEndpoint
 from kvstore.api.rest.whoami import whoami
 from kvstore.api.stream.socket import REFUSALS, STREAMS, StreamEndpoint
 from kvstore.base.limits import Limits
@@ -98,21 +99,23 @@ def build_app(
         service, authenticator, limits=limits, metrics=metrics, in_flight=in_flight, fatal=fatal, guard=guard, now=now
     )
     events = EventsEndpoint(service, admin, node_name=node_name, cluster_id=cluster_id, writes=dashboard_writes)
-    app.on_shutdown.append(events.close)
     backup = BackupEndpoint(
         service, admin.backups, limits=limits, bodies=bodies, node_name=node_name, cluster_id=cluster_id
     )
-    app.on_shutdown.append(backup.close)
+    app.on_shutdown.extend((events.close, backup.close))
 
     _add_keys(app, KeyEndpoint(service, limits=limits, bodies=bodies), limits)
     for endpoint in _endpoints(
         RangeEndpoint(service, limits=limits),
         BatchEndpoint(service, limits=limits, bodies=bodies),
-        AdminEndpoint(service, admin, limits=limits, metrics=metrics, bodies=bodies, node_name=node_name),
+        AdminEndpoint(
+            service, admin, limits=limits, metrics=metrics, bodies=bodies, node_name=node_name, cluster_id=cluster_id
+        ),
         PlacementEndpoint(admin.placement, bodies=bodies),
         DefragEndpoint(admin),
         KeyspaceEndpoint(admin.keyspaces, bodies=bodies),
         ConsistencyEndpoint(admin),
+        TokenEndpoint(admin.credentials, bodies=bodies),
         backup,
         streams,
         events,
@@ -162,6 +165,7 @@ def _endpoints(
     defrag: DefragEndpoint,
     keyspaces: KeyspaceEndpoint,
     consistency: ConsistencyEndpoint,
+    tokens: TokenEndpoint,
     backup: BackupEndpoint,
     streams: StreamEndpoint,
     events: EventsEndpoint,
@@ -193,6 +197,12 @@ def _endpoints(
         Endpoint("POST", "/v1/members/{name}/drain", "drainMember", placement.drain),
         Endpoint("DELETE", "/v1/members/{name}/drain", "undrainMember", placement.undrain),
         Endpoint("POST", "/v1/members/{name}/defrag", "defragmentMember", defrag.post),
+        Endpoint("GET", "/v1/tokens", "listTokens", tokens.listing),
+        Endpoint("POST", "/v1/tokens", "createToken", tokens.create),
+        Endpoint("DELETE", "/v1/tokens/{name}", "revokeToken", tokens.revoke),
+        Endpoint("POST", "/v1/tokens/{name}/rotate", "rotateToken", tokens.rotate),
+        Endpoint("GET", "/v1/policy", "exportPolicy", tokens.export_policy),
+        Endpoint("PUT", "/v1/policy", "importPolicy", tokens.import_policy),
         Endpoint("GET", "/v1/settings", "listSettings", placement.settings),
         Endpoint("PATCH", "/v1/settings", "changeSettings", placement.set_settings),
         Endpoint("GET", "/v1/status", "status", admin.status),

@@ -22,6 +22,8 @@ STREAM = "GET /v1/stream"
 BACKUP = "GET /v1/shards/{id}/backup"
 EVENTS = "GET /v1/events"
 ROUTES = "GET /v1/routes"
+CREDENTIAL_CHANGES = ("POST /v1/tokens", "DELETE /v1/tokens/{name}", "POST /v1/tokens/{name}/rotate", "PUT /v1/policy")
+"""Never anonymous: a credential planted during a rollout would outlast it."""
 
 _ROUTES = {
     Need.NOTHING: ("GET /", "GET /healthz", "GET /readyz"),
@@ -72,11 +74,8 @@ _ROUTES = {
         "DELETE /v1/operators/{id}",
         "PATCH /v1/settings",
         "GET /v1/tokens",
-        "POST /v1/tokens",
-        "DELETE /v1/tokens/{name}",
-        "POST /v1/tokens/{name}/rotate",
         "GET /v1/policy",
-        "PUT /v1/policy",
+        *CREDENTIAL_CHANGES,
     ),
 }
 RULES = {route: need for need, routes in _ROUTES.items() for route in routes}

@@ -19,7 +19,6 @@ from urllib.parse import quote_from_bytes
 
 import aiohttp
 
-from kvstore.backup import manifest
 from kvstore.backup.cover import Overlap, Range, gaps, overlap
 from kvstore.backup.directory import BackupDirectory
 from kvstore.backup.frames import BackupDamaged, Frame, FrameReader, Kind, PieceHeader, decode_header
@@ -28,11 +27,11 @@ from kvstore.backup.piece import PieceInfo, PieceWriter
 from kvstore.base.limits import SNAPSHOT_CHUNK_BYTES
 from kvstore.base.shards import keyspace_prefix
 from kvstore.cli import failure
+from kvstore.cli.backup_scope import BackupScope
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.progress import Progress
 from kvstore.cli.rest import CONNECT_SECONDS, NotReached, Rest, describe
 from kvstore.cli.shard_routes import END, ShardRoute, parse_routes
-from kvstore.meta.desired_state import FACTOR_PREFIX
 from kvstore.transport.rate_limit import TokenBucket
 
 PARALLEL = 2
@@ -62,9 +61,17 @@ def user_range(header: PieceHeader) -> Range:
 
 class BackupRun:
     def __init__(
-        self, rest: Rest, folder: BackupDirectory, progress: Progress, *, bytes_per_second: float, compress: bool
+        self,
+        rest: Rest,
+        scope: BackupScope,
+        folder: BackupDirectory,
+        progress: Progress,
+        *,
+        bytes_per_second: float,
+        compress: bool,
     ) -> None:
         self._rest = rest
+        self._scope = scope
         self._folder = folder
         self._progress = progress
         self._bucket = TokenBucket(rate=bytes_per_second, burst=SNAPSHOT_CHUNK_BYTES)
@@ -96,17 +103,8 @@ class BackupRun:
                     raise self._stuck()
                 else:
                     await asyncio.sleep(PAUSE_SECONDS)
-        rows = (await self._rest.get("/v1/settings"))["settings"]
-        settings = {row["name"]: row["value"] for row in rows if row["changed"]}
         try:
-            finished = manifest.finished(
-                cluster=self.cluster,
-                keyspaces=self.keyspaces,
-                pieces=self.pieces,
-                settings=settings,
-                factors={name: settings[key] for name in self.keyspaces if (key := FACTOR_PREFIX + name) in settings},
-                ended_ms=time.time_ns() // 1_000_000,
-            )
+            finished = await self._scope.manifest_of(self.cluster, self.keyspaces, self.pieces)
         except BackupDamaged as error:
             raise CommandFailed("DAMAGED", str(error)) from None
         await self._folder.seal(finished)
@@ -149,8 +147,7 @@ class BackupRun:
     async def _routes(self) -> list[ShardRoute]:
         """Fetch the routes and refresh `keyspaces`. Returns [] while the cluster is unavailable."""
         try:
-            listed = await self._rest.get("/v1/keyspaces")
-            self.keyspaces = {row["name"]: row["number"] for row in listed}
+            self.keyspaces = await self._scope.keyspaces()
             return parse_routes(await self._rest.get("/v1/routes"))
         except CommandFailed as failed:
             if failed.code not in ("UNREACHABLE", "UNAVAILABLE", "OVERLOADED"):

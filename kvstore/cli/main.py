@@ -33,6 +33,7 @@ KVCTL = {
     "status": "cluster:status",
     "members": "cluster:members",
     "keyspaces": "keyspaces:keyspaces",
+    "tokens": "tokens:tokens",
     "shards": "cluster:shards",
     "routes": "cluster:routes",
     "operators": "placement:operators",

@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol
 
 from kvstore.base.operations import Delete, Get, Mutation, Put, ReadOperation, Result
+from kvstore.base.policy_document import NewCredential, PolicyDocument
 from kvstore.base.shards import Route, ShardDescriptor
 from kvstore.base.stream import Mutate, Read, Refused, Results, Routes
 from kvstore.meta.policy import Access
@@ -186,6 +187,17 @@ class Backups(Protocol):
         """A view of the local replica with every acknowledged write. An empty `end` means the shard's end."""
 
 
+class Credentials(Protocol):
+    """Implemented by `admin.credentials`. The OpenAPI document describes the results."""
+
+    async def all(self) -> list[dict[str, Any]]: ...
+    async def create(self, new: NewCredential) -> dict[str, Any]: ...
+    async def revoke(self, name: str) -> dict[str, Any]: ...
+    async def rotate(self, name: str, grace_seconds: int) -> dict[str, Any]: ...
+    async def export_policy(self) -> PolicyDocument: ...
+    async def import_policy(self, document: PolicyDocument, *, dry_run: bool) -> dict[str, Any]: ...
+
+
 class KeyspaceActions(Protocol):
     """Implemented by `admin.keyspaces`."""
 
@@ -203,6 +215,8 @@ class Admin(Protocol):
     def placement(self) -> Placement: ...
     @property
     def keyspaces(self) -> KeyspaceActions: ...
+    @property
+    def credentials(self) -> Credentials: ...
     @property
     def observation(self) -> Observation: ...
     @property

@@ -47,6 +47,7 @@ from kvstore.storage.keys import DATA
 from kvstore.storage.protocol import Record, ShardImage
 from kvstore.storage.records import encode_data
 from kvstore.storage.state.chunks import encode_chunk
+from tests.api.fake_credentials import credentials_in_memory
 
 STAMP_MS = 1_700_000_000_000
 NO_OPERATIONS = msgspec.Raw(b"\x90")
@@ -578,6 +579,7 @@ class FakeAdmin:
         self.keyspaces = FakeKeyspaces(self)
         self.observation = FakeObservation()
         self.backups = FakeBackups()
+        self.credentials = credentials_in_memory(self.keyspaces)
         self.is_ready = True
         self.calls: list[tuple[Any, ...]] = []
         self.known_members = {"n1", "n2"}

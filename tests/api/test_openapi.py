@@ -119,6 +119,7 @@ CROSS_RULES = re.compile(
     "|specify only one condition|give a prefix, or start and end|specify either a range"
     "|the range start must|(the|invalid) cursor|.*_base64 is not base64|malformed batch: Invalid base64"
     "|specify either shards or a keyspace"
+    "|malformed body: (a grant takes|Invalid base64|the name .* is reserved|.* listed twice)|.* have the same token"
     "|specify at or at_base64|operation [0-9]+: give (key|value|expected) or |If-None-Match: [*] requires"
 )
 

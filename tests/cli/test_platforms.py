@@ -55,6 +55,7 @@ def test_kvctl_without_uvloop_and_posix(tmp_path: Path) -> None:
         *("delete a", "import a.gz", "backup folder", "backup b.tar", "backup verify b.tar"),
         *("delete-range --all --yes", "restore b.tar", "top --once", "status", "members", "keyspaces", "shards"),
         *("routes", "operators", "settings get", "node undrain n1", "check", "defrag"),
+        "tokens list",
         "bench --duration 0.1 --warmup 0 --keys 10 --clients 1",
     ]
     others = ["doctor", "replicas add 2 n9", "recover plan missing --out plan", "recover survey ."]

@@ -37,3 +37,10 @@ def test_the_cache_ignores_older_foreign_and_damaged_policies(tmp_path):
     for at in range(len(data)):
         path.write_bytes(data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :])
         assert PolicyCache(path, "one").current is None
+
+
+async def test_anonymous_callers_cannot_create_credentials_during_a_rollout():
+    async with running(nodes=1, root_tokens=("r" * 32,), auth_mode="accept") as (cluster, http):
+        base = f"http://{cluster.address('n1')}/v1"
+        assert (await http.put(f"{base}/kv/default/key")).status == 200
+        assert (await http.post(f"{base}/tokens", json={"name": "planted", "role": "admin"})).status == 401

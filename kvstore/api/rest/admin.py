@@ -70,6 +70,7 @@ class AdminEndpoint:
         metrics: Metrics,
         bodies: BodyReader,
         node_name: str,
+        cluster_id: str,
     ) -> None:
         self._service = service
         self._admin = admin
@@ -77,6 +78,7 @@ class AdminEndpoint:
         self._metrics = metrics
         self._bodies = bodies
         self._node_name = node_name
+        self._cluster_id = cluster_id
 
     # -- listings
 
@@ -100,7 +102,9 @@ class AdminEndpoint:
                 raise NotFound(f"there is no keyspace {wanted[:64]!r}")
             shards = [shard for shard in shards if shard["keyspace"] == wanted]
         nodes = [{"name": name, "address": address} for name, address in routing.nodes]
-        return document(request, {"version": routing.version, "shards": shards, "nodes": nodes})
+        return document(
+            request, {"version": routing.version, "shards": shards, "nodes": nodes, "cluster_id": self._cluster_id}
+        )
 
     async def members(self, request: web.Request) -> web.Response:
         query_of(request, _NO_PARAMETERS)

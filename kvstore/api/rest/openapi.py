@@ -79,6 +79,7 @@ def _path_parameters() -> Json:
         "shard": _path("id", {**_POSITIVE, "maximum": _REVISION_MAX}, "Shard id."),
         "operator": _path("id", {**_POSITIVE, "maximum": _REVISION_MAX}, "Operator id."),
         "keyspaceName": _path("name", {"type": "string", "pattern": NAME_PATTERN}, "The keyspace's name."),
+        "credential": _path("name", {"type": "string", "pattern": NAME_PATTERN}, "A credential's name."),
         "member": _path("name", {"type": "string", "pattern": NAME_PATTERN}, "A node's name."),
         "node": _path("node", {"type": "string", "pattern": NAME_PATTERN}, "A node's name."),
     }
@@ -101,6 +102,7 @@ def _query_parameters(limits: Limits) -> Json:
             {"type": "integer", "minimum": 0, "maximum": STALENESS_MS_MAX, "default": STALENESS_MS_DEFAULT},
             "Maximum acceptable age of the data. Requires consistency=stale.",
         ),
+        "dryRun": _query("dry_run", {"type": "string", "enum": ["true", "false"]}, "Only check the request."),
         "expect": _query("expect", {"type": "string"}, "Write only if this is the current value."),
         "expectBase64": _query(
             "expect_base64",
@@ -262,6 +264,7 @@ def _paths(limits: Limits) -> Json:
         },
         **_backup_operations(),
         **_shard_operations(),
+        **_credential_operations(),
         **_admin_operations(),
         **_node_operations(),
     }  # fmt: skip
@@ -343,6 +346,33 @@ def _backup_operations() -> Json:
                 success={"200": {"description": "A stream of frames.", "content": {BACKUP: {"schema": {}}}}},
                 codes=(*_ADMIN_CODES, Code.STALE_ROUTE),
             )
+        },
+    }  # fmt: skip
+
+
+def _credential_operations() -> Json:
+    def operation(identifier: str, summary: str, result: str, *parameters: str, body: str = "") -> Json:
+        return _operation(
+            identifier, "credentials", summary, parameters=parameters, codes=_ADMIN_CODES,
+            body={JSON: {"schema": reference(body)}} if body else None, body_required=body != "Rotation",
+            success={"200": _document("The request succeeded.", result)},
+        )  # fmt: skip
+
+    return {
+        "/v1/tokens": {
+            "get": operation("listTokens", "List credentials, without tokens or hashes.", "Credentials"),
+            "post": operation("createToken", "Create a credential.", "IssuedToken", body="NewCredential"),
+        },
+        "/v1/tokens/{name}": {"delete": operation("revokeToken", "Delete a credential.", "Revoked", "credential")},
+        "/v1/tokens/{name}/rotate": {
+            "post": operation("rotateToken", "Replace a token.", "IssuedToken", "credential", body="Rotation")
+        },
+        "/v1/policy": {
+            "get": operation("exportPolicy", "Export hashed credentials and tenant limits.", "PolicyDocument"),
+            "put": operation(
+                "importPolicy", "Add credentials, skipping names in use, and set the listed tenants' limits.",
+                "PolicyImported", "dryRun", body="PolicyDocument",
+            ),
         },
     }  # fmt: skip
 

@@ -10,6 +10,7 @@ import msgspec
 from kvstore.api.rest.arguments import NAME_PATTERN
 from kvstore.base.errors import Code, Retry
 from kvstore.base.limits import KEY_BYTES_MAX, Limits
+from kvstore.base.policy_document import NewCredential, PolicyDocument, Rotation
 from kvstore.meta.desired_state import FACTOR_PREFIX
 from kvstore.meta.settings import Thresholds
 
@@ -53,11 +54,29 @@ def schemas(limits: Limits) -> Json:
     return {
         **_data_schemas(),
         **_batch_schemas(limits),
+        **_credential_schemas(),
         **_cluster_schemas(limits),
         "Defrag": _object(
             {"node": _TEXT, "released_bytes": _COUNT, "file_bytes": _COUNT, "seconds": {"type": "number"}}
         ),
         "Problem": _problem_schema(),
+    }
+
+
+def _credential_schemas() -> Json:
+    _, bodies = msgspec.json.schema_components(
+        (NewCredential, Rotation, PolicyDocument), ref_template="#/components/schemas/{name}"
+    )
+    flag, time = {"type": "boolean"}, {"type": ["integer", "null"], "description": "Unix time in milliseconds."}
+    row = {name: bodies["NewCredential"]["properties"][name] for name in ("name", "role", "grants", "certificate")}
+    row |= {"created_ms": time, "expires_ms": time, "expired": flag, "grace_until_ms": time}
+    token = {"type": ["string", "null"], "description": "Returned only once. Null for a certificate credential."}
+    return {
+        **bodies,
+        "Credentials": {"type": "array", "items": _object(row)},
+        "IssuedToken": _object({**row, "token": token}),
+        "Revoked": _object({"name": _TEXT, "revoked": flag}),
+        "PolicyImported": _object({"skipped": {"type": "array", "items": _TEXT}}),
     }
 
 
@@ -158,6 +177,7 @@ def _cluster_schemas(limits: Limits) -> Json:
         "Routes": _object(
             {
                 "version": _COUNT,
+                "cluster_id": _TEXT,
                 "shards": {"type": "array", "items": route},
                 "nodes": {"type": "array", "items": _object({"name": _TEXT, "address": _TEXT})},
             }
