@@ -19,6 +19,7 @@ import aiohttp
 import msgspec
 
 from kvstore.base.clock import Clock
+from kvstore.base.cluster_secrets import accepts_unsigned, signing_secret
 from kvstore.base.errors import ERRORS, Code, Invalid, KVError, Unauthenticated, Unavailable
 from kvstore.meta.bootstrap import ASK_SECONDS, FoundingState
 from kvstore.meta.members import Records
@@ -44,14 +45,14 @@ def sign(secret: bytes, *, stamp_ms: int, path: str, body: bytes) -> str:
 
 
 def check_signature(secrets: Sequence[bytes], value: str, *, now_ms: int, path: str, body: bytes) -> None:
-    """Accept a signature made with any of the secrets, or any request if there are none. Raises Unauthenticated."""
-    if not secrets:
+    """Accept a signature by any of the secrets, or none if none is required. Raises Unauthenticated."""
+    if not secrets or (not value and accepts_unsigned(secrets)):
         return
     shape = _SIGNATURE.fullmatch(value)
     stamp = 0 if shape is None else int(shape.group(1))
     if abs(now_ms - stamp) > AUTH_AGE_MS_MAX:
         raise Unauthenticated(
-            "not signed with the cluster secret, or too old; check --cluster-secret-file and the clocks"
+            "not signed with the cluster secret, or too old; check --cluster-secret-file, --secret-mode and the clocks"
         )
     signed = [sign(secret, stamp_ms=stamp, path=path, body=body) for secret in secrets]
     if not any([hmac.compare_digest(value, one) for one in signed]):
@@ -104,8 +105,8 @@ class PeerClient:
     async def _request(self, address: str, method: str, path: str, body: bytes, *, seconds: float) -> dict[str, Any]:
         assert seconds > 0, "aiohttp treats 0 as no timeout"
         headers = {"Accept": "application/json", "Content-Type": "application/json"}
-        if self._secrets:
-            headers[AUTH_HEADER] = sign(self._secrets[0], stamp_ms=self._clock.wall_ms(), path=path, body=body)
+        if secret := signing_secret(self._secrets):
+            headers[AUTH_HEADER] = sign(secret, stamp_ms=self._clock.wall_ms(), path=path, body=body)
         try:
             status, data = await self.send(address, method, path, body, headers=headers, seconds=seconds)
             answer = msgspec.json.decode(data)

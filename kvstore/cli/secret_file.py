@@ -4,6 +4,8 @@ Version 0.2 takes every non-empty line as a secret, byte for byte, including a b
 
 Invariant: if 0.2 can read a file, this node signs with a secret that 0.2 accepts, and accepts the secret that 0.2 signs
            with. Otherwise an upgrade would lock the node out of its cluster.
+Invariant: a node signs with a comment only if its file has nothing else, and then accepts nothing else. So it cannot
+           share a cluster with a node that marks that comment as a CommentSecret, and dropping those locks nobody out.
 """
 
 from __future__ import annotations
@@ -14,6 +16,7 @@ from codecs import BOM_UTF8
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from kvstore.base.cluster_secrets import CommentSecret
 from kvstore.base.limits import MIB
 from kvstore.cli.text_input import decode_text, detect_encoding, read_bounded
 
@@ -35,10 +38,15 @@ def read_secrets(path: Path, warn: Callable[[str], None] = lambda _: None) -> tu
         if problem:
             raise ValueError(f"{path} {problem}")
         return tuple(clean)
-    if _is_comment(legacy[0]):
+    signing = [line for line in legacy if not _is_comment(line)]
+    first = legacy[0]
+    if not signing:
+        warn(f"{path} holds only comments. The first is used as the secret; anyone who guesses it can act as a node")
+    elif _is_comment(first):
+        first = CommentSecret(first)
         warn(
-            f"{path} starts with a comment. Version 0.2 signs with that line, so it is still accepted as a secret, and "
-            "anyone who guesses it can act as a node. Delete it once all nodes run 0.3 or later"
+            f"{path} starts with a comment. Version 0.2 signs with that line, so anyone who guesses it can act as a "
+            "node until the cluster version is 0.3. Delete it once all nodes run 0.3 or later"
         )
     elif data.startswith(BOM_UTF8):
         warn(
@@ -46,14 +54,17 @@ def read_secrets(path: Path, warn: Callable[[str], None] = lambda _: None) -> tu
             "one too. Remove it once all nodes run 0.3 or later"
         )
     elif detect_encoding(data) != "utf-8":
-        warn(f"{path} looks like {detect_encoding(data).upper()} text; all nodes need it in the same encoding")
-    signing = [line for line in legacy if not _is_comment(line)]
-    return tuple(dict.fromkeys([*signing, legacy[0], *([] if problem else clean)]))
+        warn(
+            f"{path} looks like {detect_encoding(data).upper()} text; all nodes need it in the same encoding, "
+            "and its first line is used as a secret even if it is a comment"
+        )
+    return tuple(dict.fromkeys([*signing, first, *([] if problem else clean)]))
 
 
 def with_bom_variants(secrets: Sequence[bytes]) -> tuple[bytes, ...]:
     """Also accepts peers whose copy of the file has a BOM, so that it can be removed one node at a time."""
-    return tuple(dict.fromkeys([*secrets, *(BOM_UTF8 + secret.removeprefix(BOM_UTF8) for secret in secrets)]))
+    variants = [type(secret)(BOM_UTF8 + secret.removeprefix(BOM_UTF8)) for secret in secrets]  # keeps CommentSecret
+    return tuple(dict.fromkeys([*secrets, *variants]))
 
 
 def _lines(data: bytes) -> list[bytes]:

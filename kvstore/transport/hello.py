@@ -28,6 +28,7 @@ import aiohttp
 import msgspec
 from aiohttp import WSMsgType, web
 
+from kvstore.base.cluster_secrets import accepts_unsigned, signing_secret
 from kvstore.base.limits import PEER_PROTOCOL
 from kvstore.transport.protocol import PeerHello
 
@@ -169,7 +170,9 @@ def check_hello(hello: PeerHello, identity: Identity, *, expected: str) -> None:
 
 
 def prove(secret: bytes, role: bytes, dialer: bytes, listener: bytes) -> bytes:
-    """`role` is b"dialer" or b"listener"; the others are the greetings' bytes."""
+    """`role` is b"dialer" or b"listener"; the others are the greetings' bytes. Empty for NO_SECRET."""
+    if not secret:
+        return b""
     mac = hmac.new(secret, digestmod=hashlib.sha256)
     for part in (b"kvstore peer hello", role, dialer, listener):
         mac.update(len(part).to_bytes(4, "big"))
@@ -178,11 +181,11 @@ def prove(secret: bytes, role: bytes, dialer: bytes, listener: bytes) -> bytes:
 
 
 def check_proof(proof: bytes, secrets: Sequence[bytes], role: bytes, dialer: bytes, listener: bytes) -> None:
-    """Raises HelloError unless the proof fits one of the secrets, or is empty where there is none."""
-    if not secrets:
-        if proof:
-            raise HelloError(Fault.SECRET_MISMATCH, "the peer has a cluster secret, this node has none")
+    """Raises HelloError unless the proof fits one of the secrets, or is empty where none is required."""
+    if not proof and accepts_unsigned(secrets):
         return
+    if not secrets:
+        raise HelloError(Fault.SECRET_MISMATCH, "the peer has a cluster secret, this node has none")
     if len(proof) != _PROOF_BYTES:
         raise HelloError(Fault.SECRET_MISMATCH, "the peer did not prove that it knows the cluster's secret")
     matches = [hmac.compare_digest(proof, prove(secret, role, dialer, listener)) for secret in secrets]
@@ -204,7 +207,7 @@ async def greet_as_dialer(
     check_hello(hello, identity, expected=node)
     if answered is not purpose:
         raise HelloError(Fault.MALFORMED, "the greeting is for a different connection type")
-    await socket.send_bytes(prove(secrets[0], b"dialer", mine, theirs) if secrets else b"")
+    await socket.send_bytes(prove(signing_secret(secrets), b"dialer", mine, theirs))
     check_proof(await _receive(socket), secrets, b"listener", mine, theirs)
     return hello
 
@@ -228,9 +231,11 @@ async def greet_as_listener(
         raise HelloError(Fault.MALFORMED, "the greeting is for a different connection type")
     mine = encode_greeting(_hello(identity, to_node=hello.node), purpose, random_source.token_bytes(NONCE_BYTES))
     await socket.send_bytes(mine)
-    check_proof(await _receive(socket), secrets, b"dialer", theirs, mine)
+    proof = await _receive(socket)
+    check_proof(proof, secrets, b"dialer", theirs, mine)
     admit(hello)
-    await socket.send_bytes(prove(secrets[0], b"listener", theirs, mine) if secrets else b"")
+    # A dialer that proved nothing gets no proof to test guesses against.
+    await socket.send_bytes(prove(signing_secret(secrets), b"listener", theirs, mine) if proof else b"")
     return hello
 
 
