@@ -1,11 +1,13 @@
-"""The datagram header, HMAC and replay protection.
+"""The datagram header, authentication and replay protection.
 
-    version (1) | form (1)    form 0 = unsigned, 1 = signed; numbers are big-endian
+    version (1) | form (1)    form 0 = unsigned, 1 = signed, 2 = encrypted; numbers are big-endian
     cluster (8)               prefix of the SHA-256 of the cluster id
     sender (16)               node id
     boots (4) | counter (8)   process starts, and datagrams sent since the last start
-    payload
-    mac (32)                  HMAC-SHA-256 of the preceding bytes, if the cluster has a secret
+    payload                   in form 2, a 16-byte tag and the ciphertext (gossip/cipher)
+    mac (32)                  HMAC-SHA-256 of the preceding bytes, in form 1
+
+Version 0.2 cannot read form 2. Form 1 is always accepted, since a joining node does not know the cluster version yet.
 
 Other messages signed with the secret start with a different byte (0 in transport/hello, a digit in HTTP requests), so a
 signature is valid for one purpose only.
@@ -15,9 +17,9 @@ current numbers by push-pull. Replays before that are harmless: old member updat
 ack must match its probe's random ticket. Without a secret there is no replay check, because a forger could exhaust a
 member's numbers and lock it out.
 
-Invariant: `open` accepts only datagrams from other nodes of this cluster. With a secret, they must also be validly
-           signed, not seen before, and above any number passed to `hear`.
-Invariant: at most `senders_max` windows of 1,024 bits are kept, and creating one requires the secret.
+Invariant: `open` accepts only datagrams from other nodes of this cluster. With a required secret, they must also be
+           authentic, not seen before, and above any number passed to `hear`. Unsigned ones never move a window.
+Invariant: at most `senders_max` windows of 1,024 bits are kept, and only an authentic datagram or `hear` creates one.
 Invariant: checks run cheapest first; the signature is last.
 """
 
@@ -28,6 +30,9 @@ import hmac
 import struct
 from collections.abc import Iterable, Sequence
 from enum import StrEnum
+
+from kvstore.base.cluster_secrets import accepts_unsigned, signing_secret
+from kvstore.gossip.cipher import TAG_BYTES, DatagramCipher
 
 DATAGRAM_BYTES_MAX = 1_400
 """Fits an Ethernet frame with every header that tunnels add, so that nothing is fragmented."""
@@ -41,6 +46,7 @@ _HEAD_BYTES = _HEAD.size
 _MAC_BYTES = 32
 _OPEN = 0
 _SIGNED = 1
+_ENCRYPTED = 2
 _ALL_SEEN = (1 << WINDOW) - 1
 
 OVERHEAD_BYTES = _HEAD_BYTES + _MAC_BYTES
@@ -102,7 +108,7 @@ class _Window:
 
 
 class PacketAuthenticator:
-    """Signs a node's outgoing datagrams and verifies incoming ones."""
+    """Signs or encrypts a node's outgoing datagrams and verifies incoming ones."""
 
     def __init__(
         self, *, cluster: str, node: str, boots: int, secrets: Sequence[bytes] = (), senders_max: int = 4_096
@@ -112,51 +118,58 @@ class PacketAuthenticator:
         self._tag = hashlib.sha256(cluster.encode()).digest()[:8]
         self._node = bytes.fromhex(node)
         assert len(self._node) == 16
-        self._secrets = tuple(secrets)
+        self._cluster = cluster
+        self.set_secrets(secrets)
         self._senders_max = senders_max
         self._windows: dict[bytes, _Window] = {}
         self.boots = boots
         self._counter = 0
 
     def set_secrets(self, secrets: Sequence[bytes]) -> None:
-        self._secrets = tuple(secrets)
+        self._signing = signing_secret(secrets)
+        self._accepts_unsigned = accepts_unsigned(secrets)
+        self._ciphers = {secret: DatagramCipher(secret, self._cluster) for secret in secrets if secret}
 
-    def wrap(self, payload: bytes) -> bytes:
-        """Build a datagram with the next counter value."""
+    def wrap(self, payload: bytes, *, encrypt: bool = False) -> bytes:
+        """Build a datagram with the next counter value. `encrypt` has no effect without a signing secret."""
         assert len(payload) <= PAYLOAD_BYTES_MAX
         self._counter += 1
-        form = _SIGNED if self._secrets else _OPEN
-        body = _HEAD.pack(HEADER_VERSION, form, self._tag, self._node, self.boots, self._counter) + payload
-        return body + hmac.digest(self._secrets[0], body, "sha256") if self._secrets else body
+        if not self._signing:
+            return self._header(_OPEN) + payload
+        if encrypt:
+            header = self._header(_ENCRYPTED)
+            return header + self._ciphers[self._signing].encrypt(header, payload)
+        body = self._header(_SIGNED) + payload
+        return body + hmac.digest(self._signing, body, "sha256")
+
+    def _header(self, form: int) -> bytes:
+        return _HEAD.pack(HEADER_VERSION, form, self._tag, self._node, self.boots, self._counter)
 
     def open(self, datagram: bytes) -> bytes | Refusal:
         """Return the payload or the reason for rejecting it."""
         if not _HEAD_BYTES < len(datagram) <= DATAGRAM_BYTES_MAX:
             return Refusal.SIZE
         version, form, tag, sender, boots, counter = _HEAD.unpack_from(datagram)
-        if version != HEADER_VERSION or form > _SIGNED:
+        if version != HEADER_VERSION or form > _ENCRYPTED:
             return Refusal.VERSION
         if tag != self._tag:
             return Refusal.CLUSTER
         if sender == self._node:
             return Refusal.OWN
-        if not self._secrets:
-            return datagram[_HEAD_BYTES:] if form == _OPEN else Refusal.SIGNED
         if form == _OPEN:
-            return Refusal.UNSIGNED
-        return self._open_signed(datagram, sender, boots, counter)
+            return datagram[_HEAD_BYTES:] if self._accepts_unsigned else Refusal.UNSIGNED
+        if not self._ciphers:
+            return Refusal.SIGNED
+        return self._open_protected(datagram, form, sender, boots, counter)
 
-    def _open_signed(self, datagram: bytes, sender: bytes, boots: int, counter: int) -> bytes | Refusal:
-        if len(datagram) <= OVERHEAD_BYTES:
+    def _open_protected(self, datagram: bytes, form: int, sender: bytes, boots: int, counter: int) -> bytes | Refusal:
+        if len(datagram) <= _HEAD_BYTES + (_MAC_BYTES if form == _SIGNED else TAG_BYTES):
             return Refusal.SIZE
         window = self._windows.get(sender)
         if window is not None and not window.is_fresh(boots, counter):
             return Refusal.REPLAYED
-        body, mac = datagram[:-_MAC_BYTES], datagram[-_MAC_BYTES:]
-        for secret in self._secrets:
-            if hmac.compare_digest(hmac.digest(secret, body, "sha256"), mac):
-                break
-        else:
+        payload = self._verify(datagram) if form == _SIGNED else self._decrypt(datagram)
+        if payload is None:
             return Refusal.FORGED
         if window is not None:
             window.mark(boots, counter)
@@ -164,7 +177,20 @@ class PacketAuthenticator:
             self._windows[sender] = _Window(boots, counter, 1)
         else:
             return Refusal.STRANGERS
-        return body[_HEAD_BYTES:]
+        return payload
+
+    def _verify(self, datagram: bytes) -> bytes | None:
+        body, mac = datagram[:-_MAC_BYTES], datagram[-_MAC_BYTES:]
+        for secret in self._ciphers:
+            if hmac.compare_digest(hmac.digest(secret, body, "sha256"), mac):
+                return body[_HEAD_BYTES:]
+        return None
+
+    def _decrypt(self, datagram: bytes) -> bytes | None:
+        for cipher in self._ciphers.values():
+            if (payload := cipher.decrypt(datagram[:_HEAD_BYTES], datagram[_HEAD_BYTES:])) is not None:
+                return payload
+        return None
 
     # -- push-pull
 
@@ -188,7 +214,7 @@ class PacketAuthenticator:
                     self.boots, self._counter, behind = boots + 1, 0, True
             elif (window := self._windows.get(node)) is not None:
                 window.close_to(boots, counter)
-            elif self._secrets and len(self._windows) < self._senders_max:
+            elif self._ciphers and len(self._windows) < self._senders_max:
                 self._windows[node] = _Window(boots, counter, _ALL_SEEN)
         return behind
 

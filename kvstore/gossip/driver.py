@@ -47,7 +47,7 @@ PIGGYBACK_PACKETS_MAX = 32  # 2 MiB per exchange; the rest waits for the next on
 _REFUSAL_MESSAGES = {
     Refusal.CLUSTER: "the sender belongs to another cluster; check its --join and --initial-cluster",
     Refusal.OWN: "the sender has this node's id; check whether a copy of this data directory is running elsewhere",
-    Refusal.UNSIGNED: "it is not signed; set --cluster-secret-file on the sender",
+    Refusal.UNSIGNED: "it is not signed; check --cluster-secret-file and --secret-mode on the sender",
     Refusal.SIGNED: "it is signed, and this node has no --cluster-secret-file",
     Refusal.FORGED: "it is signed with a different secret; check --cluster-secret-file on the sender",
     Refusal.VERSION: "it uses an unsupported protocol version",
@@ -72,16 +72,18 @@ class GossipDriver:
         settings: GossipSettings,
         on_event: Callable[[Event], None],
         push_pull: MakePushPull = PushPull,
+        encrypt: Callable[[], bool] = lambda: False,
     ) -> None:
         """Take ownership of `endpoint`. Raises Invalid if `me` is not a valid member record.
 
         `seeds` returns addresses of possible members, which are retried whenever no live peer is known. Simulations
-        replace `push_pull`.
+        replace `push_pull`. `encrypt` returns whether all peers can read encrypted datagrams.
         """
         self._loop = asyncio.get_running_loop()
         self._settings = settings
         self._rng = rng
         self._seeds = seeds
+        self._encrypt = encrypt
         self._piggyback = piggyback
         self._on_event = on_event
         self._endpoint = endpoint
@@ -213,7 +215,7 @@ class GossipDriver:
         try:
             while (output := self._swim.take()).datagrams or output.events or output.probes:
                 for address, payload in output.datagrams:
-                    self._endpoint.send(address, self._authenticator.wrap(payload))
+                    self._endpoint.send(address, self._authenticator.wrap(payload, encrypt=self._encrypt()))
                 for event in output.events:
                     self._emit(event)
                 for probe in output.probes:

@@ -58,7 +58,7 @@ _ADVICE = {
         "remove NAME`"
     ),
     Fault.CLUSTER_MISMATCH: "that address belongs to another cluster: check --join and --initial-cluster",
-    Fault.SECRET_MISMATCH: "check --cluster-secret-file on both nodes",
+    Fault.SECRET_MISMATCH: "check --cluster-secret-file and --secret-mode on both nodes",
 }
 _EXPECTED_FAULTS = (Fault.NODE_MISMATCH, Fault.OWN_NODE, Fault.LEAVING, Fault.BUSY)
 """Expected faults: a reassigned address, a seed that resolves to this node, or a stopping or busy peer."""

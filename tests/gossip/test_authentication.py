@@ -78,7 +78,7 @@ def test_sizes_and_versions() -> None:
     for size in range(OVERHEAD_BYTES + 1):
         assert isinstance(receiver.open(datagram[:size]), Refusal)
     assert receiver.open(b"\x02" + datagram[1:]) is Refusal.VERSION
-    assert receiver.open(datagram[:1] + b"\x02" + datagram[2:]) is Refusal.VERSION
+    assert receiver.open(datagram[:1] + b"\x03" + datagram[2:]) is Refusal.VERSION
 
 
 @given(st.binary(max_size=DATAGRAM_BYTES_MAX + 10))
