@@ -20,6 +20,7 @@ import lmdb
 
 from kvstore.base.errors import DiskFull, KVError, StartRefused, StorageFault, Unavailable
 from kvstore.base.limits import JOURNAL_BYTES_MAX, MIB
+from kvstore.base.private_files import create_private
 from kvstore.storage.disk_watch import disk_space
 from kvstore.storage.lmdb_env import COPY_FILE, LOCK_FILE, live_bytes, open_environment, sizes
 from kvstore.storage.lmdb_file import DATA_FILE
@@ -71,7 +72,7 @@ class DefragJob:
         require_space(self._folder, live_bytes(env))
         path = self._folder / COPY_FILE
         self._copied_id = env.info()["last_txnid"]
-        with path.open("wb") as file:
+        with create_private(path) as file:
             os.fchmod(file.fileno(), mode)
             env.copyfd(file.fileno(), compact=True)
             sync_file(file.fileno())

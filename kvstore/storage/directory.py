@@ -13,6 +13,7 @@ Invariant: if FORMAT exists, both environments must have its id. Otherwise the d
 
 from __future__ import annotations
 
+import contextlib
 import fcntl
 import os
 import re
@@ -25,6 +26,7 @@ import lmdb
 
 from kvstore.base.errors import DamagedRecord, StartRefused
 from kvstore.base.limits import FORMAT_VERSION, FORMAT_VERSION_AT_REST, LMDB_MAP_BYTES
+from kvstore.base.private_files import DIRECTORY_MODE, FILE_MODE, create_private, make_private_directory
 from kvstore.storage import records
 from kvstore.storage.disk_watch import RESERVE, DiskWatch
 from kvstore.storage.errors import DirectoryLost
@@ -65,7 +67,7 @@ class DataDirectory:
         """
         path = Path(path)
         try:
-            path.mkdir(parents=True, exist_ok=True)
+            make_private_directory(path)
             lock = _lock(path)
         except OSError as error:
             raise StartRefused(f"can't use the directory {path}: {error}") from error
@@ -89,7 +91,8 @@ class DataDirectory:
         try:
             lock = _lock(path)
             try:
-                (path / "REASON").write_text(reason + "\n")
+                with create_private(path / "REASON") as file:
+                    file.write(f"{reason}\n".encode(errors="backslashreplace"))
                 return _move(path, name)
             finally:
                 os.close(lock)
@@ -116,7 +119,7 @@ class DataDirectory:
 
 
 def _lock(path: Path) -> int:
-    descriptor = os.open(path / LOCK, os.O_RDWR | os.O_CREAT, 0o644)
+    descriptor = os.open(path / LOCK, os.O_RDWR | os.O_CREAT, FILE_MODE)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         os.ftruncate(descriptor, 0)
@@ -218,7 +221,13 @@ def _create(path: Path, map_bytes: int) -> str:
 
 def _write_format(path: Path, version: int, stamp: str) -> None:
     new = path / _FORMAT_NEW
-    new.write_text(f"kvstore format {version}\nstamp {stamp}\n")
+    with create_private(new) as file:
+        file.write(f"kvstore format {version}\nstamp {stamp}\n".encode())
+        # Keep the mode and owner where possible: the node must still read the file after root ran an offline tool.
+        with contextlib.suppress(OSError):
+            old = (path / FORMAT).stat()
+            os.fchmod(file.fileno(), old.st_mode & 0o777)
+            os.fchown(file.fileno(), old.st_uid, old.st_gid)
     sync_path(new)
     new.rename(path / FORMAT)
     sync_path(path)
@@ -231,7 +240,7 @@ def _move(path: Path, name: str) -> Path:
         path.rename(beside)
     except OSError:
         inside = path / name
-        inside.mkdir()
+        inside.mkdir(DIRECTORY_MODE)
         for entry in os.listdir(path):
             if entry not in (LOCK, "lost+found") and not entry.startswith(LOST_PREFIX):
                 (path / entry).rename(inside / entry)

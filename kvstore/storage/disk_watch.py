@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Protocol
 
 from kvstore.base.limits import DISK_FREE_BYTES_MIN, DISK_FREE_FRACTION_MIN, DISK_RESERVE_BYTES
+from kvstore.base.private_files import FILE_MODE
 from kvstore.storage.syscalls import allocate
 
 logger = logging.getLogger(__name__)
@@ -92,7 +93,7 @@ class DiskWatch:
     def _make_reserve(self) -> None:
         """A node can run without a reserve, so failing to create one is not fatal."""
         try:
-            descriptor = os.open(self._reserve, os.O_RDWR | os.O_CREAT, 0o644)
+            descriptor = os.open(self._reserve, os.O_RDWR | os.O_CREAT, FILE_MODE)
             try:
                 allocate(descriptor, self._reserve_bytes)
             finally:

@@ -14,6 +14,7 @@ import lmdb
 
 from kvstore.base.errors import StartRefused, StorageFault
 from kvstore.base.limits import MIB
+from kvstore.base.private_files import FILE_MODE, make_private_directory
 from kvstore.storage.errors import DirectoryLost
 from kvstore.storage.lmdb_file import DATA_FILE, check_data_file
 from kvstore.storage.os_limits import errno_of
@@ -27,13 +28,14 @@ _GROW_BYTES_MIN = 1 * MIB
 
 def open_environment(folder: Path, *, map_bytes: int) -> lmdb.Environment:
     """Open or create. Raises StartRefused, or DirectoryLost if the file is truncated or invalid."""
-    folder.mkdir(parents=True, exist_ok=True)
+    make_private_directory(folder)
     check_data_file(folder)
     (folder / COPY_FILE).unlink(missing_ok=True)  # left by a crash during defragmentation
     try:
         return lmdb.open(
             str(folder),
             map_size=map_bytes,
+            mode=FILE_MODE,
             max_dbs=0,
             max_readers=READERS_MAX,
             readahead=True,  # saves disk reads on a cold cache; Linux backs off if it mostly misses

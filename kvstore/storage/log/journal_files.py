@@ -9,6 +9,7 @@ import os
 from pathlib import Path
 
 from kvstore.base.limits import KIB
+from kvstore.base.private_files import FILE_MODE
 from kvstore.storage.syscalls import drop_cache, sync_data, sync_path
 
 _PREFIX = "journal-"
@@ -31,7 +32,7 @@ class FolderFiles:
 
     def _open(self, flags: int) -> None:
         path = self._path(len(self._descriptors))
-        self._descriptors.append(os.open(path, flags | os.O_CLOEXEC, 0o644))
+        self._descriptors.append(os.open(path, flags | os.O_CLOEXEC, FILE_MODE))
 
     def sizes(self) -> list[int]:
         return [os.fstat(descriptor).st_size for descriptor in self._descriptors]
