@@ -16,6 +16,7 @@ from kvstore.base import operations as ops
 from kvstore.base.errors import (
     Unavailable,
 )
+from kvstore.base.security import security_status
 from kvstore.base.shards import ReplicaRole, user_bounds
 from kvstore.host.driver import HostDriver
 from kvstore.placement.large_groups import LargeGroup
@@ -60,6 +61,7 @@ class NodeStatus:
             "address": environment.config.advertise_address,
             "uptime_ms": environment.clock.boot_ms() - self._started_ms,
             "read_mode": environment.config.read_mode.value,
+            "security": security_status(environment.config, environment.cluster_version),
             "disk_full": environment.disk_full,
             "disk_slow": environment.disk_slow,
             "log": dict(environment.log_store.sizes()),

@@ -59,7 +59,8 @@ async def doctor(target: Target) -> None:
     """Diagnose problems and suggest next steps.
 
     Checks quorums, leaders, disks, clocks and versions on every node, and looks for missing, lagging, failed or
-    inconsistent replicas. Exits with 0 if there are no problems, otherwise with 1.
+    inconsistent replicas. Exits with 0 if there are no problems, otherwise with 1. Missing authentication, TLS or
+    cluster secret is reported without affecting the exit code.
     """
     evidence = await _gather(target)
     findings = diagnose(evidence)
@@ -128,6 +129,7 @@ def diagnose(evidence: Evidence) -> list[Finding]:
         _driver,
         _groups,
         _versions,
+        _security,
     )
     found = [finding for check in (*checks, _desired, _endpoints) for finding in check(evidence)]
     return sorted(found, key=lambda finding: (BAD, WARNING, REMARK).index(finding.level))
@@ -438,6 +440,23 @@ def _versions(evidence: Evidence) -> Iterator[Finding]:
         )
 
 
+def _security(evidence: Evidence) -> Iterator[Finding]:
+    """Remarks only, so that a cluster on a trusted network keeps exit code 0. Nodes older than 0.3 report nothing."""
+    nodes: dict[str, list[str]] = {}
+    for name, status in sorted(evidence.statuses.items()):
+        for warning in status.get("security", {}).get("warnings", ()):
+            nodes.setdefault(warning, []).append(name)
+    for warning, names in nodes.items():
+        what, _, why = warning.partition(": ")
+        yield Finding(
+            check="security",
+            level=REMARK,
+            what=f"{', '.join(names)}: {what}",
+            why=why,
+            next=["turn it on without downtime: docs/security.md"],
+        )
+
+
 def _desired(evidence: Evidence) -> Iterator[Finding]:
     draining = [node.name for node in evidence.observed.nodes.values() if node.row["draining"]]
     for name in draining:
@@ -502,4 +521,5 @@ def _show(observed: Observed, findings: Sequence[Finding]) -> None:
             click.echo(click.style("  → ", fg="cyan") + step)
     wrong = sum(finding.level != REMARK for finding in findings)
     click.echo()
-    click.echo(click.style("nothing is wrong", fg="green") if not wrong else f"{wrong} found")
+    caveat = ", apart from the security remarks" if any(one.check == "security" for one in findings) else ""
+    click.echo(click.style("nothing is wrong", fg="green") + caveat if not wrong else f"{wrong} found")
