@@ -20,6 +20,7 @@ from kvstore.admin.event_log import Event, EventLog, MemberSeen
 from kvstore.admin.peer_api import PeerClient
 from kvstore.base.errors import Code, KVError
 from kvstore.base.ids import META_SHARD
+from kvstore.base.security import security_warnings
 from kvstore.gossip.member import INCARNATIONS_PER_BOOT
 from kvstore.host.driver import HostDriver
 from kvstore.meta.member_status import Gossip
@@ -152,6 +153,7 @@ class Observation:
             "clock_ms": 0,  # how far this clock is ahead of the requester's, which fills it in
             "uptime_ms": now_ms - self._started_ms,
             "version": __version__,
+            "security_warnings": security_warnings(environment.config),
             "reads": self._tally.reads,
             "writes": self._tally.writes,
             "leaders": leaders,

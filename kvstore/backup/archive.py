@@ -18,6 +18,7 @@ from kvstore.backup import manifest
 from kvstore.backup.directory import PACKED, BackupDirectory, DirectoryRefused
 from kvstore.backup.files import MANIFEST, create_private
 from kvstore.backup.piece import PART, sync_folder
+from kvstore.base.private_files import FILE_MODE, create_private
 from kvstore.storage.syscalls import sync_file
 
 SUFFIX = ".tar"
@@ -75,6 +76,6 @@ class ArchiveDirectory(BackupDirectory):
 def _member(name: str, size: int, finished: manifest.Manifest) -> tarfile.TarInfo:
     member = tarfile.TarInfo(name)
     member.size = size
-    member.mode = 0o600
+    member.mode = FILE_MODE
     member.mtime = finished.ended_ms // 1_000
     return member

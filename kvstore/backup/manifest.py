@@ -20,6 +20,7 @@ from kvstore.backup.files import MANIFEST, BackupFiles, create_private
 from kvstore.backup.frames import FORMAT, BackupDamaged
 from kvstore.backup.piece import PART, PieceInfo, sync_folder
 from kvstore.base.policy_document import PolicyDocument
+from kvstore.base.private_files import create_private
 from kvstore.base.shards import keyspace_range
 from kvstore.storage.syscalls import sync_file
 

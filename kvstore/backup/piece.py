@@ -31,6 +31,7 @@ from kvstore.backup.frames import (
     encode_header,
 )
 from kvstore.base.errors import DamagedRecord
+from kvstore.base.private_files import create_private
 from kvstore.storage.keys import DATA
 from kvstore.storage.records import check
 from kvstore.storage.state.chunks import Pair, decode_chunk

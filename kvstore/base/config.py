@@ -94,6 +94,8 @@ class NodeConfig:
             raise StartRefused("times must satisfy 0 < tick <= heartbeat <= election / 4")
         if len(self.cluster_secrets) > _SECRETS_MAX:
             raise StartRefused(f"at most {_SECRETS_MAX} cluster secrets can be accepted")
+        if not all(self.cluster_secrets):
+            raise StartRefused("a cluster secret cannot be empty")
         if not 0 <= self.map_bytes < 2**63:
             raise StartRefused("--map-bytes must be 0 to 2^63 - 1")
         for origin in self.allowed_origins:

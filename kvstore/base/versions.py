@@ -30,6 +30,8 @@ class Feature(StrEnum):
     MERGE = "merging shards"
     KEYSPACES = "creating a keyspace"
     CONSISTENCY_CHECK = "checking the consistency of replicas"
+    GOSSIP_ENCRYPTION = "encrypting gossip"
+    SECRET_COMMENTS = "ignoring a leading comment in the secret file"
     REQUEST_FINGERPRINT = "detecting a reused idempotency key"
     POLICY = "managing credentials and tenants"
 
@@ -39,6 +41,8 @@ SINCE: Mapping[Feature, str] = {
     Feature.MERGE: "0.2.0",
     Feature.KEYSPACES: "0.2.0",
     Feature.CONSISTENCY_CHECK: "0.3.0",
+    Feature.GOSSIP_ENCRYPTION: "0.3.0",
+    Feature.SECRET_COMMENTS: "0.3.0",
     Feature.REQUEST_FINGERPRINT: "0.3.0",
     Feature.POLICY: "0.3.0",
 }
@@ -60,6 +64,7 @@ class ClusterVersion:
     def __init__(self, text: str = OLDEST, persist: Callable[[str], None] | None = None) -> None:
         """`persist` stores each new version durably, so that a restart does not turn features off again."""
         self._persist = persist
+        self.on_change: Callable[[], None] = lambda: None
         self._set(text)
 
     def learn(self, text: str) -> bool:
@@ -69,6 +74,7 @@ class ClusterVersion:
         if self._persist is not None:
             self._persist(text)
         self._set(text)
+        self.on_change()
         return True
 
     def _set(self, text: str) -> None:

@@ -24,6 +24,7 @@ from typing import Any
 
 from kvstore.base.child_process import environment, tie_to_parent
 from kvstore.base.errors import StartRefused
+from kvstore.base.private_files import FILE_MODE, make_private_directory
 from kvstore.cli.serve import EXIT_WITH_STDIN
 
 HOST = "127.0.0.1"
@@ -140,7 +141,8 @@ class Nodes:
 
     async def start(self) -> None:
         for node in self.all:
-            node.log.parent.mkdir(parents=True, exist_ok=True)
+            make_private_directory(node.log.parent)
+            node.log.touch(FILE_MODE)
             with node.log.open("ab") as log:
                 node.process = await asyncio.create_subprocess_exec(
                     *node.command,

@@ -15,6 +15,7 @@ import click
 import msgspec
 
 from kvstore.base.limits import MIB
+from kvstore.base.private_files import create_private
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.render import note
 from kvstore.cli.target import Target, kvctl_command
@@ -43,7 +44,7 @@ def recover() -> None:
 
     \b
     1. Stop all surviving nodes, and be sure that the lost ones will not come back.
-    2. On each survivor:   kvctl recover survey DIR > n1.json
+    2. On each survivor:   kvctl recover survey DIR --out n1.json
     3. On any machine:     kvctl recover plan n1.json n4.json --out plan.json
     4. On each survivor:   kvctl recover apply DIR --plan plan.json --dry-run, then without --dry-run
     5. Start the survivors, then new nodes with --join; kvctl node remove the lost ones.
@@ -62,23 +63,28 @@ def _read(path: Path, kind: type[Read]) -> Read:
     return found
 
 
-def _write(path: Path, plan: Plan) -> None:
+def _write(path: Path, document: Plan | NodeSurvey) -> None:
     try:
-        path.write_bytes(msgspec.json.format(msgspec.json.encode(plan), indent=1))
+        with create_private(path) as file:
+            file.write(msgspec.json.format(msgspec.json.encode(document), indent=1))
     except OSError as error:
         raise CommandFailed("BAD_INPUT", f"{path}: {error.strerror}") from None
 
 
 @recover.command("survey")
 @click.argument("directory", metavar="DIR", type=click.Path(path_type=Path, exists=True, file_okay=False))
+@click.option("--out", type=click.Path(path_type=Path), metavar="FILE", help="Write to a private file, not to stdout.")
 @kvctl_command
-async def survey_command(target: Target, directory: Path) -> None:
+async def survey_command(target: Target, directory: Path, out: Path | None = None) -> None:
     """Describe a stopped node's replicas as JSON."""
     try:
         async with stopped_node(directory) as node:
             found = survey(node)
     except NotUsable as error:
         raise CommandFailed("REFUSED", str(error)) from None
+    if out is not None:
+        _write(out, found)
+        return
     click.echo(msgspec.json.format(msgspec.json.encode(found), indent=1).decode())
 
 

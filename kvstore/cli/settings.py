@@ -9,7 +9,6 @@ Invariant: `resolve` returns a valid configuration, or raises StartRefused namin
 from __future__ import annotations
 
 import difflib
-import ipaddress
 import tomllib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -19,6 +18,7 @@ from typing import Any
 from kvstore.base.config import NodeConfig, Phase, ReadMode, split_address
 from kvstore.base.errors import StartRefused
 from kvstore.base.limits import MIB
+from kvstore.base.security import is_loopback
 from kvstore.cli.root_token_file import read_root_tokens
 from kvstore.cli.secret_file import read_secrets
 from kvstore.cli.text_input import decode_text, read_bounded
@@ -144,7 +144,12 @@ SETTINGS = (
     Setting("labels", "labels", _names, "zone=a,host=b", "Failure domain labels, used to spread replicas."),
     Setting("cluster-secret-file", "cluster_secrets", _path, "FILE",
             "File with the shared cluster secret (two lines during rotation). It authenticates nodes to each other, "
-            "not clients. This or --root-token-file is required beyond loopback."),
+            "not clients. This or --root-token-file is required beyond loopback. It "
+            "authenticates nodes to each other and encrypts gossip datagrams. It does not restrict clients, who can "
+            "also add and remove members (see --root-token-file), or encrypt connections (see --tls-cert)."),
+    Setting("secret-mode", "secret_mode", lambda raw: Phase(_choice(*Phase)(raw)), "accept|send|require",
+            "To add a secret to a running cluster, do a rolling restart in each mode, in this order. Only require "
+            "rejects nodes without the secret. [require]"),
     Setting("insecure", "insecure", _switch, "",
             "Listen beyond loopback without a secret. Anyone who can connect has full access."),
     Setting("root-token-file", "root_tokens", _path, "FILE",
@@ -265,16 +270,6 @@ def _fill_advertise(chosen: dict[str, Any]) -> None:
     if own is None:
         raise StartRefused(f"--advertise is missing: others can't reach a node at {host}")
     chosen["advertise"] = own
-
-
-def is_loopback(host: str) -> bool:
-    """Host names other than localhost do not count, because their resolution can change."""
-    if host == "localhost":
-        return True
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return False
 
 
 def _require_secret(config: NodeConfig) -> None:

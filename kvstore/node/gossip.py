@@ -17,6 +17,7 @@ from aiohttp import web
 from kvstore import __version__
 from kvstore.base.config import NodeConfig
 from kvstore.base.errors import Invalid, StartRefused
+from kvstore.base.security import peers_decrypt_gossip
 from kvstore.base.shards import ShardDescriptor
 from kvstore.gossip.driver import GossipDriver
 from kvstore.gossip.endpoint import Endpoint
@@ -84,6 +85,7 @@ class NodeGossip:
                 settings=settings,
                 on_event=self._on_event,
                 push_pull=push_pull,
+                encrypt=lambda: peers_decrypt_gossip(config, environment.cluster_version),
             )
         except Invalid as error:
             raise StartRefused(f"invalid member details: {error.message}; check --name and --labels") from None

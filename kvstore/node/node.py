@@ -29,11 +29,13 @@ from kvstore import __version__
 from kvstore.admin.node_admin import NodeAdmin
 from kvstore.admin.peer_api import PeerClient
 from kvstore.base.clock import Clock, SystemClock
+from kvstore.base.cluster_secrets import effective_secrets
 from kvstore.base.config import NodeConfig
 from kvstore.base.errors import StartRefused, StorageFault
 from kvstore.base.ids import random_id
 from kvstore.base.limits import FORMAT_VERSION
 from kvstore.base.metrics import Metrics
+from kvstore.base.security import security_warnings
 from kvstore.base.switch_interval import short_switch_interval
 from kvstore.base.versions import ClusterVersion
 from kvstore.gossip.endpoint import Endpoint, UdpEndpoint, bind_datagrams
@@ -147,7 +149,9 @@ class Node:
         self._admin: NodeAdmin | None = None
         self._host: HostDriver | None = None
         self._gossip: NodeGossip | None = None
-        self._secrets = config.cluster_secrets
+        self._version = ClusterVersion()
+        self._configured_secrets = config.cluster_secrets
+        self._secrets = effective_secrets(self._configured_secrets, config.secret_mode, self._version)
         self._on_secrets: list[Callable[[Sequence[bytes]], None]] = []  # components that sign or verify
         self._stopping = False
 
@@ -190,6 +194,8 @@ class Node:
                 raise StartRefused(limit) from error
             raise
         logger.info("node %s serves at %s", self.name, self.address)
+        for warning in security_warnings(self.config):
+            logger.warning(warning)
 
     async def _start_or_reset(self, started_ms: int) -> None:
         """A directory that lost its votes cannot keep its ids safely, so the node starts as a new member."""
@@ -374,6 +380,8 @@ class Node:
         )
         environment.addresses[identity.node] = NodeAddress(self.name, self.address)
         environment.cluster_version = ClusterVersion(persist=partial(self._persist_cluster_version, stores))
+        self._version = environment.cluster_version
+        self._version.on_change = lambda: self.set_secrets(self._configured_secrets)
         return environment
 
     def _persist_cluster_version(self, stores: NodeStores, version: str) -> None:
@@ -507,9 +515,10 @@ class Node:
         A node that started without a secret needs a restart to get one.
         """
         assert bool(secrets) == bool(self._secrets)
-        self._secrets = tuple(secrets)
+        self._secrets = effective_secrets(secrets, self.config.secret_mode, self._version)
+        self._configured_secrets = tuple(secrets)
         for set_them in self._on_secrets:
-            set_them(secrets)
+            set_them(self._secrets)
 
     def set_root_tokens(self, tokens: Sequence[str]) -> None:
         """Replace the root tokens, and the cluster secrets if they are derived from them. Raises ValueError."""

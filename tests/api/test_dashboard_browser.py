@@ -28,6 +28,7 @@ from kvstore.base.metrics import Metrics
 from kvstore.base.operations import Put
 from kvstore.testing import LocalCluster
 from tests.api.sample_cluster import SampleAdmin, SampleCluster, SampleRouter, busy
+from tests.node.test_security_status import open_node
 
 playwright = pytest.importorskip("playwright.async_api", reason="playwright is not installed (pip install .[test])")
 found = os.environ.get("KVSTORE_CHROMIUM") or shutil.which("chromium") or shutil.which("chromium-browser")
@@ -146,6 +147,19 @@ async def look(browser: Any, serve: Sites) -> AsyncIterator[Looker]:
 async def says(page: Any, selector: str, text: str) -> None:
     """Waits for it."""
     await page.locator(selector, has_text=text).first.wait_for()
+
+
+@pytest.mark.slow
+async def test_security_banner(look: Looker, tmp_path: Path) -> None:
+    async with open_node(tmp_path) as node:
+        page = await look.open(f"http://{node.address}")
+        await says(page, "#security", "n1: open to the network; authentication is off")
+        await page.close()
+    async with LocalCluster(nodes=1) as cluster:
+        page = await look.open(cluster.endpoints[0])
+        await says(page, "#nodes", "n1")
+        assert await page.locator("#security").is_hidden()
+        await page.close()
 
 
 async def test_it_loads_and_shows_the_cluster(look: Looker, serve: Sites) -> None:

@@ -31,7 +31,7 @@ def test_export_keeps_links_modes_and_unrelated_files(ctl: Kvctl, tmp_path: Path
     link.symlink_to("file")
     other.write_text("mine")
     ctl("export", str(link))
-    assert file.stat().st_mode == other.stat().st_mode
+    assert stat.S_IMODE(file.stat().st_mode) == 0o600
     file.write_text("old")
     file.chmod(0o640)
     ctl("export", str(link))

@@ -41,6 +41,18 @@ function showLost() {
   ]);
 }
 
+/* One line per warning, with the nodes that report it. */
+function showSecurity() {
+  const names = new Map();
+  for (const node of cluster.nodes) {
+    for (const warning of node.security_warnings ?? []) names.set(warning, [...(names.get(warning) ?? []), node.name]);
+  }
+  const banner = byId("security");
+  banner.hidden = !names.size;
+  fill(banner, JSON.stringify([...names]), () => [...names].map(([warning, nodes]) =>
+    el("p", {}, el("b", {}, nodes.length > 5 ? `${nodes.length} nodes` : nodes.join(", ")), `: ${warning}.`)));
+}
+
 function setTheme(theme) {
   document.documentElement.dataset.theme = theme;
   readColours();
@@ -86,6 +98,7 @@ const dark = matchMedia("(prefers-color-scheme: dark)");
 let stored = null;
 try { stored = localStorage.getItem("kvstore-theme"); } catch { /* as above */ }
 dark.addEventListener("change", () => { if (!stored) setTheme(dark.matches ? "dark" : "light"); });
+onChange(showSecurity);
 onChange(showLink);
 setTheme(stored ?? (dark.matches ? "dark" : "light"));
 openView();
