@@ -1,0 +1,171 @@
+"""Issues X.509 certificates, and distinguishes node certificates from client certificates.
+
+Importing `cryptography` is slow, so import this module only when TLS is in use.
+
+Invariant: a certificate from `make_client` never passes `is_node`.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import os
+import re
+from collections.abc import Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
+CA_DAYS = 3_650
+LEAF_DAYS = 365
+BACKDATE = timedelta(hours=1)  # tolerates clock differences between machines
+_NODE_USAGES = (ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH)
+_HOST = re.compile(r"(\*\.)?[A-Za-z0-9_-]{1,63}(\.[A-Za-z0-9_-]{1,63})*")
+
+
+@dataclass(frozen=True, slots=True)
+class KeyPair:
+    """A certificate and its private key, both in PEM."""
+
+    cert: bytes
+    key: bytes = field(repr=False)
+
+    def write(self, directory: Path, name: str, *, replace: bool = False) -> tuple[Path, Path]:
+        """Write NAME.crt and NAME.key (mode 0600) and return their paths. Raises FileExistsError unless `replace`."""
+        paths = directory / f"{name}.crt", directory / f"{name}.key"
+        targets = [path.with_name(f".{path.name}.{os.getpid()}") if replace else path for path in paths]
+        with ExitStack() as undo:
+            for target, data, mode in zip(targets, (self.cert, self.key), (0o644, 0o600), strict=True):
+                with open(os.open(target, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
+                    undo.callback(target.unlink, missing_ok=True)
+                    file.write(data)
+            if replace:
+                for target, path in zip(targets, paths, strict=True):
+                    target.replace(path)
+            undo.pop_all()
+        return paths
+
+
+def make_ca(*, days: float = CA_DAYS) -> KeyPair:
+    key = ec.generate_private_key(ec.SECP256R1())
+    # A unique name keeps the old and the new CA apart in one bundle.
+    subject = _subject(f"kvstore CA {x509.SubjectKeyIdentifier.from_public_key(key.public_key()).digest[:4].hex()}")
+    return _pair(_builder(subject, subject, key, days, ca=True).sign(key, hashes.SHA256()), key)
+
+
+def make_node(ca: KeyPair, name: str, hosts: Sequence[str], *, days: float = LEAF_DAYS) -> KeyPair:
+    """A certificate for a node reached at the given DNS names or IP addresses. Raises ValueError."""
+    if not hosts:
+        raise ValueError("a node certificate needs at least one host")
+    names = x509.SubjectAlternativeName([_host(host) for host in dict.fromkeys(hosts)])
+    return _issue(ca, name, days, [x509.ExtendedKeyUsage(_NODE_USAGES), names])
+
+
+def make_client(ca: KeyPair, name: str, *, days: float = LEAF_DAYS) -> KeyPair:
+    """A certificate for the principal `name`. Raises ValueError."""
+    return _issue(ca, name, days, [x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH])])
+
+
+def is_node(der: bytes) -> bool:
+    """Whether a verified certificate names a host and may act as both server and client.
+
+    In X.509 a missing extended key usage allows every usage. The host name is then what marks a node.
+    """
+    try:
+        certificate = x509.load_der_x509_certificate(der)
+        return bool(hosts_of(certificate)) and all(
+            set(_NODE_USAGES) <= set(extension.value)
+            for extension in certificate.extensions
+            if isinstance(extension.value, x509.ExtendedKeyUsage)
+        )
+    except (ValueError, x509.InvalidVersion, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
+        return False
+
+
+def hosts_of(certificate: x509.Certificate) -> list[str]:
+    return [
+        str(name.value)
+        for extension in certificate.extensions
+        if isinstance(extension.value, x509.SubjectAlternativeName)
+        for name in extension.value
+        if isinstance(name, x509.DNSName | x509.IPAddress)
+    ]
+
+
+def _issue(ca: KeyPair, name: str, days: float, extensions: Sequence[x509.ExtensionType]) -> KeyPair:
+    try:
+        bundle = x509.load_pem_x509_certificates(ca.cert)
+        signer = serialization.load_pem_private_key(ca.key, None)
+    except (ValueError, TypeError, UnsupportedAlgorithm, x509.InvalidVersion):
+        raise ValueError("the CA must be a PEM certificate and an unencrypted PEM key") from None
+    if not isinstance(signer, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey):
+        raise ValueError("the CA key must be an ECDSA or RSA key")  # noqa: TRY004  (bad input, not a bad argument type)
+    issuer = next((one for one in bundle if one.public_key() == signer.public_key()), None)
+    if issuer is None:
+        raise ValueError("the CA key does not match the CA certificate")
+    if issuer.not_valid_after_utc < datetime.now(UTC):
+        raise ValueError(f"the CA expired on {issuer.not_valid_after_utc:%Y-%m-%d}")
+    key = ec.generate_private_key(ec.SECP256R1())
+    builder = _builder(_subject(name), issuer.subject, key, days, ca=False)
+    identifiers = [
+        x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(one.value)
+        for one in issuer.extensions
+        if isinstance(one.value, x509.SubjectKeyIdentifier)
+    ]
+    for extension in (*extensions, *identifiers):
+        builder = builder.add_extension(extension, critical=False)
+    return _pair(builder.sign(signer, hashes.SHA256()), key)
+
+
+def _builder(
+    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePrivateKey, days: float, *, ca: bool
+) -> x509.CertificateBuilder:
+    now = datetime.now(UTC)
+    usage = x509.KeyUsage(
+        digital_signature=True,
+        content_commitment=False,
+        key_encipherment=False,
+        data_encipherment=False,
+        key_agreement=False,
+        key_cert_sign=ca,
+        crl_sign=ca,
+        encipher_only=False,
+        decipher_only=False,
+    )
+    return (
+        x509.CertificateBuilder()
+        .subject_name(subject)
+        .issuer_name(issuer)
+        .public_key(key.public_key())
+        .serial_number(x509.random_serial_number())
+        .not_valid_before(now - BACKDATE)
+        .not_valid_after(now + timedelta(days=days))
+        .add_extension(x509.BasicConstraints(ca=ca, path_length=0 if ca else None), critical=True)
+        .add_extension(usage, critical=True)
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
+    )
+
+
+def _subject(name: str) -> x509.Name:
+    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
+
+
+def _host(host: str) -> x509.GeneralName:
+    try:
+        return x509.IPAddress(ipaddress.ip_address(host.strip("[]")))
+    except ValueError:
+        if len(host) > 253 or not _HOST.fullmatch(host):
+            raise ValueError(f"{host!r} is not a DNS name or an IP address (without scheme or port)") from None
+        return x509.DNSName(host)
+
+
+def _pair(certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> KeyPair:
+    pem = serialization.Encoding.PEM
+    private = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+    return KeyPair(certificate.public_bytes(pem), private)
