@@ -1,4 +1,4 @@
-"""Opens a peer connection: TCP, WebSocket upgrade and handshake.
+"""Opens a peer connection: TCP, TLS if configured, WebSocket upgrade and handshake.
 
 Invariant: leaving the `async with` block releases the connection, even if the peer is unresponsive.
 """
@@ -15,6 +15,7 @@ import aiohttp
 
 from kvstore.transport.frames import WEBSOCKET_BYTES_MAX
 from kvstore.transport.hello import HelloError, Identity, Purpose, greet_as_dialer, refuse
+from kvstore.transport.peer_dialer import PLAINTEXT, PeerDialer
 from kvstore.transport.protocol import PeerHello
 from kvstore.transport.settings import TransportSettings
 
@@ -26,6 +27,10 @@ PATHS = {
 PEER_HEADER = "Kv-Peer"
 """Marks a forwarding stream, so that a node at its client connection limit still accepts it."""
 _UNACKNOWLEDGED_MS_MAX = 10_000  # then the kernel gives up what is still to be sent; a close would linger for minutes
+
+
+class TlsFailed(ConnectionError):
+    """The peer does not serve TLS, or its certificate was rejected."""
 
 
 @dataclass(slots=True)
@@ -49,6 +54,7 @@ async def dial(
     secrets: Sequence[bytes],
     settings: TransportSettings,
     heartbeat: float | None = None,
+    dialer: PeerDialer = PLAINTEXT,
 ) -> AsyncIterator[Dialed]:
     """An authenticated connection to `node` at HOST:PORT. Raises HelloError, ConnectionError; the latter also when
     it takes longer than settings.hello_seconds_max."""
@@ -68,7 +74,8 @@ async def dial(
         try:
             async with asyncio.timeout(settings.hello_seconds_max):
                 websocket = await session.ws_connect(
-                    f"http://{address}{PATHS[purpose]}",
+                    dialer.url(address, PATHS[purpose]),
+                    ssl=dialer.ssl,
                     max_msg_size=WEBSOCKET_BYTES_MAX,
                     timeout=aiohttp.ClientWSTimeout(ws_close=settings.farewell_seconds_max),
                     heartbeat=heartbeat,
@@ -84,6 +91,8 @@ async def dial(
             raise ConnectionError(
                 f"the handshake with {address} timed out after {settings.hello_seconds_max} s"
             ) from None
+        except aiohttp.ClientSSLError as error:
+            raise TlsFailed(f"TLS with {address} failed: {error.__cause__ or error}") from error
         except (aiohttp.ClientError, ValueError, OSError) as error:
             raise ConnectionError(f"{address}: {error}") from error
         yield Dialed(websocket, hello, sockets)

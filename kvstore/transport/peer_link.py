@@ -27,9 +27,10 @@ from aiohttp import web
 from kvstore.transport.backoff import Backoff
 from kvstore.transport.connection import LinkStats, PeerConnection
 from kvstore.transport.crash_detection import Reach, probe
-from kvstore.transport.dial import PATHS, Dialed, dial, let_go, set_socket_options
+from kvstore.transport.dial import PATHS, Dialed, TlsFailed, dial, let_go, set_socket_options
 from kvstore.transport.frames import WEBSOCKET_BYTES_MAX
 from kvstore.transport.hello import Fault, HelloError, Identity, Purpose, WebSocket, greet_as_listener, refuse
+from kvstore.transport.peer_dialer import PLAINTEXT, PeerDialer
 from kvstore.transport.protocol import GroupMessage, PeerHandler, PeerHello
 from kvstore.transport.quiet_log import QuietLog
 from kvstore.transport.settings import TransportSettings
@@ -68,7 +69,9 @@ class WebSocketTransport:
         rng: random.Random | None = None,
         settings: TransportSettings | None = None,
         identity: Identity | None = None,
+        dialer: PeerDialer = PLAINTEXT,
     ) -> None:
+        self._dialer = dialer
         self._secrets = tuple(secrets)
         self._rng = rng or random.Random()
         self._settings = settings or TransportSettings()
@@ -272,6 +275,7 @@ class WebSocketTransport:
                 identity=self._identity,
                 secrets=self._secrets,
                 settings=self._settings,
+                dialer=self._dialer,
             ) as dialed:
                 if peer.address != address or peer.connection is not None or self._closed:
                     return None
@@ -282,6 +286,8 @@ class WebSocketTransport:
             self._log_refusal(error, f"node {peer.node[:8]} at {address}")
             if error.fault is not Fault.WRONG_DIALER:
                 peer.backoff.slow_down()
+        except TlsFailed as error:
+            self._warn(peer.node, f"{error}; check --tls-mode and the certificates on both nodes")
         except ConnectionError as error:
             log.debug("can't connect to node %s: %s", peer.node[:8], error)
         return None
@@ -299,6 +305,7 @@ class WebSocketTransport:
             secrets=self._secrets,
             settings=self._settings,
             heartbeat=self._settings.snapshot_heartbeat_seconds,
+            dialer=self._dialer,
         )
 
     # -- connections

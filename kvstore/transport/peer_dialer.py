@@ -1,0 +1,31 @@
+"""Chooses the scheme and TLS context of every connection from this node to another.
+
+Invariant: a node that sends TLS never falls back to plaintext.
+"""
+
+from __future__ import annotations
+
+from ssl import SSLContext
+from typing import TYPE_CHECKING
+
+from kvstore.base.config import Phase
+
+if TYPE_CHECKING:
+    from kvstore.transport.tls import NodeTls
+
+
+class PeerDialer:
+    """Pass both `url(...)` and `ssl` with each aiohttp request: the context changes when certificates reload."""
+
+    def __init__(self, tls: NodeTls | None = None) -> None:
+        self._tls = None if tls is None or tls.mode is Phase.ACCEPT else tls
+
+    def url(self, address: str, path: str) -> str:
+        return f"{'http' if self._tls is None else 'https'}://{address}{path}"
+
+    @property
+    def ssl(self) -> SSLContext | bool:
+        return True if self._tls is None else self._tls.contexts.client  # True is aiohttp's default
+
+
+PLAINTEXT = PeerDialer()
