@@ -15,18 +15,22 @@ from __future__ import annotations
 import asyncio
 import logging
 from dataclasses import dataclass, field
-from typing import cast
+from typing import TYPE_CHECKING, cast
 
 from aiohttp import web
 
-from kvstore.api.connection_slots import ConnectionSlots
+from kvstore.api.connection_slots import ConnectionSlots, SlotHolder
 from kvstore.api.refusal_pace import RefusalPace
 from kvstore.api.request_scanner import RequestScanner
 from kvstore.api.rest.fast_path import WANTED_HEADERS, DataPath
 from kvstore.api.rest.problems import problem
 from kvstore.api.sockets import reset, waiting_bytes
+from kvstore.base.config import Phase
 from kvstore.base.errors import CODES, Code
 from kvstore.base.metrics import Metrics
+
+if TYPE_CHECKING:
+    from kvstore.transport.tls import NodeTls
 
 logger = logging.getLogger(__name__)
 
@@ -46,6 +50,7 @@ class ServerState:
     keepalive_seconds: float
     stall_seconds: float
     linger_seconds: float
+    tls: NodeTls | None = None
     connections: dict[Connection, None] = field(default_factory=dict)  # ordered, to keep simulations repeatable
 
 
@@ -86,9 +91,15 @@ class BoundedHandler(web.RequestHandler):
 class Connection(asyncio.Protocol):
     transport: asyncio.Transport
 
-    def __init__(self, server: web.Server, state: ServerState) -> None:
+    def __init__(
+        self, server: web.Server, state: ServerState, *, slot: SlotHolder | None = None, has_client_slot: bool = False
+    ) -> None:
+        """Pass `slot` if the connection was registered with `state.slots` before it had a transport."""
         self.state = state
-        self.has_client_slot = False
+        self.has_client_slot = has_client_slot
+        self.plaintext_refused = False
+        self._encrypted = False
+        self._slot = slot
         self._loop = asyncio.get_running_loop()
         self._handler = BoundedHandler(
             server,
@@ -110,13 +121,21 @@ class Connection(asyncio.Protocol):
         self._stall_timer: asyncio.TimerHandle | None = None  # set while the write buffer is full
         self._pace_timer: asyncio.TimerHandle | None = None  # set while input is held back after OVERLOADED
 
+    @property
+    def slot(self) -> SlotHolder:
+        return self._slot or self.transport
+
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
         self.state.connections[self] = None
         self._handler.front = self
         self._handler.connection_made(transport)
         self._check_idle_in(min(self.state.header_seconds, self.state.keepalive_seconds))
-        self.has_client_slot = self.state.slots.accept(self.transport)
+        if self._slot is None:
+            self.has_client_slot = self.state.slots.accept(self.transport)
+        if self.state.tls is not None:
+            self._encrypted = transport.get_extra_info("ssl_object") is not None
+            self.plaintext_refused = self.state.tls.mode is Phase.REQUIRE and not self._encrypted
 
     def connection_lost(self, exc: Exception | None) -> None:
         if self._handler.front is None:  # a TLS handshake failed before connection_made
@@ -125,7 +144,7 @@ class Connection(asyncio.Protocol):
             if timer is not None:
                 timer.cancel()
         del self.state.connections[self]
-        self.state.slots.release(self.transport)
+        self.state.slots.release(self.slot)
         self._handler.front = None
         self._handler.connection_lost(exc)
 
@@ -134,7 +153,7 @@ class Connection(asyncio.Protocol):
         self._draining = True
         if not self._in_handler and not self._in_fast_path:
             self._handler.close()
-            if self._scanner.begun <= self._answered:
+            if self._scanner.begun <= self._answered and not self.transport.is_closing():
                 self.transport.close()
 
     # -- requests
@@ -152,7 +171,7 @@ class Connection(asyncio.Protocol):
             and self._scanner.begun == self._answered + 1
             and self.has_client_slot
             and self._stall_timer is None
-            and not (self._draining or self._last_response_sent)
+            and not (self._draining or self._last_response_sent or self.plaintext_refused)
         ):
             self._in_fast_path = True  # before `begin`, which may answer at once
             if data_path.begin(request, self._send):
@@ -195,8 +214,14 @@ class Connection(asyncio.Protocol):
     def _check_idle_in(self, seconds: float) -> None:
         self._idle_timer = self._loop.call_later(seconds, self._check_idle)
 
+    def _in_tls_shutdown(self) -> bool:
+        """asyncio's TLS transport may be unusable once closed, so only the slot can end the connection then."""
+        return self._encrypted and self.transport.is_closing()
+
     def _check_idle(self) -> None:
-        if self._in_handler or self._in_fast_path:
+        if self._in_tls_shutdown():
+            self._idle_timer = self._loop.call_later(self.state.stall_seconds, self.slot.abort)
+        elif self._in_handler or self._in_fast_path:
             self._check_idle_in(self.state.keepalive_seconds)
         elif self._answered == 0:
             self._disconnect("timed out waiting for request headers")
@@ -204,6 +229,8 @@ class Connection(asyncio.Protocol):
             self._check_idle_in(left)
         else:
             self._handler.force_close()
+            if self._encrypted:
+                self._check_idle_in(0)  # bounds the shutdown
 
     def pause_writing(self) -> None:
         self._handler.pause_writing()
@@ -221,6 +248,8 @@ class Connection(asyncio.Protocol):
 
     def _check_stall(self, waiting_before: int) -> None:
         """Disconnect a client that has read nothing since the last check. A slow one may continue."""
+        if self._in_tls_shutdown():
+            return
         if waiting_bytes(self.transport) >= waiting_before:
             self._disconnect("the client stopped reading")
         else:

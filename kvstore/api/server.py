@@ -9,8 +9,9 @@ Read next: connection (one connection), connection_slots (how many there may be)
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from functools import partial
-from typing import cast
+from typing import TYPE_CHECKING, cast
 
 from aiohttp import web
 
@@ -22,42 +23,66 @@ from kvstore.api.refusal_pace import RefusalPace
 from kvstore.api.rest.fast_path import DATA_PATH
 from kvstore.api.rest.problems import problem
 from kvstore.api.stream.socket import DRAIN_SECONDS, REFUSALS, STREAMS
+from kvstore.base.config import Phase
 from kvstore.base.errors import CODES, Code
 from kvstore.base.limits import CONNECTIONS_MAX, HEADER_SECONDS_MAX
 from kvstore.base.metrics import Metrics
+from kvstore.transport.dial import PEER_HEADER
+
+if TYPE_CHECKING:
+    from kvstore.transport.tls import NodeTls
 
 KEEPALIVE_SECONDS = 75.0  # longer than usual proxies and clients keep an idle connection
 WRITE_STALL_SECONDS = 30.0
 LINGER_SECONDS = 5.0  # time spent discarding a rejected body, so that the sender can read the response
+_PEER_HEADERS = (PEER_HEADER, "Kv-Peer-Signature")
+_PLAINTEXT_HINT = "Clients need the CA certificate (kvctl --ca-file). Nodes need --tls-mode send or require."
 
 
 class BoundedServer(web.Server):
     """The protocol factory: serves the application of `plain` through a `Connection`."""
 
     def __init__(self, plain: web.Server, state: ServerState) -> None:
-        super().__init__(partial(_handle, plain, state.slots), request_factory=plain.request_factory)
+        super().__init__(partial(_handle, plain, state), request_factory=plain.request_factory)
         self.state = state
 
     def __call__(self) -> Connection:  # type: ignore[override]  # the loop accepts any protocol
         return Connection(self, self.state)
 
 
-async def _handle(plain: web.Server, slots: ConnectionSlots, request: web.BaseRequest) -> web.StreamResponse:
+async def _handle(plain: web.Server, state: ServerState, request: web.BaseRequest) -> web.StreamResponse:
     """Pass a request to the application if its connection has a slot or can get one."""
+    slots = state.slots
     connection = cast(BoundedHandler, request.protocol).front
+    if (refusal := _tls_refusal(state.tls, connection, request)) is not None:
+        refusal.force_close()
+        return refusal
     if connection is None:  # the client has already left and holds no descriptor
         return await plain.request_handler(request)
     connection.handler_started()
-    if connection.has_client_slot or slots.claim_client(connection.transport):
+    if connection.has_client_slot or slots.claim_client(connection.slot):
         connection.has_client_slot = True
         return await plain.request_handler(request)
-    if slots.claim_reserved(connection.transport, request):
+    if slots.claim_reserved(connection.slot, request):
         response = await plain.request_handler(request)
     else:
         detail = f"this node has reached its limit of {slots.budget.clients} client connections"
         response = problem(CODES[Code.OVERLOADED], detail)
     response.force_close()  # an idle connection must not occupy a reserved slot
     return response
+
+
+def _tls_refusal(tls: NodeTls | None, connection: Connection | None, request: web.BaseRequest) -> web.Response | None:
+    """Invariant: when TLS is required, no plaintext request is served, and only a node may act as a peer."""
+    if tls is None or tls.mode is not Phase.REQUIRE:
+        return None
+    if connection is None or connection.plaintext_refused:  # a closed connection can no longer be checked
+        return problem(CODES[Code.INVALID], "this node requires TLS: use https://", extra={"hint": _PLAINTEXT_HINT})
+    as_peer = request.path.startswith("/v1/peer/") or any(name in request.headers for name in _PEER_HEADERS)
+    if as_peer and not tls.is_peer(connection.transport):
+        hint = "Create one with kvctl certs node."
+        return problem(CODES[Code.FORBIDDEN], "peer requests require a node certificate", extra={"hint": hint})
+    return None
 
 
 class ApiRunner(web.AppRunner):
@@ -76,6 +101,7 @@ class ApiRunner(web.AppRunner):
         stall_seconds: float = WRITE_STALL_SECONDS,
         linger_seconds: float = LINGER_SECONDS,
         shutdown_timeout: float = 5.0,
+        tls: NodeTls | None = None,
     ) -> None:
         super().__init__(app, access_log=None, shutdown_timeout=shutdown_timeout)
         budget = budget_for(open_files_limit())
@@ -91,6 +117,7 @@ class ApiRunner(web.AppRunner):
             keepalive_seconds=KEEPALIVE_SECONDS,
             stall_seconds=stall_seconds,
             linger_seconds=linger_seconds,
+            tls=tls,
         )
         if DATA_PATH in app:
             metrics.add_gauge("kvstore_http_connections", lambda: {"open": len(state.connections)})
@@ -133,4 +160,15 @@ class ApiRunner(web.AppRunner):
             server.pre_shutdown()
             await server.shutdown(self._shutdown_seconds)
             self._bounded = None
+        if self._shared.tls is not None:
+            await self._end_tls_shutdowns()
         await super().cleanup()
+
+    async def _end_tls_shutdowns(self) -> None:
+        """A closed TLS transport waits for the other side's close_notify, which an idle client never sends."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self._shutdown_seconds):
+                while self._shared.connections:
+                    await asyncio.sleep(0.01)  # lets the last responses reach the kernel
+                    for connection in list(self._shared.connections):
+                        connection.slot.abort()

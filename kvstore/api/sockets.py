@@ -25,8 +25,7 @@ def waiting_bytes(transport: asyncio.Transport) -> int:
 
 def reset(transport: asyncio.Transport) -> None:
     """Close the connection and discard unsent data; after a plain close the kernel could keep megabytes."""
-    socket = transport.get_extra_info("socket")
-    if socket is not None:
-        with contextlib.suppress(OSError):
+    with contextlib.suppress(OSError, AttributeError):  # the latter from an asyncio TLS transport closed twice
+        if (socket := transport.get_extra_info("socket")) is not None:
             socket.setsockopt(SOL_SOCKET, SO_LINGER, struct.pack("ii", 1, 0))
     transport.abort()

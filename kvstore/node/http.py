@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 import socket
 from collections.abc import Callable, Iterable, Sequence
+from typing import TYPE_CHECKING
 
 import msgspec
 from aiohttp import web
@@ -21,6 +22,7 @@ from kvstore.api.browser_guard import BrowserGuard
 from kvstore.api.rest.body import BodyReader, decode_json
 from kvstore.api.rest.problems import problem_of
 from kvstore.api.server import ApiRunner
+from kvstore.api.tls_site import TlsSite
 from kvstore.base.clock import Clock
 from kvstore.base.config import NodeConfig, split_address
 from kvstore.base.errors import KVError, StartRefused, Unauthenticated
@@ -28,6 +30,10 @@ from kvstore.base.limits import MIB
 from kvstore.base.metrics import Metrics
 from kvstore.service.service import Service
 from kvstore.transport.listening import ListeningSite
+from kvstore.transport.peer_dialer import PLAINTEXT, PeerDialer
+
+if TYPE_CHECKING:
+    from kvstore.transport.tls import NodeTls
 
 logger = logging.getLogger(__name__)
 
@@ -71,7 +77,11 @@ class NodeHttp:
         metrics: Metrics,
         *,
         founding_state: Callable[[], dict[str, object]],
+        tls: NodeTls | None = None,
+        dialer: PeerDialer = PLAINTEXT,
     ) -> None:
+        self._tls = tls
+        self._dialer = dialer
         self._config = config
         self._listener = listener
         self._clock = clock
@@ -94,7 +104,7 @@ class NodeHttp:
         app.on_response_prepare.append(self._guard.add_headers)
         app.router.add_get(FOUNDING_PATH, self._founding)
         app.router.add_get("/healthz", self._alive)
-        await self._serve(ApiRunner(app, metrics=self._metrics, shutdown_timeout=SHUTDOWN_SECONDS))
+        await self._serve(ApiRunner(app, metrics=self._metrics, shutdown_timeout=SHUTDOWN_SECONDS, tls=self._tls))
 
     async def serve(
         self,
@@ -119,13 +129,14 @@ class NodeHttp:
             now=self._clock.perf,
             fatal=fatal,
             bodies=self._bodies,
+            dialer=self._dialer,
             extra_routes=[
                 web.get(FOUNDING_PATH, self._founding),
                 web.post(ADMIN_PATH, self._administer),
                 *peer_routes,
             ],
         )
-        await self._serve(ApiRunner(app, metrics=self._metrics, shutdown_timeout=SHUTDOWN_SECONDS))
+        await self._serve(ApiRunner(app, metrics=self._metrics, shutdown_timeout=SHUTDOWN_SECONDS, tls=self._tls))
 
     async def _serve(self, runner: ApiRunner) -> None:
         self._runners.append(runner)
@@ -138,7 +149,10 @@ class NodeHttp:
 
     async def listen(self, runner: web.AppRunner) -> None:
         """Start accepting connections. The simulation overrides this."""
-        await ListeningSite(runner, self._listener.dup(), backlog=BACKLOG).start()
+        if self._tls is None:
+            await ListeningSite(runner, self._listener.dup(), backlog=BACKLOG).start()
+        else:
+            await TlsSite(runner, self._listener.dup()).start()
 
     async def drain(self) -> None:
         """Stop listening and wait a bounded time for requests in flight. Peer connections stay open."""
