@@ -15,17 +15,26 @@ import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 
+import aiohttp
 import click
 
 from kvstore.base.errors import StartRefused
-from kvstore.cli.dev_processes import NodeProcess, Nodes, describe_exit, plan_nodes, refuse_busy_ports, temporary_data
+from kvstore.cli.dev_processes import (
+    HOST,
+    NodeProcess,
+    Nodes,
+    describe_exit,
+    plan_nodes,
+    refuse_busy_ports,
+    temporary_data,
+)
+from kvstore.cli.dev_security import DevSecurity
 from kvstore.cli.dev_view import LiveView, PlainView, View, what_to_try
-from kvstore.cli.failure import CommandFailed
 from kvstore.cli.picture import NodeView, changes, node_view, shard_views
-from kvstore.cli.rest import NotReached, Rest
 
 POLL_SECONDS = 0.5
 STATUS_SECONDS = 1.0
+_FILE = click.Path(dir_okay=False, path_type=Path)
 
 
 @click.command(
@@ -54,11 +63,17 @@ STATUS_SECONDS = 1.0
     show_default=True,
     help="Log level of the nodes. Logs are written to the data directory.",
 )
-def dev(nodes: int, port: int, data: Path | None, log_level: str) -> None:
+@click.option("--tls-cert", type=_FILE, help=f"Node certificate for {HOST}, shared by all nodes; turns TLS on.")
+@click.option("--tls-key", type=_FILE, help="Private key of --tls-cert.")
+@click.option("--tls-ca", type=_FILE, help="CA bundle that verifies node and client certificates.")
+@click.option("--root-token-file", type=_FILE, help="File with the root token; turns authentication on.")
+def dev(nodes: int, port: int, data: Path | None, log_level: str, **files: Path | None) -> None:
     """Run a local development cluster."""
+    security = DevSecurity(**{name: path.absolute() for name, path in files.items() if path})
     try:
+        security.check(HOST)
         with temporary_data() if data is None else contextlib.nullcontext(data.resolve()) as folder:
-            planned = plan_nodes(nodes=nodes, port=port, data=folder, log_level=log_level)
+            planned = plan_nodes(nodes=nodes, port=port, data=folder, log_level=log_level, security=security)
             refuse_busy_ports(planned)
             kept = "" if data is None else ", kept"
             code = asyncio.run(Dev(planned, title=f"kvstore dev: {nodes} nodes, data in {folder}{kept}").run())
@@ -74,6 +89,8 @@ class Dev:
     def __init__(self, planned: list[NodeProcess], *, title: str) -> None:
         self.nodes = Nodes(planned, on_exit=self._on_exit)
         self.title = title
+        self._security = planned[0].security
+        self._headers = self._security.headers()
         self.stop_requested = asyncio.Event()  # first signal
         self.hard = asyncio.Event()  # second signal: kill the nodes
         self.stopping = False
@@ -126,7 +143,7 @@ class Dev:
         """Update the view until a stop is requested or all nodes have exited."""
         examples_shown = False
         async for pictures in self._poll():
-            for line in changes(self.pictures, pictures):
+            for line in changes(self.pictures, pictures, self._security.scheme):
                 self.view.say(line)
             self.pictures = pictures
             self.view.show(pictures)
@@ -138,16 +155,22 @@ class Dev:
                 return
 
     async def _poll(self) -> AsyncIterator[list[NodeView]]:
-        async with Rest((), timeout=STATUS_SECONDS) as rest:
+        async with aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(ssl=self._security.ssl()),
+            headers=self._headers,
+            timeout=aiohttp.ClientTimeout(total=STATUS_SECONDS),
+            raise_for_status=True,
+        ) as session:
             while not self.stop_requested.is_set():
-                yield list(await asyncio.gather(*(self._ask(rest, node) for node in self.nodes.all)))
+                yield list(await asyncio.gather(*(self._ask(session, node) for node in self.nodes.all)))
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(self.stop_requested.wait(), POLL_SECONDS)
 
-    async def _ask(self, rest: Rest, node: NodeProcess) -> NodeView:
+    async def _ask(self, session: aiohttp.ClientSession, node: NodeProcess) -> NodeView:
         try:
-            status = await rest.get_from(node.url, "/v1/status")
-        except (CommandFailed, NotReached):
+            async with session.get(f"{node.url}/v1/status") as response:
+                status = await response.json()
+        except (aiohttp.ClientError, OSError, ValueError):
             known = next(view for view in self.pictures if view.name == node.name)
             return NodeView(node.name, node.address, up=False, note="no answer" if known.up or known.note else "")
         return node_view(status if isinstance(status, dict) else {}, name=node.name, address=node.address)

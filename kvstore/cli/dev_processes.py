@@ -24,6 +24,7 @@ from typing import Any
 
 from kvstore.base.child_process import environment, tie_to_parent
 from kvstore.base.errors import StartRefused
+from kvstore.cli.dev_security import UNSECURED, DevSecurity
 from kvstore.cli.serve import EXIT_WITH_STDIN
 
 HOST = "127.0.0.1"
@@ -43,6 +44,7 @@ class NodeProcess:
     command: tuple[str, ...]
     process: asyncio.subprocess.Process | None = None
     exit_code: int | None = None
+    security: DevSecurity = UNSECURED
 
     @property
     def address(self) -> str:
@@ -50,7 +52,7 @@ class NodeProcess:
 
     @property
     def url(self) -> str:
-        return f"http://{self.address}"
+        return f"{self.security.scheme}://{self.address}"
 
     @property
     def pid(self) -> int:
@@ -86,7 +88,9 @@ def describe_exit(exit_code: int) -> str:
         return f"killed by signal {-exit_code}"
 
 
-def plan_nodes(*, nodes: int, port: int, data: Path, log_level: str) -> list[NodeProcess]:
+def plan_nodes(
+    *, nodes: int, port: int, data: Path, log_level: str, security: DevSecurity = UNSECURED
+) -> list[NodeProcess]:
     """Assign names, consecutive ports and command lines to the nodes."""
     names = [f"n{number}" for number in range(1, nodes + 1)]
     founders = ",".join(f"{name}={HOST}:{port + place}" for place, name in enumerate(names))
@@ -110,8 +114,9 @@ def plan_nodes(*, nodes: int, port: int, data: Path, log_level: str) -> list[Nod
             log_level,
             "--reserve-bytes",
             "0",  # a development cluster does not need 256 MiB of reserve per node
+            *security.flags(),
         )
-        planned.append(NodeProcess(name, port + place, data / name, data / f"{name}.log", command))
+        planned.append(NodeProcess(name, port + place, data / name, data / f"{name}.log", command, security=security))
     return planned
 
 

@@ -5,6 +5,7 @@ Invariant: without a terminal, only complete lines are printed, each flushed imm
 
 from __future__ import annotations
 
+import shlex
 import shutil
 import sys
 import time
@@ -156,13 +157,23 @@ def what_to_try(nodes: Sequence[NodeProcess]) -> list[str]:
     """Commands that work as they are printed, in another terminal."""
     kvctl = kvctl_path()
     first, last = nodes[0], nodes[-1]
-    standard = first.port == 7001
+    ca, token = first.security.tls_ca, first.security.root_token_file
+    standard = first.port == 7001 and ca is None
+    curl, options = "curl", ""
+    if ca is not None:
+        curl += f" --cacert {shlex.quote(str(ca))}"
+        kvctl += f" --ca-file {shlex.quote(str(ca))}"
+        options += f", ca_file={str(ca)!r}"
+    if token is not None:  # print the path, never the token
+        curl += f' -H "Authorization: Bearer $(head -n 1 {shlex.quote(str(token))})"'
+        kvctl += f" --token-file {shlex.quote(str(token))}"
+        options += f", token=open({str(token)!r}).readline().strip()"
     return [
         "",
         "The cluster is up. In another terminal, try:",
         "",
-        f"  curl -X PUT --data-binary hello {first.url}/v1/kv/default/greeting",
-        f"  curl {last.url}/v1/kv/default/greeting",
+        f"  {curl} -X PUT --data-binary hello {first.url}/v1/kv/default/greeting",
+        f"  {curl} {last.url}/v1/kv/default/greeting",
         *([] if standard else [f"  export KVCTL_ENDPOINTS={','.join(node.url for node in nodes)}"]),
         f"  {kvctl} put fruit apple",
         f"  {kvctl} get fruit",
@@ -173,7 +184,7 @@ def what_to_try(nodes: Sequence[NodeProcess]) -> list[str]:
         "From Python:",
         "",
         "  from kvstore.client import SyncClient",
-        f'  with SyncClient(["{first.url}"]) as kv:',
+        f'  with SyncClient(["{first.url}"]{options}) as kv:',
         '      kv.put(b"fruit", b"pear")',
         '      print(kv.get(b"fruit"))',
         "",

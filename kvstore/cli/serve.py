@@ -1,7 +1,7 @@
 """`kvstore serve`: run one node until it receives a stop signal.
 
 Invariant: configuration and data directory errors are reported in one line on stderr.
-Invariant: SIGHUP reloads the secret file; an invalid file changes nothing.
+Invariant: SIGHUP reloads the secret file and the TLS files; an invalid file changes nothing.
 Invariant: the first SIGTERM or SIGINT transfers leadership and completes requests in flight. A second one exits
            immediately, which is as safe as a crash.
 Invariant: a failed assertion in any callback or task stops the process; asyncio alone would only log it.
@@ -125,7 +125,7 @@ async def run_node(settings: ServeSettings) -> int:
     asyncio.get_running_loop().set_exception_handler(partial(_on_unhandled, node))
     stop = asyncio.Event()
     _on_signals(stop)
-    if settings.secret_file is not None:
+    if settings.secret_file is not None or settings.config.tls_cert is not None:
         _on_hangup(node, settings.secret_file)
     stop_requested = asyncio.create_task(stop.wait(), name="stop-signal")
     starting = asyncio.create_task(node.start(), name="start")
@@ -193,8 +193,12 @@ def _on_signals(stop: asyncio.Event) -> None:
         loop.add_signal_handler(number, on_signal, number)
 
 
-def _on_hangup(node: Node, secret_file: Path) -> None:
+def _on_hangup(node: Node, secret_file: Path | None) -> None:
     def on_hangup() -> None:
+        if node.tls is not None:
+            node.tls.request_reload()
+        if secret_file is None:
+            return
         try:
             secrets = read_secrets(secret_file, log.warning)
         except ValueError as error:
