@@ -9,10 +9,27 @@ import socket
 import sys
 
 port = os.environ.get("KVSTORE_LISTEN", "127.0.0.1:7001").rpartition(":")[2]
-try:
-    with socket.create_connection(("127.0.0.1", int(port)), timeout=3) as connection:
+
+
+def ask(*, tls: bool) -> str:
+    connection = socket.create_connection(("127.0.0.1", int(port)), timeout=3)
+    if tls:
+        import ssl
+
+        # No verification: the request stays on loopback, which the certificate need not name, and carries no secret.
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
+        connection = context.wrap_socket(connection)
+    with connection:
         connection.sendall(b"GET /readyz HTTP/1.0\r\n\r\n")
-        answer = connection.makefile("rb").read(1_000).decode(errors="replace")
+        return connection.makefile("rb").read(1_000).decode(errors="replace")
+
+
+try:
+    answer = ask(tls=False)
+    if "requires TLS" in answer:
+        answer = ask(tls=True)
 except OSError as error:
     sys.exit(f"127.0.0.1:{port}: {error}")
 head, _, body = answer.partition("\r\n\r\n")

@@ -136,6 +136,15 @@ groups:
           description: "Consistency is not affected. Beyond 5 s of skew, new sessions may be rejected until shard timestamps catch up."
           runbook: docs/operations.md#kvstoreclockoff
 
+      - alert: KvstoreCertificateExpiring
+        expr: kvstore_tls_expiry_seconds < 1209600
+        for: 10m
+        labels: {severity: warn}
+        annotations:
+          summary: "The {{ $labels.kind }} certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+          description: "Once it expires, clients and peers cannot connect to the node."
+          runbook: docs/operations.md#kvstorecertificateexpiring
+
       - alert: KvstoreOverloaded
         expr: sum by (job, instance) (rate(kvstore_raft_proposals_dropped_total[5m])) > 0
         for: 5m

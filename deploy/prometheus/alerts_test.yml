@@ -249,6 +249,19 @@ tests:
         exp_samples:
           - {labels: '{alertname="KvstoreReplicasInconsistent"}', value: 1}
 
+  - name: certificate expiry
+    interval: 1m
+    input_series:
+      - {series: 'kvstore_tls_expiry_seconds{job="kvstore",instance="n1",kind="node"}', values: "1210200-60x30"}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertname="KvstoreCertificateExpiring",alertstate="firing"})
+        eval_time: 15m
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{alertname="KvstoreCertificateExpiring",alertstate="firing"})
+        eval_time: 25m
+        exp_samples:
+          - {labels: '{alertname="KvstoreCertificateExpiring"}', value: 1}
+
   - name: overload
     interval: 10s
     input_series:

@@ -23,6 +23,7 @@ from kvstore.base.cluster_secrets import accepts_unsigned, signing_secret
 from kvstore.base.errors import ERRORS, Code, Invalid, KVError, Unauthenticated, Unavailable
 from kvstore.meta.bootstrap import ASK_SECONDS, FoundingState
 from kvstore.meta.members import Records
+from kvstore.transport.peer_dialer import PLAINTEXT, PeerDialer
 
 FOUNDING_PATH = "/v1/peer/founding"
 ADMIN_PATH = "/v1/peer/admin"
@@ -62,7 +63,8 @@ def check_signature(secrets: Sequence[bytes], value: str, *, now_ms: int, path: 
 class PeerClient:
     """Client for the peer API. Methods raise the peer's KVError, or Unavailable if there is no reply."""
 
-    def __init__(self, *, secrets: Sequence[bytes], clock: Clock) -> None:
+    def __init__(self, *, secrets: Sequence[bytes], clock: Clock, dialer: PeerDialer = PLAINTEXT) -> None:
+        self._dialer = dialer
         self._secrets = tuple(secrets)
         self._clock = clock
         self._session: aiohttp.ClientSession | None = None
@@ -131,7 +133,8 @@ class PeerClient:
             self._session = aiohttp.ClientSession(connector=connector, auto_decompress=False)
         async with self._session.request(
             method,
-            f"http://{address}{path}",
+            self._dialer.url(address, path),
+            ssl=self._dialer.ssl,
             data=BytesIO(body) if method == "POST" else None,  # aiohttp sends a stream in chunks
             headers=headers,
             timeout=aiohttp.ClientTimeout(total=seconds),

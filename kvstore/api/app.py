@@ -41,6 +41,7 @@ from kvstore.base.limits import Limits
 from kvstore.base.metrics import Metrics
 from kvstore.service.authenticator import Authenticator
 from kvstore.service.protocol import Admin, DataService
+from kvstore.transport.peer_dialer import PLAINTEXT, PeerDialer
 
 WITHOUT_HEAD = ("/v1/stream", "/v1/events", "/v1/shards/{id}/backup")
 """Routes with a streaming response."""
@@ -69,6 +70,7 @@ def build_app(
     fatal: Fatal,
     extra_routes: Iterable[web.AbstractRouteDef] = (),
     bodies: BodyReader | None = None,
+    dialer: PeerDialer = PLAINTEXT,
     dashboard_writes: bool = False,
     guard: BrowserGuard | None = None,
     authenticator: Authenticator | None = None,
@@ -100,7 +102,7 @@ def build_app(
     )
     events = EventsEndpoint(service, admin, node_name=node_name, cluster_id=cluster_id, writes=dashboard_writes)
     backup = BackupEndpoint(
-        service, admin.backups, limits=limits, bodies=bodies, node_name=node_name, cluster_id=cluster_id
+        service, admin.backups, limits=limits, bodies=bodies, node_name=node_name, cluster_id=cluster_id, dialer=dialer
     )
     app.on_shutdown.extend((events.close, backup.close))
 

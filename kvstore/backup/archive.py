@@ -16,7 +16,7 @@ from typing import Self
 
 from kvstore.backup import manifest
 from kvstore.backup.directory import PACKED, BackupDirectory, DirectoryRefused
-from kvstore.backup.files import MANIFEST, create_private
+from kvstore.backup.files import MANIFEST
 from kvstore.backup.piece import PART, sync_folder
 from kvstore.base.private_files import FILE_MODE, create_private
 from kvstore.storage.syscalls import sync_file

@@ -16,7 +16,7 @@ import msgspec
 
 from kvstore import __version__
 from kvstore.backup.cover import Overlap, gaps
-from kvstore.backup.files import MANIFEST, BackupFiles, create_private
+from kvstore.backup.files import MANIFEST, BackupFiles
 from kvstore.backup.frames import FORMAT, BackupDamaged
 from kvstore.backup.piece import PART, PieceInfo, sync_folder
 from kvstore.base.policy_document import PolicyDocument

@@ -15,7 +15,7 @@ from typing import IO, Self
 
 import msgspec
 
-from kvstore.backup.files import BackupFiles, create_private
+from kvstore.backup.files import BackupFiles
 from kvstore.backup.frames import (
     BackupDamaged,
     Compressor,

@@ -94,6 +94,9 @@ class NodeConfig:
             raise StartRefused("times must satisfy 0 < tick <= heartbeat <= election / 4")
         if len(self.cluster_secrets) > _SECRETS_MAX:
             raise StartRefused(f"at most {_SECRETS_MAX} cluster secrets can be accepted")
+        tls_files = (self.tls_cert, self.tls_key, self.tls_ca)
+        if any(tls_files) and not all(tls_files):
+            raise StartRefused("--tls-cert, --tls-key and --tls-ca must be given together")
         if not all(self.cluster_secrets):
             raise StartRefused("a cluster secret cannot be empty")
         if not 0 <= self.map_bytes < 2**63:

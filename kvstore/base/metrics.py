@@ -116,6 +116,7 @@ _COUNTERS: tuple[tuple[str, str, str], ...] = (
     ("auth_denials", "kvstore_auth_denials", "Requests refused for lack of a grant or role."),
     ("auth_anonymous", "kvstore_auth_anonymous", "Requests without credentials served by --auth-mode accept."),
     ("audit_dropped", "kvstore_audit_dropped", "Audit events dropped by the rate limit."),
+    ("tls_handshakes_failed", "kvstore_tls_handshakes_failed", "Incoming TLS handshakes that failed or timed out."),
     ("connections_cut", "kvstore_http_connections_cut",
      "Connections that timed out sending headers or reading a response."),
 )  # fmt: skip
@@ -180,6 +181,7 @@ _GAUGES: Mapping[str, tuple[str, str]] = {
     "kvstore_gossip_send_errors": ("error", "Failed gossip sends, by OS error."),
     "kvstore_gossip_events": ("kind", "Gossip events, such as probes, suspicions and refutations."),
     "kvstore_http_connections": ("kind", "Connections: open (all), stream (client streams)."),
+    "kvstore_tls_expiry_seconds": ("kind", "Time until the node's certificate or its CA expires; +Inf without TLS."),
     "kvstore_http_connections_limit": ("", "Maximum client connections, given the open-file limit."),
 }
 
@@ -238,6 +240,7 @@ class Metrics:
         self.auth_denials = 0
         self.auth_anonymous = 0
         self.audit_dropped = 0
+        self.tls_handshakes_failed = 0
 
         self.commit_seconds = Histogram()
         self.fsync_seconds = Histogram()

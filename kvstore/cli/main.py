@@ -41,6 +41,7 @@ KVCTL = {
     "defrag": "defrag:defrag",
     "replicas": "cluster:replicas",
     "settings": "placement:settings",
+    "certs": "certs:certs",
     "bench": "bench:bench",
 }
 """Each command's module and attribute, in --help order."""

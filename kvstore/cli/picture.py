@@ -86,13 +86,13 @@ def shard_views(nodes: Sequence[NodeView]) -> list[ShardView]:
     return views
 
 
-def changes(before: Sequence[NodeView], after: Sequence[NodeView]) -> list[str]:
+def changes(before: Sequence[NodeView], after: Sequence[NodeView], scheme: str = "http") -> list[str]:
     """Describe the node and leader changes between two observations."""
     lines = []
     was_up = {node.name: node.up for node in before}
     for node in after:
         if node.up and not was_up.get(node.name, False):
-            lines.append(f"{node.name} is up at http://{node.address}")
+            lines.append(f"{node.name} is up at {scheme}://{node.address}")
         elif not node.up and was_up.get(node.name, False):
             lines.append(f"{node.name} does not answer")
     led = {shard.id: shard for shard in shard_views(before)}

@@ -1,7 +1,7 @@
 """`kvstore serve`: run one node until it receives a stop signal.
 
 Invariant: configuration and data directory errors are reported in one line on stderr.
-Invariant: SIGHUP reloads the secret file; an invalid file changes nothing.
+Invariant: SIGHUP reloads the secret file and the TLS files; an invalid file changes nothing.
 Invariant: the first SIGTERM or SIGINT transfers leadership and completes requests in flight. A second one exits
            immediately, which is as safe as a crash.
 Invariant: a failed assertion in any callback or task stops the process; asyncio alone would only log it.
@@ -126,7 +126,7 @@ async def run_node(settings: ServeSettings) -> int:
     asyncio.get_running_loop().set_exception_handler(partial(_on_unhandled, node))
     stop = asyncio.Event()
     _on_signals(stop)
-    if settings.secret_file is not None or settings.root_token_file is not None:
+    if settings.secret_file or settings.root_token_file or settings.config.tls_cert:
         _on_hangup(node, settings.secret_file, settings.root_token_file)
     stop_requested = asyncio.create_task(stop.wait(), name="stop-signal")
     starting = asyncio.create_task(node.start(), name="start")
@@ -196,6 +196,8 @@ def _on_signals(stop: asyncio.Event) -> None:
 
 def _on_hangup(node: Node, secret_file: Path | None, root_token_file: Path | None) -> None:
     def on_hangup() -> None:
+        if node.tls is not None:
+            node.tls.request_reload()
         if root_token_file is not None:
             reload_root_tokens(root_token_file, node.set_root_tokens)
         if secret_file is None:

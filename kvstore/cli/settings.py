@@ -159,6 +159,11 @@ SETTINGS = (
             "With accept, callers without credentials keep full access; use it only during a rollout. [require]"),
     Setting("audit-log", "audit_log", _path, "FILE",
             "Append administrative actions and denials to this file as JSON lines. [the node's log]"),
+    Setting("tls-cert", "tls_cert", _path, "FILE", "This node's certificate (PEM); turns TLS on. Reloaded on change."),
+    Setting("tls-key", "tls_key", _path, "FILE", "Private key of --tls-cert."),
+    Setting("tls-ca", "tls_ca", _path, "FILE", "CA bundle that verifies node and client certificates."),
+    Setting("tls-mode", "tls_mode", lambda raw: Phase(_choice(*Phase)(raw)), "accept|send|require",
+            "Rollout phase: serve TLS beside plaintext, also use TLS to peers, or refuse plaintext. [require]"),
     Setting("read-mode", "read_mode", _read_mode, "index|lease",
             "Linearizable read method: ReadIndex, or a leader lease, which assumes bounded clock drift. [index]"),
     Setting("max-value-bytes", "value_bytes_max", _number, "BYTES", "Maximum value size. [1048576]"),
@@ -248,6 +253,8 @@ def resolve(*, flags: Mapping[str, Any], variables: Mapping[str, str], config_fi
     if "auth_mode" in chosen and root_token_file is None:
         raise StartRefused("--auth-mode needs --root-token-file; without it, authentication is off")
     log_format, log_level = chosen.pop("log_format", "text"), chosen.pop("log_level", "info")
+    if "tls_mode" in chosen and "tls_cert" not in chosen:
+        raise StartRefused("--tls-mode needs --tls-cert, --tls-key and --tls-ca")
     _fill_advertise(chosen)
     config = NodeConfig(**chosen)
     _require_secret(config)

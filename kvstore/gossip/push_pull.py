@@ -39,6 +39,7 @@ from kvstore.transport.hello import (
     greet_as_listener,
     refuse,
 )
+from kvstore.transport.peer_dialer import PLAINTEXT, PeerDialer
 from kvstore.transport.protocol import PeerHello
 from kvstore.transport.quiet_log import QuietLog
 from kvstore.transport.settings import TransportSettings
@@ -100,7 +101,10 @@ _MALFORMED = (msgspec.DecodeError, UnicodeDecodeError, RecursionError, FrameErro
 class PushPull:
     """The push-pull client and server of one node."""
 
-    def __init__(self, identity: Identity, exchanger: StateExchanger, secrets: Sequence[bytes]) -> None:
+    def __init__(
+        self, identity: Identity, exchanger: StateExchanger, secrets: Sequence[bytes], *, dialer: PeerDialer = PLAINTEXT
+    ) -> None:
+        self._dialer = dialer
         self._identity = identity
         self._exchanger = exchanger
         self._secrets = tuple(secrets)
@@ -178,6 +182,7 @@ class PushPull:
                 identity=self._identity,
                 secrets=self._secrets,
                 settings=SETTINGS,
+                dialer=self._dialer,
             ) as dialed:
                 yield dialed.websocket
         finally:

@@ -20,7 +20,7 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 import msgspec
 from aiohttp import web
@@ -30,7 +30,7 @@ from kvstore.admin.node_admin import NodeAdmin
 from kvstore.admin.peer_api import PeerClient
 from kvstore.base.clock import Clock, SystemClock
 from kvstore.base.cluster_secrets import effective_secrets
-from kvstore.base.config import NodeConfig
+from kvstore.base.config import NodeConfig, split_address
 from kvstore.base.errors import StartRefused, StorageFault
 from kvstore.base.ids import random_id
 from kvstore.base.limits import FORMAT_VERSION
@@ -39,6 +39,7 @@ from kvstore.base.security import security_warnings
 from kvstore.base.switch_interval import short_switch_interval
 from kvstore.base.versions import ClusterVersion
 from kvstore.gossip.endpoint import Endpoint, UdpEndpoint, bind_datagrams
+from kvstore.gossip.push_pull import PushPull
 from kvstore.host.defrag import Defragmenter
 from kvstore.host.driver import HostDriver
 from kvstore.host.gauges import add_host_gauges
@@ -67,9 +68,13 @@ from kvstore.storage.protocol import NodeIdentity
 from kvstore.storage.state.store import EnvStateStore, LmdbStateStore
 from kvstore.transport.connection import LinkStats
 from kvstore.transport.hello import Identity
+from kvstore.transport.peer_dialer import PLAINTEXT, PeerDialer
 from kvstore.transport.peer_link import WebSocketTransport
 from kvstore.transport.protocol import PeerTransport
 from kvstore.transport.settings import TransportSettings
+
+if TYPE_CHECKING:
+    from kvstore.transport.tls import NodeTls
 
 logger = logging.getLogger(__name__)
 
@@ -154,6 +159,8 @@ class Node:
         self._secrets = effective_secrets(self._configured_secrets, config.secret_mode, self._version)
         self._on_secrets: list[Callable[[Sequence[bytes]], None]] = []  # components that sign or verify
         self._stopping = False
+        self.tls: NodeTls | None = None
+        self._dialer = PLAINTEXT
 
     @property
     def name(self) -> str:
@@ -212,6 +219,7 @@ class Node:
 
     async def _start(self, started_ms: int) -> None:
         self.exits.enter_context(short_switch_interval())
+        self._start_tls()
         stores = self.open_stores()
         self._identity = identity = self._load_identity(stores)
         environment = self._make_environment(stores, identity)
@@ -280,6 +288,21 @@ class Node:
         self._start_cluster_tasks(coordinator, placement_service)
         self._start_disk_tasks(environment, stores)
 
+    def _start_tls(self) -> None:
+        config = self.config
+        if config.tls_cert and config.tls_key and config.tls_ca:
+            from kvstore.transport.tls import NodeTls
+
+            host, _ = split_address(self.address)
+            self.tls = NodeTls(config.tls_cert, config.tls_key, config.tls_ca, host=host, mode=config.tls_mode)
+            self._dialer = PeerDialer(self.tls)
+            self._spawn(self.tls.watch(), "tls-reload")
+        self.metrics.add_gauge("kvstore_tls_expiry_seconds", self._tls_expiry)
+
+    def _tls_expiry(self) -> dict[str, float]:
+        expiry = {"node": float("inf")} if self.tls is None else self.tls.contexts.expiry
+        return {kind: at - self.clock.wall_ms() / 1_000 for kind, at in expiry.items()}
+
     def _start_cluster_tasks(self, coordinator: Coordinator, placement_service: PlacementService) -> None:
         self.metrics.add_gauge("kvstore_members", self.admin.member_counts)
         self.exits.push_async_callback(placement_service.close)
@@ -336,18 +359,27 @@ class Node:
         return DataDirectory.set_aside(self.config.data, why)
 
     def make_peers(self) -> PeerClient:
-        return PeerClient(secrets=self._secrets, clock=self.clock)
+        return PeerClient(secrets=self._secrets, clock=self.clock, dialer=self._dialer)
 
     def make_transport(self) -> NodeTransport:
         return WebSocketTransport(
             secrets=self._secrets,
             rng=self.seeded(),
             settings=TransportSettings.for_elections(self.config.election_ms),
+            dialer=self._dialer,
         )
 
     def make_server(self) -> NodeServer:
         listener = self._listener or bind(self.config)
-        return NodeHttp(self.config, listener, self.clock, self.metrics, founding_state=self.founding_state)
+        return NodeHttp(
+            self.config,
+            listener,
+            self.clock,
+            self.metrics,
+            founding_state=self.founding_state,
+            tls=self.tls,
+            dialer=self._dialer,
+        )
 
     def make_endpoint(self) -> Endpoint:
         return UdpEndpoint(self._datagrams or bind_datagrams(self.config.listen))
@@ -360,10 +392,11 @@ class Node:
         transport: NodeTransport,
         endpoint: Endpoint,
     ) -> NodeGossip:
-        return NodeGossip(identity, environment, host, transport, endpoint, self.seeded())
+        push_pull = partial(PushPull, dialer=self._dialer)
+        return NodeGossip(identity, environment, host, transport, endpoint, self.seeded(), push_pull)
 
     def make_forwarder(self) -> Forwarder:
-        return Forwarder()
+        return Forwarder(dialer=self._dialer)
 
     # -- wiring
 

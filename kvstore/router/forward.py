@@ -19,6 +19,7 @@ from kvstore.base.errors import Invalid, Overloaded, Timeout, Unavailable
 from kvstore.base.limits import CLIENT_FRAMES_MAX, STREAM_PROTOCOL, STREAM_REPLY_BYTES_MAX
 from kvstore.base.stream import Hello, Mutate, Read, Refused, Results
 from kvstore.transport.dial import PEER_HEADER, set_socket_options
+from kvstore.transport.peer_dialer import PLAINTEXT, PeerDialer
 
 logger = logging.getLogger(__name__)
 
@@ -65,7 +66,8 @@ class Link:
 class Forwarder:
     """Links to other nodes by HOST:PORT, opened when needed."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, dialer: PeerDialer = PLAINTEXT) -> None:
+        self._dialer = dialer
         self._session: aiohttp.ClientSession | None = None
         self._links: dict[str, Link] = {}
         self._opening: dict[str, asyncio.Lock] = {}
@@ -136,7 +138,8 @@ class Forwarder:
         if self._session is None:
             self._session = aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0))  # one per node
         socket = await self._session.ws_connect(
-            f"http://{address}/v1/stream",
+            self._dialer.url(address, "/v1/stream"),
+            ssl=self._dialer.ssl,
             headers={PEER_HEADER: "1", SIGNATURE_HEADER: self.sign("/v1/stream")},
             max_msg_size=STREAM_REPLY_BYTES_MAX,
             compress=0,

@@ -22,6 +22,7 @@ import pytest
 import pytest_asyncio
 
 import kvstore.node
+from kvstore.base.certificates import make_ca, make_node
 from kvstore.base.clock import SystemClock
 from kvstore.base.errors import KVError
 from kvstore.base.operations import Found
@@ -30,6 +31,7 @@ from kvstore.client import Client
 from kvstore.placement import large_groups
 from kvstore.storage.disk_watch import DiskWatch
 from kvstore.testing import LocalCluster
+from kvstore.transport.tls import NodeTls
 from tests.deploy.prometheus import Prometheus, prometheus_missing, until
 from tests.deploy.test_files import ALERT_NAMES, ALERTS, DASHBOARDS, DEPLOY, promtool
 
@@ -175,6 +177,15 @@ async def test_a_clock_is_off(cluster: LocalCluster, prometheus: Prometheus) -> 
         await prometheus.wait_firing("KvstoreClockOff", "n2")
     environment.clock = clock
     await prometheus.wait_quiet("KvstoreClockOff")
+
+
+async def test_a_certificate_nears_expiry(cluster: LocalCluster, prometheus: Prometheus, tmp_path: Path) -> None:
+    ca = make_ca()
+    cert, key = make_node(ca, "n2", ["127.0.0.1"], days=3).write(tmp_path, "n2")
+    with pytest.MonkeyPatch.context() as patch, expect("KvstoreCertificateExpiring"):
+        patch.setattr(cluster.nodes["n2"], "tls", NodeTls(cert, key, ca.write(tmp_path, "ca")[0], host="127.0.0.1"))
+        await prometheus.wait_firing("KvstoreCertificateExpiring", "n2")
+    await prometheus.wait_quiet("KvstoreCertificateExpiring")
 
 
 async def test_a_disk_fills(cluster: LocalCluster, prometheus: Prometheus, dials: Dials) -> None:

@@ -31,6 +31,7 @@ from kvstore.base.operations import Item, Restore, Restored, check_restore
 from kvstore.service.protocol import Backups, BackupSource, DataService
 from kvstore.storage.errors import SnapshotLost
 from kvstore.storage.state.chunks import decode_chunk
+from kvstore.transport.peer_dialer import PLAINTEXT, PeerDialer
 from kvstore.transport.rate_limit import TokenBucket
 
 logger = logging.getLogger(__name__)
@@ -59,6 +60,7 @@ class BackupEndpoint:
         bodies: BodyReader,
         node_name: str,
         cluster_id: str,
+        dialer: PeerDialer = PLAINTEXT,
     ) -> None:
         self._service = service
         self._backups = backups
@@ -67,7 +69,7 @@ class BackupEndpoint:
         self._node_name = node_name
         self._cluster_id = cluster_id
         self._stopping = False
-        self._relay = BackupRelay()
+        self._relay = BackupRelay(dialer=dialer)
         self._bucket = TokenBucket(rate=BYTES_PER_SECOND_MAX, burst=SNAPSHOT_CHUNK_BYTES)
 
     async def backup(self, request: web.Request) -> web.StreamResponse:

@@ -19,6 +19,7 @@ from kvstore.api.rest.openapi_schemas import BACKUP
 from kvstore.base.errors import Overloaded, Unavailable
 from kvstore.base.limits import SNAPSHOT_SECONDS_MAX
 from kvstore.router.forward import CONNECT_SECONDS, SIGNATURE_HEADER
+from kvstore.transport.peer_dialer import PLAINTEXT, PeerDialer
 
 FORWARD_HEADER = "Kvstore-Forward"  # not a query parameter, because 0.2 nodes refuse unknown ones
 STREAMS_MAX = 4
@@ -26,7 +27,8 @@ READ_SECONDS = 40.0  # a replica may wait for a flush before it answers
 
 
 class BackupRelay:
-    def __init__(self) -> None:
+    def __init__(self, *, dialer: PeerDialer = PLAINTEXT) -> None:
+        self._dialer = dialer
         self._sessions: set[aiohttp.ClientSession] = set()
         self._turn = 0
 
@@ -49,7 +51,9 @@ class BackupRelay:
                         raise Unavailable("the node is stopping")
                     session.headers.update(_caller_headers(request, path))
                     try:
-                        source = await session.get(f"http://{address}{path}", allow_redirects=False)
+                        source = await session.get(
+                            self._dialer.url(address, path), ssl=self._dialer.ssl, allow_redirects=False
+                        )
                     except (aiohttp.ClientError, OSError) as error:
                         problems.append(f"{address}: {error}")
                         continue
