@@ -9,7 +9,7 @@ Source: the definite/indefinite distinction follows Jepsen's Maelstrom; problem 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import IntEnum, StrEnum
 from typing import Any, ClassVar
 
@@ -99,11 +99,30 @@ _ROWS = (
 CODES: Mapping[Code, CodeInfo] = {row.code: row for row in _ROWS}
 assert len(CODES) == len(Code)
 
+REASONS: Mapping[str, CodeInfo] = {
+    "rate_limited": replace(
+        CODES[Code.OVERLOADED],
+        meaning="The keyspace has reached its rate limit.",
+        hint="Retry after the indicated delay, or raise the limit with `kvctl keyspaces set NAME --rate-limit N`.",
+    ),
+    "quota_exceeded": replace(
+        CODES[Code.DISK_FULL],
+        meaning="The keyspace has reached its storage quota. Only reads and deletes are allowed.",
+        hint="Delete keys, or raise the quota with `kvctl keyspaces set NAME --quota SIZE`.",
+    ),
+    "keyspace_suspended": replace(
+        CODES[Code.FORBIDDEN],
+        meaning="The keyspace is suspended.",
+        hint="An administrator can run `kvctl keyspaces set NAME --resume`.",
+    ),
+}
+
 
 class KVError(Exception):
     """Base class of the store's errors. `definite` is true if the operation certainly had no effect."""
 
     code: ClassVar[Code] = Code.INVALID
+    reason: ClassVar[str] = ""  # narrows the code; clients that do not know it act on the code alone
 
     def __init__(
         self,
@@ -113,7 +132,7 @@ class KVError(Exception):
         retry_after_ms: int | None = None,
         detail: Any = None,
     ) -> None:
-        info = CODES[self.code]
+        info = self.info
         super().__init__(message or info.meaning)
         self.message = message or info.meaning
         self.definite = info.definite if definite is None else definite
@@ -127,7 +146,7 @@ class KVError(Exception):
 
     @property
     def info(self) -> CodeInfo:
-        return CODES[self.code]
+        return REASONS.get(self.reason) or CODES[self.code]
 
 
 class NotFound(KVError):
@@ -192,6 +211,18 @@ class Forbidden(KVError):
     code = Code.FORBIDDEN
 
 
+class RateLimited(Overloaded):
+    reason = "rate_limited"
+
+
+class QuotaExceeded(DiskFull):
+    reason = "quota_exceeded"
+
+
+class KeyspaceSuspended(Forbidden):
+    reason = "keyspace_suspended"
+
+
 ERRORS: Mapping[Code, type[KVError]] = {
     kind.code: kind
     for kind in (
@@ -200,6 +231,12 @@ ERRORS: Mapping[Code, type[KVError]] = {
     )
 }  # fmt: skip
 assert set(ERRORS) == set(Code)
+_BY_REASON = {(kind.code, kind.reason): kind for kind in (RateLimited, QuotaExceeded, KeyspaceSuspended)}
+
+
+def error_type(code: Code, reason: str = "") -> type[KVError]:
+    """The exception for a code and reason from the wire. An unknown reason is ignored."""
+    return _BY_REASON.get((code, reason)) or ERRORS[code]
 
 
 class StorageFault(Exception):

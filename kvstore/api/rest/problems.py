@@ -62,7 +62,7 @@ def problem(
 
 def problem_of(error: KVError) -> ProblemResponse:
     """The response for a KVError, including the current value or routes if it has them."""
-    extra: dict[str, Any] = {}
+    extra: dict[str, Any] = {"reason": error.reason} if error.reason else {}
     headers: dict[str, str] = {}
     detail = error.detail
     if isinstance(error, Conflict):
