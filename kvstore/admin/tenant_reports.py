@@ -1,0 +1,148 @@
+"""Exchanges this node's shard sizes and request rates for the cluster-wide usage of every keyspace.
+
+Nodes report to a collector: the reachable member with the lowest id. It needs no election and no stored state, so
+limits keep working while the meta group has no leader.
+
+Invariant: usage never falls because a report is missing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from typing import Any
+
+import msgspec
+
+from kvstore.admin.peer_api import PeerClient
+from kvstore.admin.tenant_usage import Ledger, Meters, Report, ShardSize, Usage
+from kvstore.base.errors import Invalid, KVError
+from kvstore.base.versions import Feature
+from kvstore.host.driver import HostDriver
+from kvstore.meta.member_status import Gossip
+from kvstore.meta.policy import Tenant
+from kvstore.meta.policy_cache import PolicyCache
+from kvstore.router.router import ShardRouter
+
+ROUND_SECONDS = 0.5
+FULL_ROUND_SECONDS = 2.0  # for keyspaces without limits, whose usage is only displayed
+REQUEST_SECONDS = 1.0
+COLLECTORS_TRIED = 3
+SMOOTHING_SECONDS = 1.0
+FLUSH_SECONDS = 5.0
+NEAR_QUOTA_FLUSH_SECONDS = 1.0
+
+
+class TenantReports:
+    def __init__(
+        self, host: HostDriver, router: ShardRouter, peers: PeerClient, gossip: Gossip, policy: PolicyCache
+    ) -> None:
+        self.meters = Meters()
+        self._host = host
+        self._router = router
+        self._peers = peers
+        self._gossip = gossip
+        self._policy = policy
+        self._ledger = Ledger()
+        self._counted: dict[int, tuple[int, int]] = {}  # the meters at the last report
+        self._rates: dict[int, tuple[float, float]] = {}
+        self._reported_at = self._full_at = self._summed_at = self._flushed_at = -math.inf
+
+    def tenants(self) -> dict[int, Tenant]:
+        return {} if self._policy.current is None else self._policy.current.tenants
+
+    def quotas(self) -> dict[int, int]:
+        return {number: one.quota_bytes for number, one in self.tenants().items() if one.quota_bytes}
+
+    def _rate_limits(self) -> dict[int, int]:
+        return {number: one.rate_limit for number, one in self.tenants().items() if one.rate_limit}
+
+    def _members(self) -> list[tuple[str, str]]:
+        members = [view.member for view in self._gossip.members()]
+        return sorted((one.node, one.address) for one in members if not one.is_gone)
+
+    async def run(self) -> None:
+        loop = asyncio.get_running_loop()
+        while True:
+            numbers = self._router.keyspaces.numbers().values()
+            current = {number: self.meters[number] for number in numbers}
+            self.meters.clear()
+            self.meters.update(current)
+            full = loop.time() - self._full_at >= FULL_ROUND_SECONDS
+            due = full or self.quotas() or self._rate_limits()
+            if due and self._host.environment.cluster_version.allows(Feature.POLICY):
+                self._learn(await self._send(self._report(loop.time(), full=full)))
+                self._request_flush(loop.time())
+            await asyncio.sleep(ROUND_SECONDS)
+
+    def _report(self, now: float, *, full: bool) -> Report:
+        if full:
+            self._full_at = now
+        quotas = self.quotas()
+        sizes = [
+            ShardSize(replica.group, replica.is_leader, state.flushed_bytes, state.unflushed_bytes)
+            for replica in self._host.core.replicas.values()
+            if (state := replica.state) is not None and (full or state.descriptor.keyspace in quotas)
+        ]
+        seconds, self._reported_at = now - self._reported_at, now
+        kept = math.exp(-seconds / SMOOTHING_SECONDS)
+        rates = {}
+        for number, meter in self.meters.items():
+            counted, old = self._counted.get(number, (0, 0)), self._rates.get(number, (0.0, 0.0))
+            admitted = kept * old[0] + (1 - kept) * (meter.admitted - counted[0]) / seconds
+            refused = kept * old[1] + (1 - kept) * (meter.refused - counted[1]) / seconds
+            if admitted + refused >= 0.01:
+                rates[number] = admitted, refused
+        self._rates = rates
+        self._counted = {number: (meter.admitted, meter.refused) for number, meter in self.meters.items()}
+        return Report(self._host.environment.node, sizes, rates)
+
+    async def _send(self, report: Report) -> dict[int, Usage]:
+        """Empty if no collector responds."""
+        members = self._members()
+        self.meters.equal_share = 1 / max(1, len(members))
+        for node, address in members[:COLLECTORS_TRIED]:
+            if node == report.node:
+                return self._collect(report)
+            with contextlib.suppress(KVError, msgspec.ValidationError):
+                response = await self._peers.admin(address, "tenant_usage", {"report": report}, seconds=REQUEST_SECONDS)
+                return msgspec.convert(response, dict[int, Usage], str_keys=True)
+        return {}
+
+    def _learn(self, totals: dict[int, Usage]) -> None:
+        for number, meter in self.meters.items():
+            usage = totals.get(number) or Usage(complete=False)
+            if not usage.complete:
+                usage.used_bytes = max(usage.used_bytes, meter.usage.used_bytes)
+            meter.usage = usage
+
+    def _request_flush(self, now: float) -> None:
+        """Only a flush can tell new data from overwrites, or size a delete. Quotas need it soon."""
+        due = set()
+        for number, quota in self.quotas().items():
+            usage = self.meters[number].usage
+            near = usage.used_bytes + usage.unflushed_bytes >= quota
+            if now - self._flushed_at >= (NEAR_QUOTA_FLUSH_SECONDS if near else FLUSH_SECONDS):
+                due.add(number)
+        led = (replica.state for replica in self._host.core.replicas.values() if replica.is_leader)
+        if due and any(state is not None and state.dirty and state.descriptor.keyspace in due for state in led):
+            self._flushed_at = now
+            self._host.environment.flush_wanted = True
+
+    # -- on the collector --------------------------------------------------------------------------------------------
+
+    async def on_report(self, *, report: object) -> dict[str, Any]:
+        try:
+            totals = self._collect(msgspec.convert(report, Report, str_keys=True))
+        except msgspec.ValidationError as error:
+            raise Invalid(f"malformed usage report: {error}") from None
+        return {str(number): msgspec.to_builtins(usage) for number, usage in totals.items()}
+
+    def _collect(self, report: Report) -> dict[int, Usage]:
+        now = asyncio.get_running_loop().time()
+        self._ledger.add(report, now)
+        if now - self._summed_at >= ROUND_SECONDS / 2:  # visits every shard, so not once per node
+            self._summed_at = now
+            self._ledger.sum_sizes((route.id, route.keyspace) for route in self._router.routes()[2])
+        return self._ledger.usage_for(report.node, self._rate_limits(), max(1, len(self._members())))

@@ -1,0 +1,107 @@
+"""Sets a keyspace's limits, and describes its limits and usage for the API and the metrics."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from kvstore.admin.access import NodeAccess
+from kvstore.admin.policy import PolicyAdmin
+from kvstore.admin.tenant_reports import TenantReports
+from kvstore.admin.tenant_usage import Meter
+from kvstore.base.errors import Invalid, NotFound, Unavailable
+from kvstore.base.ids import META_SHARD
+from kvstore.base.versions import Feature
+from kvstore.meta.keyspaces import numbers_of, read_keyspaces
+from kvstore.meta.policy import Policy, Tenant
+from kvstore.replica.environment import Environment
+
+_SETTABLE = ("quota_bytes", "rate_limit", "suspended")
+_METRICS: Mapping[str, Callable[[Tenant, Meter], float]] = {
+    "kvstore_keyspace_used_bytes": lambda _, meter: meter.usage.used_bytes,
+    "kvstore_keyspace_quota_bytes": lambda tenant, _: tenant.quota_bytes,
+    "kvstore_keyspace_rate_limit": lambda tenant, _: tenant.rate_limit,
+    "kvstore_keyspace_admitted_operations": lambda _, meter: meter.admitted,
+    "kvstore_keyspace_refused_operations": lambda _, meter: meter.refused,
+}
+
+
+class TenantAdmin:
+    """Implements `service.protocol.TenantActions`."""
+
+    def __init__(
+        self,
+        environment: Environment,
+        node: NodeAccess,
+        policy: PolicyAdmin,
+        reports: TenantReports,
+        numbers: Callable[[], Mapping[str, int]],
+    ) -> None:
+        self.reports = reports
+        self._environment = environment
+        self._node = node
+        self._policy = policy
+        self._numbers = numbers
+        self.operations: Mapping[str, Callable[..., Awaitable[dict[str, Any]]]] = {
+            "set_tenant": self._update_here,
+            "tenant_usage": reports.on_report,
+        }
+        for name, value in _METRICS.items():
+            environment.metrics.add_gauge(name, partial(self._by_keyspace, value))
+
+    def describe(self, number: int) -> dict[str, Any]:
+        tenant, meter = self._lookup(number)
+        return {
+            **_limits(tenant),
+            "used_bytes": meter.usage.used_bytes,
+            "operations_per_second": round(meter.usage.admitted_rate, 1),
+            "refused_per_second": round(meter.usage.refused_rate, 1),
+        }
+
+    async def update(self, name: str, changes: Mapping[str, int]) -> dict[str, Any]:
+        version = self._environment.cluster_version
+        if not version.allows(Feature.POLICY):  # an older meta leader does not know the operation
+            raise Unavailable(version.refusal(Feature.POLICY))
+        return await self._node.at_leader(META_SHARD, "set_tenant", {"name": name, "changes": dict(changes)})
+
+    async def _update_here(self, *, name: str, changes: dict[str, int]) -> dict[str, Any]:
+        number = 0
+
+        def edit(policy: Policy) -> Policy:
+            nonlocal number
+            state = self._node.led(META_SHARD).state
+            assert state is not None
+            number = numbers_of(read_keyspaces(state)).get(name, 0)
+            old = policy.tenants.get(number, Tenant())
+            if not number or old.deleted:
+                raise NotFound(f"there is no keyspace {name!r}")
+            tenants = {**policy.tenants, number: _changed(old, changes)}
+            return replace(policy, tenants={key: one for key, one in tenants.items() if one != Tenant()})
+
+        policy = await self._policy.change(edit)
+        return {"name": name, "number": number, **_limits(policy.tenants.get(number, Tenant()))}
+
+    def _lookup(self, number: int) -> tuple[Tenant, Meter]:
+        return self.reports.tenants().get(number, Tenant()), self.reports.meters[number]
+
+    def _by_keyspace(self, value: Callable[[Tenant, Meter], float]) -> dict[str, float]:
+        return {name: value(*self._lookup(number)) for name, number in self._numbers().items()}
+
+
+def _limits(tenant: Tenant) -> dict[str, Any]:
+    return {field: getattr(tenant, field) for field in _SETTABLE}
+
+
+def _changed(old: Tenant, changes: dict[str, int]) -> Tenant:
+    """Validates what a peer sent: one undecodable record would make the whole policy unreadable."""
+    try:
+        new = msgspec.convert({**_limits(old), **changes}, Tenant)
+    except msgspec.ValidationError as error:
+        raise Invalid(f"malformed limits: {error}") from None
+    if new.deleted or min(new.quota_bytes, new.rate_limit) < 0:
+        raise Invalid(f"only {', '.join(_SETTABLE)} can be set, and not below 0")
+    return new
