@@ -1,0 +1,85 @@
+"""Tenant limits and the usage ledger, on a simulated clock."""
+
+import contextlib
+
+import pytest
+
+from kvstore.admin.tenant_usage import Ledger, Meters, Report, ShardSize
+from kvstore.base.errors import KeyspaceSuspended, NotFound, QuotaExceeded, RateLimited, TooLarge
+from kvstore.base.operations import Batch, Cas, Delete, DeleteRange, Get, Put, Restore
+from kvstore.meta.policy import Policy, Tenant
+from kvstore.meta.policy_cache import PolicyCache
+from kvstore.router.attempts import may_retry
+from kvstore.service.tenants import Tenants
+
+PUT, DELETE = Put(0, b"k", b"v"), Delete(0, b"k")
+
+
+class Edge:
+    def __init__(self, tenant):
+        policy, meters = PolicyCache(), Meters()
+        policy.learn(Policy(1, tenants={1: tenant}))
+        self.now_ms, self.meter = 0, meters[1]
+        self.tenants = Tenants(policy, meters, lambda: self.now_ms)
+
+    def write(self, *operations):
+        self.tenants.admit(1, operations, write=True)
+
+
+@pytest.mark.parametrize("per_tick", [(10, 0, 0), (10, 10, 10), (10, 2, 1)])
+def test_the_rate_limit_holds_however_the_load_is_spread(per_tick):
+    ledger, admitted = Ledger(), 0
+    ledger.sum_sizes([(2, 1)])
+    for node, count in enumerate(per_tick):
+        ledger.add(Report(str(node), [], {1: (0, count * 100)}), 0)
+    for node, count in enumerate(per_tick):
+        edge = Edge(Tenant(rate_limit=100))
+        edge.meter.usage = ledger.usage_for(str(node), {1: 100}, 3)[1]
+        assert edge.meter.usage.share > 0
+        for now_ms in range(0, 10_000, 10):
+            edge.now_ms = now_ms
+            for _ in range(count):
+                with contextlib.suppress(RateLimited):
+                    edge.write(PUT)
+        admitted += edge.meter.admitted
+    assert admitted == pytest.approx(1_100, abs=10)  # ten seconds and the burst
+
+
+def test_a_batch_larger_than_the_limit_is_admitted_and_paid_off():
+    edge, batch = Edge(Tenant(rate_limit=10)), Batch(0, [PUT] * 50)
+    edge.write(batch)
+    with pytest.raises(RateLimited) as caught:
+        edge.write(PUT)
+    assert caught.value.retry_after_ms == 4_000
+    edge.now_ms = 4_001
+    edge.write(batch)
+    assert (edge.meter.admitted, edge.meter.refused) == (100, 1)
+
+
+def test_only_reads_and_deletes_pass_over_quota():
+    edge, conditional = Edge(Tenant(quota_bytes=5)), Cas(0, b"k", None, 1)
+    edge.meter.usage.used_bytes = 5
+    edge.write(DELETE, conditional, DeleteRange(0, b"", b""), Batch(0, [DELETE, conditional, Get(0, b"k")]))
+    edge.tenants.admit(1, [Get(0, b"k")], write=False)
+    for operation in (PUT, Cas(0, b"k", b"", 1), Batch(0, [DELETE, PUT]), Restore(0, b"", 1, [])):
+        with pytest.raises(QuotaExceeded):
+            edge.write(operation)
+
+
+def test_a_deleted_keyspace_is_not_found():
+    with pytest.raises(NotFound):
+        Edge(Tenant(suspended=True, deleted=True)).write(DELETE)
+
+
+@pytest.mark.parametrize("kind", [RateLimited, QuotaExceeded, KeyspaceSuspended, NotFound, TooLarge])
+def test_the_router_never_retries_a_refusal(kind):
+    assert not may_retry(kind.code, definite=True, repeatable=True)
+
+
+def test_each_current_shard_counts_once():
+    ledger = Ledger()
+    ledger.add(Report("a", [ShardSize(2, True, 100, 0), ShardSize(3, True, -10, 0), ShardSize(4, True, 7, 0)], {}), 0)
+    ledger.add(Report("b", [ShardSize(2, False, 50, 0)], {}), 1)
+    ledger.sum_sizes([(2, 1), (3, 1), (5, 2)])
+    usage = ledger.usage_for("a", {}, 2)
+    assert (usage[1].used_bytes, usage[1].complete, usage[2].complete) == (90, True, False)
