@@ -1,25 +1,30 @@
-"""kvctl keyspaces: list and create keyspaces.
+"""kvctl keyspaces: list and create keyspaces, and set their limits.
 
 Invariant: the JSON has the REST API's fields.
 """
 
 from __future__ import annotations
 
+import math
+import re
+from fractions import Fraction
+from typing import Any
 from urllib.parse import quote
 
 import click
 
-from kvstore.cli.render import print_json, print_table
+from kvstore.cli.render import bytes_text, print_json, print_table
 from kvstore.cli.target import Target, kvctl_command, run, target_of, target_options
 
 CHANGE_SECONDS = 20.0
+_SIZE = re.compile(r"([0-9]{1,16}(?:\.[0-9]{1,9})?) ?(?:([KMGT])(I?))?B?", re.ASCII | re.IGNORECASE)
 
 
 @target_options
 @click.group(invoke_without_command=True)
 @click.pass_context
 def keyspaces(context: click.Context) -> None:
-    """List the keyspaces, or create one."""
+    """List the keyspaces with their usage, or manage one."""
     if context.invoked_subcommand is None:
         target = target_of(context)
         run(target, lambda: _list_keyspaces(target))
@@ -32,9 +37,70 @@ async def _list_keyspaces(target: Target) -> None:
         print_json(rows)
         return
     print_table(
-        ("KEYSPACE", ">NUMBER", ">REPLICAS"),
-        [(row["name"], str(row["number"]), str(row["replication_factor"])) for row in rows],
+        ("KEYSPACE", ">NUMBER", ">REPLICAS", ">USED", ">QUOTA", ">OPS/S", ">LIMIT", "STATE"),
+        [(row["name"], str(row["number"]), str(row["replication_factor"]), *_usage_cells(row)) for row in rows],
     )
+
+
+def _usage_cells(row: dict[str, Any]) -> tuple[str, ...]:
+    if "used_bytes" not in row:  # a 0.2 node
+        return ("-",) * 5
+    return (
+        bytes_text(row["used_bytes"]),
+        bytes_text(row["quota_bytes"] or None),
+        f"{row['operations_per_second']:,.0f}",
+        f"{row['rate_limit']:,}" if row["rate_limit"] else "-",
+        _state(row),
+    )
+
+
+def _state(row: dict[str, Any]) -> str:
+    if row["suspended"]:
+        return "suspended"
+    if 0 < row["quota_bytes"] <= row["used_bytes"]:
+        return "over quota"
+    return "throttled" if row["rate_limit"] and row["refused_per_second"] >= 1 else "active"
+
+
+def parse_size(text: str) -> int:
+    """1KiB is 1,024 bytes and 1KB is 1,000. Rounds up, since 0 means no quota. Raises ValueError."""
+    match = _SIZE.fullmatch(text)
+    if match is None:
+        raise ValueError(f"{text!r} is not a size such as 500MB or 1GiB")
+    number, prefix, binary = match.groups()
+    unit: int = (1_024 if binary else 1_000) ** ("KMGT".index(prefix.upper()) + 1 if prefix else 0)
+    return math.ceil(Fraction(number) * unit)
+
+
+@keyspaces.command(
+    "set",
+    epilog="\b\nExamples:\n  kvctl keyspaces set orders --quota 1GiB --rate-limit 5000\n"
+    "  kvctl keyspaces set orders --suspend",
+)
+@click.argument("name")
+@click.option("--quota", metavar="SIZE", type=parse_size, help="Size of all keys and values, such as 1GiB; 0 = none.")
+@click.option("--rate-limit", metavar="N", type=click.IntRange(0), help="Operations per second; 0 = none.")
+@click.option("--suspend/--resume", default=None, help="Refuse all reads and writes, or allow them again.")
+@kvctl_command
+async def set_limits(
+    target: Target, name: str, quota: int | None, rate_limit: int | None, suspend: bool | None
+) -> None:
+    """Set a keyspace's limits, or suspend it.
+
+    Limits apply to the whole cluster. Omitted ones stay as they are.
+    """
+    given = {"quota_bytes": quota, "rate_limit": rate_limit, "suspended": suspend}
+    body = {field: value for field, value in given.items() if value is not None}
+    if not body:
+        raise click.UsageError("give --quota, --rate-limit, --suspend or --resume")
+    async with target.rest(seconds=CHANGE_SECONDS) as rest:
+        row = await rest.change("PATCH", f"/v1/keyspaces/{quote(name, safe='')}", body)
+    if target.json:
+        print_json(row)
+        return
+    size = f"quota {bytes_text(row['quota_bytes'])}" if row["quota_bytes"] else "no quota"
+    rate = f"{row['rate_limit']:,} operations per second" if row["rate_limit"] else "no rate limit"
+    click.echo(f"keyspace {name}: {size}, {rate}" + (", suspended" if row["suspended"] else ""))
 
 
 @keyspaces.command(epilog="\b\nExamples:\n  kvctl keyspaces create orders\n  kvctl keyspaces create cache --replicas 1")

@@ -1,0 +1,35 @@
+/* The keyspace table: usage and limits, polled while the overview is visible. */
+const TENANTS_POLL_MS = 2_000;
+const tenantPoll = { due: 0 };
+
+function tenantState(row) {
+  if (row.suspended) return ["bad", "suspended"];
+  if (row.quota_bytes && row.used_bytes >= row.quota_bytes) return ["bad", "over quota"];
+  return row.rate_limit && row.refused_per_second >= 1 ? ["warning", "throttled"] : ["good", "active"];
+}
+
+function tenantRow(row) {
+  const [level, state] = tenantState(row);
+  const cell = (label, text) => el("td", { class: "n", "data-label": label }, text);
+  return el("tr", {},
+    el("td", { "data-label": "Keyspace" }, el("span", { class: "key", title: row.name }, row.name)),
+    el("td", { "data-label": "State" }, el("span", { class: `pill ${level}` }, state)),
+    cell("Used", bytes(row.used_bytes)), cell("Quota", bytes(row.quota_bytes || null)),
+    cell("Operations/s", count(row.operations_per_second)), cell("Rate limit", count(row.rate_limit || null)),
+    cell("Refused/s", count(row.refused_per_second)));
+}
+
+async function pollTenants() {
+  if (cluster.status !== "live" || byId("overview").hidden || performance.now() < tenantPoll.due) return;
+  tenantPoll.due = Infinity;
+  try {
+    const rows = await fetchJson("/v1/keyspaces");
+    fill(byId("tenants").tBodies[0], JSON.stringify(rows), () => rows.map(tenantRow));
+    byId("tenants-note").textContent = "";
+  } catch (error) {
+    byId("tenants-note").textContent = `Not up to date: ${error.message}`;
+  }
+  tenantPoll.due = performance.now() + TENANTS_POLL_MS;
+}
+
+onChange(pollTenants);
