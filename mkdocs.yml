@@ -50,6 +50,7 @@ nav:
       - upgrades.md
       - import-export.md
       - backup.md
+      - tenants.md
       - consistency-check.md
       - recovery.md
   - Reference:

@@ -28,6 +28,8 @@ from kvstore.admin.placement import PlacementAdmin
 from kvstore.admin.policy import PolicyAdmin
 from kvstore.admin.shards import ShardAdmin
 from kvstore.admin.status import NodeStatus
+from kvstore.admin.tenant_reports import TenantReports
+from kvstore.admin.tenants import TenantAdmin
 from kvstore.base.errors import (
     DamagedRecord,
     Invalid,
@@ -124,6 +126,11 @@ class NodeAdmin:
         )
 
     @cached_property
+    def tenants(self) -> TenantAdmin:
+        reports = TenantReports(self._host, self._router, self._peers, self._gossip, self.policy.cache)
+        return TenantAdmin(self._environment, self, self.policy, reports, self._router.keyspaces.numbers)
+
+    @cached_property
     def _operations(self) -> Mapping[str, Callable[..., Awaitable[dict[str, Any]]]]:
         return {
             **self._membership.operations,
@@ -132,6 +139,7 @@ class NodeAdmin:
             **self.policy.operations,
             **self.defrag.operations,
             **self.credentials.operations,
+            **self.tenants.operations,
             **self.merges.operations,
             **self.consistency.operations,
             **self.keyspaces.operations,

@@ -157,6 +157,11 @@ _GAUGES: Mapping[str, tuple[str, str]] = {
     ),
     "kvstore_clock_seconds": ("", "Wall clock, as Unix time."),
     "kvstore_memory_bytes": ("kind", "Memory use: tables, records, session_answers, staged."),
+    "kvstore_keyspace_admitted_operations": ("keyspace", "Operations that this node admitted from clients."),
+    "kvstore_keyspace_quota_bytes": ("keyspace", "Storage quota; 0 = none."),
+    "kvstore_keyspace_rate_limit": ("keyspace", "Cluster-wide limit in operations per second; 0 = none."),
+    "kvstore_keyspace_refused_operations": ("keyspace", "Operations refused for a rate limit, quota or suspension."),
+    "kvstore_keyspace_used_bytes": ("keyspace", "Cluster-wide size of keys and values, without replication."),
     "kvstore_members": ("state", "Cluster members: alive, suspect, dead, left."),
     "kvstore_operators": ("state", "Running and recent operators. Placement driver only."),
     "kvstore_placement_shards": (
@@ -192,6 +197,8 @@ _CUMULATIVE = frozenset(  # read from a source like gauges, but exported as coun
         "kvstore_gossip_packets",
         "kvstore_gossip_refused",
         "kvstore_gossip_send_errors",
+        "kvstore_keyspace_admitted_operations",
+        "kvstore_keyspace_refused_operations",
         "kvstore_peer_bytes",
     }
 )

@@ -112,6 +112,7 @@ class Refused(msgspec.Struct, array_like=True, tag=3):
     definite: bool
     retry_after_ms: int
     routes: tuple[Route, ...] = ()
+    reason: str = ""  # see errors.REASONS
 
 
 class Routes(msgspec.Struct, array_like=True, tag=4):

@@ -152,6 +152,8 @@ async def _put_fitting(client: Client, pairs: Sequence[tuple[bytes, bytes]]) -> 
         pending = list(overloaded)
         if pending and time.monotonic() > deadline:
             raise overloaded[pending[0]]
+        if pending:  # the client returns at once if the delay exceeds its timeout
+            await asyncio.sleep(overloaded[pending[0]].retry_after_ms / 1_000)
     return too_large
 
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvstore.base.errors import CODES, ERRORS, Code, KVError
+from kvstore.base.errors import Code, KVError, error_type
 
 FAILED = 1
 USAGE = 2
@@ -67,7 +67,8 @@ def from_error(error: KVError, *, reading: bool = False) -> CommandFailed:
     exit_code = exit_code_of(error)
     if reading and exit_code == UNKNOWN:
         return CommandFailed(error.code.name, error.message, hint="Try again; kvctl status shows the nodes.")
-    return CommandFailed(error.code.name, error.message, hint=CODES[error.code].hint, exit_code=exit_code)
+    fields = {"reason": error.reason, "retry_after_ms": error.retry_after_ms} if error.reason else {}
+    return CommandFailed(error.code.name, error.message, hint=error.info.hint, exit_code=exit_code, fields=fields)
 
 
 def from_problem(status: int, problem: dict[str, Any], *, reading: bool) -> CommandFailed:
@@ -77,5 +78,6 @@ def from_problem(status: int, problem: dict[str, Any], *, reading: bool) -> Comm
     if name not in Code.__members__:
         return CommandFailed(name, message, exit_code=UNKNOWN if status >= 500 and not reading else FAILED)
     definite = problem.get("definite")
-    error = ERRORS[Code[name]](message, definite=definite if isinstance(definite, bool) else None)
+    kind = error_type(Code[name], str(problem.get("reason")))
+    error = kind(message, definite=definite if isinstance(definite, bool) else None)
     return from_error(error, reading=reading)

@@ -325,7 +325,9 @@ class Dispatcher:
     def on_refused(self, link: Link, flight: Flight, reply: Refused) -> None:
         self._learn(reply.routes)
         before = flight.route
-        error = error_of(reply.code, reply.message, definite=reply.definite, retry_after_ms=reply.retry_after_ms)
+        error = error_of(
+            reply.code, reply.message, definite=reply.definite, retry_after_ms=reply.retry_after_ms, reason=reply.reason
+        )
         after = self.routes.get(before.id)
         same = after is not None and after.version <= before.version
         if same and reply.code in (Code.NOT_LEADER, Code.STALE_ROUTE):

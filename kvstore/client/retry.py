@@ -10,7 +10,7 @@ from __future__ import annotations
 import random
 from enum import Enum
 
-from kvstore.base.errors import CODES, ERRORS, Code, KVError, Retry, Timeout, Unavailable
+from kvstore.base.errors import CODES, Code, KVError, Retry, Timeout, Unavailable, error_type
 
 BACKOFF_SECONDS_MIN = 0.02
 BACKOFF_SECONDS_MAX = 1.0
@@ -57,11 +57,11 @@ def judge(code: int, *, uncertain: bool, crowd: bool, applied: bool) -> Verdict:
             return Verdict.BACKOFF
 
 
-def error_of(code: int, message: str, *, definite: bool, retry_after_ms: int = 0) -> KVError:
+def error_of(code: int, message: str, *, definite: bool, retry_after_ms: int = 0, reason: str = "") -> KVError:
     """The exception for a code from the wire."""
     known = _KNOWN.get(code)
     if known is not None:
-        return ERRORS[known](message, definite=definite, retry_after_ms=retry_after_ms)
+        return error_type(known, reason)(message, definite=definite, retry_after_ms=retry_after_ms)
     return Unavailable(f"unknown code {code}: {message}", definite=definite, retry_after_ms=retry_after_ms)
 
 

@@ -28,6 +28,7 @@ from aiohttp import web
 from kvstore import __version__
 from kvstore.admin.node_admin import NodeAdmin
 from kvstore.admin.peer_api import PeerClient
+from kvstore.admin.shard_recount import ShardRecount
 from kvstore.base.clock import Clock, SystemClock
 from kvstore.base.cluster_secrets import effective_secrets
 from kvstore.base.config import NodeConfig, split_address
@@ -58,6 +59,7 @@ from kvstore.service.authenticator import Authenticator, derive_secrets
 from kvstore.service.authorizer import Authorizer
 from kvstore.service.gate import Gate
 from kvstore.service.service import Service
+from kvstore.service.tenants import Tenants
 from kvstore.storage.directory import DataDirectory, DiskWatch
 from kvstore.storage.disk_watch import disk_space
 from kvstore.storage.errors import DirectoryLost
@@ -269,7 +271,7 @@ class Node:
         self._on_secrets.append(gossip.set_secrets)
         gossip.set_secrets(self._secrets)
         routes = [*transport.routes(), *gossip.routes()]
-        service = Service(router, self.config.limits, Gate(authorizer=self._make_authorizer(router)))
+        service = Service(router, self.config.limits, self._make_gate(router))
         await server.serve(
             service,
             self.admin,
@@ -313,6 +315,8 @@ class Node:
         self._spawn(self.admin.policy.run(), "policy")
         self._spawn(self.admin.consistency.run(), "consistency-check")
         self._spawn(self.admin.placement.large_groups.run(), "large-groups")
+        self._spawn(self.admin.tenants.reports.run(), "tenant-reports")
+        self._spawn(ShardRecount(self.host, self.admin.tenants.reports.quotas).run(), "shard-recount")
         self.metrics.add_gauge("kvstore_operators", placement_service.counts)
         self.metrics.add_gauge("kvstore_placement_shards", placement_service.shard_counts)
 
@@ -457,6 +461,10 @@ class Node:
         self._on_secrets.append(authenticator.set_secrets)
         forwarder.sign = authenticator.peer_signature
         return router
+
+    def _make_gate(self, router: ShardRouter) -> Gate:
+        tenants = Tenants(self.admin.policy.cache, self.admin.tenants.reports.meters, self.clock.boot_ms)
+        return Gate(tenants, authorizer=self._make_authorizer(router))
 
     def _make_authorizer(self, router: ShardRouter) -> Authorizer | None:
         assert self._authenticator is not None

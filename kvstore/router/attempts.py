@@ -5,7 +5,7 @@ Invariant: an attempt that may have taken effect is retried only if repeating it
 
 from __future__ import annotations
 
-from kvstore.base.errors import CODES, ERRORS, Code, KVError, Retry
+from kvstore.base.errors import CODES, Code, KVError, Retry, error_type
 from kvstore.base.operations import Failure
 from kvstore.base.stream import Refused, Results
 from kvstore.state.shard import KEY_REUSED
@@ -42,7 +42,7 @@ def settles(answer: Results | Refused, *, repeatable: bool) -> bool:
 
 def error_of(refused: Refused) -> KVError:
     code = Code(refused.code)
-    return ERRORS[code](
+    return error_type(code, refused.reason)(
         refused.message,
         definite=refused.definite,
         retry_after_ms=refused.retry_after_ms,

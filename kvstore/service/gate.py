@@ -13,10 +13,12 @@ from kvstore.base.ids import SYSTEM_KEYSPACE
 from kvstore.base.operations import Mutation, ReadOperation
 from kvstore.service.authenticator import ANONYMOUS, Caller
 from kvstore.service.authorizer import Authorizer
+from kvstore.service.tenants import Tenants
 
 
 class Gate:
-    def __init__(self, *, authorizer: Authorizer | None = None) -> None:
+    def __init__(self, tenants: Tenants | None = None, *, authorizer: Authorizer | None = None) -> None:
+        self._tenants = tenants or Tenants.unlimited()
         self.authorizer = authorizer  # None if authentication is off
 
     def admit(
@@ -30,3 +32,5 @@ class Gate:
                 self.authorizer.audit_restore(caller, keyspace, operations)
         if keyspace == SYSTEM_KEYSPACE:
             raise Forbidden("the system keyspace is reserved for the store")
+        if not forwarded:
+            self._tenants.admit(keyspace, operations, write=write)

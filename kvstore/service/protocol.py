@@ -208,11 +208,24 @@ class KeyspaceActions(Protocol):
         """Returns name, number, replication_factor, created. Raises Conflict if it exists with another factor."""
 
 
+class TenantActions(Protocol):
+    """Implemented by `admin.tenants`."""
+
+    def describe(self, number: int) -> dict[str, Any]:
+        """A keyspace's limits and cluster-wide usage."""
+
+    async def update(self, name: str, changes: dict[str, int]) -> dict[str, Any]:
+        """Set any of quota_bytes, rate_limit and suspended. Returns those, name and number. Raises NotFound."""
+
+
 class Admin(Protocol):
     """What the administrative endpoints ask of the node. Each raises KVError; results are JSON-ready."""
 
     @property
     def placement(self) -> Placement: ...
+
+    @property
+    def tenants(self) -> TenantActions: ...
     @property
     def keyspaces(self) -> KeyspaceActions: ...
     @property

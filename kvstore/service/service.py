@@ -244,5 +244,5 @@ def _write_frame(
 
 def _refusal(frame: Mutate | Read, error: KVError) -> Refused:
     refused = refusal(frame.id, error.code, error.message)
-    refused.retry_after_ms = error.retry_after_ms
+    refused.retry_after_ms, refused.reason = error.retry_after_ms, error.reason
     return refused

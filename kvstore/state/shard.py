@@ -157,6 +157,16 @@ class ShardState:
         return max(0, self._flushed_bytes, self._frozen_bytes + self._executor.fresh_bytes)
 
     @property
+    def flushed_bytes(self) -> int:
+        """The size at the last flush. After a split it is an estimate, which may be negative."""
+        return self._flushed_bytes
+
+    @property
+    def unflushed_bytes(self) -> int:
+        """The approximate size of the keys written since the last flush, including overwritten ones."""
+        return self._frozen_bytes + self._executor.fresh_bytes
+
+    @property
     def changes(self) -> int:
         """Keys that the last entry of writes has changed, one by one or by ranges."""
         return self._executor.changes

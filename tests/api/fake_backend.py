@@ -571,12 +571,27 @@ class FakeKeyspaces:
         return {"name": name, "number": 2, "replication_factor": factor or 3, "created": name != "default"}
 
 
+class FakeTenants:
+    """Implements `service.protocol.TenantActions`."""
+
+    def __init__(self) -> None:
+        self._limits = {"quota_bytes": 0, "rate_limit": 0, "suspended": False}
+
+    def describe(self, number: int) -> dict[str, Any]:
+        return {**self._limits, "used_bytes": 2_048, "operations_per_second": 12.0, "refused_per_second": 0.0}
+
+    async def update(self, name: str, changes: dict[str, int]) -> dict[str, Any]:
+        self._limits.update(changes)
+        return {"name": name, "number": 1, **self._limits}
+
+
 class FakeAdmin:
     """Fulfils `service.protocol.Admin`; remembers what it was asked for."""
 
     def __init__(self) -> None:
         self.placement = FakePlacement(self)
         self.keyspaces = FakeKeyspaces(self)
+        self.tenants = FakeTenants()
         self.observation = FakeObservation()
         self.backups = FakeBackups()
         self.credentials = credentials_in_memory(self.keyspaces)

@@ -174,6 +174,7 @@ async def test_it_loads_and_shows_the_cluster(look: Looker, serve: Sites) -> Non
     await says(page, "#rate-now", "/s")
     await says(page, "#latency-now", "p99")
     await says(page, "#nodes", "this node")
+    await says(page, "#tenants", "2.0 KiB")
 
 
 async def test_the_update_intervals_add_up_to_less_than_the_promised_delay() -> None:

@@ -159,7 +159,7 @@ def test_keyspaces_are_created_and_listed() -> None:
             "kvctl: CONFLICT: "
         )
         assert ctl.json("keyspaces", "create", "default")["number"] == 1
-        lines = [line.split() for line in ctl("keyspaces").stdout.splitlines()[2:]]
+        lines = [line.split()[:3] for line in ctl("keyspaces").stdout.splitlines()[2:]]
         assert lines == [["default", "1", "3"], ["orders", "2", "2"]]
         ctl("--keyspace", "orders", "put", "k", "v")
         assert ctl("--keyspace", "orders", "get", "k").stdout == "v\n"

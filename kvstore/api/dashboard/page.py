@@ -25,6 +25,7 @@ SCRIPTS = (
     "ribbon.js",
     "nodes.js",
     "shards.js",
+    "tenants.js",
     "activity.js",
     "browser.js",
     "page.js",

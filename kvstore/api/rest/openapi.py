@@ -6,7 +6,7 @@ Invariant: it describes every route of app.py and no other, every status and eve
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from kvstore import __version__
@@ -405,6 +405,22 @@ def _shard_operations() -> Json:
     }  # fmt: skip
 
 
+def _keyspace_operations(placement: Callable[..., Json]) -> Json:
+    return {
+        "/v1/keyspaces": {"get": placement("listKeyspaces", "List keyspaces.", "Keyspaces")},
+        "/v1/keyspaces/{name}": {
+            "patch": placement(
+                "updateKeyspace", "Set a keyspace's quota or rate limit, or suspend it.", "KeyspaceLimits",
+                "keyspaceName", body={JSON: {"schema": reference("LimitsBody")}},
+            ),
+            "put": placement(
+                "createKeyspace", "Create a keyspace if it does not exist. It cannot be removed.", "KeyspaceDone",
+                "keyspaceName", body={JSON: {"schema": reference("KeyspaceBody")}}, body_required=False,
+            )
+        },
+    }  # fmt: skip
+
+
 def _admin_operations() -> Json:
     node_body = {JSON: {"schema": reference("NodeBody")}}
     done = {"200": _document("The change was accepted.", "Object")}
@@ -436,13 +452,7 @@ def _admin_operations() -> Json:
             "listRoutes", "List each shard's key range and leader.", "Routes", "routesKeyspace",
             "routesVersion", "routesWait", codes=(*_LIST_CODES, Code.NOT_FOUND, Code.OVERLOADED),
         ),
-        "/v1/keyspaces": {"get": placement("listKeyspaces", "List keyspaces.", "Keyspaces")},
-        "/v1/keyspaces/{name}": {
-            "put": placement(
-                "createKeyspace", "Create a keyspace if it does not exist. It cannot be removed.", "KeyspaceDone",
-                "keyspaceName", body={JSON: {"schema": reference("KeyspaceBody")}}, body_required=False,
-            )
-        },
+        **_keyspace_operations(placement),
         "/v1/members": {
             **listing("listMembers", "List members and their states.", "Members", codes=_LIST_CODES),
             "post": change("joinMember", "Add a node to the cluster.", body={JSON: {"schema": reference("Join")}}),

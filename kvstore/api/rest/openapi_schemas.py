@@ -352,8 +352,14 @@ def _keyspace_schemas() -> Json:
     factor: Json = {"type": "integer", "minimum": 1, "maximum": 7}
     row = {"name": _TEXT, "number": _COUNT, "replication_factor": factor}
     created = {"type": "boolean", "description": "False if the keyspace already existed."}
+    limit = {"type": "integer", "minimum": 0, "maximum": 2**53 - 1, "description": "0 means unlimited."}
+    limits: Json = {"quota_bytes": limit, "rate_limit": limit, "suspended": {"type": "boolean"}}
+    rate = {"type": "number", "minimum": 0}
+    usage = {"used_bytes": _COUNT, "operations_per_second": rate, "refused_per_second": rate}
     return {
-        "Keyspaces": {"type": "array", "items": _object(row)},
+        "Keyspaces": {"type": "array", "items": _object({**row, **limits, **usage})},
+        "LimitsBody": _object({}, limits),
+        "KeyspaceLimits": _object({"name": _TEXT, "number": _COUNT, **limits}),
         "KeyspaceBody": _object({}, {"replication_factor": {"type": ["integer", "null"], "minimum": 1, "maximum": 7}}),
         "KeyspaceDone": _object({**row, "created": created}),
     }
@@ -392,6 +398,7 @@ def _problem_schema() -> Json:
             "hint": _TEXT,
         },
         {
+            "reason": {**_TEXT, "description": "rate_limited, quota_exceeded or keyspace_suspended."},
             "index": {**_COUNT, "description": "CONFLICT: the failed operation's position in the batch."},
             "current": {
                 "description": "CONFLICT: the current value, or null if the key does not exist.",

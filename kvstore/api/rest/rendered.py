@@ -88,9 +88,9 @@ def refused_answer(refused: Refused) -> Rendered:
     """Render a rejection. Repeated ones are cached, because rejecting must be cheaper than serving."""
     if refused.routes:
         return rendered(problem_of(error_of(refused)))
-    return _refused_answer(refused.code, refused.message, refused.definite, refused.retry_after_ms)
+    return _refused_answer(refused.code, refused.message, refused.definite, refused.retry_after_ms, refused.reason)
 
 
 @lru_cache(maxsize=64)
-def _refused_answer(code: int, message: str, definite: bool, retry_after_ms: int) -> Rendered:
-    return rendered(problem_of(error_of(Refused(0, 0, code, message, definite, retry_after_ms))))
+def _refused_answer(code: int, message: str, definite: bool, retry_after_ms: int, reason: str) -> Rendered:
+    return rendered(problem_of(error_of(Refused(0, 0, code, message, definite, retry_after_ms, reason=reason))))

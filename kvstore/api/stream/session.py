@@ -92,6 +92,7 @@ class StreamSession:
         "closed",
         "closing",
         "overloaded",
+        "peer",
         "throttled",
     )
 
@@ -126,6 +127,7 @@ class StreamSession:
         self.closing: tuple[CloseCode, str] | None = None  # close after sending the buffered replies
         self.closed = False  # the connection is gone
         self.overloaded = False  # set by an OVERLOADED reply; the driver clears it
+        self.peer = False  # another node forwards requests on this stream
         self.throttled = False  # paused by the driver (refusal_pace)
 
     @property

@@ -72,6 +72,7 @@ class StreamEndpoint:
             request, socket, self._refusals, self._heartbeat_seconds, self._service.after_iteration
         )
         connection.session = self.session(connection.wake, caller_of(request))
+        connection.session.peer = caller_of(request).peer
         self._open[connection] = None
         try:
             with watch_access(request, connection.session.deny):
@@ -225,7 +226,7 @@ class _Connection:
     async def _readable(self) -> None:
         """Wait until the session accepts more input."""
         session = self.session
-        if session.overloaded:
+        if session.overloaded and not session.peer:  # all tenants share a peer's stream; it paces its own clients
             self._throttle()
         while session.paused and session.closing is None:
             self._reader_waiter = self._loop.create_future()
