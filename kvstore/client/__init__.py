@@ -31,6 +31,7 @@ from kvstore.client.answers import StaleRead
 from kvstore.client.batch import BatchBuilder, BatchConflict
 from kvstore.client.client import Client, ReadMode
 from kvstore.client.connection import Connection, ConnectionLost, Connector, InvalidEndpoint, WebSocketConnector
+from kvstore.client.credentials import InvalidCredentials, TLSError
 from kvstore.client.sync import SyncClient
 
 __all__ = [
@@ -49,6 +50,7 @@ __all__ = [
     "Found",
     "Get",
     "Invalid",
+    "InvalidCredentials",
     "InvalidEndpoint",
     "Item",
     "KVError",
@@ -61,6 +63,7 @@ __all__ = [
     "SessionExpired",
     "StaleRead",
     "SyncClient",
+    "TLSError",
     "Timeout",
     "TooLarge",
     "Unauthenticated",

@@ -55,7 +55,8 @@ from kvstore.client.batch import (
     make_batch,
     make_cas,
 )
-from kvstore.client.connection import Connector, parse_endpoints
+from kvstore.client.connection import Connector, WebSocketConnector, parse_endpoints, split_endpoints
+from kvstore.client.credentials import Credentials, File
 from kvstore.client.dispatcher import Dispatcher, StaleAnswer
 from kvstore.client.keys import Key, Pairs, Value, keys_of, pairs_of, range_of, range_to_delete, to_bytes
 from kvstore.client.pending import MUTATION, DeleteSpan, KeySet, Pending, ScanSpan, Shape
@@ -84,23 +85,40 @@ class Client:
         read_mode: ReadMode = "linearizable",
         max_staleness: float = STALENESS_SECONDS,
         waiting_max: int = WAITING_MAX,
+        token: str | None = None,
+        token_file: File | None = None,
+        ca_file: File | None = None,
+        cert_file: File | None = None,
+        key_file: File | None = None,
         connector: Connector | None = None,
         rng: random.Random | None = None,
     ) -> None:
         """Configure a client; open it with `async with`.
 
-        `endpoints` names one or more nodes as HOST:PORT or http://HOST:PORT, in a list or a comma-separated string. The
+        `endpoints` names one or more nodes as HOST:PORT or http[s]://HOST:PORT, in a list or separated by commas. The
         other nodes are discovered. `timeout` limits each call, including retries. `max_staleness` applies if
         `read_mode` is "stale". Both are in seconds. `waiting_max` limits pending operations. `connector` and `rng` are
         for simulations.
 
-        Raises ValueError for a bad argument, or its subclass InvalidEndpoint for a bad endpoint.
+        `token` defaults to KVSTORE_TOKEN; "" sends none. `token_file` is read again for each connection. `ca_file`
+        verifies the nodes, and defaults to KVSTORE_CA_FILE, then to the system's CAs. `cert_file` and `key_file` hold a
+        client certificate. A CA file, a certificate or an https:// endpoint turns TLS on for all connections.
+
+        Raises ValueError for a bad argument, or its subclasses InvalidEndpoint and InvalidCredentials.
         """
         if not (timeout > 0 and max_staleness >= 0 and waiting_max >= 1):
             raise ValueError("timeout and waiting_max must be positive, and max_staleness must not be negative")
         if read_mode not in ("linearizable", "stale"):
             raise ValueError(f"read_mode must be linearizable or stale, not {read_mode!r}")
+        if connector is not None and any((token, token_file, ca_file, cert_file)):
+            raise ValueError("a custom connector makes its own connections, and cannot be combined with credentials")
+        endpoints = split_endpoints(endpoints)
         self._endpoints = parse_endpoints(endpoints)
+        self._credentials = Credentials(
+            endpoints, token=token, token_file=token_file, ca_file=ca_file, cert_file=cert_file, key_file=key_file
+        )
+        if connector is not None and any(endpoint.lower().startswith("https:") for endpoint in endpoints):
+            raise ValueError("a custom connector decides whether to use TLS: write the endpoints as HOST:PORT")
         self._keyspace = keyspace
         self._timeout = timeout
         self._read_mode_ms = LINEARIZABLE if read_mode == "linearizable" else _staleness_ms(max_staleness)
@@ -118,7 +136,7 @@ class Client:
         self._runtime = Runtime(
             self._endpoints,
             keyspace=self._keyspace,
-            connector=self._connector,
+            connector=WebSocketConnector(self._credentials) if self._connector is None else self._connector,
             rng=self._rng,
             waiting_max=self._waiting_max,
         )

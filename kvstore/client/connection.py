@@ -16,13 +16,17 @@ from typing import Protocol
 import aiohttp
 
 from kvstore.base.at_once import hand_over, room
-from kvstore.base.errors import Invalid
-from kvstore.base.limits import MIB, STREAM_REPLY_BYTES_MAX
-from kvstore.client.forks import make_socket
+from kvstore.base.errors import Forbidden, Invalid, Unauthenticated
+from kvstore.base.limits import KIB, MIB, STREAM_REPLY_BYTES_MAX
+from kvstore.client.credentials import Credentials, InvalidCredentials, TLSError, tls_problem
 from kvstore.client.resolver import DaemonResolver
+from kvstore.client.tcp import ClosingConnector
 
 STREAM_PATH = "/v1/stream"
 CLOSE_SECONDS_MAX = 0.5  # limit for the closing handshake
+TLS_REQUIRED = "requires TLS"  # in a node's 400 response to a plaintext request
+DENIALS = (Unauthenticated, Forbidden, TLSError)
+"""Connection failures that waiting does not resolve."""
 
 
 class ConnectionLost(Exception):
@@ -49,7 +53,7 @@ class Connector(Protocol):
     """Makes connections; owned and closed by one client."""
 
     async def dial(self, address: str) -> Connection:
-        """`address` is HOST:PORT. Raises ConnectionLost. The caller bounds the time by cancelling."""
+        """`address` is HOST:PORT. Raises ConnectionLost or one of DENIALS. The caller bounds the time by cancelling."""
 
     async def close(self) -> None: ...
 
@@ -100,28 +104,57 @@ class WebSocketConnection:
 
 
 class WebSocketConnector:
-    """Dials `ws://HOST:PORT/v1/stream`."""
+    """Dials a node's `/v1/stream`."""
 
-    def __init__(self) -> None:
+    def __init__(self, credentials: Credentials | None = None) -> None:
+        self._credentials = credentials or Credentials()
         self._session: aiohttp.ClientSession | None = None  # made on the loop that dials
 
     async def dial(self, address: str) -> WebSocketConnection:
+        headers = self._credentials.headers()
+        try:
+            return await self._upgrade(address, headers)
+        except Unauthenticated:
+            if (current := self._credentials.headers()) == headers:
+                raise
+        return await self._upgrade(address, current)  # the token file changed during the attempt
+
+    async def _upgrade(self, address: str, headers: dict[str, str]) -> WebSocketConnection:
+        credentials = self._credentials
         if self._session is None:
-            tcp = aiohttp.TCPConnector(limit=0, ttl_dns_cache=10, resolver=DaemonResolver(), socket_factory=make_socket)
-            self._session = aiohttp.ClientSession(connector=tcp)
+            tcp = ClosingConnector(limit=0, ttl_dns_cache=10, resolver=DaemonResolver())
+            self._session = aiohttp.ClientSession(connector=tcp, middlewares=[_check_upgrade])
         try:
             socket = await self._session.ws_connect(
-                f"ws://{address}{STREAM_PATH}",
+                credentials.url(address) + STREAM_PATH,
+                headers=headers,
+                ssl=credentials.ssl_context() or True,
                 timeout=aiohttp.ClientWSTimeout(ws_close=CLOSE_SECONDS_MAX),
                 max_msg_size=STREAM_REPLY_BYTES_MAX + MIB,  # the bound is on results; their envelope comes on top
                 compress=0,
                 autoping=True,
             )
-        except aiohttp.WSServerHandshakeError as error:
-            raise ConnectionLost(f"the node refused the stream: HTTP {error.status}") from error
+        except aiohttp.WSServerHandshakeError as error:  # never chained: aiohttp's errors hold the request's headers
+            raise self._refusal(error.status, has_token=bool(headers)) from None
+        except InvalidCredentials as error:  # unpickled where the files are missing
+            raise TLSError(error.message) from None
         except (aiohttp.ClientError, OSError, ValueError) as error:
-            raise ConnectionLost(f"cannot connect: {error}") from error
+            if problem := tls_problem(error):
+                raise TLSError(problem) from None
+            raise ConnectionLost(f"cannot connect: {error}{disconnect_hint(error, credentials)}") from None
         return WebSocketConnection(socket)
+
+    def _refusal(self, status: int, *, has_token: bool) -> Exception:
+        if status == 401:
+            if has_token:
+                return Unauthenticated("the token is wrong, expired or revoked")
+            if self._credentials.has_certificate:
+                return Unauthenticated("the client certificate's name is not registered, or has expired")
+            return Unauthenticated("the node requires a token or a client certificate")
+        if status == 403:
+            return Forbidden("the node refused the stream: HTTP 403")
+        cause = " (too many connections or failed authentication attempts)" if status == 429 else ""
+        return ConnectionLost(f"the node refused the stream: HTTP {status}{cause}")
 
     async def close(self) -> None:
         if self._session is not None:
@@ -129,23 +162,43 @@ class WebSocketConnector:
             self._session = None
 
 
+async def _check_upgrade(request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
+    """Handles the responses that `ws_connect` would follow, or report without their body."""
+    response = await send(request)
+    if request.is_ssl() and 300 <= response.status < 400:  # it could lead to a plaintext address
+        response.close()
+        raise ConnectionLost(f"redirects are not followed: HTTP {response.status}")
+    if response.status == 400:
+        async with response:
+            if TLS_REQUIRED.encode() in await response.content.read(4 * KIB):
+                raise TLSError("the node requires TLS: use https:// and the cluster's CA file")
+        raise ConnectionLost("the node refused the stream: HTTP 400")
+    return response
+
+
+def disconnect_hint(error: BaseException, credentials: Credentials) -> str:
+    """In TLS 1.3 a node rejects a client certificate after the client's handshake, which looks like any disconnect."""
+    dropped = isinstance(error, (aiohttp.ServerDisconnectedError, aiohttp.ClientOSError, ConnectionResetError))
+    if dropped and credentials.has_certificate and not isinstance(error, aiohttp.ClientConnectorError):
+        return " (the client certificate may be expired, or signed by a CA that the node does not trust)"
+    return ""
+
+
 class InvalidEndpoint(Invalid, ValueError):
-    """An endpoint is not of the form HOST:PORT or http://HOST:PORT."""
+    """An endpoint is not of the form HOST:PORT or http[s]://HOST:PORT."""
 
 
 # USER:PASSWORD@ is sent as basic authentication, for a proxy in front of the nodes.
 _ENDPOINT = re.compile(
-    r"(?i:http://)?(?P<address>(?:[^\s/?#@\[\]]+@)?"
+    r"(?i:https?://)?(?P<address>(?:[^\s/?#@\[\]]+@)?"
     r"(?:[\w-]{1,63}(?:\.[\w-]{1,63})*\.?|\[(?P<ipv6>[\w:.%-]+)\]):(?P<port>[0-9]{1,5}))/*"
 )
 
 
 def parse_address(endpoint: str) -> str:
-    """HOST:PORT of an endpoint written as HOST:PORT or http://HOST:PORT. Raises InvalidEndpoint."""
+    """HOST:PORT of an endpoint written as HOST:PORT or http[s]://HOST:PORT. Raises InvalidEndpoint."""
     text = endpoint.strip()
-    problem = f"an endpoint must be HOST:PORT or http://HOST:PORT, not {endpoint!r}"
-    if text.lower().startswith(("https://", "wss://")):
-        raise InvalidEndpoint(f"TLS is not supported: {problem}")
+    problem = f"an endpoint must be HOST:PORT or http[s]://HOST:PORT, not {endpoint!r}"
     match = _ENDPOINT.fullmatch(text)
     if match is None or not 0 < int(match["port"]) < 65_536:
         raise InvalidEndpoint(problem)
@@ -159,10 +212,15 @@ def parse_address(endpoint: str) -> str:
 
 def parse_endpoints(endpoints: str | Sequence[str]) -> tuple[str, ...]:
     """Addresses in the order given, without repetition; a string may hold several, separated by commas."""
+    return tuple(dict.fromkeys(map(parse_address, split_endpoints(endpoints))))
+
+
+def split_endpoints(endpoints: str | Sequence[str]) -> list[str]:
+    """The individual endpoints, as written."""
     texts = list(endpoints) if isinstance(endpoints, Iterable) and not isinstance(endpoints, str) else [endpoints]
     if not all(isinstance(text, str) for text in texts):
         raise InvalidEndpoint(f"endpoints must be a string or a list of strings like 'HOST:PORT', not {endpoints!r}")
-    addresses = tuple(dict.fromkeys(parse_address(part) for text in texts for part in text.split(",") if part.strip()))
-    if not addresses:
+    parts = [part.strip() for text in texts for part in text.split(",") if part.strip()]
+    if not parts:
         raise InvalidEndpoint("at least one endpoint is needed")
-    return addresses
+    return parts

@@ -137,13 +137,7 @@ class Dispatcher:
         self._keeper.close()
         if self._sweeper is not None:
             self._sweeper.cancel()
-        doomed = self.batcher.take_all() + self._unrouted
-        self._unrouted = []
-        for parked in self._parked:
-            if parked.timer is not None:
-                parked.timer.cancel()
-            doomed += parked.pendings
-        self._parked.clear()
+        doomed = self.batcher.take_all() + self._take_waiting()
         for link in self.nodes:
             link.close()
             doomed += link.queued + link.held.take()
@@ -152,6 +146,16 @@ class Dispatcher:
                 link.discard(flight)
                 doomed += self._doubt(flight)
         return doomed
+
+    def _take_waiting(self) -> list[Pending]:
+        """Remove and return the operations that wait for a route or a retry."""
+        taken, self._unrouted = self._unrouted, []
+        for parked in self._parked:
+            if parked.timer is not None:
+                parked.timer.cancel()
+            taken += parked.pendings
+        self._parked.clear()
+        return taken
 
     # -- placing (the batcher's Placer)
     def place(self, route: Route, pendings: list[Pending], mode: int, now: float, *, fresh: bool) -> Link | None:
@@ -404,7 +408,19 @@ class Dispatcher:
         queued, link.queued = link.queued, []
         for pending in lost + queued:
             pending.error = error
-        self._again(lost + queued)
+        # One node's denial is not final: its policy may lag, or only its own certificate may be bad.
+        if all(other.dial_failed for other in self.nodes) and (denial := self.nodes.denial()) is not None:
+            self._deny(lost + queued, denial)
+        else:
+            self._again(lost + queued)
+
+    def _deny(self, pendings: list[Pending], denial: KVError) -> None:
+        """Fail the waiting operations, and stop connecting until the next call, which tries every node again."""
+        self._keeper.cancel_refresh()
+        for link in self.nodes:
+            link.dial_failed = False
+        for pending in pendings + self._take_waiting():
+            self.fail(pending, denial)
 
     def _doubt(self, flight: Flight) -> list[Pending]:
         """Count a lost frame as an attempt, and mark its mutations uncertain."""
@@ -415,9 +431,9 @@ class Dispatcher:
 
     # -- routes
     async def fresh_routes(self, seconds: float) -> list[Route]:
-        """The routes as some node knows them now. Raises Unavailable or NotFound."""
+        """The routes as some node knows them now. Raises KVError."""
         if not await self._keeper.wait(seconds):
-            raise self._unreachable()
+            raise final_error(self.nodes.denial() or self._unreachable(), uncertain=False)
         if self.routes.keyspace is None:
             raise NotFound(f"there is no keyspace {self._keyspace!r}")
         return list(self.routes)
@@ -541,7 +557,7 @@ class Dispatcher:
                 self.settle(pending)
 
     def _too_late(self, pending: Pending) -> KVError:
-        error = pending.error
+        error = self.nodes.denial() or pending.error
         if self._foreign is not None and not any(link.is_open for link in self.nodes):
             return self._foreign
         if error is not None:

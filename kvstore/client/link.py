@@ -18,7 +18,7 @@ from enum import Enum
 from typing import Any, Protocol
 
 from kvstore import __version__
-from kvstore.base.errors import Invalid, KVError, Unavailable
+from kvstore.base.errors import Code, Invalid, KVError, Unauthenticated, Unavailable
 from kvstore.base.limits import DEADLINE_MS_MAX, FRAME_OPERATIONS_MAX, KIB, MIB, REQUEST_BYTES_MAX, STREAM_PROTOCOL
 from kvstore.base.shards import Route
 from kvstore.base.stream import (
@@ -36,7 +36,7 @@ from kvstore.base.stream import (
     decode_replies,
     encode,
 )
-from kvstore.client.connection import Connection, ConnectionLost, Connector
+from kvstore.client.connection import DENIALS, Connection, ConnectionLost, Connector
 from kvstore.client.held import Held, Key, key_of
 from kvstore.client.pending import MUTATION, Pending
 from kvstore.client.retry import error_of
@@ -126,6 +126,7 @@ class Link:
         self.state = State.IDLE
         self.failures = 0  # since the last answer
         self.error: KVError | None = None  # of the last failure
+        self.dial_failed = False  # the last connection attempt failed; the owner may reset this
         self.queued: list[Pending] = []
         self.held = Held()
         self.flights: dict[int, Flight] = {}
@@ -143,6 +144,7 @@ class Link:
         self._task: asyncio.Task[None] | None = None
         self._retry_at = 0.0  # loop time
         self._slow = False  # a connection attempt has exceeded DIAL_PATIENCE_SECONDS
+        self._revoked = False  # the node no longer accepts this connection's credentials
         self._last_id = 0
         self._stamp = 0  # the node's last reported time, in ms
         self._stamp_at = 0.0  # loop time when it was received
@@ -296,6 +298,8 @@ class Link:
                 self._on_message(await connection.receive())
         except TimeoutError:
             self._fail(Unavailable(f"{self.address} did not answer within {DIAL_SECONDS_MAX} s"))
+        except DENIALS as error:
+            self._fail(type(error)(f"{self.address}: {error}"))
         except (ConnectionLost, Invalid) as error:
             self._fail(Unavailable(f"{self.address}: {error}"))
         finally:
@@ -316,6 +320,8 @@ class Link:
         replies = decode_replies(await connection.receive())
         for reply in replies:
             if type(reply) is Refused:
+                if reply.code in (Code.UNAUTHENTICATED, Code.FORBIDDEN):
+                    raise error_of(reply.code, reply.message, definite=True)
                 raise ConnectionLost(f"the node rejected the handshake: {reply.message}")
         if len(replies) != 1 or type(replies[0]) is not Welcome:
             raise ConnectionLost("the node's first message was not a Welcome frame")
@@ -332,6 +338,7 @@ class Link:
         self.deadline_ms_max = max(1, welcome.limits.get("deadline_ms_max", DEADLINE_MS_MAX))
         self._set_stamp(welcome.stamp, self._loop.time())
         self.state = State.OPEN
+        self.dial_failed = self._revoked = False
         self._owner.on_open(self)
         self._wake_opened()
 
@@ -367,6 +374,7 @@ class Link:
 
     def _fail(self, error: KVError) -> None:
         """Reset after a connection failure, set the reconnect backoff and notify the owner."""
+        self.dial_failed = self.state is State.CONNECTING
         self.state = State.IDLE
         self._task = None
         self._connection = None
@@ -399,12 +407,14 @@ class Link:
 
     # -- answers
     def _on_message(self, data: bytes) -> None:
-        """Raises Invalid when the node breaks the protocol; the connection ends then."""
+        """Raises Invalid if the node breaks the protocol, or Unauthenticated. Either ends the connection."""
         now = self._heard = self._loop.time()
         self._pinged = False
         reads = 0
         for reply in decode_replies(data):
             reads += self._on_reply(reply, now)
+        if self._revoked and not self.flights:  # not earlier, or the outcome of those frames would be unknown
+            raise Unauthenticated("the credentials have expired or were revoked")
         if reads:
             self.answer_bytes += (len(data) / reads - self.answer_bytes) * 0.25
         if self.queued and self.state is State.OPEN and self.has_room:
@@ -413,6 +423,8 @@ class Link:
     def _on_reply(self, reply: Reply, now: float) -> int:
         """Handle a reply, and return the number of reads it answered."""
         if isinstance(reply, (Results, Refused)):
+            if type(reply) is Refused and reply.code == Code.UNAUTHENTICATED:
+                self._revoked = True
             flight = self.flights.get(reply.id)
             if flight is None:
                 return self._on_stray(reply)

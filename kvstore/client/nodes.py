@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Iterator
 
 from kvstore.base.errors import KVError
 from kvstore.base.shards import Route
+from kvstore.client.connection import DENIALS
 from kvstore.client.link import Link, State
 
 
@@ -103,6 +104,13 @@ class Nodes:
     def errors(self) -> list[KVError]:
         """The latest error of each unreachable node."""
         return [link.error for link in self._links.values() if link.error is not None and not link.is_open]
+
+    def denial(self) -> KVError | None:
+        """The authentication or TLS error that keeps the client out, if no node is connected."""
+        if any(link.is_open for link in self._links.values()):
+            return None
+        errors = self.errors()
+        return next((error for kind in DENIALS for error in errors if isinstance(error, kind)), None)
 
     def _others(self, route: Route, leader: Link | None) -> list[Link]:
         """The shard's replicas; when none of them can be used, every node."""

@@ -48,6 +48,8 @@ def judge(code: int, *, uncertain: bool, crowd: bool, applied: bool) -> Verdict:
         return Verdict.BACKOFF if uncertain else Verdict.RESTAMP
     if known in (Code.INVALID, Code.TOO_LARGE) and crowd:
         return Verdict.DIVIDE
+    if known is Code.UNAUTHENTICATED and not applied:
+        return Verdict.BACKOFF  # the link reconnects with the current token; if that is denied too, the call fails
     match info.retry:
         case Retry.NEVER:
             return Verdict.RAISE

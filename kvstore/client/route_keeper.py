@@ -59,6 +59,11 @@ class RouteKeeper:
         if self._task is None:
             self._task = self._spawn(self._run())
 
+    def cancel_refresh(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+            self._task = None
+
     def on_use(self) -> None:
         """An operation was sent, the first one since `used` was reset."""
         self.used = True
@@ -81,6 +86,7 @@ class RouteKeeper:
     # -- refreshing
 
     async def _run(self) -> None:
+        task = self._task
         rounds = 0
         try:
             await asyncio.sleep(self._learned_at + REFRESH_PAUSE_SECONDS - self._loop.time())
@@ -91,7 +97,8 @@ class RouteKeeper:
                 rounds += 1
                 await asyncio.sleep(backoff_seconds(min(rounds, 4), 0, self._rng))
         finally:
-            self._task = None
+            if self._task is task:
+                self._task = None
 
     async def _ask(self, link: Link) -> bool:
         if not await link.wait_open(STAGGER_SECONDS):

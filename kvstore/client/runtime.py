@@ -33,14 +33,14 @@ class Runtime:
         endpoints: tuple[str, ...],
         *,
         keyspace: str,
-        connector: Connector | None,
+        connector: Connector,
         rng: random.Random | None,
         waiting_max: int,
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self._pid: int | None = os.getpid()
         self._thread_id = thread_id()
-        self._connector = WebSocketConnector() if connector is None else connector
+        self._connector = connector
         self._tasks: set[asyncio.Task[None]] = set()
         rng = rng or random.SystemRandom()
         # Equal seeds must not give equal sessions on a real cluster.

@@ -33,6 +33,7 @@ from kvstore.client.client import (
     ReadMode,
 )
 from kvstore.client.connection import Connector
+from kvstore.client.credentials import File
 from kvstore.client.forks import process_key
 from kvstore.client.keys import Key, Pairs, Value, keys_of, pairs_of, range_of, range_to_delete
 from kvstore.client.loop_thread import SHUTTING_DOWN, LoopThread
@@ -64,6 +65,11 @@ class SyncClient:
         read_mode: ReadMode = "linearizable",
         max_staleness: float = STALENESS_SECONDS,
         waiting_max: int = WAITING_MAX,
+        token: str | None = None,
+        token_file: File | None = None,
+        ca_file: File | None = None,
+        cert_file: File | None = None,
+        key_file: File | None = None,
         connector: Connector | None = None,
     ) -> None:
         """Open the client immediately. Use it in a `with` block, or call `close()`."""
@@ -74,6 +80,11 @@ class SyncClient:
             read_mode=read_mode,
             max_staleness=max_staleness,
             waiting_max=waiting_max,
+            token=token,
+            token_file=token_file,
+            ca_file=ca_file,
+            cert_file=cert_file,
+            key_file=key_file,
             connector=connector,
         )
         self._custom_connector = connector is not None

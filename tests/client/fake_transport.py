@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import ssl
 from collections import deque
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 
 from aiohttp import WSMsgType, web
+from aiohttp.typedefs import Middleware
 
 from kvstore.client.connection import ConnectionLost
 from tests.client.fake_cluster import Cluster, Node, Peer
@@ -91,15 +93,17 @@ class MemoryConnector:
 
 
 @asynccontextmanager
-async def serve(cluster: Cluster) -> AsyncIterator[list[str]]:
+async def serve(
+    cluster: Cluster, *, middlewares: Sequence[Middleware] = (), tls: ssl.SSLContext | None = None
+) -> AsyncIterator[list[str]]:
     """The cluster's nodes on real ports; their addresses become those."""
     runners: list[web.AppRunner] = []
     try:
         for node in cluster.nodes.values():
-            runner = web.AppRunner(_application(node), shutdown_timeout=0.1)
+            runner = web.AppRunner(_application(node, middlewares), shutdown_timeout=0.1)
             runners.append(runner)
             await runner.setup()
-            site = web.TCPSite(runner, "127.0.0.1", 0)
+            site = web.TCPSite(runner, "127.0.0.1", 0, ssl_context=tls)
             await site.start()
             node.address = f"127.0.0.1:{runner.addresses[0][1]}"
         yield [node.address for node in cluster.nodes.values()]
@@ -108,7 +112,7 @@ async def serve(cluster: Cluster) -> AsyncIterator[list[str]]:
             await runner.cleanup()
 
 
-def _application(node: Node) -> web.Application:
+def _application(node: Node, middlewares: Sequence[Middleware]) -> web.Application:
     async def stream(request: web.Request) -> web.WebSocketResponse:
         socket = web.WebSocketResponse(max_msg_size=node.cluster.limits.request_bytes_max, compress=False)
         await socket.prepare(request)
@@ -130,6 +134,6 @@ def _application(node: Node) -> web.Application:
             await writer
         return socket
 
-    application = web.Application()
+    application = web.Application(middlewares=middlewares)
     application.router.add_get("/v1/stream", stream)
     return application

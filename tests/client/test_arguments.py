@@ -71,11 +71,6 @@ def test_malformed_endpoints(endpoints: Any) -> None:
             kind(endpoints)
 
 
-def test_https() -> None:
-    with pytest.raises(ValueError, match="TLS is not supported"):
-        Client("HTTPS://a:1")
-
-
 def test_random_endpoints_are_refused_or_make_a_url() -> None:
     rng = random.Random(1)
     parts = ["http://", "node", ":7", ":7", "[::1]", *"[]:/.@?#%-_ 9é\0\n"]

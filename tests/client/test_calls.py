@@ -251,7 +251,7 @@ async def test_an_operation_that_can_not_be_encoded_harms_no_other() -> None:
 def test_constructor_arguments() -> None:
     assert parse_endpoints("http://a:1, b:2,,a:1/") == ("a:1", "b:2")
     assert parse_endpoints(["[::1]:7001"]) == ("[::1]:7001",)
-    for endpoints in ("", "a", "a:x", ":1", "https://a:1", "a:0", "a:70000", "http://a:1/v1"):
+    for endpoints in ("", "a", "a:x", ":1", "wss://a:1", "a:0", "a:70000", "http://a:1/v1"):
         with pytest.raises(ValueError, match="endpoint"):
             Client(endpoints)
     wrong = ({"timeout": 0}, {"timeout": math.nan}, {"read_mode": "dirty"}, {"waiting_max": 0}, {"max_staleness": -1})

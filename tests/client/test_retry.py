@@ -27,6 +27,8 @@ def test_each_code_is_judged_by_its_row(code: Code) -> None:
         Retry.REROUTE: Verdict.REROUTE,
         Retry.BACKOFF: Verdict.BACKOFF,
     }[CODES[code].retry]
+    if code is Code.UNAUTHENTICATED:
+        expected = Verdict.BACKOFF  # the token file may hold a new token
     assert judge(code, uncertain=True, crowd=False, applied=False) is expected
 
 
