@@ -28,7 +28,7 @@ from kvstore.backup.piece import PieceInfo, PieceWriter
 from kvstore.base.limits import SNAPSHOT_CHUNK_BYTES
 from kvstore.base.shards import keyspace_prefix
 from kvstore.cli import failure
-from kvstore.cli.failure import CommandFailed
+from kvstore.cli.failure import ACCESS_HINTS, CommandFailed
 from kvstore.cli.progress import Progress
 from kvstore.cli.rest import CONNECT_SECONDS, NotReached, Rest, describe
 from kvstore.cli.shard_routes import END, ShardRoute, parse_routes
@@ -85,7 +85,7 @@ class BackupRun:
     async def run(self) -> Manifest:
         """Raises CommandFailed, OSError (the disk)."""
         timeout = aiohttp.ClientTimeout(total=None, connect=CONNECT_SECONDS, sock_read=READ_SECONDS)
-        async with aiohttp.ClientSession(timeout=timeout, read_bufsize=SNAPSHOT_CHUNK_BYTES) as self._session:
+        async with self._rest.session(timeout=timeout, read_bufsize=SNAPSHOT_CHUNK_BYTES) as self._session:
             last = time.monotonic()
             while requests := await self._missing_ranges():
                 before = len(self.pieces)
@@ -191,7 +191,7 @@ class BackupRun:
 
         The user's endpoints are the fallback, because advertised addresses may be unreachable (containers).
         """
-        sources = dict.fromkeys((*[f"http://{address}" for address in request.route.sources], *self._rest.endpoints))
+        sources = dict.fromkeys((*map(self._rest.url, request.route.sources), *self._rest.endpoints))
         for endpoint in sorted(sources, key=lambda source: source in self._unreached):
             before = self._size
             try:
@@ -214,6 +214,8 @@ class BackupRun:
         with PieceWriter(self._folder.new_piece(), compress=self._compress) as piece:
             try:
                 async with self._session.get(url, headers={"Kvstore-Forward": "true"}) as response:
+                    if code := {401: "UNAUTHENTICATED", 403: "FORBIDDEN"}.get(response.status):
+                        raise CommandFailed(code, await _reason(response), hint=ACCESS_HINTS[code])
                     if response.status != 200:
                         raise Failed(await _reason(response))
                     await self._write(response, piece, request)

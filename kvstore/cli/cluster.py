@@ -17,7 +17,7 @@ import click
 
 from kvstore.base.ids import META_SHARD
 from kvstore.cli.data import BYTES_HELP, KEY
-from kvstore.cli.failure import CommandFailed
+from kvstore.cli.failure import ACCESS_HINTS, CommandFailed
 from kvstore.cli.picture import NodeView, node_view, shard_views
 from kvstore.cli.placement import drain, scatter, undrain
 from kvstore.cli.records import readable, typed
@@ -84,7 +84,7 @@ async def _members_of(rest: Rest) -> list[dict[str, Any]]:
     try:
         members = _list(await rest.get("/v1/members"), "members")
     except CommandFailed as failed:
-        if failed.code == "UNREACHABLE":
+        if failed.code in ("UNREACHABLE", *ACCESS_HINTS):
             raise
         members = []
     return members or [
@@ -95,7 +95,7 @@ async def _members_of(rest: Rest) -> list[dict[str, Any]]:
 async def _view_of(rest: Rest, member: Mapping[str, Any]) -> NodeView:
     name, address = str(member.get("name", "?")), str(member.get("address", ""))
     try:
-        answer = await rest.get_from(f"http://{address}", "/v1/status")
+        answer = await rest.get_from(rest.url(address), "/v1/status")
     except NotReached as error:
         return NodeView(name, address, up=False, note=str(error))
     except CommandFailed as failed:
@@ -249,7 +249,7 @@ async def _all_shards(rest: Rest) -> list[dict[str, Any]]:
 
 async def _shards_of(rest: Rest, address: str) -> list[dict[str, Any]] | None:
     try:
-        return _list(await rest.get_from(f"http://{address}", "/v1/shards"), "shards")
+        return _list(await rest.get_from(rest.url(address), "/v1/shards"), "shards")
     except (NotReached, CommandFailed):
         return None
 

@@ -51,7 +51,7 @@ class Explained:
 @kvctl_command
 async def explain(target: Target, key: bytes) -> None:
     """Show the shard and replicas that hold KEY, and a breakdown of read and write latency."""
-    observed = await look(target.endpoints)
+    observed = await look(target.rest())
     if not key:
         raise CommandFailed("INVALID", "the key must not be empty", exit_code=failure.USAGE)
     shard = _shard_of(observed, target.keyspace, key)
@@ -85,7 +85,7 @@ async def _measure(rest: Rest, target: Target, explained: Explained) -> None:
     leader = explained.observed.nodes.get(explained.shard.leader or "")
     if leader is None or not leader.is_up:
         return
-    url = f"http://{leader.row['address']}"
+    url = rest.url(leader.row["address"])
     explained.timings["leader_read_ms"] = await _median_ms(rest, url, path)
     explained.timings["stale_read_ms"] = await _median_ms(rest, url, path + "&consistency=stale&max_staleness_ms=10000")
     with contextlib.suppress(CommandFailed, NotReached):

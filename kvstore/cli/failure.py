@@ -20,6 +20,14 @@ CONFLICT = 4
 UNKNOWN = 5
 INTERRUPTED = 130
 
+ACCESS_HINTS = {
+    "UNAUTHENTICATED": "Pass a valid token with --token-file or KVCTL_TOKEN, or use --cert-file and --key-file",
+    "FORBIDDEN": "kvctl whoami shows your role and grants",
+    "TLS_ERROR": "With TLS, pass the cluster's CA with --ca-file and use a host name from the node's certificate; "
+    "without TLS, use http:// and no CA file",
+}
+"""Failures that only other credentials or TLS options resolve."""
+
 
 class CommandFailed(Exception):
     """A command's failure. `code` is a store error code or one of kvctl's own, such as UNREACHABLE."""
@@ -64,16 +72,23 @@ def exit_code_of(error: KVError) -> int:
 
 def from_error(error: KVError, *, reading: bool = False) -> CommandFailed:
     """Convert a client error. With `reading`, a timeout is a plain failure."""
+    from kvstore.client import TLSError  # deferred, to keep startup fast
+
     exit_code = exit_code_of(error)
     if reading and exit_code == UNKNOWN:
         return CommandFailed(error.code.name, error.message, hint="Try again; kvctl status shows the nodes.")
-    return CommandFailed(error.code.name, error.message, hint=CODES[error.code].hint, exit_code=exit_code)
+    code = "TLS_ERROR" if isinstance(error, TLSError) else error.code.name
+    return CommandFailed(code, error.message, hint=ACCESS_HINTS.get(code, CODES[error.code].hint), exit_code=exit_code)
 
 
 def from_problem(status: int, problem: dict[str, Any], *, reading: bool) -> CommandFailed:
     """Convert a REST problem document (RFC 9457), or an error response from another server."""
+    from kvstore.client.connection import TLS_REQUIRED
+
     name = str(problem.get("code", f"HTTP_{status}"))
     message = str(problem.get("detail") or problem.get("title") or f"HTTP status {status}")
+    if status == 400 and TLS_REQUIRED in message:
+        return CommandFailed("TLS_ERROR", message, hint="Pass the cluster's CA with --ca-file")
     if name not in Code.__members__:
         return CommandFailed(name, message, exit_code=UNKNOWN if status >= 500 and not reading else FAILED)
     definite = problem.get("definite")

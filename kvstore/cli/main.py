@@ -30,6 +30,7 @@ KVCTL = {
     "doctor": "doctor:doctor",
     "check": "check:check",
     "explain": "explain:explain",
+    "whoami": "whoami:whoami",
     "status": "cluster:status",
     "members": "cluster:members",
     "keyspaces": "keyspaces:keyspaces",
@@ -103,5 +104,5 @@ def kvstore() -> None:
 def kvctl() -> None:
     """Read, write and administer a kvstore cluster.
 
-    -o, --endpoints, --keyspace and --timeout are accepted before or after the command.
+    The options below, except --version, are accepted before or after the command.
     """

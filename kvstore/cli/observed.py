@@ -15,7 +15,7 @@ import aiohttp
 import orjson
 
 from kvstore.cli.failure import CommandFailed, from_problem
-from kvstore.cli.rest import CONNECT_SECONDS, unreachable
+from kvstore.cli.rest import CONNECT_SECONDS, Rest
 
 SILENT_SECONDS = 5.0  # status updates arrive every second
 AGAIN_SECONDS = 1.0
@@ -187,39 +187,40 @@ def _node_of(row: Mapping[str, Any]) -> NodeSeen:
     return seen("draining", "warning") if row["draining"] else seen("alive", "good")
 
 
-async def watch(endpoints: tuple[str, ...], *, again: bool = False) -> AsyncIterator[Observed]:
+async def watch(rest: Rest, *, again: bool = False) -> AsyncIterator[Observed]:
     """Yield the state after each status update, until the connection ends.
 
     With `again`, yield the last state marked as lost and reconnect. Raises CommandFailed if no endpoint ever answers.
     """
     timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_SECONDS, sock_read=SILENT_SECONDS)
-    async with aiohttp.ClientSession(timeout=timeout) as session:
+    async with rest.session(timeout=timeout) as session:
         reached = False
         series: list[Mapping[str, Any]] = []  # kept across reconnections
         while True:
-            for endpoint in endpoints:
+            errors: list[BaseException] = []
+            for endpoint in rest.endpoints:
                 observed = Observed(endpoint, series=series)
                 try:
                     async for event, body in _events(session, endpoint):
                         reached = True
                         if observed.take(event, body):
                             yield observed
-                except (aiohttp.ClientError, TimeoutError, OSError):
-                    pass
+                except (aiohttp.ClientError, TimeoutError, OSError) as error:
+                    errors.append(error)
                 if observed.beat and not again:
                     return
                 if observed.beat:
                     observed.is_lost = True
                     yield observed
             if not reached:
-                raise unreachable(endpoints)
+                raise rest.unreachable(errors)
             await asyncio.sleep(AGAIN_SECONDS)
 
 
-async def look(endpoints: tuple[str, ...], *, beats: int = 1) -> Observed:
+async def look(rest: Rest, *, beats: int = 1) -> Observed:
     """Return the state after `beats` updates; rates need two. Raises CommandFailed."""
     seen = 0
-    watching = watch(endpoints)
+    watching = watch(rest)
     try:
         async for observed in watching:
             seen += 1
@@ -227,7 +228,7 @@ async def look(endpoints: tuple[str, ...], *, beats: int = 1) -> Observed:
                 return observed
     finally:
         await watching.aclose()  # type: ignore[attr-defined]  # a generator
-    raise unreachable(endpoints)
+    raise rest.unreachable()
 
 
 async def _events(session: aiohttp.ClientSession, endpoint: str) -> AsyncIterator[tuple[str, dict[str, Any]]]:

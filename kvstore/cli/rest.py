@@ -1,11 +1,13 @@
 """The REST client for kvctl's administrative commands.
 
 Invariant: a mutating request moves to the next endpoint only if it could not connect, so it is never sent twice.
+Invariant: every HTTP session of kvctl comes from `Rest.session`, and every URL of a discovered node from `Rest.url`.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from types import TracebackType
 from typing import Any, Self
 
@@ -14,6 +16,9 @@ import orjson
 
 from kvstore.cli import failure
 from kvstore.cli.failure import CommandFailed
+from kvstore.client.connection import disconnect_hint
+from kvstore.client.credentials import Credentials, tls_problem
+from kvstore.client.tcp import ClosingConnector
 
 CONNECT_SECONDS = 2.0  # a dead endpoint must not use up the whole timeout
 
@@ -25,13 +30,14 @@ class NotReached(Exception):
 class Rest:
     """`async with Rest(endpoints, timeout=seconds) as rest: await rest.get("/v1/members")`."""
 
-    def __init__(self, endpoints: tuple[str, ...], *, timeout: float) -> None:
+    def __init__(self, endpoints: tuple[str, ...], *, timeout: float, credentials: Credentials | None = None) -> None:
+        self._credentials = credentials or Credentials(endpoints)
         self.endpoints = endpoints
         self._timeout = aiohttp.ClientTimeout(total=timeout, sock_connect=min(timeout, CONNECT_SECONDS))
         self._session: aiohttp.ClientSession | None = None
 
     async def __aenter__(self) -> Self:
-        self._session = aiohttp.ClientSession(timeout=self._timeout)
+        self._session = self.session(timeout=self._timeout)
         return self
 
     async def __aexit__(
@@ -40,9 +46,47 @@ class Rest:
         if self._session is not None:
             await self._session.close()
 
+    def url(self, address: str) -> str:
+        """The base URL of the node at HOST:PORT."""
+        return self._credentials.url(address)
+
+    def session(self, **options: Any) -> aiohttp.ClientSession:
+        """A new session that sends the credentials and follows no redirect. The caller closes it."""
+        connector = ClosingConnector(ssl=self._credentials.ssl_context() or True)
+        return aiohttp.ClientSession(connector=connector, middlewares=[self._send], **options)
+
+    async def _send(self, request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
+        assert request.is_ssl() or not self._credentials.tls, "build URLs with Rest.url"
+        request.headers.update(self._credentials.headers())
+        try:
+            response = await send(request)
+        except aiohttp.ClientResponseError as error:  # its repr shows the request's headers
+            raise aiohttp.ClientError(f"malformed HTTP response: {error.message}") from None
+        if 300 <= response.status < 400:
+            response.close()
+            raise CommandFailed(
+                "BAD_RESPONSE",
+                f"{request.url.origin()} answered with a redirect (HTTP {response.status}), which is not followed",
+                hint="Check that the endpoints are kvstore nodes.",
+                exit_code=failure.FAILED if request.method == "GET" else failure.UNKNOWN,
+            )
+        return response
+
+    def unreachable(self, errors: Sequence[BaseException] = ()) -> CommandFailed:
+        """The failure to report when no endpoint answered, given the errors of the attempts."""
+        for problem in filter(None, map(tls_problem, errors)):
+            return CommandFailed("TLS_ERROR", problem, hint=failure.ACCESS_HINTS["TLS_ERROR"])
+        cause = max((disconnect_hint(error, self._credentials) for error in errors), default="")
+        return CommandFailed(
+            "UNREACHABLE",
+            f"no node answers at {', '.join(self.endpoints)}{cause}",
+            hint="Is the cluster running (kvstore dev)? Set its addresses with --endpoints or KVCTL_ENDPOINTS",
+        )
+
     async def get(self, path: str) -> Any:
         """From the first endpoint that answers. Raises CommandFailed."""
         problem: CommandFailed | None = None
+        errors: list[BaseException] = []
         for endpoint in self.endpoints:
             try:
                 return await self.get_from(endpoint, path)
@@ -50,9 +94,9 @@ class Rest:
                 if failed.code == "NOT_FOUND":
                     raise
                 problem = problem or failed
-            except NotReached:
-                continue
-        raise problem or unreachable(self.endpoints)
+            except NotReached as error:
+                errors.append(error.__cause__ or error)
+        raise problem or self.unreachable(errors)
 
     async def get_from(self, endpoint: str, path: str) -> Any:
         """Raises CommandFailed for a refusal, NotReached when there is no answer."""
@@ -61,7 +105,7 @@ class Rest:
             async with self._session.get(endpoint + path) as response:
                 return await _answer(response, reading=True)
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
-            raise NotReached(describe(error)) from None
+            raise NotReached(describe(error)) from error
 
     async def text_from(self, endpoint: str, path: str) -> str:
         """Fetch a text resource such as /metrics. Raises NotReached."""
@@ -71,7 +115,7 @@ class Rest:
                 response.raise_for_status()
                 return await response.text()
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
-            raise NotReached(describe(error)) from None
+            raise NotReached(describe(error)) from error
 
     async def change(self, method: str, path: str, body: Any = None) -> Any:
         """Send a mutating request. Raises CommandFailed, with an unknown outcome if the response is lost."""
@@ -80,6 +124,7 @@ class Rest:
             data = None if body is None else orjson.dumps(body)
         except orjson.JSONEncodeError as error:
             raise CommandFailed("INVALID", f"bad argument: {error}", exit_code=failure.USAGE) from None
+        errors: list[BaseException] = []
         for endpoint in self.endpoints:
             try:
                 async with self._session.request(
@@ -89,8 +134,8 @@ class Rest:
                     headers={} if body is None else {"Content-Type": "application/json"},
                 ) as response:
                     return await _answer(response, reading=False)
-            except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError):
-                continue  # never connected: certainly not sent
+            except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
+                errors.append(error)  # never connected: certainly not sent
             except (aiohttp.ClientError, TimeoutError, OSError) as error:
                 raise CommandFailed(
                     "TIMEOUT",
@@ -98,7 +143,7 @@ class Rest:
                     hint="Check kvctl status, members or shards before retrying.",
                     exit_code=failure.UNKNOWN,
                 ) from None
-        raise unreachable(self.endpoints)
+        raise self.unreachable(errors)
 
 
 async def _answer(response: aiohttp.ClientResponse, *, reading: bool) -> Any:
@@ -119,13 +164,9 @@ async def _answer(response: aiohttp.ClientResponse, *, reading: bool) -> Any:
     raise failure.from_problem(response.status, content if isinstance(content, dict) else {}, reading=reading)
 
 
-def unreachable(endpoints: tuple[str, ...]) -> CommandFailed:
-    return CommandFailed(
-        "UNREACHABLE",
-        f"no node answers at {', '.join(endpoints)}",
-        hint="Is the cluster running (kvstore dev)? Set its addresses with --endpoints or KVCTL_ENDPOINTS",
-    )
-
-
 def describe(error: BaseException) -> str:
-    return str(error) or ("timed out" if isinstance(error, asyncio.TimeoutError) else type(error).__name__)
+    return (
+        tls_problem(error)
+        or str(error)
+        or ("timed out" if isinstance(error, asyncio.TimeoutError) else type(error).__name__)
+    )

@@ -29,16 +29,23 @@ from kvstore.cli.render import to_json
 if TYPE_CHECKING:
     from kvstore.cli.rest import Rest
     from kvstore.client import Client
+    from kvstore.client.credentials import Credentials
 
 R = TypeVar("R")
 FC = TypeVar("FC", bound=Callable[..., Any] | click.Command)
 
 OPERATION_SECONDS = 10.0
-DEFAULT_ENDPOINTS = "http://127.0.0.1:7001,http://127.0.0.1:7002,http://127.0.0.1:7003"
+DEFAULT_ENDPOINTS = "127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003"
 _READ_ONLY_COMMANDS = frozenset(
     ("get", "scan", "export", "take", "verify", "survey", "plan", "top", "doctor", "explain", "status", "members",
-     "keyspaces", "shards", "routes", "operators", "settings", "list")
+     "keyspaces", "shards", "routes", "operators", "settings", "list", "whoami")
 )  # fmt: skip
+_CREDENTIAL_FILES = {
+    "token_file": "File that holds the access token. [default: the token in KVCTL_TOKEN]",
+    "ca_file": "CA certificate that verifies the nodes; turns TLS on.",
+    "cert_file": "Client certificate, as an alternative to a token.",
+    "key_file": "Private key of the client certificate.",
+}
 
 
 class NumberRange(click.FloatRange):
@@ -51,37 +58,55 @@ class NumberRange(click.FloatRange):
         return number
 
 
-@dataclass(slots=True)
+@dataclass
 class Target:
     """The shared options. `timeout` is in seconds and includes retries; None selects the command's default."""
 
-    endpoints: tuple[str, ...] = ()
+    addresses: tuple[str, ...] = ()  # the endpoints as given, with or without a scheme
     keyspace: str = DEFAULT_KEYSPACE_NAME
     output: str = "table"
     timeout: float | None = None
+    token_file: str | None = None
+    ca_file: str | None = None
+    cert_file: str | None = None
+    key_file: str | None = None
 
     @property
     def json(self) -> bool:
         return self.output == "json"
 
+    @functools.cached_property
+    def credentials(self) -> Credentials:
+        from kvstore.client.credentials import Credentials
+
+        return self._build(Credentials)
+
+    @property
+    def endpoints(self) -> tuple[str, ...]:
+        """The endpoints as URLs."""
+        return tuple(dict.fromkeys(self.credentials.url(one.rpartition("://")[2]) for one in self.addresses))
+
     def client(self) -> Client:
         from kvstore.client import Client
 
+        return self._build(Client, keyspace=self.keyspace, timeout=self.timeout or OPERATION_SECONDS)
+
+    def _build(self, kind: Callable[..., R], **options: Any) -> R:
+        files = {name: getattr(self, name) for name in _CREDENTIAL_FILES}
+        token = (os.environ.get("KVCTL_TOKEN") or None) if self.token_file is None else None
         try:
-            return Client(list(self.endpoints), keyspace=self.keyspace, timeout=self.timeout or OPERATION_SECONDS)
+            return kind(self.addresses, token=token, **files, **options)
         except ValueError as error:
-            tls = any(endpoint.startswith("https:") for endpoint in self.endpoints)
-            hint = "Nodes do not serve TLS: use http://HOST:PORT" if tls else ""
-            raise CommandFailed("INVALID", str(error), hint=hint, exit_code=failure.USAGE) from None
+            raise CommandFailed("INVALID", str(error), exit_code=failure.USAGE) from None
 
     def rest(self, *, seconds: float = OPERATION_SECONDS) -> Rest:
         from kvstore.cli.rest import Rest
 
-        return Rest(self.endpoints, timeout=self.timeout or seconds)
+        return Rest(self.endpoints, timeout=self.timeout or seconds, credentials=self.credentials)
 
 
 def parse_endpoints(text: str) -> tuple[str, ...]:
-    """`http://HOST:PORT` or just HOST:PORT, separated by commas. Raises click.BadParameter."""
+    """`http[s]://HOST:PORT` or just HOST:PORT, separated by commas. Raises click.BadParameter."""
     endpoints = []
     for part in filter(None, (part.strip() for part in text.split(","))):
         url = part if "://" in part else f"http://{part}"
@@ -93,7 +118,7 @@ def parse_endpoints(text: str) -> tuple[str, ...]:
             usable = False
         if not usable:
             raise click.BadParameter(f"{part!r} is not http://HOST:PORT")
-        endpoints.append(f"{split.scheme}://{split.netloc}")
+        endpoints.append(f"{split.scheme}://{split.netloc}" if "://" in part else split.netloc)
     if not endpoints:
         raise click.BadParameter("no endpoint given")
     return tuple(dict.fromkeys(endpoints))
@@ -101,7 +126,7 @@ def parse_endpoints(text: str) -> tuple[str, ...]:
 
 def _set_endpoints(context: click.Context, _: click.Parameter, value: str | None) -> None:
     if value is not None:
-        target_of(context).endpoints = parse_endpoints(value)
+        target_of(context).addresses = parse_endpoints(value)
 
 
 def _set(name: str) -> Callable[[click.Context, click.Parameter, Any], None]:
@@ -153,6 +178,17 @@ def target_options(function: FC, *, outermost: bool = False) -> FC:
             callback=_set("timeout"),
             expose_value=False,
             help="Timeout per operation, including retries. [default: 10; 70 for cluster changes]",
+        ),
+        *(
+            click.option(
+                f"--{name.replace('_', '-')}",
+                metavar="FILE",
+                envvar=f"KVCTL_{name.upper()}" if outermost else None,
+                callback=_set(name),
+                expose_value=False,
+                help=text,
+            )
+            for name, text in _CREDENTIAL_FILES.items()
         ),
     )
     for decorate in reversed(decorators):

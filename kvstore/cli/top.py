@@ -61,7 +61,7 @@ async def top(target: Target, once: bool) -> None:
     if target.json:
         await _print_beats(target, once=once)
     elif once or not sys.stdout.isatty():
-        _print_once(await look(target.endpoints, beats=2))
+        _print_once(await look(target.rest(), beats=2))
     else:
         await _watch(target)
 
@@ -69,9 +69,9 @@ async def top(target: Target, once: bool) -> None:
 async def _print_beats(target: Target, *, once: bool) -> None:
     """Print one JSON object per status update."""
     if once:
-        print_json(_document(await look(target.endpoints, beats=2)))
+        print_json(_document(await look(target.rest(), beats=2)))
         return
-    async for observed in watch(target.endpoints):
+    async for observed in watch(target.rest()):
         print_json(_document(observed))
 
 
@@ -116,7 +116,7 @@ async def _watch(target: Target) -> None:
 
     console = Console()
     with Live(console=console, screen=True, auto_refresh=False) as live:
-        async for observed in watch(target.endpoints, again=True):
+        async for observed in watch(target.rest(), again=True):
             live.update(picture(observed, rows=console.height, columns=console.width), refresh=True)
 
 

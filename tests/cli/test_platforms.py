@@ -51,6 +51,7 @@ ctypes.CDLL = Library
 
 def test_kvctl_without_uvloop_and_posix(tmp_path: Path) -> None:
     succeeding = [
+        "whoami",
         *("--help", "put a 1", "get a", "cas a 2 --expect 1", "scan", "explain a", "export a.gz", "export ./a.gz"),
         *("delete a", "import a.gz", "backup folder", "backup b.tar", "backup verify b.tar"),
         *("delete-range --all --yes", "restore b.tar", "top --once", "status", "members", "keyspaces", "shards"),
