@@ -30,6 +30,7 @@ from kvstore.base.limits import MIB
 from kvstore.client import Client, SyncClient
 from kvstore.client.loop_thread import LoopThread
 from kvstore.node import Node
+from kvstore.testing.access import client_options
 
 START_SECONDS_MAX = 30.0
 TEST_MAP_BYTES = 1024 * MIB
@@ -41,7 +42,8 @@ class LocalCluster:
     def __init__(self, nodes: int = 3, *, data: Path | str | None = None, **settings: Any) -> None:
         """`data` holds one subdirectory per node and is kept; by default a temporary directory is used.
 
-        `settings` are passed to every NodeConfig (election_ms, read_mode, ...).
+        `settings` are passed to every NodeConfig (election_ms, read_mode, ...). With `root_tokens` or `tls_cert`,
+        clients use the first root token and `tls_ca` by default.
         """
         if nodes < 1:
             raise ValueError("a cluster needs at least one node")
@@ -104,15 +106,24 @@ class LocalCluster:
 
     @property
     def endpoints(self) -> list[str]:
-        """http://HOST:PORT of every node, running or not."""
-        return [f"http://{address}" for address in self._addresses.values()]
+        """The URL of every node, running or not."""
+        scheme = "https" if self._settings.get("tls_cert") else "http"
+        return [f"{scheme}://{address}" for address in self._addresses.values()]
+
+    @property
+    def credentials(self) -> dict[str, Any]:
+        """The `Client` arguments for root access."""
+        return {
+            "token": next(iter(self._settings.get("root_tokens", ())), ""),
+            "ca_file": self._settings.get("tls_ca") if self._settings.get("tls_cert") else None,
+        }
 
     def address(self, name: str) -> str:
         return self._addresses[name]
 
     def client(self, **options: Any) -> Client:
         """Create a client for `async with`. It is closed with the cluster if still open."""
-        client = Client(self.endpoints, **options)
+        client = Client(self.endpoints, **client_options(self.credentials, options))
         self._clients.append(client)
         return client
 
@@ -242,13 +253,17 @@ class ThreadedCluster:
     def endpoints(self) -> list[str]:
         return self._cluster.endpoints
 
+    @property
+    def credentials(self) -> dict[str, Any]:
+        return self._cluster.credentials
+
     def client(self, **options: Any) -> Client:
         """An asynchronous client, for `async with` on the caller's own loop."""
-        return Client(self.endpoints, **options)
+        return Client(self.endpoints, **client_options(self.credentials, options))
 
     def sync_client(self, **options: Any) -> SyncClient:
         """An open SyncClient; closed with the cluster at the latest."""
-        client = SyncClient(self.endpoints, **options)
+        client = SyncClient(self.endpoints, **client_options(self.credentials, options))
         self._clients.append(client)
         return client
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import signal
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -17,6 +18,9 @@ from typing import Any, Self
 import aiohttp
 
 from kvstore.client import Client
+from kvstore.client.credentials import Credentials
+from kvstore.client.tcp import ClosingConnector
+from kvstore.testing.access import client_options
 from kvstore.testing.ports import free_port
 from kvstore.testing.serve_process import ServeProcess
 
@@ -75,7 +79,8 @@ class ProcessCluster:
     ) -> None:
         """`folder` must exist and receives logs and data. `flags` are passed to every `kvstore serve`.
 
-        `disks` maps node names to other parent directories for their data.
+        `disks` maps node names to other parent directories for their data. With --root-token-file or --tls-cert among
+        the flags, clients and requests use the root token and --tls-ca by default.
         """
         ports = [free_port() for _ in range(nodes)]
         while len(set(ports)) < nodes:
@@ -89,10 +94,26 @@ class ProcessCluster:
             name: NodeProcess(name, folder, port=port, flags=[*founding, *flags], disk=disks.get(name))
             for name, port in zip(names, ports, strict=True)
         }
+        values = dict(itertools.pairwise(part for flag in flags for part in str(flag).split("=", 1)))
+        self._scheme = "https" if "--tls-cert" in values else "http"
+        self.credentials: dict[str, Any] = {  # the `Client` arguments for root access
+            "token_file": values.get("--root-token-file"),
+            "ca_file": values.get("--tls-ca") if "--tls-cert" in values else None,
+        }
         self._http: aiohttp.ClientSession | None = None
 
     async def __aenter__(self) -> Self:
-        self._http = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=2))
+        root = Credentials([self.url(name) for name in self.nodes], **self.credentials)
+
+        async def authorize(request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
+            request.headers.update(root.headers())
+            return await send(request)
+
+        self._http = aiohttp.ClientSession(
+            connector=ClosingConnector(ssl=root.ssl_context() or True),
+            middlewares=[authorize],
+            timeout=aiohttp.ClientTimeout(total=2),
+        )
         try:
             await self.start(*self.nodes)
             await self.wait_ready()
@@ -116,11 +137,15 @@ class ProcessCluster:
 
     @property
     def endpoints(self) -> list[str]:
-        return [node.address for node in self.nodes.values()]
+        """HOST:PORT of every node, or https://HOST:PORT with TLS."""
+        return [self.url(name).removeprefix("http://") for name in self.nodes]
+
+    def url(self, name: str) -> str:
+        return f"{self._scheme}://{self.nodes[name].address}"
 
     def client(self, **options: Any) -> Client:
         """Create a client for `async with`."""
-        return Client(self.endpoints, **options)
+        return Client([self.url(name) for name in self.nodes], **client_options(self.credentials, options))
 
     def joining(self, name: str, *, folder: Path | None = None) -> NodeProcess:
         """Add a node that joins the cluster when the caller starts it. It stops with the cluster."""
@@ -146,7 +171,7 @@ class ProcessCluster:
         """GET JSON from a node. Returns None unless it responds with 200."""
         assert self._http is not None
         try:
-            async with self._http.get(f"http://{self.nodes[name].address}{path}") as response:
+            async with self._http.get(f"{self.url(name)}{path}") as response:
                 return await response.json() if response.status == 200 else None
         except (aiohttp.ClientError, TimeoutError, OSError):
             return None
@@ -154,7 +179,7 @@ class ProcessCluster:
     async def ask(self, through: str, method: str, path: str, body: Any = None) -> Any:
         """Send a request to the node `through`, assert success and return the JSON response."""
         assert self._http is not None
-        url = f"http://{self.nodes[through].address}{path}"
+        url = f"{self.url(through)}{path}"
         async with self._http.request(method, url, json=body, timeout=aiohttp.ClientTimeout(total=20)) as response:
             assert response.status < 300, await response.text()
             return await response.json()
@@ -162,7 +187,7 @@ class ProcessCluster:
     async def remove_member(self, through: str, name: str) -> None:
         """As `kvctl node remove`."""
         assert self._http is not None
-        url = f"http://{self.nodes[through].address}/v1/members/{name}"
+        url = f"{self.url(through)}/v1/members/{name}"
         async with self._http.delete(url, timeout=aiohttp.ClientTimeout(total=20)) as response:
             assert response.status < 300, await response.text()
 
@@ -173,7 +198,7 @@ class ProcessCluster:
             assert self._http is not None
             for node in self.nodes.values():
                 with contextlib.suppress(aiohttp.ClientError, TimeoutError, OSError):
-                    url = f"http://{node.address}/v1/settings"
+                    url = f"{self.url(node.name)}/v1/settings"
                     async with self._http.patch(url, json={"rebalance": False}) as response:
                         return response.status < 300
             return False
@@ -183,7 +208,7 @@ class ProcessCluster:
     async def transfer(self, through: str, shard: int, name: str) -> None:
         """Request a leadership transfer and ignore the result."""
         assert self._http is not None
-        url = f"http://{self.nodes[through].address}/v1/shards/{shard}/transfer"
+        url = f"{self.url(through)}/v1/shards/{shard}/transfer"
         async with self._http.post(url, json={"node": name}):
             pass
 
