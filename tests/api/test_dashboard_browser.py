@@ -28,6 +28,7 @@ from kvstore.base.metrics import Metrics
 from kvstore.base.operations import Put
 from kvstore.testing import LocalCluster
 from tests.api.sample_cluster import SampleAdmin, SampleCluster, SampleRouter, busy
+from tests.client.fake_guard import TOKEN, Guard
 
 playwright = pytest.importorskip("playwright.async_api", reason="playwright is not installed (pip install .[test])")
 found = os.environ.get("KVSTORE_CHROMIUM") or shutil.which("chromium") or shutil.which("chromium-browser")
@@ -55,11 +56,12 @@ async def browser() -> AsyncIterator[Any]:
 class Site:
     """One node's page over a made up cluster; `start` again after `stop` serves at the same address."""
 
-    def __init__(self, cluster: SampleCluster, *, writes: bool = False) -> None:
+    def __init__(self, cluster: SampleCluster, *, writes: bool = False, guard: Guard | None = None) -> None:
         self.cluster = cluster
         self.router = SampleRouter(cluster)
         self.admin = SampleAdmin(cluster)
         self._writes = writes
+        self._guard = guard
         self._port = 0
 
     @property
@@ -81,6 +83,8 @@ class Site:
             fatal=lambda error: None,
             dashboard_writes=self._writes,
         )
+        if self._guard is not None:
+            app.middlewares.insert(0, self._guard.check)
         self._runner = ApiRunner(app, metrics=metrics)
         await self._runner.setup()
         await web.TCPSite(self._runner, "127.0.0.1", self._port, reuse_address=True).start()
@@ -123,8 +127,8 @@ Sites = Callable[..., Any]
 async def serve() -> AsyncIterator[Sites]:
     sites: list[Site] = []
 
-    async def one(*, writes: bool = False, **options: Any) -> Site:
-        site = Site(busy(SampleCluster(**options)), writes=writes)
+    async def one(*, writes: bool = False, guard: Guard | None = None, **options: Any) -> Site:
+        site = Site(busy(SampleCluster(**options)), writes=writes, guard=guard)
         await site.start()
         sites.append(site)
         return site
@@ -417,3 +421,45 @@ async def test_what_others_have_written_is_never_markup(look: Looker, serve: Sit
     await says(page, "#value pre", bad)
     assert await page.locator("main img, main script").count() == 0
     assert "owned" not in await page.title()
+
+
+async def log_in(page: Any, token: str) -> None:
+    await page.fill("#token", token)
+    await page.press("#token", "Enter")
+
+
+async def test_a_monitor_logs_in_and_out(look: Looker, serve: Sites, tmp_path: Path) -> None:
+    guard = Guard(tmp_path)
+    guard.identity |= {"role": "monitor", "grants": []}
+    page = await look.open((await serve(guard=guard)).url)
+    for token, problem in (("ключ", "ASCII"), ("other", "wrong")):
+        await log_in(page, token)
+        await says(page, "#login-problem", problem)
+    await log_in(page, f" {TOKEN} ")
+    await says(page, "#verdict", "Healthy")
+    await page.reload()
+    await says(page, "#principal", "<b>shop (monitor)")
+    await page.click("nav >> text=Keys")
+    await says(page, "#found-none", "no grant")
+    await page.click("#logout")
+    await says(page, "#login", "Log in")
+    assert TOKEN not in await page.evaluate("JSON.stringify([sessionStorage, localStorage, document.cookie, location])")
+    look.complaints = [text for text in look.complaints if "status of 401" not in text]
+
+
+@pytest.mark.slow
+async def test_a_tenant_sees_its_keys_until_revoked(look: Looker, serve: Sites, tmp_path: Path) -> None:
+    guard = Guard(tmp_path)
+    site: Site = await serve(guard=guard)
+    site.put(b"orders/17", b"tea")
+    site.put(b"private", b"x")
+    page = await look.open(site.url, size=PHONE)
+    await log_in(page, TOKEN)
+    await says(page, "#found", "orders/17")
+    assert await page.locator("#found li").count() == 1
+    assert await page.locator("nav a:visible").all_inner_texts() == ["Keys"]
+    assert guard.paths.count("/v1/events") == 1, "only before the login"
+    guard.token = "second"
+    await says(page, "#login-problem", "expired or was revoked")
+    assert "orders/17" not in await page.content()
+    look.complaints = [text for text in look.complaints if "status of 401" not in text]

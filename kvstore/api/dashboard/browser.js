@@ -7,7 +7,7 @@ const isText = (data) => { try { utf8.decode(bytesOf(data)); return true; } catc
 const percent = (key) => Array.from(key, (character) => (/[A-Za-z0-9_~-]/.test(character) ? character : `%${character.charCodeAt(0).toString(16).padStart(2, "0").toUpperCase()}`)).join("");
 
 async function fetchJson(path, options) {
-  const response = await fetch(path, { ...options, headers: { Accept: "application/json", ...options?.headers } });
+  const response = await authorizedFetch(path, { ...options, headers: { Accept: "application/json", ...options?.headers } });
   const body = await response.json();
   if (!response.ok) throw Object.assign(new Error(body.detail ?? response.statusText), { code: body.code });
   return body;
@@ -57,7 +57,7 @@ function choose(item) {
   byId("value").replaceChildren(
     el("h3", {}, keyText(item.key)), el("p", { class: "facts" }, ...facts.filter(Boolean).map((fact) => el("span", {}, fact)), el("span", {}, form)),
     el("pre", { tabindex: "0", "aria-label": "Value" }, text),
-    ...(cluster.hello?.writes ? [el("div", { class: "row" }, isText(item.value) && el("button", { type: "button", click: () => edit(item) }, "Edit"), el("button", { type: "button", class: "danger", click: (event) => remove(item, event.target) }, "Delete"))] : []),
+    ...(mayEdit(browser.query?.keyspace, item.key) ? [el("div", { class: "row" }, isText(item.value) && el("button", { type: "button", click: () => edit(item) }, "Edit"), el("button", { type: "button", class: "danger", click: (event) => remove(item, event.target) }, "Delete"))] : []),
   );
 }
 
@@ -84,6 +84,12 @@ function pretty(value) {
 }
 
 /* -- editing -- */
+
+/* Without `key`: whether any key of the keyspace may be edited. */
+function mayEdit(keyspace, key) {
+  const allows = (grant) => grant.keyspace === keyspace && grant.access !== "read" && (key?.startsWith(decodeField(grant, "prefix")) ?? true);
+  return Boolean(cluster.hello?.writes) && (ownGrants()?.some(allows) ?? true);
+}
 
 async function change(operation) {
   const keyspace = browser.query?.keyspace ?? byId("keyspace").value;
@@ -140,14 +146,28 @@ byId("scan").addEventListener("submit", (event) => {
 byId("more").addEventListener("click", () => scan(browser.query, browser.cursor));
 byId("new").addEventListener("click", () => edit(null));
 
+function scanGrant(grant) {
+  byId("keyspace").value = grant.keyspace;
+  byId("prefix").value = grant.prefix ?? "";
+  scan({ keyspace: grant.keyspace, prefix: decodeField(grant, "prefix") });
+}
+
 function showBrowser() {
-  const names = Object.values(cluster.keyspaces);
+  const grants = ownGrants();
+  const names = grants ? [...new Set(grants.map((grant) => grant.keyspace))] : Object.values(cluster.keyspaces);
+  fill(byId("grants"), JSON.stringify(grants), () => (grants ?? []).map((grant) => el(
+    "button", { type: "button", class: "pill", click: () => scanGrant(grant) },
+    `${grant.keyspace}: ${keyText(decodeField(grant, "prefix")) || "all keys"} (${grant.access})`,
+  )));
+  byId("scan").hidden = grants?.length === 0;
+  if (grants?.length === 0) showFound("You have no grant on any keyspace, so keys and values are not shown.");
   fill(byId("keyspace"), names.join("\n"), () => names.map((name) => el("option", {}, name)));
-  byId("new").hidden = !cluster.hello?.writes;
-  byId("mode").textContent = cluster.hello?.writes ? "" : "read-only; start the node with --dashboard-writes to edit keys";
+  byId("new").hidden = !mayEdit(browser.query?.keyspace);
+  byId("mode").textContent = cluster.hello?.writes ? "" : grants ? "read-only" : "read-only; start the node with --dashboard-writes to edit keys";
   if (!browser.opened && names.length) {
     browser.opened = true;
-    scan(browser.wanted ?? { keyspace: names[0], prefix: "" });
+    if (grants && !browser.wanted) scanGrant(grants[0]);
+    else scan(browser.wanted ?? { keyspace: names[0], prefix: "" });
   }
 }
 

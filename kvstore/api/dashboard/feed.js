@@ -9,21 +9,47 @@ const onChange = (listener) => listeners.add(listener);
 
 let source = null, watchdog = 0, attempt = 0, drawing = false;
 
-function connect() {
-  clearTimeout(watchdog);
-  source?.close();
-  source = new EventSource("/v1/events");
-  source.addEventListener("hello", (event) => takeHello(JSON.parse(event.data)));
-  source.addEventListener("map", (event) => takeMap(JSON.parse(event.data)));
-  source.addEventListener("beat", (event) => takeBeat(JSON.parse(event.data)));
-  source.addEventListener("error", onDisconnect);
+/* Uses fetch, because EventSource cannot send an Authorization header. */
+async function connect() {
+  disconnect();
+  const { signal } = (source = new AbortController());
   watchdog = setTimeout(onDisconnect, SILENT_MS);
+  try {
+    const response = await authorizedFetch("/v1/events", { signal });
+    if (response.ok) await readEvents(response.body);
+    else if (response.status === 403) await refreshIdentity(); // a client certificate without a role
+  } catch { /* reconnects below */ }
+  if (!signal.aborted) onDisconnect();
+}
+
+async function readEvents(body) {
+  const handlers = { hello: takeHello, map: takeMap, beat: takeBeat };
+  const reader = body.pipeThrough(new TextDecoderStream()).getReader();
+  let partial = "";
+  for (let chunk = await reader.read(); !chunk.done; chunk = await reader.read()) {
+    const messages = (partial + chunk.value).split("\n\n");
+    partial = messages.pop();
+    for (const message of messages) {
+      const [, name, data] = /^event: (\w+)\ndata: (.*)$/s.exec(message) ?? [];
+      try { handlers[name]?.(JSON.parse(data)); } catch (error) { reportError(error); }
+    }
+  }
+}
+
+function disconnect() {
+  clearTimeout(watchdog);
+  source?.abort();
+  source = null;
+}
+
+function setStatus(status) {
+  if (cluster.status !== status) cluster.since = Date.now();
+  cluster.status = status;
 }
 
 function onDisconnect() {
-  source.close();
-  if (cluster.status !== "gone") cluster.since = Date.now();
-  cluster.status = "gone";
+  source.abort();
+  setStatus("gone");
   attempt += 1;
   clearTimeout(watchdog);
   watchdog = setTimeout(connect, Math.min(5_000, 500 * attempt));
@@ -53,8 +79,7 @@ function takeBeat(beat) {
   clearTimeout(watchdog);
   watchdog = setTimeout(onDisconnect, SILENT_MS);
   attempt = 0;
-  if (cluster.status !== "live") cluster.since = Date.now();
-  cluster.status = "live";
+  setStatus("live");
   cluster.skew = beat.at_ms - Date.now();
   cluster.beat = beat;
   cluster.series.push({ at_ms: beat.at_ms, reads: beat.reads, writes: beat.writes, p50_ms: beat.p50_ms, p99_ms: beat.p99_ms });

@@ -5,6 +5,7 @@ const view = { name: "overview" };
 function openView() {
   const [, name = "overview", query = ""] = /^#\/(\w+)(?:\?(.*))?$/.exec(location.hash) ?? [];
   view.name = Object.hasOwn(VIEWS, name) ? name : "overview";
+  if (!mayMonitor()) view.name = "keys";
   const fields = new URLSearchParams(query);
   if (view.name === "shards") openShards(fields);
   if (view.name === "keys") openKeys(fields);
@@ -67,7 +68,7 @@ const KEYS = {
   Escape: () => { picked.shard = picked.node = null; showTip(""); changed(); },
 };
 addEventListener("keydown", (event) => {
-  if (event.ctrlKey || event.metaKey || event.altKey || byId("help").open) return;
+  if (event.ctrlKey || event.metaKey || event.altKey || login.needed || byId("help").open) return;
   if (event.target.closest?.("input, textarea, select")) {
     if (event.key === "Escape") event.target.blur();
     return;
@@ -89,4 +90,5 @@ dark.addEventListener("change", () => { if (!stored) setTheme(dark.matches ? "da
 onChange(showLink);
 setTheme(stored ?? (dark.matches ? "dark" : "light"));
 openView();
-connect();
+if (login.token) refreshIdentity();
+else connect();

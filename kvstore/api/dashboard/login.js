@@ -1,0 +1,106 @@
+/* Logging in and out. The token is kept in this tab's sessionStorage and is sent only in the Authorization header. */
+const IDENTITY_MS = 3_000; // how often the role and grants are fetched again
+const login = { token: recall("token"), identity: null, needed: false, timer: 0 };
+
+function recall(name) {
+  try { return sessionStorage.getItem(`kvstore-${name}`) ?? ""; } catch { return ""; }
+}
+function remember(name, value) {
+  try { sessionStorage.setItem(`kvstore-${name}`, value); } catch { /* without storage, a login lasts until reload */ }
+}
+
+const mayMonitor = () => !login.identity || Boolean(login.identity.role);
+/* The grants that limit access to keys, or null if nothing does. */
+const ownGrants = () => (!login.identity || login.identity.role === "admin" ? null : login.identity.grants);
+
+function fetchWith(token, path, options) {
+  const headers = { ...options?.headers, ...(token && { Authorization: `Bearer ${token}` }) };
+  return fetch(path, { ...options, headers, redirect: "error", cache: "no-store" });
+}
+
+async function authorizedFetch(path, options) {
+  const response = await fetchWith(login.token, path, options);
+  if (response.status === 401 && !login.needed) {
+    if (login.token || login.identity) logOut("Your access has expired or was revoked. Log in again.");
+    else askForToken();
+  }
+  return response;
+}
+
+function askForToken() {
+  login.needed = true;
+  disconnect();
+  showLogin();
+  byId("login-problem").textContent = recall("notice");
+  remember("notice", "");
+  byId("token").focus();
+}
+
+/* Reloads the page, which discards everything that was loaded with the token. */
+function logOut(notice) {
+  login.needed = true;
+  remember("token", "");
+  remember("notice", notice);
+  location.reload();
+}
+
+async function refreshIdentity() {
+  let identity = null;
+  try {
+    const response = await authorizedFetch("/v1/whoami", { signal: AbortSignal.timeout(SILENT_MS) });
+    if (response.ok) identity = await response.json();
+  } catch { /* shown as a lost connection */ }
+  if (!login.needed) takeIdentity(identity);
+}
+
+/* `identity` is null if the node did not answer. Without a role there is no event feed, so this sets the status. */
+function takeIdentity(identity) {
+  if (identity) login.identity = identity.authentication ? identity : null;
+  if (!mayMonitor()) {
+    disconnect();
+    setStatus(identity ? "live" : "gone");
+    if (view.name !== "keys") openView();
+  } else if (!source) connect();
+  clearTimeout(login.timer);
+  login.timer = setTimeout(refreshIdentity, IDENTITY_MS);
+  changed();
+}
+
+/* Returns the reason if it fails. */
+async function logIn(token) {
+  if (!/^[!-~]{1,4096}$/.test(token)) return "A token consists of ASCII characters without spaces.";
+  let identity;
+  try {
+    const response = await fetchWith(token, "/v1/whoami", { signal: AbortSignal.timeout(SILENT_MS) });
+    if (response.status === 401) return "The token is wrong, expired or revoked.";
+    if (response.status === 429) return "Too many attempts. Wait a moment and try again.";
+    if (!response.ok) return `The node cannot check the token now (HTTP ${response.status}).`;
+    identity = await response.json();
+  } catch {
+    return "The node did not answer.";
+  }
+  Object.assign(login, { token, needed: false });
+  remember("token", token);
+  byId("token").value = "";
+  takeIdentity(identity);
+  return "";
+}
+
+function showLogin() {
+  const { identity, needed, token } = login;
+  document.body.classList.toggle("locked", needed);
+  byId("login").hidden = !needed;
+  byId("account").hidden = !identity && !token;
+  fill(byId("principal"), `${identity?.name} ${identity?.role}`, () => [identity?.name, identity?.role ? ` (${identity.role})` : null]);
+  byId("logout").hidden = !token;
+  byId("raw").hidden = Boolean(token) || !mayMonitor(); // links cannot carry the header
+  for (const link of document.querySelectorAll("nav a")) link.hidden = !mayMonitor() && link.hash !== "#/keys";
+}
+
+byId("plaintext").hidden = isSecureContext;
+byId("login").addEventListener("submit", async (event) => {
+  event.preventDefault();
+  byId("login-problem").textContent = await logIn(byId("token").value.trim());
+});
+byId("logout").addEventListener("click", () => logOut(""));
+onChange(showLogin);
