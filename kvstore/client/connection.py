@@ -119,7 +119,7 @@ class WebSocketConnector:
                 raise
         return await self._upgrade(address, current)  # the token file changed during the attempt
 
-    async def _upgrade(self, address: str, headers: dict[str, str]) -> WebSocketConnection:
+    async def _upgrade(self, address: str, headers: dict[str, str], *, dropped: bool = False) -> WebSocketConnection:
         credentials = self._credentials
         if self._session is None:
             tcp = ClosingConnector(limit=0, ttl_dns_cache=10, resolver=DaemonResolver())
@@ -141,7 +141,11 @@ class WebSocketConnector:
         except (aiohttp.ClientError, OSError, ValueError) as error:
             if problem := tls_problem(error):
                 raise TLSError(problem) from None
-            raise ConnectionLost(f"cannot connect: {error}{disconnect_hint(error, credentials)}") from None
+            if not (hint := disconnect_hint(error, credentials)):
+                raise ConnectionLost(f"cannot connect: {error}") from None
+            if dropped:
+                raise TLSError(f"the node disconnects after the TLS handshake{hint}") from None
+            return await self._upgrade(address, headers, dropped=True)  # a crashed node completes no second handshake
         return WebSocketConnection(socket)
 
     def _refusal(self, status: int, *, has_token: bool) -> Exception:

@@ -46,7 +46,7 @@ def judge(code: int, *, uncertain: bool, crowd: bool, applied: bool) -> Verdict:
         # The operation was already validated, so its timestamp must be ahead of the shard's clock. If an earlier
         # attempt may be in flight, keep the timestamp and wait for the shard to catch up.
         return Verdict.BACKOFF if uncertain else Verdict.RESTAMP
-    if known in (Code.INVALID, Code.TOO_LARGE) and crowd:
+    if known in (Code.INVALID, Code.TOO_LARGE, Code.FORBIDDEN) and crowd:
         return Verdict.DIVIDE
     if known is Code.UNAUTHENTICATED and not applied:
         return Verdict.BACKOFF  # the link reconnects with the current token; if that is denied too, the call fails

@@ -96,6 +96,9 @@ async def test_tls_failures_send_nothing(guard: Guard, tmp_path: Path) -> None:
             async with Client(address, token=TOKEN, ca_file=ca, timeout=NEVER) as kv:
                 with pytest.raises(TLSError, match=message):
                     await kv.put("a", "1")
+    async with guard.client(cert_file=tmp_path / "other.pem", timeout=NEVER) as kv:
+        with pytest.raises(TLSError, match="handshake"):
+            await kv.put("a", "1")
     assert guard.paths == []
 
 
@@ -131,6 +134,7 @@ assert kv.put("a", "parent") == 4
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("prelude", ["", "from gevent import monkey; monkey.patch_all()"])
 async def test_fork_pickle_and_gevent(guard: Guard, prelude: str) -> None:
     arguments = (prelude + FORK_AND_PICKLE, guard.addresses[0], guard.token_file, guard.ca)
@@ -209,3 +213,13 @@ async def test_plaintext_to_a_node_that_requires_tls(guard: Guard) -> None:
     async with serve(Cluster(1), middlewares=[guard.check]) as (address,):
         for command in ("get a", "status"):
             assert "--ca-file" in await kvctl(guard, f"{command} --endpoints {address}", 1)
+
+
+async def test_a_forbidden_key_does_not_fail_the_calls_in_its_frame(guard: Guard) -> None:
+    def script(_: Any, frame: Any) -> Refuse | None:
+        return Refuse(Code.FORBIDDEN) if b"private" in bytes(frame.operations) else None
+
+    guard.cluster.script = script
+    async with guard.client() as kv:
+        results = await asyncio.gather(*(kv.put(key, "1") for key in ("a", "private", "b")), return_exceptions=True)
+    assert list(map(type, results)) == [int, Forbidden, int]

@@ -39,7 +39,7 @@ def test_the_exceptions_to_the_rows() -> None:
     assert judge(Code.TOO_LARGE, uncertain=True, crowd=True, applied=False) is Verdict.DIVIDE
     assert judge(Code.INVALID, uncertain=False, crowd=False, applied=True) is Verdict.RESTAMP
     assert judge(Code.INVALID, uncertain=True, crowd=False, applied=True) is Verdict.BACKOFF
-    assert judge(Code.FORBIDDEN, uncertain=False, crowd=True, applied=False) is Verdict.RAISE
+    assert judge(Code.FORBIDDEN, uncertain=False, crowd=True, applied=False) is Verdict.DIVIDE
     assert judge(999, uncertain=False, crowd=True, applied=False) is Verdict.RAISE
 
 
