@@ -127,7 +127,7 @@ async def _bytes_of(rest: Rest) -> int | None:
     sizes: dict[int, int] = {}
     try:
         for member in await rest.get("/v1/members"):
-            for shard in await rest.get_from(f"http://{member['address']}", "/v1/shards"):
+            for shard in await rest.get_from(rest.url(member["address"]), "/v1/shards"):
                 if shard["keyspace"] != "_system":
                     sizes[shard["id"]] = max(sizes.get(shard["id"], 0), int(shard["approximate_bytes"]))
     except (CommandFailed, NotReached, KeyError, TypeError):

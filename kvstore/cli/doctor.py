@@ -73,7 +73,7 @@ async def doctor(target: Target) -> None:
 
 
 async def _gather(target: Target) -> Evidence:
-    observed = await look(target.endpoints, beats=2)
+    observed = await look(target.rest(), beats=2)
     evidence = Evidence(observed)
     async with target.rest(seconds=GATHER_SECONDS) as rest:
         names = [node for node in observed.nodes.values() if node.is_up]
@@ -92,7 +92,7 @@ async def _settings(rest: Rest, evidence: Evidence) -> None:
 
 
 async def _ask_node(rest: Rest, node: NodeSeen, evidence: Evidence) -> None:
-    url = f"http://{node.row['address']}"
+    url = rest.url(node.row["address"])
     try:
         evidence.statuses[node.name] = await rest.get_from(url, "/v1/status")
         for shard in await rest.get_from(url, "/v1/shards"):
@@ -478,8 +478,8 @@ def _desired(evidence: Evidence) -> Iterator[Finding]:
 
 
 def _endpoints(evidence: Evidence) -> Iterator[Finding]:
-    known = {f"http://{node.row['address']}" for node in evidence.observed.nodes.values()}
-    strange = [url for url in evidence.silent if url not in known]
+    known = {node.row["address"] for node in evidence.observed.nodes.values()}
+    strange = [url for url in evidence.silent if url.partition("://")[2] not in known]
     if strange:
         yield Finding(
             check="endpoints",

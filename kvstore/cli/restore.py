@@ -126,7 +126,7 @@ class KeyspaceRestore:
             except CommandFailed:
                 self._routes_until = 0.0
         route = self._index.find(key)
-        leader = f"http://{route.leader}" if route is not None and route.leader else ""
+        leader = self._rest.url(route.leader) if route is not None and route.leader else ""
         if leader and self._unreached.get(leader, 0.0) < time.monotonic():
             return leader
         self._turn += 1
@@ -270,7 +270,7 @@ async def restore(
     manifest = select(manifest, only, new_name, credentials=not no_credentials, limits=not no_limits)
     floors = {keyspace.name: floor_of(keyspace, manifest) for keyspace in manifest.keyspaces}
     timeout = aiohttp.ClientTimeout(total=TIMEOUT_MS / 1_000 + 5.0, connect=CONNECT_SECONDS)
-    async with target.rest(seconds=30.0) as rest, aiohttp.ClientSession(timeout=timeout) as session:
+    async with target.rest(seconds=30.0) as rest, rest.session(timeout=timeout) as session:
         known = {row["name"] for row in await rest.get("/v1/keyspaces")}
         await check_policy(rest, manifest.policy)
         parts = [KeyspaceRestore(rest, session, one, floors[one.name]) for one in manifest.keyspaces]

@@ -34,6 +34,7 @@ from kvstore.client.answers import StaleRead
 from kvstore.client.batch import BatchBuilder, BatchConflict
 from kvstore.client.client import Client, ReadMode
 from kvstore.client.connection import Connection, ConnectionLost, Connector, InvalidEndpoint, WebSocketConnector
+from kvstore.client.credentials import InvalidCredentials, TLSError
 from kvstore.client.sync import SyncClient
 
 __all__ = [
@@ -52,6 +53,7 @@ __all__ = [
     "Found",
     "Get",
     "Invalid",
+    "InvalidCredentials",
     "InvalidEndpoint",
     "Item",
     "KVError",
@@ -67,6 +69,7 @@ __all__ = [
     "SessionExpired",
     "StaleRead",
     "SyncClient",
+    "TLSError",
     "Timeout",
     "TooLarge",
     "Unauthenticated",

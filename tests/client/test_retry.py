@@ -27,6 +27,8 @@ def test_each_code_is_judged_by_its_row(code: Code) -> None:
         Retry.REROUTE: Verdict.REROUTE,
         Retry.BACKOFF: Verdict.BACKOFF,
     }[CODES[code].retry]
+    if code is Code.UNAUTHENTICATED:
+        expected = Verdict.BACKOFF  # the token file may hold a new token
     assert judge(code, uncertain=True, crowd=False, applied=False) is expected
 
 
@@ -37,7 +39,7 @@ def test_the_exceptions_to_the_rows() -> None:
     assert judge(Code.TOO_LARGE, uncertain=True, crowd=True, applied=False) is Verdict.DIVIDE
     assert judge(Code.INVALID, uncertain=False, crowd=False, applied=True) is Verdict.RESTAMP
     assert judge(Code.INVALID, uncertain=True, crowd=False, applied=True) is Verdict.BACKOFF
-    assert judge(Code.FORBIDDEN, uncertain=False, crowd=True, applied=False) is Verdict.RAISE
+    assert judge(Code.FORBIDDEN, uncertain=False, crowd=True, applied=False) is Verdict.DIVIDE
     assert judge(999, uncertain=False, crowd=True, applied=False) is Verdict.RAISE
 
 

@@ -21,6 +21,7 @@ STYLES = ("theme.css", "page.css")
 SCRIPTS = (
     "dom.js",
     "feed.js",
+    "login.js",
     "chart.js",
     "ribbon.js",
     "nodes.js",
