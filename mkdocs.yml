@@ -45,6 +45,7 @@ nav:
       - faq.md
       - client.md
       - operations.md
+      - security.md
       - dashboard.md
       - failures.md
       - upgrades.md

@@ -13,11 +13,12 @@ _LOST_ANSWERS = (
     Edit(
         "kvstore.admin.merges:MergeAdmin.take_in",
         'await self._node.at_leader(target, "take_in", arguments, seconds=TAKE_IN_SECONDS_MAX)',
-        'await self._node.at_leader(target, "take_in", arguments, seconds=TAKE_IN_SECONDS_MAX)\n'
+        'request = self._node.at_leader(target, "take_in", arguments, seconds=TAKE_IN_SECONDS_MAX)\n'
+        "    asyncio.ensure_future(request).add_done_callback(lambda task: task.cancelled() or task.exception())\n"
         '    raise Unavailable("the answer was lost")',
     ),
 )
-"""Drops the response that confirms a merge."""
+"""Gives up on the request that commits a merge while it is still in flight."""
 
 BUGS = (
     Bug(

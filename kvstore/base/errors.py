@@ -91,9 +91,10 @@ _ROWS = (
          "attempt, resend it with a current timestamp."),
     _row(Code.DUPLICATE_NAME, 409, True, Retry.NEVER, 0, "Another node already uses this name.",
          "Choose another --name, or run `kvctl node remove NAME` if the old node is permanently gone."),
-    _row(Code.UNAUTHENTICATED, 401, True, Retry.NEVER, 0, "Authentication failed.", "Check the cluster secret."),
+    _row(Code.UNAUTHENTICATED, 401, True, Retry.NEVER, 0, "Authentication failed.",
+         "Send a valid token or client certificate. Between nodes, check the cluster secret."),
     _row(Code.FORBIDDEN, 403, True, Retry.NEVER, 0, "This operation is not permitted.",
-         "The system keyspace is reserved for the store. Web pages must be listed in --allowed-origins."),
+         "GET /v1/whoami lists your grants. Web pages must be listed in --allowed-origins."),
 )  # fmt: skip
 
 CODES: Mapping[Code, CodeInfo] = {row.code: row for row in _ROWS}
