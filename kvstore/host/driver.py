@@ -21,6 +21,7 @@ from kvstore.host.commit_piggyback import DELAY_SECONDS
 from kvstore.host.core import HostCore, Persisted, removal_linger_ms
 from kvstore.host.fail_stop import FailStopGuard
 from kvstore.host.flush import Flusher
+from kvstore.host.keyspace_purge import KeyspacePurge
 from kvstore.host.lifecycle import Lifecycle
 from kvstore.host.outbox import Outbox
 from kvstore.host.read_rounds import ASK_ALL_MS
@@ -46,6 +47,7 @@ class HostDriver:
         self.lifecycle = Lifecycle(self.core, environment)
         self.flusher = Flusher(self.core, environment, self.lifecycle.merge_apply)
         self.snapshots = Snapshots(self.core, environment, self.lifecycle, self.flusher, self.schedule_iteration)
+        self.purge = KeyspacePurge(self.lifecycle, self.snapshots)
         self._slow_disk = SlowDisk(self.core, environment)
         self.on_fatal = on_fatal
         self.on_leader_change: Callable[[], None] = lambda: None  # `core.leadership_changed` was set
@@ -77,6 +79,7 @@ class HostDriver:
     def start(self) -> None:
         """Load the stored replicas and start ticking."""
         self.lifecycle.load_all()
+        self.purge.stop_replicas()
         self._schedule_tick()
         self.schedule_iteration()
 
@@ -338,6 +341,7 @@ class HostDriver:
             silent = self.core.tick(now_ms, heard)
             self.flusher.tick(now_ms)
             self._slow_disk.tick(now_ms)
+            self.purge.tick(now_ms)
             self._destroy_removed(now_ms)
             if not self.flusher.in_flight:
                 self.lifecycle.split_apply.delete_unwanted()

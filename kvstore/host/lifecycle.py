@@ -31,6 +31,8 @@ from raft.errors import LogCompacted, LogUnavailable
 
 logger = logging.getLogger(__name__)
 
+EVERY_REPLICA = 1 << 62  # the replica id in the tombstone of a deleted keyspace's group
+
 
 class Lifecycle:
     """Creates, loads and destroys the replicas of a host."""
@@ -140,6 +142,8 @@ class Lifecycle:
     def found_late(self, descriptor: ShardDescriptor, conf_state: ConfState, *, done: Callable[[], None]) -> bool:
         """Bootstrap and start a replica of a new keyspace's first shard. Return False if the group is already known."""
         group, environment = descriptor.id, self.environment
+        if descriptor.keyspace in environment.deleted_keyspaces or group in self.core.tombstones:
+            return False
         if group in self._admitting or group in self.core.replicas or group in environment.log_store.groups():
             return False
         assert not ranges.overlapping(self.core, group, descriptor.start, descriptor.end), (
@@ -238,16 +242,36 @@ class Lifecycle:
         environment.flush_wanted = True
         return True
 
-    def destroy(self, replica: Replica) -> None:
+    def purge(self, group: int) -> bool:
+        """Destroy whatever this node has of a group, and refuse all its future replicas. Return False if it is busy."""
+        if group in self._admitting or group in self.merge_apply.to_drop() or self.is_needed_by_replay(group):
+            return False
+        replica = self.core.replicas.get(group)
+        if replica is None:
+            self.split_apply.awaiting_replay.pop(group, None)
+            self._write_tombstone(group, EVERY_REPLICA, None)
+            return True
+        shard = None if replica.state is None else replica.state.descriptor
+        if replica.installing or (shard is not None and self.is_flushed_first([replica], shard.start, shard.end)):
+            return False
+        self.destroy(replica, up_to_id=EVERY_REPLICA)
+        return True
+
+    def destroy(self, replica: Replica, *, up_to_id: int = 0) -> None:
         """Destroy a removed replica: write its tombstone, then delete its data in bounded steps."""
         group = replica.group
         self.core.remove(group)
-        self.core.tombstones[group] = replica.replica_id
         replica.end_requests("the replica was removed from this node")
         state = replica.state
         bounds = None if state is None else (state.descriptor.start, state.descriptor.end)
         self.drop_state(replica)
-        identity = ReplicaIdentity(replica_id=replica.replica_id, tombstone=True)
+        self.split_apply.on_parent_gone(group)
+        logger.info("group %d: destroying local replica %d", group, replica.replica_id)
+        self._write_tombstone(group, max(replica.replica_id, up_to_id), bounds)
+
+    def _write_tombstone(self, group: int, replica_id: int, bounds: tuple[bytes, bytes] | None) -> None:
+        self.core.tombstones[group] = replica_id
+        identity = ReplicaIdentity(replica_id=replica_id, tombstone=True)
 
         def tombstone_durable() -> None:
             store = self.environment.state_store
@@ -255,8 +279,6 @@ class Lifecycle:
             if held is not None:
                 store.destroy_shard(group, *held, nobody_waits)
 
-        self.split_apply.on_parent_gone(group)
-        logger.info("group %d: destroying local replica %d", group, replica.replica_id)
         self.environment.log_store.submit([LogWrite(group=group, identity=identity, destroy=True)], tombstone_durable)
 
     def drop_state(self, replica: Replica) -> None:

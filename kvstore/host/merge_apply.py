@@ -113,7 +113,7 @@ class MergeApply:
             self._write_tombstone(group, self._unflushed.pop(group).replica_id)
 
     def _write_tombstone(self, group: int, replica_id: int) -> None:
-        self.core.tombstones[group] = replica_id
+        self.core.tombstones[group] = replica_id = max(replica_id, self.core.tombstones.get(group, 0))
         identity = ReplicaIdentity(replica_id=replica_id, tombstone=True)
         self.environment.log_store.submit([LogWrite(group=group, identity=identity, destroy=True)], nobody_waits)
 

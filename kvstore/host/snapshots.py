@@ -24,7 +24,7 @@ from kvstore.base.errors import DamagedRecord
 from kvstore.host import ranges
 from kvstore.host.core import HostCore
 from kvstore.host.flush import Flusher
-from kvstore.host.lifecycle import Lifecycle
+from kvstore.host.lifecycle import EVERY_REPLICA, Lifecycle
 from kvstore.replica.environment import Environment
 from kvstore.replica.membership import image_conf_state
 from kvstore.replica.replica import Replica
@@ -188,6 +188,8 @@ class Snapshots:
         async def read_chunk(number: int) -> bytes | None:
             # Read on the event loop: a chunk takes 1 ms here, but far longer on a thread that competes for the GIL.
             await self.environment.long_work.next_step()
+            if self.core.tombstones.get(replica.group) == EVERY_REPLICA:
+                raise SnapshotLost("the keyspace was deleted")
             if replica.log.first_index() > index + 1:
                 raise SnapshotLost("the log entries that follow the snapshot have been compacted")
             return reader.chunk(number)
@@ -323,6 +325,8 @@ class Snapshots:
         if group in self.lifecycle.split_apply.awaiting_replay:
             raise SnapshotRefused("the receiver is waiting for the parent shard to replay its split")
         meta = decode_meta(offer.image.meta)
+        if meta.descriptor.keyspace in self.environment.deleted_keyspaces:
+            raise SnapshotRefused("the keyspace was deleted")
         self.lifecycle.destroy_empty([one.shard for one in meta.absorbed])
         superseded = self.lifecycle.superseded_by(meta.descriptor)
         leaving = [replica.group for replica in superseded]
@@ -378,7 +382,13 @@ class Snapshots:
         """Abort an interrupted installation when a newer leader appears. The old stream will not resume, and the new
         leader cannot send a snapshot until this replica responds again."""
         incoming = self.incoming.get(group)
-        if incoming is not None and not incoming.receiving and incoming.term < term:
+        if incoming is not None and incoming.term < term:
+            self.abort_interrupted(group)
+
+    def abort_interrupted(self, group: int) -> None:
+        """Abort the group's installation if it is waiting for the sender to reconnect."""
+        incoming = self.incoming.get(group)
+        if incoming is not None and not incoming.receiving:
             if incoming.give_up is not None:
                 incoming.give_up.cancel()
             self._give_up(incoming, group)
