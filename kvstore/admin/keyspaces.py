@@ -15,14 +15,15 @@ from typing import Any
 import msgspec
 
 from kvstore.admin.access import META_SECONDS_MAX, NodeAccess
+from kvstore.admin.keyspace_deletion import KeyspaceDeletion
 from kvstore.admin.peer_api import PeerClient
+from kvstore.admin.policy import PolicyAdmin
 from kvstore.base.errors import Conflict, Invalid, KVError, NotFound, Unavailable
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME, META_SHARD
 from kvstore.base.operations import Batch, Cas, Delete, Get, Put
 from kvstore.base.versions import Feature
 from kvstore.host.driver import HostDriver
 from kvstore.meta.desired_state import FACTOR_PREFIX, checked_setting, encode_setting, setting_key
-from kvstore.meta.keyspace_names import Keyspaces
 from kvstore.meta.keyspaces import (
     KEYSPACES_MAX,
     KeyspaceRecord,
@@ -37,6 +38,7 @@ from kvstore.meta.shard_ids import take_next
 from kvstore.placement.driver import WARMING_UP
 from kvstore.placement.model.founders import choose_founders
 from kvstore.placement.service import PlacementService
+from kvstore.router.router import ShardRouter
 from kvstore.state.shard import ShardState
 
 logger = logging.getLogger(__name__)
@@ -53,23 +55,26 @@ class KeyspaceAdmin:
         self,
         host: HostDriver,
         node: NodeAccess,
-        keyspaces: Keyspaces,
+        router: ShardRouter,
         peers: PeerClient,
+        policy: PolicyAdmin,
         *,
         placement_service: Callable[[], PlacementService],
     ) -> None:
         self._host = host
         self._node = node
-        self._keyspaces = keyspaces
+        self._keyspaces = router.keyspaces
         self._peers = peers
         self._placement_service = placement_service
         self._founding = LateFounding(host)
         self._next_lookup = 0.0
+        self.deletion = KeyspaceDeletion(host, node, router, peers, policy)
         self.operations: Mapping[str, Callable[..., Awaitable[dict[str, Any]]]] = {
             "keyspaces": self._list_here,
             "create_keyspace": self._create_here,
             "found_shard": self._found_here,
             "learn_keyspaces": self._learn_here,
+            **self.deletion.operations,
         }
 
     # -- on any node -------------------------------------------------------------------------------------------------
@@ -87,6 +92,9 @@ class KeyspaceAdmin:
         answer = await self._node.at_leader(META_SHARD, "create_keyspace", arguments, seconds=2 * META_SECONDS_MAX)
         self._keyspaces.learn({name: answer["number"]})
         return answer
+
+    async def delete(self, name: str) -> dict[str, Any]:
+        return await self.deletion.delete(name)
 
     async def find(self, name: str) -> int:
         """Resolve a name that is not cached here, querying the meta group at most once per second.
@@ -155,10 +163,11 @@ class KeyspaceAdmin:
         number, next_number = take_next_number(state)
         shard, next_shard = take_next(state)
         record = KeyspaceRecord(name, number, shard, tuple(choose_founders(placement_service.driver.view, wanted)))
+        leftover = state.get(keyspace_key(name))  # of a deleted keyspace, after offline recovery
         writes: list[Put | Delete | Cas | Get] = [
             next_number,
             next_shard,
-            Cas(0, keyspace_key(name), encode_keyspace(record), 0),
+            Cas(0, keyspace_key(name), encode_keyspace(record), 0 if leftover is None else leftover.mod_revision),
         ]
         if factor is not None:
             setting = f"{FACTOR_PREFIX}{number}"

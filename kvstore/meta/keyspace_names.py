@@ -1,8 +1,6 @@
 """This node's cache of keyspace names, filled from its meta replica and from the meta leader.
 
-Keyspaces are never deleted, so two nodes that know the same number of keyspaces know the same ones.
-
-Invariant: a name's number never changes.
+Invariant: a name's number only rises, when it is created again, and a deleted number never returns.
 Invariant: a missing name proves nothing until `certain` is set, because a restarted node may have stale state. After
            that, a new keyspace is missing only while its name propagates.
 Called by: router (which owns the instance), admin.
@@ -10,11 +8,13 @@ Called by: router (which owns the instance), admin.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Set
 
 from kvstore.base.errors import DamagedRecord
 from kvstore.base.ids import META_SHARD, SYSTEM_KEYSPACE
+from kvstore.meta.keyspace_tombstones import read_deleted
 from kvstore.meta.keyspaces import numbers_of, read_keyspaces
+from kvstore.meta.policy import policy_version
 from kvstore.replica.replica import Replica
 from kvstore.state.shard import ShardState
 
@@ -27,6 +27,9 @@ class Keyspaces:
     def __init__(self, replicas: Mapping[int, Replica]) -> None:
         """`replicas`: the host's replicas by group id."""
         self.on_change: Callable[[], None] = lambda: None  # called when a keyspace is added
+        self.on_delete: Callable[[], None] = lambda: None  # called when `deleted` grows
+        self.deleted: set[int] = set()
+        self._policy_version = 0  # at which the local meta replica's deletions were last read
         self._replicas = replicas
         self._numbers = numbers_of(())
         self.certain = False  # synchronized with the meta leader at least once since startup
@@ -38,6 +41,9 @@ class Keyspaces:
         state = None if meta is None else meta.state
         if state is not None and self._seen != (state, state.revision):
             try:
+                if (version := policy_version(state)) > self._policy_version:
+                    self.forget(read_deleted(state))
+                    self._policy_version = version
                 self.learn(numbers_of(read_keyspaces(state)))
             except DamagedRecord:
                 return self._numbers  # other readers of the meta state handle the corruption
@@ -49,10 +55,25 @@ class Keyspaces:
     def learn(self, numbers: Mapping[str, int], *, certain: bool = False) -> None:
         """Add names. `certain`: with these, this node knows every keyspace that the meta leader knows."""
         self.certain = self.certain or certain
-        more = {name: number for name, number in numbers.items() if name not in self._numbers}
+        more = {
+            name: number
+            for name, number in numbers.items()
+            if number > self._numbers.get(name, 0) and number not in self.deleted
+        }
         if more:
             self._numbers = self._numbers | more
             self.on_change()
+
+    def forget(self, numbers: Set[int]) -> None:
+        """Record deleted keyspaces."""
+        if not numbers <= self.deleted:
+            self.deleted |= numbers
+            self._numbers = {name: number for name, number in self._numbers.items() if number not in numbers}
+            self.on_delete()
+
+    def count(self) -> int:
+        """Count the known keyspaces, deleted ones included. A node with the meta leader's count is missing no name."""
+        return len(self.numbers()) + len(self.deleted)
 
     def name(self, number: int) -> str:
         """Return the name for display, or the number as text if the name is unknown."""

@@ -1,7 +1,7 @@
 """Keyspace records, which bind a name to a number and describe the keyspace's first shard.
 
 Keys in the system keyspace: `keyspaces/NAME` and the counter `keyspace-numbers/next`. The `default` keyspace exists
-from bootstrap and has no record. Keyspaces are never deleted, so numbers are never reused.
+from bootstrap and has no record. Numbers are never reused, even after a deletion.
 
 Committing the record creates the keyspace. Its first shard is then bootstrapped like the cluster's initial shards: each
 founder listed in the record writes the same initial state, and the group elects a leader. The placement driver repeats
@@ -26,6 +26,7 @@ from kvstore.base.ids import DEFAULT_KEYSPACE, DEFAULT_KEYSPACE_NAME
 from kvstore.base.operations import Cas
 from kvstore.base.shards import Replica, ShardDescriptor, keyspace_range
 from kvstore.host.driver import HostDriver
+from kvstore.meta.keyspace_tombstones import is_deleted
 from kvstore.meta.members import all_items
 from kvstore.state.shard import ShardState
 from raft import ConfState
@@ -65,7 +66,8 @@ def encode_keyspace(record: KeyspaceRecord) -> bytes:
 
 def read_keyspaces(state: ShardState) -> list[KeyspaceRecord]:
     """Return the records sorted by name. `default` has none."""
-    return [_decode(item.value) for item in all_items(state, PREFIX, PREFIX_END)]
+    records = [_decode(item.value) for item in all_items(state, PREFIX, PREFIX_END)]
+    return [record for record in records if not is_deleted(state, record.number)]  # recovery leaves such records
 
 
 def numbers_of(records: Sequence[KeyspaceRecord]) -> dict[str, int]:
@@ -104,6 +106,6 @@ class LateFounding:
     def campaign(self, record: KeyspaceRecord) -> None:
         """Campaign at once on the first founder: a new group has no leader to wait for."""
         replica = self._host.core.replicas.get(record.shard)
-        if replica is not None and replica.replica_id == 1 and not replica.raw.leader_id:
+        if replica is not None and replica.replica_id == 1 and not (replica.raw.leader_id or replica.failed):
             replica.raw.campaign()
             self._host.mark(replica)

@@ -102,6 +102,7 @@ class PlacementDriver:
         self._saving: asyncio.Task[None] | None = None
         self._found_at = now
         self._founding: dict[int, asyncio.Task[None]] = {}  # by shard
+        self._deleted: frozenset[int] = frozenset()  # keyspaces
         self._actions = actions
         self._began = now
         self._clock = clock
@@ -165,7 +166,7 @@ class PlacementDriver:
     def _observe_shard(self, report: ShardReport) -> None:
         descriptor = report.descriptor
         rank = (descriptor.version, report.term, descriptor.conf)
-        if rank < self._ranks.get(descriptor.id, (0, 0, 0)):
+        if rank < self._ranks.get(descriptor.id, (0, 0, 0)) or descriptor.keyspace in self._deleted:
             return
         holder = self.view.ranges.holder(descriptor.start)
         if holder is not None and holder.id != descriptor.id and holder.version > descriptor.version:
@@ -191,6 +192,18 @@ class PlacementDriver:
     def _on_merged(self, shard: int, target: int) -> None:
         logger.info("shard %d: merged into shard %d", shard, target)
         self.controller.on_over(shard, target)
+        self._drop_shard(shard)
+
+    def forget_keyspaces(self, deleted: Collection[int]) -> None:
+        """Drop the shards and operators of deleted keyspaces, and ignore their reports. `deleted` only grows."""
+        if len(deleted) == len(self._deleted):
+            return
+        self._deleted = frozenset(deleted)
+        for shard in [one.id for one in self.view.shards.values() if one.keyspace in self._deleted]:
+            self.controller.on_deleted(shard)
+            self._drop_shard(shard)
+
+    def _drop_shard(self, shard: int) -> None:
         self.view.drop_shard(shard)
         self._ranks.pop(shard, None)
         self._split_retry_bytes.pop(shard, None)

@@ -88,6 +88,7 @@ class PlacementService:
         """Raises NotLeader unless the driver is running on this node."""
         if self._driver is None or not self._host.leads(META_SHARD):
             raise NotLeader("the placement driver is not on this node")
+        self._driver.forget_keyspaces(self._environment.deleted_keyspaces)
         return self._driver
 
     def counts(self) -> dict[str, float]:
@@ -145,6 +146,7 @@ class PlacementService:
         assert replica.state is not None
         self._upgrade(records, replica.state)
         downtimes = {view.member.node: self._gossip.now() - view.since for view in self._gossip.members()}
+        self._driver.forget_keyspaces(self._environment.deleted_keyspaces)
         self._driver.round(
             self._now(),
             members=[member.record for member in records.members],

@@ -90,6 +90,12 @@ class OperatorController:
             self._end(operator, State.DONE if wanted else State.CANCELLED, why)
         self._failures.pop(shard, None)
 
+    def on_deleted(self, shard: int) -> None:
+        """Cancel the operators that involve a shard of a deleted keyspace."""
+        for operator in [one for one in self.running.values() if shard in (one.plan.shard, one.plan.target)]:
+            self._end(operator, State.CANCELLED, "the keyspace was deleted")
+        self._failures.pop(shard, None)
+
     def refused(self, operator: Operator, message: str, *, final: bool) -> None:
         """Record a refused attempt. Unless it is `final`, the step is retried until it times out."""
         if operator.state != State.RUNNING:

@@ -272,7 +272,7 @@ class View:
         self._avoided[shard, node] = self.now + AVOIDED_SECONDS
 
     def drop_shard(self, shard: int) -> None:
-        """Forget a shard that was merged away. It must have no running plan."""
+        """Forget a shard that was merged away or deleted. It must have no running plan."""
         assert shard not in self.running
         self._count(shard, -1)
         known = self.shards[shard]

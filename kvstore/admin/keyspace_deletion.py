@@ -1,0 +1,153 @@
+"""Deletes keyspaces, and applies deletions on this node.
+
+One policy change commits a deletion. Every node learns of it with the policy and purges its own replicas
+(host/keyspace_purge), so no shard needs a leader or a majority.
+
+Invariant: a request resolves the name once and then names the number, so a retry never deletes a newer keyspace.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any
+
+from msgspec.structs import replace
+
+from kvstore.admin import meta_group
+from kvstore.admin.access import META_SECONDS_MAX, NodeAccess
+from kvstore.admin.peer_api import PeerClient
+from kvstore.admin.policy import PolicyAdmin
+from kvstore.base.errors import Invalid, KVError, NotFound, Unavailable
+from kvstore.base.ids import DEFAULT_KEYSPACE, DEFAULT_KEYSPACE_NAME, META_SHARD
+from kvstore.base.operations import Delete
+from kvstore.host.driver import HostDriver
+from kvstore.meta.desired_state import FACTOR_PREFIX, setting_key
+from kvstore.meta.keyspace_tombstones import deleted_in, read_deleted
+from kvstore.meta.keyspaces import keyspace_key, read_keyspaces
+from kvstore.meta.policy import Policy, Tenant
+from kvstore.placement.replica_gc import NAMED_MAX, is_leaderless
+from kvstore.router.router import ShardRouter
+from kvstore.state.shard import ShardState
+
+logger = logging.getLogger(__name__)
+
+QUERY_SECONDS = 2.0
+STARTUP_SECONDS = 0.5
+QUERIED_NODES_MAX = 8  # per round
+
+
+class KeyspaceDeletion:
+    def __init__(
+        self, host: HostDriver, node: NodeAccess, router: ShardRouter, peers: PeerClient, policy: PolicyAdmin
+    ) -> None:
+        self._host = host
+        self._node = node
+        self._router = router
+        self._peers = peers
+        self._policy = policy
+        self.operations: Mapping[str, Callable[..., Awaitable[dict[str, Any]]]] = {
+            "resolve_keyspace": self._resolve_here,
+            "delete_keyspace": self._delete_here,
+            "deletions": self._deletions_here,
+        }
+        policy.cache.listeners.append(self._on_policy)
+        self._on_policy()
+
+    # -- on any node -------------------------------------------------------------------------------------------------
+
+    async def delete(self, name: str) -> dict[str, Any]:
+        """Return the name and number of the deleted keyspace. Raises KVError."""
+        if name == DEFAULT_KEYSPACE_NAME:
+            raise Invalid("the default keyspace cannot be deleted; to empty it, run kvctl delete-range --all")
+        await self._policy.refresh(META_SECONDS_MAX)  # refuses until every member supports deletion
+        keyspace = await self._node.at_leader(META_SHARD, "resolve_keyspace", {"name": name}, seconds=META_SECONDS_MAX)
+        await self._node.at_leader(META_SHARD, "delete_keyspace", keyspace, seconds=2 * META_SECONDS_MAX)
+        self._apply({keyspace["number"]})
+        return keyspace
+
+    def _on_policy(self) -> None:
+        if self._policy.cache.current is not None:
+            self._apply(deleted_in(self._policy.cache.current))
+
+    def _apply(self, numbers: set[int]) -> None:
+        self._router.keyspaces.forget(numbers)
+        self._host.purge.add_keyspaces(numbers)
+
+    async def run(self) -> None:
+        """Ask other nodes about empty, leaderless replicas. Without a snapshot they do not know their keyspace."""
+        environment = self._host.environment
+        while True:
+            await asyncio.sleep(QUERY_SECONDS)
+            if not environment.deleted_keyspaces:
+                continue
+            empty = [one.group for one in self._host.core.replicas.values() if one.state is None and is_leaderless(one)]
+            if empty:
+                await self._query_peers(empty[:NAMED_MAX], QUERY_SECONDS)
+
+    async def catch_up(self) -> None:
+        """Before serving, ask other nodes for missed deletions. A shard whose majority was down would otherwise serve
+        requests until the policy arrives. This is best effort, since a node must be able to start alone."""
+        states = [one.state for one in self._host.core.replicas.values() if one.state is not None]
+        if any(state.descriptor.keyspace > DEFAULT_KEYSPACE for state in states):
+            await self._query_peers([], STARTUP_SECONDS)
+
+    async def _query_peers(self, groups: list[int], seconds: float) -> None:
+        environment = self._host.environment
+
+        async def query(address: str) -> None:
+            with contextlib.suppress(KVError):
+                response = await self._peers.admin(address, "deletions", {"groups": groups}, seconds=seconds)
+                if response.get("cluster") == self._policy.cache.cluster:  # another cluster may have taken the address
+                    self._apply(set(response["keyspaces"]))
+                    self._host.purge.add_groups(response["groups"])
+
+        known = {*environment.config.join, *(place.address for place in environment.addresses.values())}
+        others = sorted(known - {environment.config.advertise_address})
+        await asyncio.gather(*map(query, environment.rng.sample(others, min(len(others), QUERIED_NODES_MAX))))
+
+    async def _deletions_here(self, *, groups: list[int]) -> dict[str, Any]:
+        return {
+            "cluster": self._policy.cache.cluster,
+            "keyspaces": sorted(self._router.keyspaces.deleted),
+            "groups": list(filter(self._host.purge.is_purged, groups)),
+        }
+
+    # -- on the meta leader ------------------------------------------------------------------------------------------
+
+    async def _current_meta(self) -> ShardState:
+        await meta_group.catch_up(self._router, self._node.led(META_SHARD))
+        state = self._node.led(META_SHARD).state
+        assert state is not None
+        return state
+
+    async def _resolve_here(self, *, name: str) -> dict[str, Any]:
+        for record in read_keyspaces(await self._current_meta()):
+            if record.name == name:
+                return {"name": name, "number": record.number}
+        raise NotFound(f"there is no keyspace {name!r}")
+
+    async def _delete_here(self, *, name: str, number: int) -> dict[str, Any]:
+        meta = await self._current_meta()
+        if number in read_deleted(meta):
+            await self._policy.change(lambda policy: policy)  # the first attempt may not have notified the nodes
+            return {}
+        if not any((record.name, record.number) == (name, number) for record in read_keyspaces(meta)):
+            raise NotFound(f"there is no keyspace {name!r} with number {number}")
+
+        def edit(policy: Policy) -> Policy:
+            # The record keeps this number until the tenant is marked, and the batch is conditional on this policy.
+            if number in deleted_in(policy):
+                raise Unavailable(f"keyspace {name} was deleted concurrently")
+            credentials = {
+                key: replace(one, grants=tuple(grant for grant in one.grants if grant.keyspace != name))
+                for key, one in policy.credentials.items()
+            }
+            return replace(policy, credentials=credentials, tenants=policy.tenants | {number: Tenant(deleted=True)})
+
+        keys = (keyspace_key(name), setting_key(f"{FACTOR_PREFIX}{number}"))
+        await self._policy.change(edit, [Delete(0, key) for key in keys])
+        logger.info("deleted keyspace %s (number %d)", name, number)
+        return {}
