@@ -20,6 +20,7 @@ from kvstore.base.ids import META_SHARD
 from kvstore.base.operations import Put, encode
 from kvstore.base.shards import Replica, ReplicaRole, ShardDescriptor
 from kvstore.meta import keyspaces, shard_ids
+from kvstore.meta.keyspace_tombstones import tombstone_writes
 from kvstore.recovery.plan import Fate, Plan, ShardPlan
 from kvstore.recovery.survey import NotUsable, ReplicaSurvey, StoppedNode, first_reshape, survey
 from kvstore.state.command import Write, encode_payload
@@ -59,7 +60,7 @@ async def carry_out(node: StoppedNode, plan: Plan) -> list[ShardPlan]:
         if fate is Fate.KEEP:
             await _keep(node, replica)
             if shard.group == META_SHARD:
-                await _raise_id_counters(node, replica, plan.next_id)
+                await _update_records(node, replica, plan)
         else:
             tombstone = ReplicaIdentity(replica_id=replica.replica_id, tombstone=True)
             write = LogWrite(group=shard.group, identity=tombstone, destroy=True)
@@ -104,10 +105,11 @@ async def _keep(node: StoppedNode, replica: ReplicaSurvey) -> None:
         await _write_durably(node, lambda done: node.state.create_shard(group, image, done))
 
 
-async def _raise_id_counters(node: StoppedNode, records: ReplicaSurvey, next_id: int) -> None:
-    """Raise the id counters in a final log entry, since earlier entries may also set them. Idempotent."""
+async def _update_records(node: StoppedNode, records: ReplicaSurvey, plan: Plan) -> None:
+    """Raise the id counters and repeat the deletions in a final log entry, which overrides earlier ones. Idempotent."""
     assert records.descriptor is not None
-    puts = [Put(0, key, b"%d" % next_id) for key in (shard_ids.KEY, keyspaces.NEXT_NUMBER)]
+    puts = [Put(0, key, b"%d" % plan.next_id) for key in (shard_ids.KEY, keyspaces.NEXT_NUMBER)]
+    puts += tombstone_writes(plan.deleted)
     write = Write(records.descriptor.version, b"", 0, 0, msgspec.Raw(encode(puts)))
     log = node.log.open_group(META_SHARD, verify_from=records.applied)
     last = log.last_index()

@@ -2,8 +2,9 @@
 
 A shard that still has a majority is left unchanged. For every other shard, the most up-to-date replica (by last term,
 then last index, as in Raft) becomes the only voter and the others are dropped. Placement later re-replicates it.
+Shards of a keyspace that any survivor knows to be deleted are left out; the nodes destroy them after they start.
 
-Invariant: a plan covers every keyspace, including the system keyspace, without gaps or overlaps.
+Invariant: a plan covers every other keyspace, including the system keyspace, without gaps or overlaps.
 Invariant: the plan depends only on the surveys and the new cluster id.
 """
 
@@ -49,6 +50,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     nodes: dict[str, str]  # node id -> name, of the survivors
     next_id: int  # next shard or keyspace id, if the meta group is recovered from one replica
     shards: tuple[ShardPlan, ...]
+    deleted: tuple[int, ...] = ()  # keyspace numbers
 
     @property
     def lost(self) -> list[ShardPlan]:
@@ -70,7 +72,10 @@ def make_plan(surveys: Sequence[NodeSurvey], *, new_cluster: str) -> Plan:
     nodes = {one.node: one.name for one in surveys}
     if len(clusters) != 1 or len(nodes) != len(surveys):
         raise NoPlan(["the surveys come from different clusters, or include one node twice"])
-    groups = sorted({replica.group for one in surveys for replica in one.replicas})
+    deleted = {number for one in surveys for number in one.deleted}
+    replicas = [replica for one in surveys for replica in one.replicas]
+    obsolete = {one.group for one in replicas if one.descriptor is not None and one.descriptor.keyspace in deleted}
+    groups = sorted({one.group for one in replicas} - obsolete)
     reasons: list[str] = []
     shards = []
     for group in groups:
@@ -78,7 +83,14 @@ def make_plan(surveys: Sequence[NodeSurvey], *, new_cluster: str) -> Plan:
         if shard is not None:
             shards.append(shard)
     next_id = max(one.next_id for one in surveys) + ID_STEP
-    plan = Plan(cluster=clusters.pop(), new_cluster=new_cluster, nodes=nodes, next_id=next_id, shards=tuple(shards))
+    plan = Plan(
+        cluster=clusters.pop(),
+        new_cluster=new_cluster,
+        nodes=nodes,
+        next_id=next_id,
+        shards=tuple(shards),
+        deleted=tuple(sorted(deleted)),
+    )
     reasons += _uncovered(plan, surveys)
     if reasons:
         raise NoPlan(reasons)
@@ -148,7 +160,7 @@ def _name(surveys: Sequence[NodeSurvey], node: str) -> str:
 def _uncovered(plan: Plan, surveys: Sequence[NodeSurvey]) -> list[str]:
     """Describe the gaps and overlaps in the ranges of the remaining replicas."""
     numbers = {int(SYSTEM_KEYSPACE), int(DEFAULT_KEYSPACE)}.union(*[one.keyspaces.values() for one in surveys])
-    ranges: dict[int, list[tuple[bytes, bytes]]] = {number: [] for number in sorted(numbers)}
+    ranges: dict[int, list[tuple[bytes, bytes]]] = {number: [] for number in sorted(numbers - set(plan.deleted))}
     for shard in plan.shards:
         seen = [one.replica(shard.group) for one in surveys if shard.keeper in ("", one.node)]
         known = [one for one in seen if one is not None and one.descriptor is not None]

@@ -19,7 +19,9 @@ from kvstore.base.errors import DamagedRecord, StartRefused
 from kvstore.base.ids import META_SHARD
 from kvstore.base.limits import LMDB_MAP_BYTES
 from kvstore.base.shards import ShardDescriptor
+from kvstore.meta.keyspace_tombstones import deleted_in, read_deleted
 from kvstore.meta.keyspaces import numbers_of, read_keyspaces, take_next_number
+from kvstore.meta.policy import Policy
 from kvstore.meta.shard_ids import take_next
 from kvstore.state.command import decode_payload
 from kvstore.state.shard import ShardState
@@ -67,6 +69,7 @@ class NodeSurvey(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     replicas: tuple[ReplicaSurvey, ...]
     next_id: int  # greater than every shard and keyspace id in local replicas, tombstones and records
     keyspaces: dict[str, int] = {}  # numbers by name; empty without a local meta replica
+    deleted: tuple[int, ...] = ()  # keyspace numbers, from the local meta replica and the cached policy
 
     def replica(self, group: int) -> ReplicaSurvey | None:
         return next((one for one in self.replicas if one.group == group), None)
@@ -120,14 +123,17 @@ async def stopped_node(path: Path) -> AsyncIterator[StoppedNode]:
 
 def survey(node: StoppedNode) -> NodeSurvey:
     """Raises NotUsable."""
+    from kvstore.meta.policy_cache import PolicyCache  # needs POSIX
+
     groups = node.log.groups()
     replicas = [
         _survey_replica(node, group, identity.replica_id)
         for group, identity in sorted(groups.items())
         if not identity.tombstone
     ]
-    keyspaces, next_id = _records(node)
-    seen = [*groups, *(one.descriptor.keyspace for one in replicas if one.descriptor is not None)]
+    keyspaces, deleted, next_id = _records(node)
+    deleted |= deleted_in(PolicyCache(node.path / "policy", node.identity.cluster).current or Policy())
+    seen = [*groups, *deleted, *(one.descriptor.keyspace for one in replicas if one.descriptor is not None)]
     identity = node.identity
     return NodeSurvey(
         cluster=identity.cluster,
@@ -136,17 +142,18 @@ def survey(node: StoppedNode) -> NodeSurvey:
         replicas=tuple(replicas),
         next_id=max(next_id, 1 + max(seen, default=0)),
         keyspaces=keyspaces,
+        deleted=tuple(sorted(deleted)),
     )
 
 
-def _records(node: StoppedNode) -> tuple[dict[str, int], int]:
-    """Return the keyspace numbers and the higher of the two id counters from the local meta replica, if any."""
+def _records(node: StoppedNode) -> tuple[dict[str, int], set[int], int]:
+    """Return the live keyspaces, the deleted ones and the higher id counter from the local meta replica, if any."""
     image = node.state.shards().get(META_SHARD)
     if image is None:
-        return {}, 0
+        return {}, set(), 0
     try:
         meta = ShardState.load(META_SHARD, image, {}, node.state)
-        return numbers_of(read_keyspaces(meta)), max(take_next(meta)[0], take_next_number(meta)[0])
+        return numbers_of(read_keyspaces(meta)), read_deleted(meta), max(take_next(meta)[0], take_next_number(meta)[0])
     except DamagedRecord as error:
         raise NotUsable(f"{node.path}: the cluster's records are corrupt: {error}") from None
 
