@@ -163,6 +163,8 @@ class KeyspaceAdmin:
         number, next_number = take_next_number(state)
         shard, next_shard = take_next(state)
         record = KeyspaceRecord(name, number, shard, tuple(choose_founders(placement_service.driver.view, wanted)))
+        if len(record.founders) < wanted and placement_service.driver.discovering:
+            raise Unavailable(WARMING_UP)
         leftover = state.get(keyspace_key(name))  # of a deleted keyspace, after offline recovery
         writes: list[Put | Delete | Cas | Get] = [
             next_number,

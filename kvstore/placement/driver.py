@@ -42,6 +42,7 @@ from kvstore.placement.schedulers.merge import merge_into
 logger = logging.getLogger(__name__)
 
 WARM_UP_SECONDS = 10.0  # longest wait for the first reports of live nodes
+DISCOVERY_SECONDS = 2.0  # in a new cluster, members count as down until gossip has found them
 SILENT_SECONDS = 30.0  # a live node that has not reported for this long receives nothing, as its leaders are unknown
 RETRY_SECONDS = 0.5
 SCATTERS_MAX = 16
@@ -252,6 +253,12 @@ class PlacementDriver:
             return bool(self._reported_at)
         up = [node.id for node in self.view.nodes.values() if node.health == Health.UP]
         return bool(up) and self._reported_at.keys() >= set(up)
+
+    @property
+    def discovering(self) -> bool:
+        """Whether a member that has not reported to this new driver may still turn out to be up."""
+        unusable = (one.silent or one.health == Health.DOWN for one in self.view.nodes.values())
+        return self.view.now - self._began < DISCOVERY_SECONDS and any(unusable)
 
     # -- scheduling and execution ------------------------------------------------------------------------------------
 

@@ -176,7 +176,7 @@ async def test_founders_that_were_not_told_are_told_by_the_driver(monkeypatch: p
         async def nobody(_: object) -> None:
             return None
 
-        monkeypatch.setattr(keyspaces, "_see_founded", nobody)
+        monkeypatch.setattr(keyspaces, "_ensure_bootstrapped", nobody)
         made = await create(cluster, "orders", through=leader)
         assert made["created"]
 
