@@ -77,7 +77,7 @@ class NodeAdmin:
         self.placement = PlacementAdmin(host, self)
         self.known_keyspaces = router.keyspaces
         self.keyspaces = KeyspaceAdmin(
-            host, self, router.keyspaces, peers, placement_service=lambda: self.placement.placement_service
+            host, self, router, peers, self.policy, placement_service=lambda: self.placement.placement_service
         )
         router.find_keyspace = self.keyspaces.find
         self.backups = ShardBackups(host)

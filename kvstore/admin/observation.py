@@ -100,6 +100,8 @@ class Observation:
     def look(self) -> None:
         routing = self._router.routing(self._version)
         self._version = routing.version
+        if routing.whole:
+            self._event_log.forget_keyspaces(self._router.keyspaces.deleted)
         members = [
             MemberSeen(
                 view.member.node,

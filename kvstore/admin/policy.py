@@ -99,6 +99,8 @@ class PolicyAdmin:
     async def _fetch(self, seconds: float) -> Policy:
         known = -1 if self.cache.current is None else self.cache.current.version
         response = await self._node.at_leader(META_SHARD, "policy", {"known": known}, seconds=seconds)
+        if "policy" in response and response.get("cluster") != self.cache.cluster:  # its deletions would destroy data
+            raise Unavailable("a node of another cluster has taken the meta leader's address")
         with contextlib.suppress(KeyError, ValueError, TypeError):
             self.cache.learn(msgspec.msgpack.decode(base64.b64decode(response["policy"]), type=Policy))
         if self.cache.current is None:
@@ -109,4 +111,7 @@ class PolicyAdmin:
         state = self._leader_state()
         if policy_version(state) <= known:
             return {}
-        return {"policy": base64.b64encode(msgspec.msgpack.encode(read_policy(state))).decode()}
+        return {
+            "cluster": self.cache.cluster,
+            "policy": base64.b64encode(msgspec.msgpack.encode(read_policy(state))).decode(),
+        }

@@ -181,6 +181,7 @@ def _endpoints(
         Endpoint("GET", "/v1/keyspaces", "listKeyspaces", keyspaces.listing),
         Endpoint("PATCH", "/v1/keyspaces/{name}", "updateKeyspace", keyspaces.update),
         Endpoint("PUT", "/v1/keyspaces/{name}", "createKeyspace", keyspaces.create),
+        Endpoint("DELETE", "/v1/keyspaces/{name}", "deleteKeyspace", keyspaces.delete),
         Endpoint("GET", "/v1/members", "listMembers", admin.members),
         Endpoint("POST", "/v1/members", "joinMember", admin.join),
         Endpoint("DELETE", "/v1/members/{name}", "removeMember", admin.remove_node),

@@ -103,6 +103,9 @@ class BackupRun:
                     raise self._stuck()
                 else:
                     await asyncio.sleep(PAUSE_SECONDS)
+        for piece in [one for one in self.pieces if one.header.keyspace not in self.keyspaces.values()]:
+            self.pieces.remove(piece)  # its keyspace has been deleted since
+            (self._folder.path / piece.file).unlink()
         try:
             finished = await self._scope.manifest_of(self.cluster, self.keyspaces, self.pieces)
         except BackupDamaged as error:

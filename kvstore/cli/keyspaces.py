@@ -112,8 +112,7 @@ async def set_limits(
 async def create(target: Target, name: str, replicas: int | None) -> None:
     """Create a keyspace: a namespace with its own shards.
 
-    A keyspace cannot be renamed or deleted; only its keys can be deleted. Creating an existing keyspace is not an
-    error.
+    A keyspace cannot be renamed. Creating an existing keyspace is not an error.
     """
     body = {} if replicas is None else {"replication_factor": replicas}
     async with target.rest(seconds=CHANGE_SECONDS) as rest:
@@ -122,3 +121,22 @@ async def create(target: Target, name: str, replicas: int | None) -> None:
         print_json(answer)
     else:
         click.echo(f"keyspace {name} " + ("created" if answer["created"] else "already exists"))
+
+
+@keyspaces.command(epilog="\b\nExample:\n  kvctl keyspaces delete orders")
+@click.argument("name")
+@click.option("--yes", is_flag=True, help="Skip the confirmation prompt.")
+@kvctl_command
+async def delete(target: Target, name: str, yes: bool) -> None:
+    """Permanently delete a keyspace with its keys, limits and grants.
+
+    The name can be used again at once. The default keyspace cannot be deleted.
+    """
+    if not yes:
+        click.confirm(f"Permanently delete keyspace {name!r} and all its keys?", abort=True, err=True)
+    async with target.rest(seconds=CHANGE_SECONDS) as rest:
+        answer = await rest.change("DELETE", f"/v1/keyspaces/{quote(name, safe='')}")
+    if target.json:
+        print_json(answer)
+    else:
+        click.echo(f"keyspace {name} deleted")

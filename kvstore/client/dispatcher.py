@@ -75,6 +75,7 @@ class Dispatcher:
         self.batch_operations_max = BATCH_OPERATIONS_MAX
         self._waiting_max = waiting_max
         self._keyspace = keyspace
+        self._missing: str | None = None  # why the keyspace was absent from the last routes
         self._rng = rng
         self._loop = loop
         self._spawn = spawn
@@ -436,8 +437,8 @@ class Dispatcher:
         """The routes as some node knows them now. Raises KVError."""
         if not await self._keeper.wait(seconds):
             raise final_error(self.nodes.denial() or self._unreachable(), uncertain=False)
-        if self.routes.keyspace is None:
-            raise NotFound(f"there is no keyspace {self._keyspace!r}")
+        if self.routes.keyspace is None or self._missing:
+            raise NotFound(self._missing or f"there is no keyspace {self._keyspace!r}")
         return list(self.routes)
 
     def refresh(self) -> None:
@@ -449,15 +450,23 @@ class Dispatcher:
         if not answer.whole:
             self._merge_routes(answer)
             return True
-        if not answer.keyspaces or (not answer.routes and self._keyspace in answer.keyspaces):
+        if not (answer.keyspaces or answer.filtered) or (not answer.routes and self._keyspace in answer.keyspaces):
             return False  # the node has not learned the routes yet
         number = answer.keyspaces.get(self._keyspace)
         if number is None and not answer.all_known:
             return False
-        unrouted, self._unrouted = self._unrouted, []
+        self._missing = None
         if number is None:
-            error: KVError = NotFound(f"there is no keyspace {self._keyspace!r}")
-            if answer.filtered:
+            self._missing = f"there is no keyspace {self._keyspace!r}"
+        elif self.routes.keyspace is not None and number != self.routes.keyspace:
+            if number < self.routes.keyspace:
+                return False  # the node has missed a deletion
+            # A client never switches keyspaces: its retries, scans and revisions belong to the old one.
+            self._missing = f"keyspace {self._keyspace!r} was deleted and created again: create a new client"
+        unrouted, self._unrouted = self._unrouted, []
+        if self._missing:
+            error: KVError = NotFound(self._missing)
+            if answer.filtered and number is None:
                 error = Forbidden(f"the caller has no grant for keyspace {self._keyspace!r}, or it does not exist")
             for pending in unrouted:
                 self.fail(pending, error)

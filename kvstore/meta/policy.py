@@ -24,7 +24,7 @@ from kvstore.state.shard import ShardState
 POLICY_BYTES_MAX = 2 * MIB  # every node holds the whole policy, and fetches it in one response
 _VERSION_KEY = b"policy/version"
 _CREDENTIALS = b"policy/credentials/"
-_TENANTS = b"policy/tenants/"
+TENANTS_PREFIX = b"policy/tenants/"
 
 Access = Literal["read", "write", "admin"]  # each includes those before it
 Role = Literal["", "monitor", "admin"]  # cluster-wide; "" = none
@@ -84,7 +84,7 @@ def read_policy(meta: ShardState) -> Policy:
     return Policy(
         policy_version(meta),
         {name: msgspec.msgpack.decode(data, type=Credential) for name, data in records(_CREDENTIALS).items()},
-        {int(number): msgspec.msgpack.decode(data, type=Tenant) for number, data in records(_TENANTS).items()},
+        {int(number): msgspec.msgpack.decode(data, type=Tenant) for number, data in records(TENANTS_PREFIX).items()},
     )
 
 
@@ -105,5 +105,5 @@ def policy_change(old: Policy, new: Policy) -> Batch:
 def _records(policy: Policy) -> Mapping[bytes, Credential | Tenant]:
     return {
         **{_CREDENTIALS + name.encode(): one for name, one in policy.credentials.items()},
-        **{_TENANTS + b"%d" % number: one for number, one in policy.tenants.items()},
+        **{TENANTS_PREFIX + b"%d" % number: one for number, one in policy.tenants.items()},
     }

@@ -24,7 +24,7 @@ class PolicyCache:
     def __init__(self, path: Path | None = None, cluster: str = "") -> None:
         """Without a `path` the policy is kept in memory only."""
         self._path = path
-        self._cluster = cluster
+        self.cluster = cluster
         self.current = self._load()  # None until this node has received a policy
         self.listeners: list[Callable[[], None]] = []  # called after each change
 
@@ -37,7 +37,7 @@ class PolicyCache:
             listener()
 
     def _checksum(self, data: bytes) -> bytes:
-        return hashlib.sha256(self._cluster.encode() + data).digest()
+        return hashlib.sha256(self.cluster.encode() + data).digest()
 
     def _load(self) -> Policy | None:
         if self._path is None or not self._path.exists():

@@ -268,6 +268,7 @@ class Node:
         self.exits.push_async_callback(host.close)
         await transport.start(host)
         self.exits.push_async_callback(transport.close)
+        await self.admin.keyspaces.deletion.catch_up()
         self._on_secrets.append(gossip.set_secrets)
         gossip.set_secrets(self._secrets)
         routes = [*transport.routes(), *gossip.routes()]
@@ -314,6 +315,7 @@ class Node:
         self._spawn(self.admin.observation.run(), "event-log")
         self._spawn(self.admin.policy.run(), "policy")
         self._spawn(self.admin.consistency.run(), "consistency-check")
+        self._spawn(self.admin.keyspaces.deletion.run(), "keyspace-deletion")
         self._spawn(self.admin.placement.large_groups.run(), "large-groups")
         self._spawn(self.admin.tenants.reports.run(), "tenant-reports")
         self._spawn(ShardRecount(self.host, self.admin.tenants.reports.quotas).run(), "shard-recount")

@@ -62,6 +62,7 @@ class Environment:
     log_store: LogStore
     state_store: StateStore
     addresses: NodeAddresses = field(default_factory=NodeAddresses)
+    deleted_keyspaces: set[int] = field(default_factory=set)  # only grows; see host/keyspace_purge
     disk_full: bool = False
     disk_slow: bool = False  # now or recently; see host/slow_disk
     cluster_version: ClusterVersion = field(default_factory=lambda: ClusterVersion(__version__))

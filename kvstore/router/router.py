@@ -129,6 +129,8 @@ class ShardRouter:
         """Refuse with the current routes of the frame's keys. The shard that it names may have been merged away."""
         named = self._map.get(frame.shard)
         keyspace = frame.keyspace if named is None else named.keyspace
+        if keyspace in self.keyspaces.deleted:
+            return refusal(frame.id, Code.NOT_FOUND, "the keyspace was deleted")
         routes: tuple[Route, ...] = ()
         if keyspace != SYSTEM_KEYSPACE:
             routes = self._find_routes(keyspace, list(map(ops.first_key, operations)))
@@ -250,6 +252,8 @@ class ShardRouter:
     async def _attempt(self, keyspace: int, key: bytes, frame: Mutate | Read, *, timeout_ms: int) -> Results | Refused:
         route = self._map.find(keyspace, key)
         if route is None:
+            if keyspace in self.keyspaces.deleted:
+                raise NotFound("the keyspace was deleted")
             raise Unavailable("this node has no route for the key yet")
         if frame.version not in (0, route.version):
             raise StaleRoute

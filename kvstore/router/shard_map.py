@@ -93,7 +93,8 @@ class ShardMap:
         self._stale: dict[int, None] = {}  # shards whose route may have changed
         self._renamed: dict[str, None] = {}  # nodes whose name or address changed
         self._nodes_stale = True
-        self._keyspace_count = len(self.keyspaces.numbers())  # as of the version
+        self._names = self.keyspaces.numbers()  # as of the version
+        self._hints: LeaderHints | None = None
         base = environment.rng.getrandbits(32) << _COUNT_BITS
         self._first = self._version = base + 1
         self._changed_at: dict[int, int] = {}  # version at which the shard's route became what it is
@@ -105,6 +106,7 @@ class ShardMap:
         self._waking: asyncio.TimerHandle | None = None
         self._closed = False
         self.keyspaces.on_change = self.on_members  # keyspace names travel with the routes
+        self.keyspaces.on_delete = self._on_delete
         core.changed_routes |= dict.fromkeys(core.replicas)
         environment.addresses.on_change = self._on_address
 
@@ -114,6 +116,8 @@ class ShardMap:
         """Follow gossip's leader hints. `alive` lists the nodes to offer clients; call `on_members` when it changes."""
         self._alive = alive
         self._nodes_stale = True
+        self._hints = hints
+        hints.exclude(self.keyspaces.deleted)
         hints.on_change = self._on_hints
         self._on_hints(hints.table())
 
@@ -146,7 +150,22 @@ class ShardMap:
         self._nodes_stale = True
         self.touch()
 
+    def _on_delete(self) -> None:
+        deleted = self.keyspaces.deleted
+        if self._hints is not None:
+            self._hints.exclude(deleted)
+        for known in list(self._table):
+            if known.descriptor.keyspace in deleted:
+                self._table.drop(known.id)
+                self._denied.pop(known.id, None)
+                self._stale[known.id] = None
+        self._first = self._version = self._version + 1  # a delta cannot express a removal
+        self._deltas.clear()
+        self.on_members()
+
     def _merge(self, known: Known) -> None:
+        if known.descriptor.keyspace in self.keyspaces.deleted:
+            return
         out = self._table.merge(known)
         if out is not None:
             self._stale[known.id] = None
@@ -263,11 +282,11 @@ class ShardMap:
         if not self._nodes_stale:
             return False
         self._nodes_stale = False
-        count = len(self.keyspaces.numbers())
+        names = self.keyspaces.numbers()
         nodes = sorted(self._alive(), key=lambda place: (place.name, place.address))
-        if nodes == self._nodes and count == self._keyspace_count:
+        if nodes == self._nodes and names == self._names:
             return False
-        self._nodes, self._keyspace_count = nodes, count
+        self._nodes, self._names = nodes, names
         self._nodes_changed_at = version
         return True
 

@@ -207,6 +207,9 @@ class KeyspaceActions(Protocol):
     async def create(self, name: str, factor: int | None) -> dict[str, Any]:
         """Returns name, number, replication_factor, created. Raises Conflict if it exists with another factor."""
 
+    async def delete(self, name: str) -> dict[str, Any]:
+        """Returns name and number. Raises NotFound, or Invalid for the default keyspace."""
+
 
 class TenantActions(Protocol):
     """Implemented by `admin.tenants`."""

@@ -570,6 +570,10 @@ class FakeKeyspaces:
         self._admin.calls.append(("create_keyspace", name, factor))
         return {"name": name, "number": 2, "replication_factor": factor or 3, "created": name != "default"}
 
+    async def delete(self, name: str) -> dict[str, Any]:
+        self._admin.calls.append(("delete_keyspace", name))
+        return {"name": name, "number": 2}
+
 
 class FakeTenants:
     """Implements `service.protocol.TenantActions`."""

@@ -169,3 +169,5 @@ def test_keyspaces_are_created_and_listed() -> None:
         assert [len(row["replicas"]) for row in rows] == [2, 2]
         ctl("settings", "set", "replication_factor/orders=default")
         assert ctl.error("keyspaces", "create", "x/y", exit_code=1).startswith("kvctl: INVALID: ")
+        assert ctl("keyspaces", "delete", "orders", "--yes").stdout == "keyspace orders deleted\n"
+        assert [row["name"] for row in ctl.json("keyspaces")] == ["default"]

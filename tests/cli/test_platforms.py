@@ -54,6 +54,7 @@ def test_kvctl_without_uvloop_and_posix(tmp_path: Path) -> None:
         "whoami",
         *("--help", "put a 1", "get a", "cas a 2 --expect 1", "scan", "explain a", "export a.gz", "export ./a.gz"),
         *("delete a", "import a.gz", "backup folder", "backup b.tar", "backup verify b.tar"),
+        *("keyspaces create scratch", "keyspaces delete scratch --yes"),
         *("delete-range --all --yes", "restore b.tar", "top --once", "status", "members", "keyspaces", "shards"),
         "keyspaces set default --quota 1GiB",
         *("routes", "operators", "settings get", "node undrain n1", "check", "defrag"),

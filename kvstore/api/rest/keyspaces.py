@@ -59,6 +59,10 @@ class KeyspaceEndpoint:
             changes[field] = int(changes[field])
         return document(request, await self._tenants.update(name, changes))
 
+    async def delete(self, request: web.Request) -> web.Response:
+        query_of(request, frozenset())
+        return document(request, await self._keyspaces.delete(decode_name(segment_of(request, 3), "keyspace")))
+
     async def create(self, request: web.Request) -> web.Response:
         query_of(request, frozenset())
         try:

@@ -409,6 +409,7 @@ def _keyspace_operations(placement: Callable[..., Json]) -> Json:
     return {
         "/v1/keyspaces": {"get": placement("listKeyspaces", "List keyspaces.", "Keyspaces")},
         "/v1/keyspaces/{name}": {
+            "delete": placement("deleteKeyspace", "Delete a keyspace and its data.", "KeyspaceDeleted", "keyspaceName"),
             "patch": placement(
                 "updateKeyspace", "Set a keyspace's quota or rate limit, or suspend it.", "KeyspaceLimits",
                 "keyspaceName", body={JSON: {"schema": reference("LimitsBody")}},

@@ -361,6 +361,7 @@ def _keyspace_schemas() -> Json:
         "LimitsBody": _object({}, limits),
         "KeyspaceLimits": _object({"name": _TEXT, "number": _COUNT, **limits}),
         "KeyspaceBody": _object({}, {"replication_factor": {"type": ["integer", "null"], "minimum": 1, "maximum": 7}}),
+        "KeyspaceDeleted": _object({"name": _TEXT, "number": _COUNT}),
         "KeyspaceDone": _object({**row, "created": created}),
     }
 
