@@ -178,7 +178,7 @@ class SideProcess:
 
 
 def row(name: str, figures: dict[str, float]) -> str:
-    return f"  {name:24}" + "".join(f"{figures[one]:>11,.{0 if one == 'ops/s' else 2}f}" for one in FIGURES)
+    return f"  {name:24}" + "".join(f"{figures[one]:>11,.{0 if figures[one] >= 1_000 else 2}f}" for one in FIGURES)
 
 
 def compare(sides: list[SideProcess], workload: str, callers: int, rounds: int, seconds: float) -> None:

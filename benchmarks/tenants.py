@@ -2,7 +2,8 @@
 
     python -m benchmarks.tenants [--limit 200] [--rounds 4] [--seconds 4]
 
-Three node processes; the two conditions alternate. The quiet tenant puts 200 keys per second through the client, timed
+Three node processes; the conditions alternate. A third one, with the neighbour just at its limit, separates the cost of
+its admitted writes from that of the refusals. The quiet tenant puts 200 keys per second through the client, timed
 from when each was started, whether or not earlier ones have finished. The noisy one runs in another process, sends
 single REST puts to all nodes and ignores Retry-After. The exit code is 1 if the p99 more than doubles.
 """
@@ -84,6 +85,7 @@ def _run_noisy(addresses: list[str], rate: int, seconds: float) -> Counter[int]:
 async def run(limit: int, rounds: int, seconds: float) -> bool:
     loop = asyncio.get_running_loop()
     alone: list[float] = []
+    at_limit: list[float] = []
     beside: list[float] = []
     statuses: Counter[int] = Counter()
     with (
@@ -98,12 +100,17 @@ async def run(limit: int, rounds: int, seconds: float) -> bool:
             await asyncio.gather(loop.run_in_executor(pool, _run_noisy, addresses, limit, 0), _quiet(kv, WARM_SECONDS))
             for _ in range(rounds):
                 alone += await _quiet(kv, seconds)
+                noise = loop.run_in_executor(pool, _run_noisy, addresses, limit, seconds)
+                await _quiet(kv, WARM_SECONDS)
+                at_limit += await _quiet(kv, seconds)
+                await noise
                 noise = loop.run_in_executor(pool, _run_noisy, addresses, 10 * limit, seconds)
                 await _quiet(kv, WARM_SECONDS)
                 beside += await _quiet(kv, seconds)
                 statuses += await noise
-    p99 = [statistics.quantiles(latencies, n=100)[98] for latencies in (alone, beside)]
+    p99 = [statistics.quantiles(latencies, n=100)[98] for latencies in (alone, beside, at_limit)]
     print(f"alone:  p50 {statistics.median(alone):.2f} ms, p99 {p99[0]:.2f} ms")
+    print(f"at its limit: p50 {statistics.median(at_limit):.2f} ms, p99 {p99[2]:.2f} ms")
     print(f"beside: p50 {statistics.median(beside):.2f} ms, p99 {p99[1]:.2f} ms")
     sent, admitted = statuses.total() / (rounds * seconds), statuses[200] / (rounds * seconds)
     print(f"noisy:  limit {limit}/s, sent {sent:.0f}/s, admitted {admitted:.0f}/s, statuses {dict(statuses)}")

@@ -18,7 +18,7 @@ from kvstore.service.tenants import Tenants
 
 class Gate:
     def __init__(self, tenants: Tenants | None = None, *, authorizer: Authorizer | None = None) -> None:
-        self._tenants = tenants or Tenants.unlimited()
+        self.tenants = tenants or Tenants.unlimited()
         self.authorizer = authorizer  # None if authentication is off
 
     def admit(
@@ -33,4 +33,4 @@ class Gate:
         if keyspace == SYSTEM_KEYSPACE:
             raise Forbidden("the system keyspace is reserved for the store")
         if not forwarded:
-            self._tenants.admit(keyspace, operations, write=write)
+            self.tenants.admit(keyspace, operations, write=write)

@@ -93,6 +93,9 @@ class DataService(Protocol):
         """(results, applied index, age in ms) ; the last two are 0 for linearizable reads."""
 
     # -- the fast path, which needs no task
+    def throttled(self, keyspace: str) -> Refused | None:
+        """The refusal if the keyspace is over its rate limit. Lets any node refuse without a task."""
+
     def leader_here(self, keyspace: str, key: bytes) -> LeaderHere | None:
         """The key's shard if this node leads it. Valid until the caller's next await."""
 

@@ -148,6 +148,13 @@ class Service:
             keyspace, operations, timeout_ms=timeout_ms, max_staleness_ms=max_staleness_ms, principal=self._caller.name
         )
 
+    def throttled(self, keyspace: str) -> Refused | None:
+        try:
+            self._gate.tenants.shed(self._router.keyspaces.numbers().get(keyspace, 0))
+        except KVError as error:
+            return Refused(0, 0, error.code, error.message, True, error.retry_after_ms, reason=error.reason)
+        return None
+
     def leader_here(self, keyspace: str, key: bytes) -> LocalLeader | None:
         found = self._router.local_leader(keyspace, key)
         return None if found is None else LocalLeader(self, *found)

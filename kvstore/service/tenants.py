@@ -77,6 +77,18 @@ class Tenants:
             raise
         meter.admitted += cost
 
+    def shed(self, keyspace: int) -> None:
+        """Raise RateLimited if `admit` would for one operation, without charging anything."""
+        policy = self._policy.current
+        tenant = None if policy is None else policy.tenants.get(keyspace)
+        if tenant is not None and tenant.rate_limit and not (tenant.suspended or tenant.deleted):
+            meter = self._meters[keyspace]
+            try:
+                self._charge(keyspace, 0, tenant.rate_limit, meter)
+            except RateLimited:
+                meter.refused += 1
+                raise
+
     def _charge(self, keyspace: int, cost: int, limit: int, meter: Meter) -> None:
         now_ms = self._now_ms()
         bucket = self._buckets.get(keyspace)

@@ -328,6 +328,9 @@ class FakeRouter:
         results = self._moved([self.state.read(one) for one in operations])
         return (results, 0, 0) if max_staleness_ms < 0 else (results, 42, self.age_ms)
 
+    def throttled(self, keyspace: str) -> None:
+        return None
+
     def leader_here(self, keyspace: str, key: bytes) -> FakeLeader | None:
         return FakeLeader(self) if self.leads and self.fail is None and keyspace == "default" else None
 

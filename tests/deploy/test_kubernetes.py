@@ -29,7 +29,7 @@ def kubectl(tmp_path):
         f"kube-apiserver --etcd-servers={store} --secure-port={port} --bind-address=127.0.0.1 --cert-dir=. "
         "--advertise-address=127.0.0.1 --endpoint-reconciler-type=none --service-cluster-ip-range=127.2.0.0/24 "
         "--tls-cert-file=node.crt --tls-private-key-file=node.key --token-auth-file=users "
-        "--service-account-key-file=node.key --service-account-signing-key-file=node.key --service-account-issuer=test",
+        "--service-account-key-file=node.crt --service-account-signing-key-file=node.key --service-account-issuer=test",
     )
     client = (
         f"kubectl --kubeconfig=/dev/null --cache-dir=. --server=https://127.0.0.1:{port} "

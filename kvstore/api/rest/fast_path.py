@@ -166,7 +166,10 @@ class DataPath:
             return False
         leader = service.leader_here(keyspace, key)
         if leader is None:
-            return False
+            refused = service.throttled(keyspace)
+            if refused is not None:
+                self._send(send, method, refused_answer(refused), self._now())
+            return refused is not None
         if session.id and not session.issued_at:
             session = session._replace(issued_at=leader.stamp_ms())
         operation: Put | Delete | Get
@@ -261,12 +264,15 @@ class DataPath:
         assert send is not None, "a request was answered twice"
         request.send = None
         self._in_flight.leave()
+        self._send(send, request.method, done, request.began)
+
+    def _send(self, send: Send, method: str, done: Rendered, began: float) -> None:
         self._metrics.count_http(
-            method=request.method,
+            method=method,
             route=ROUTE,
             status=done.status,
             code=done.code,
-            seconds=self._now() - request.began,
+            seconds=self._now() - began,
         )
         send(b"".join((done.head, self._end.now(), done.body)), done.code == Code.OVERLOADED.name)
 
