@@ -46,7 +46,7 @@ STALE_ROUTE: Final = Failure(int(Code.STALE_ROUTE), "The route is out of date: t
 ANSWERS_TOO_LARGE: Final = Failure(
     int(Code.OVERLOADED), "Too many large values were requested at once; this operation was not executed."
 )
-_OF_ONE_KEY: Final = (Put, Delete, Cas, Get)  # a union written where it is asked for would be made each time
+_OF_ONE_KEY: Final = (Put, Delete, Cas, Get)  # an inline union would be rebuilt on every use
 BATCH_TOO_LARGE: Final = Failure(
     int(Code.TOO_LARGE), "The values that this batch reads are too large for one response."
 )
@@ -74,15 +74,15 @@ class Executor:
         self._store = store
         self._limits = limits
         self.revision = revision
-        self._revision_before = revision  # when the entry began
-        self._undo: list[tuple[bytes, Held]] = []  # what the entry has changed, in its order
-        self.fresh_bytes = self._fresh_bytes_before = 0  # of keys that no flush was given yet, and their values: about
-        self.budget = limits.result_bytes_max  # bytes of values that the results of this entry may still carry
-        self.changes = 0  # keys that the last entry wrote or deleted: what it cost
+        self._revision_before = revision  # at the start of the entry
+        self._undo: list[tuple[bytes, Held]] = []  # this entry's changes, in order
+        self.fresh_bytes = self._fresh_bytes_before = 0  # approximate size of records not yet handed to a flush
+        self.budget = limits.result_bytes_max  # value bytes left for this entry's results
+        self.changes = 0  # keys written or deleted by the last entry
         self.follow(descriptor)
 
     def follow(self, descriptor: ShardDescriptor) -> None:
-        """The range is the descriptor's from now on."""
+        """Adopt the descriptor's key range."""
         assert descriptor.start < descriptor.end
         assert descriptor.start.startswith(keyspace_prefix(descriptor.keyspace))
         self.prefix = keyspace_prefix(descriptor.keyspace)
@@ -100,7 +100,7 @@ class Executor:
         self._undo.clear()
 
     def roll_back(self) -> None:
-        """Everything as it was at begin_entry."""
+        """Restore the state at `begin_entry`."""
         for key, held in reversed(self._undo):
             self._store.undo(key, held)
         self._undo.clear()
@@ -108,9 +108,9 @@ class Executor:
         self.fresh_bytes = self._fresh_bytes_before
 
     def covers_all(self, operations: Sequence[Mutation | Get | Scan]) -> bool:
-        """As `covers` of each."""
+        """Whether `covers` holds for every operation."""
         keys = [operation.key for operation in operations if isinstance(operation, _OF_ONE_KEY)]
-        if keys and len(keys) == len(operations):  # most frames; a seventh of the time
+        if keys and len(keys) == len(operations):  # the common case; 7x faster
             return self.start <= self.prefix + min(keys) and self.prefix + max(keys) < self.end
         return all(map(self.covers, operations))
 
@@ -130,11 +130,11 @@ class Executor:
                 return self.start <= self.prefix + operation.key < self.end
 
     def bounds(self, start: bytes, end: bytes) -> tuple[bytes, bytes]:
-        """A range of user keys in full keys."""
+        """Convert a range of user keys to full keys."""
         return self.prefix + start, self.prefix + end if end else self.end
 
     def execute(self, operation: Mutation) -> Result:
-        """Do it, or refuse it with a Failure. `covers` holds."""
+        """Execute the operation or return a Failure. Requires `covers`."""
         match operation:
             case Put():
                 return self.put(self.prefix + operation.key, operation.value)
@@ -150,13 +150,13 @@ class Executor:
                 return self._restore(operation)
 
     def put(self, key: bytes, value: bytes) -> int:
-        """key: full, in the shard. The hot path of most loads."""
+        """Write a full key, which must be in the shard. This is the hot path."""
         self.revision = revision = self.revision + 1
         self._note(key, value, self._store.put_blind(key, value, revision))
         return revision
 
     def _note(self, key: bytes, value: bytes, held: Held) -> None:
-        """A value was put, and the store has given `held` for it."""
+        """Account for a put; `held` is the store's undo record."""
         self._undo.append((key, held))
         if held is ABSENT:
             self.fresh_bytes += len(key) + len(value)
@@ -220,8 +220,8 @@ class Executor:
         return BatchDone(revision if changed else 0, results)
 
     def _batch_reads(self, operation: Batch) -> list[Found | None] | Mismatch | Failure:
-        """What the Gets find, by place in the batch; or why nothing of it is done: the first condition in its order
-        that does not hold, or values that do not fit into an answer."""
+        """Return the Get results by batch position, or the reason to reject the batch: the first failed condition, or
+        values too large for a response."""
         reads: list[Found | None] = []
         budget = self.budget
         for place, inner in enumerate(operation.operations):
@@ -286,7 +286,7 @@ class Executor:
 
 
 def _holds(operation: Cas, old: Record | None) -> bool:
-    """The condition; with neither revision nor expected value none (staging refuses that), it never holds."""
+    """Evaluate the condition. It is false without a revision or expected value, which staging rejects."""
     if operation.revision is not None:
         return (0 if old is None else old.mod_revision) == operation.revision
     return old is not None and operation.expected is not None and old.value == operation.expected

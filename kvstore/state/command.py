@@ -27,12 +27,12 @@ _FORMAT_BYTE = bytes([FORMAT])
 
 
 class Write(msgspec.Struct, array_like=True, tag=1, gc=False, forbid_unknown_fields=True):
-    """One frame of mutations, each an operation of its own."""
+    """One frame of independent mutations."""
 
-    version: int  # epoch version that the caller believed in
+    version: int  # shard version that the caller expects
     session: bytes  # SESSION_BYTES, or empty: no exactly-once
     low: int  # lowest seq that the session still waits for
-    issued_at: int  # ms; fixed at the first sending
+    issued_at: int  # ms; unchanged on retries
     operations: msgspec.Raw  # list[Mutation]
 
 
@@ -54,29 +54,31 @@ class OwnedWrite(FingerprintedWrite, tag=17):
 
 
 class Split(msgspec.Struct, array_like=True, tag=2, frozen=True, forbid_unknown_fields=True):
-    """Divide the shard: the right half becomes a shard of its own. Carried out only on the very epoch it was made for,
-    so at most one of several attempts at it is."""
+    """Split off the right half as a new shard.
 
-    version: int  # of the epoch
-    conf: int  # of the epoch: it fixes the replicas of both halves
+    Applies only in the named shard epoch, so at most one attempt succeeds.
+    """
+
+    version: int  # part of the shard epoch
+    conf: int  # part of the shard epoch; fixes the replicas of both halves
     key: bytes  # full; the first key of the right half
     child: int  # the right half's shard id, never used before
     left_bytes: int  # how much of the shard's data_bytes the left half keeps; an estimate
 
 
 class PrepareMerge(msgspec.Struct, array_like=True, tag=3, frozen=True, forbid_unknown_fields=True):
-    """Freeze this shard, so that its left neighbour, the target, can take it in. See state/merge.py."""
+    """Freeze this shard for a merge into its left neighbour, the target. See state/merge.py."""
 
     version: int  # of this shard's epoch
     conf: int
     target: int  # shard id
-    target_start: bytes  # full; whoever holds this key later can tell what became of the target
-    target_version: int  # of the target's epoch: on any other one it takes nothing in
+    target_start: bytes  # full key; the shard that later owns it knows the merge's outcome
+    target_version: int  # the target rejects the merge in any other shard epoch
     target_conf: int
 
 
 class CommitMerge(msgspec.Struct, array_like=True, tag=4, frozen=True, forbid_unknown_fields=True):
-    """Take the right neighbour in, which stands frozen. Carried out only on the very epoch it was made for."""
+    """Absorb the frozen right neighbour. Applies only in the named shard epoch."""
 
     version: int  # of this shard's epoch
     conf: int
@@ -86,21 +88,20 @@ class CommitMerge(msgspec.Struct, array_like=True, tag=4, frozen=True, forbid_un
 
 
 class RollbackMerge(msgspec.Struct, array_like=True, tag=5, frozen=True, forbid_unknown_fields=True):
-    """Thaw this shard: its target can't take it in any more."""
+    """Unfreeze this shard because its target can no longer absorb it."""
 
     index: int  # of the PrepareMerge
 
 
 class BarMerge(msgspec.Struct, array_like=True, tag=6, frozen=True, forbid_unknown_fields=True):
-    """Raise this shard's version if its epoch is still the named one, so that no CommitMerge made for that one can be
-    carried out behind this entry."""
+    """Raise the shard version if the epoch still matches, invalidating any CommitMerge for that epoch."""
 
     version: int
     conf: int
 
 
 AdminCommand = Split | PrepareMerge | CommitMerge | RollbackMerge | BarMerge
-"""What changes the shard itself, and not its data."""
+"""Commands that change the shard itself rather than its data."""
 Command = Write | FingerprintedWrite | OwnedWrite | AdminCommand
 
 
@@ -110,13 +111,13 @@ class Payload(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=T
 
     @property
     def reshape(self) -> AdminCommand | None:
-        """Set when the entry is one, which is alone in it."""
+        """The entry's admin command, if any. It is always alone in its entry."""
         first = self.commands[0] if self.commands else None
         return None if first is None or isinstance(first, Write) else first
 
     @property
     def writes(self) -> list[Write]:
-        """The commands of an entry that is no reshape."""
+        """The commands of a non-admin entry."""
         return [command for command in self.commands if isinstance(command, Write)]
 
 
@@ -126,13 +127,13 @@ _mutations = msgspec.msgpack.Decoder(list[Mutation])
 
 
 def encode_payload(stamp: int, commands: Sequence[Command]) -> bytes:
-    """The data of an entry. `commands` is not changed."""
+    """Encode an entry's data without modifying `commands`."""
     assert stamp >= 0
     return _FORMAT_BYTE + _encode(Payload(stamp, commands if type(commands) is list else list(commands)))
 
 
 def decode_payload(data: bytes) -> Payload:
-    """Raises DamagedRecord: the replica that meets it stops."""
+    """Raises DamagedRecord, which stops the replica."""
     if data[:1] != _FORMAT_BYTE:
         raise DamagedRecord(
             f"entry has unknown format {data[:1].hex() or '(empty)'}; this version reads format {FORMAT}"
@@ -153,7 +154,7 @@ def decode_payload(data: bytes) -> Payload:
 
 
 class DecodedWrite(msgspec.Struct, gc=False, eq=False, frozen=True):
-    """A write with its operations as objects; the leader has it from staging, a follower decodes it."""
+    """A write with decoded operations. The leader gets it from staging; followers decode it."""
 
     write: Write
     operations: list[Mutation]
@@ -168,7 +169,7 @@ class DecodedWrite(msgspec.Struct, gc=False, eq=False, frozen=True):
         except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
             raise DamagedRecord(f"operations of an entry cannot be decoded: {error}") from None
         for operation in operations:
-            # A key that LMDB cannot hold would make the flush fail, and the process end, on every node at once.
+            # A key that LMDB cannot store would fail the flush and crash every node at once.
             if type(operation) is Put and 0 < len(operation.key) <= KEY_BYTES_MAX:
                 continue  # the hot path
             if isinstance(operation, Batch):

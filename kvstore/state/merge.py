@@ -50,23 +50,25 @@ NOT_FROZEN: Final = Failure(int(Code.CONFLICT), "The shard is not frozen by this
 
 
 def nodes_of(descriptor: ShardDescriptor) -> frozenset[str]:
-    """Where its replicas are (node ids)."""
+    """The ids of the nodes that host the shard's replicas."""
     return frozenset(place.node for place in descriptor.replicas)
 
 
 def is_over(shard: ShardDescriptor, newer: ShardDescriptor) -> bool:
-    """Whether `newer`, which somebody has applied, shows that the shard has been taken in, perhaps long ago."""
+    """Whether the applied descriptor `newer` proves that the shard was absorbed at some point."""
     return newer.id != shard.id and newer.version > shard.version and newer.covers(shard.start)
 
 
 def joined(ours: tuple[Absorbed, ...], theirs: tuple[Absorbed, ...], newest: Absorbed) -> tuple[Absorbed, ...]:
-    """What the whole remembers. Halves of one shard remember the same of the time before."""
+    """Combine two merge histories. Halves of one shard share the records from before their split."""
     return tuple(sorted({*ours, *theirs, newest})[-ABSORBED_MAX:])
 
 
 def has_absorbed(absorbed: tuple[Absorbed, ...], source: int, merging: Merging) -> bool | None:
-    """Of whoever holds the target's start, whose epoch is another one than the merge was made for: whether the source
-    was taken in. None: that is forgotten, if it was."""
+    """Whether the source was absorbed, or None if the record may have been evicted.
+
+    Ask the shard that owns the target's start key, once its epoch differs from the one the merge named.
+    """
     if any(one.shard == source for one in absorbed):
         return True
     forgotten = len(absorbed) == ABSORBED_MAX and absorbed[0].version > merging.target_version
@@ -74,7 +76,7 @@ def has_absorbed(absorbed: tuple[Absorbed, ...], source: int, merging: Merging) 
 
 
 def may_have_absorbed(absorbed: tuple[Absorbed, ...], source: ShardDescriptor) -> bool:
-    """Whether who remembers this has taken the shard in, as it is here or was later; True if that may be forgotten."""
+    """Whether the history shows a merge of the shard at this or a later version, or may have evicted one."""
     forgotten = len(absorbed) == ABSORBED_MAX and absorbed[0].version > source.version
     return forgotten or any(one.shard == source.id for one in absorbed)
 
@@ -85,7 +87,7 @@ def _is_settled(descriptor: ShardDescriptor, conf_state: ConfState) -> bool:
 
 
 def refuses_freeze(descriptor: ShardDescriptor, conf_state: ConfState, prepare: PrepareMerge) -> Failure | None:
-    """Why the source does not freeze; what can be known of the target without looking at it is looked at as well."""
+    """The reason the source cannot freeze, if any. Includes the target checks that need no target state."""
     if (prepare.version, prepare.conf) != (descriptor.version, descriptor.conf):
         return MOVED
     if descriptor.keyspace == SYSTEM_KEYSPACE or prepare.target < DEFAULT_SHARD or prepare.target == descriptor.id:
@@ -96,7 +98,7 @@ def refuses_freeze(descriptor: ShardDescriptor, conf_state: ConfState, prepare: 
 
 
 def merged(descriptor: ShardDescriptor, conf_state: ConfState, commit: CommitMerge) -> ShardDescriptor | Failure:
-    """The whole, or why the target takes nothing in."""
+    """Return the merged descriptor, or the reason the target rejects the merge."""
     source = commit.source
     if (commit.version, commit.conf) != (descriptor.version, descriptor.conf):
         return MOVED

@@ -30,9 +30,9 @@ def read_page(store: ShardData, operation: Scan, *, start: bytes, end: bytes, re
 
 
 def next_key(key: bytes) -> bytes | None:
-    """The least key that can follow `key`; None when none can. Itself a valid key, however long `key` is."""
+    """The smallest valid key after `key`, within the length limit, or None if there is none."""
     if len(key) < KEY_BYTES_MAX:
         return key + b"\0"
-    # A key of full length has no extension: the next one differs in the last byte that can still grow.
+    # A maximum-length key cannot be extended, so increment the last byte that allows it.
     head = key.rstrip(b"\xff")
     return head[:-1] + bytes([head[-1] + 1]) if head else None

@@ -23,11 +23,11 @@ from kvstore.base.operations import BatchDone, Found, Mismatch, Page, RangeDelet
 FORMAT = 1
 _FORMAT_BYTE = bytes([FORMAT])
 _OLDEST_AT_ONCE = 1_024
-_LOADED_AT_ONCE = 10_000  # some milliseconds
+_LOADED_AT_ONCE = 10_000  # takes a few milliseconds
 _DECODED_AT_ONCE = 100_000  # bytes of a record
-_ANSWER_BYTES = 64  # what a structured answer weighs beside its values
+_ANSWER_BYTES = 64  # overhead of a structured result, excluding its values
 NO_SEQ = -(1 << 64)
-"""Stands in the order of age for a session without answers; no seq can be that low."""
+"""Placeholder in the age order for a session without results; lower than any seq."""
 
 
 class SessionRecord(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
@@ -43,7 +43,7 @@ class _FingerprintedRecord(SessionRecord, frozen=True):
 
 
 class _Parts(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """A record whose lists are still bytes: to decode all of a large one takes too long for one step."""
+    """A record whose lists are still encoded, since decoding a large one takes too long for one step."""
 
     low: int
     newest: int
@@ -65,26 +65,26 @@ class Answer(msgspec.Struct, gc=False, frozen=True):
 
 
 class Session(msgspec.Struct, gc=False, eq=False):
-    """Sessions.keep accounts for what is put into `answers`.
+    """One client's stored results. `Sessions.keep` accounts for additions to `answers`.
 
-    A shard may remember 200,000 clients and as many answers. So neither they nor the dictionaries that hold them are
-    anything that Python's collector of cycles looks at: it would stop the node for half a second.
+    A shard may hold 200,000 sessions and as many results. They and their dicts are not tracked by the cyclic garbage
+    collector, which would otherwise pause the node for 0.5 s.
     """
 
     low: int  # lowest seq that the client still waits for
-    owner: object = None  # whose it is to change; whoever else holds it changes a copy
-    newest: int = 0  # highest issued_at of all that was ever kept
+    owner: object = None  # the table that may modify it; others must copy it first
+    newest: int = 0  # highest issued_at ever stored
     answers: dict[int, Answer] = {}  # by seq
-    weights: dict[int, int] = {}  # by seq: bytes, of the answers that are more than a number
-    slice: int = 0  # where Sessions has filed it
+    weights: dict[int, int] = {}  # bytes by seq, for structured results only
+    slice: int = 0  # time slice under which Sessions indexes it
     fingerprint: bytes = b""  # of the request that created the session; never changes
     _in_order: bool = True
-    _last: tuple[int, int] = (0, NO_SEQ)  # (issued_at, seq): no answer is behind it, as long as they are in order
+    _last: tuple[int, int] = (0, NO_SEQ)  # upper bound on (issued_at, seq) while the results are in order
     _by_age: list[tuple[int, int]] | None = None
-    """The oldest answers as (issued_at, seq), the very oldest last; some that are gone may still stand in it."""
+    """The oldest results as (issued_at, seq), oldest last. May include results already dropped."""
 
     def copy(self, owner: object) -> Session:
-        """The same memory, for another owner."""
+        """Copy the session for another owner."""
         copy = Session(self.low, owner)
         copy.newest = self.newest
         copy.answers = self.answers.copy()
@@ -95,7 +95,7 @@ class Session(msgspec.Struct, gc=False, eq=False):
         return copy
 
     def load(self, data: bytes) -> Iterator[None]:
-        """Take up in the new session what was stored, in steps: there may be 200,000 answers. Raises DamagedRecord."""
+        """Load a record into this new session in steps, as it may hold 200,000 results. Raises DamagedRecord."""
         if data[:1] != _FORMAT_BYTE:
             raise DamagedRecord(
                 f"session has unknown format {data[:1].hex() or '(empty)'}; this version reads format {FORMAT}"
@@ -122,7 +122,7 @@ class Session(msgspec.Struct, gc=False, eq=False):
             self._load_some(seqs[some], [self.newest - age for age in ages[some]], results[some])
 
     def _load_some(self, seqs: list[int], issued: list[int], results: list[Result]) -> None:
-        """In the order of seq."""
+        """Load results in seq order."""
         self.answers.update(zip(seqs, map(Answer, issued, results), strict=True))
         self._in_order = self._in_order and self._last[0] <= issued[0] and issued == sorted(issued)
         self._last = issued[-1], seqs[-1]
@@ -131,18 +131,18 @@ class Session(msgspec.Struct, gc=False, eq=False):
             self.weights.update({seq: result_weight(result) for seq, result in structured})
 
     def is_like(self, other: Session) -> bool:
-        """Whether both remember the same."""
+        """Whether both sessions have the same content."""
         return self.low == other.low and self.newest == other.newest and self.answers == other.answers
 
     def remember(self, seq: int, answer: Answer) -> None:
-        """An answer from elsewhere than the execution. The totals of the table are the caller's."""
+        """Add a result that was not executed here. The caller updates the table's totals."""
         self.answers[seq] = answer
         if type(answer.result) is not int:
             self.weights[seq] = result_weight(answer.result)
         self.on_added(answer.issued_at, [seq])
 
     def on_added(self, issued_at: int, seqs: list[int]) -> None:
-        """Answers of this age have been put into `answers`, in this order."""
+        """Record that results with this issue time were added to `answers`, in this order."""
         if issued_at > self.newest:
             self.newest = issued_at
         if self._in_order:
@@ -159,16 +159,16 @@ class Session(msgspec.Struct, gc=False, eq=False):
         self._in_order, self._last = True, order[-1]
 
     def oldest_issued(self) -> int:
-        """The issued_at of the oldest answer, or `newest`; puts nothing in order for it."""
+        """The issued_at of the oldest result, or `newest`. Does not sort."""
         if self.answers and self._in_order:
             return next(iter(self.answers.values())).issued_at
         return min([answer.issued_at for answer in self.answers.values()], default=self.newest)
 
     def oldest(self) -> tuple[int, int]:
-        """(issued_at, seq) of the oldest answer, the lower seq first; (newest, NO_SEQ) if there is none."""
+        """(issued_at, seq) of the oldest result, with ties broken by seq; (newest, NO_SEQ) if empty."""
         if not self.answers:
             return self.newest, NO_SEQ
-        if len(self.answers) == 1:  # as of most clients, and of thousands at a time
+        if len(self.answers) == 1:  # the common case, hit for thousands of sessions at a time
             ((seq, answer),) = self.answers.items()
             return answer.issued_at, seq
         while True:
@@ -176,7 +176,7 @@ class Session(msgspec.Struct, gc=False, eq=False):
             if not by_age:
                 if not self._in_order:
                     self._put_in_order()
-                # Some at once: to look for the first of a dictionary passes all that were taken from its beginning.
+                # Fetch several: finding a dict's first item scans past all the slots deleted from its front.
                 some = islice(self.answers.items(), _OLDEST_AT_ONCE)
                 by_age = self._by_age = [(answer.issued_at, seq) for seq, answer in some]
                 by_age.reverse()
@@ -188,7 +188,7 @@ class Session(msgspec.Struct, gc=False, eq=False):
 
 
 def result_weight(result: Result) -> int:
-    """About how many bytes a result takes in memory; a number or nil counts as nothing."""
+    """Approximate memory size of a result in bytes; 0 for a number or nil."""
     match result:
         case Found():
             return _ANSWER_BYTES + len(result.value)

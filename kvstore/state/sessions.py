@@ -26,34 +26,39 @@ from kvstore.state.shard_meta import StateLimits
 from kvstore.storage.protocol import dismantled
 
 SLICE_MS = 100
-"""Expiry looks at whole slices of issued_at, once a slice: an answer stays up to this much longer than its window."""
+"""Expiry runs once per slice of issued_at, so a result may outlive its window by this much."""
 EVICTED_FRACTION = 32
-"""When the table is too large, this part of it goes at once: the work is shared by as many entries, and stays short."""
+"""Share of a full table evicted at once: enough to amortise the work, small enough to keep the pause short."""
 DRAWN_IN_FRACTION = 64
-"""A merge may make a table of twice the size. It may stay as large as it is then, and each entry takes this part of the
-bound from what it is over: to evict 200,000 answers at once would hold everything up for half a second."""
+"""A merge can double the table.
+
+The limit is raised to fit, and each entry then lowers it by this share of the normal limit. Evicting 200,000 results at
+once would block the node for 0.5 s.
+"""
 
 
 class _Visit(NamedTuple):
-    """What a write found when it entered a session, and what it did: enough to take it back."""
+    """Undo record for one write's changes to a session."""
 
     session_id: bytes
     session: Session
     new: bool
     low: int
     newest: int
-    dropped: dict[int, Answer]  # by the rise of `low`
+    dropped: dict[int, Answer]  # dropped because `low` advanced
     added: list[int]  # seqs; the caller of `enter` appends
 
 
 class ChangedSessions(Mapping[bytes, bytes | None]):
-    """What a flush writes of a table: each as it was when the flush began, encoded when it is asked for (by the thread
-    that writes, in its slices: 200,000 answers take 50 ms). None = forgotten."""
+    """The sessions to flush, as of the start of the flush; None means deleted.
+
+    The writer thread encodes them lazily, in slices, since 200,000 results take 50 ms.
+    """
 
     __slots__ = ("_sessions",)
 
     def __init__(self, sessions: Mapping[bytes, Session | None]) -> None:
-        """Of sessions that nobody changes any more."""
+        """The sessions must no longer be modified."""
         self._sessions = sessions
 
     def __getitem__(self, session_id: bytes) -> bytes | None:
@@ -89,27 +94,27 @@ class Sessions:
     def __init__(self, limits: StateLimits, floor: int, *, answers_over: int = 0, answer_bytes_over: int = 0) -> None:
         self.limits = limits
         self.floor = floor
-        self.answers_over = answers_over  # by so much a merge has raised the bounds; falls with every entry
+        self.answers_over = answers_over  # extra allowance after a merge; shrinks with every entry
         self.answer_bytes_over = answer_bytes_over
         self.table: dict[bytes, Session] = {}
         self.answers = 0  # in all sessions
-        self.answer_bytes = 0  # of all weights
+        self.answer_bytes = 0  # sum of all weights
         self._filed: dict[int, dict[bytes, None]] = {}  # sessions by slice
         self._expired_slice = -1  # all slices below it have been dropped
-        self._changed: dict[bytes, Session | None] = {}  # since take_changes, as they are now; None = forgotten
+        self._changed: dict[bytes, Session | None] = {}  # changed since take_changes; None = deleted
         self._visits: list[_Visit] = []  # of this entry
-        self._owner = object()  # what sessions that are this table's own carry
+        self._owner = object()  # token that marks the sessions this table owns
         self._unsaved = False  # after a split or a merge: the next flush has to write all of it
 
     # -- a split, a merge
 
     def fork(self) -> Sessions:
-        """The same table for the child of a split. Not within an entry."""
+        """Copy the table for the child of a split. Call only between entries."""
         assert not self._visits
         child = Sessions(
             self.limits, self.floor, answers_over=self.answers_over, answer_bytes_over=self.answer_bytes_over
         )
-        self._owner = object()  # from here on nobody owns what is in both
+        self._owner = object()  # shared sessions have no owner
         child.table = dict(self.table)
         child.answers = self.answers
         child.answer_bytes = self.answer_bytes
@@ -119,13 +124,15 @@ class Sessions:
         return child
 
     def absorb(self, other: Sessions) -> None:
-        """All that the other table knows as well, which nobody changes any more. Not within an entry; `end_entry` has
-        to follow, which drops what is too old or too much. Who knows a session in both tables knows an answer if either
-        did; the higher `low` and the higher floor hold, since what lies below them may have been forgotten."""
+        """Merge in another table, which must no longer change.
+
+        Call only between entries, and follow with `end_entry` to expire and evict. A session in both tables gets the
+        union of their results. The higher `low` and floor win, since results below them may have been dropped.
+        """
         assert not self._visits
         assert not other._visits
         self.floor = max(self.floor, other.floor)
-        if self.table.keys().isdisjoint(other.table):  # at C's pace, which takes a tenth of the time
+        if self.table.keys().isdisjoint(other.table):  # runs in C, 10x faster
             self.answers += other.answers
             self.answer_bytes += other.answer_bytes
             for at, filed in other._filed.items():
@@ -133,15 +140,14 @@ class Sessions:
             self.table.update(other.table)
         else:
             self._take_in(other.table)
-        other._owner = object()  # nobody owns what is in both
+        other._owner = object()  # shared sessions have no owner
         self._unsaved = True
-        self._expired_slice = -1  # theirs may have been dropped up to an earlier slice
+        self._expired_slice = -1  # the other table's expiry may lag
         self.answers_over = max(0, self.answers + len(self.table) - self.limits.answers_max)
         self.answer_bytes_over = max(0, self.answer_bytes - self.limits.answer_bytes_max)
 
     def _take_in(self, others: dict[bytes, Session]) -> None:
-        """Of two tables that have sessions in common: most of them are the same ones, since a split, or were when both
-        were read from the disk."""
+        """Merge overlapping tables. Most common sessions are shared since a split, or equal copies from disk."""
         known = self.table.get
         new: dict[bytes, Session] = {}
         differing: list[bytes] = []
@@ -175,7 +181,7 @@ class Sessions:
         self._file(session_id, session, at)
 
     def _own(self, session_id: bytes, session: Session) -> Session:
-        """The session, to be changed: if another table may hold it too, a copy that takes its place here."""
+        """Return the session for modification, replacing it with a copy if another table may share it."""
         if session.owner is self._owner:
             return session
         copy = self.table[session_id] = session.copy(self._owner)
@@ -184,8 +190,10 @@ class Sessions:
     # -- while a write is applied
 
     def enter(self, session_id: bytes, low: int, fingerprint: bytes = b"") -> tuple[Session, list[int]]:
-        """The session, with what lies below `low` dropped, and a list for the seqs that the caller adds to its
-        answers. A new session is in the table only after `keep`."""
+        """Drop results below `low`; return the session and a list for the seqs that the caller adds.
+
+        A new session joins the table only on `keep`.
+        """
         session = self.table.get(session_id)
         added: list[int] = []
         if session is None:
@@ -199,7 +207,7 @@ class Sessions:
         return session, added
 
     def keep(self, session_id: bytes, session: Session, *, issued_at: int, added: list[int]) -> None:
-        """Account for the answers with these seqs, which the caller has put into session.answers."""
+        """Account for the results that the caller added to `session.answers` under these seqs."""
         self.answers += len(added)
         self._changed[session_id] = session
         session.on_added(issued_at, added)
@@ -212,7 +220,7 @@ class Sessions:
             self._file(session_id, session, at)
 
     def weigh(self, session: Session, seq: int, result: Result) -> None:
-        """Count the bytes of an answer that is not a number."""
+        """Account for the size of a structured result."""
         weight = result_weight(result)
         session.weights[seq] = weight
         self.answer_bytes += weight
@@ -221,7 +229,7 @@ class Sessions:
         answers = session.answers
         if low - session.low <= len(answers):
             dropped = {seq: answers.pop(seq) for seq in range(session.low, low) if seq in answers}
-        else:  # a large step, or a session with few answers: look at the answers, not at the numbers between
+        else:  # a large step or few results: iterate over the results instead of the seq range
             dropped = {seq: answer for seq, answer in answers.items() if seq < low}
             for seq in dropped:
                 del answers[seq]
@@ -234,7 +242,7 @@ class Sessions:
         return dropped
 
     def roll_back(self) -> None:
-        """Everything as it was after the entry before."""
+        """Restore the state after the previous entry."""
         for visit in reversed(self._visits):
             if visit.new:
                 if self.table.pop(visit.session_id, None) is not None:
@@ -252,7 +260,7 @@ class Sessions:
         self._recount()
 
     def _recount(self) -> None:
-        """Make everything that follows from the table anew."""
+        """Rebuild all state derived from the table."""
         self._filed = {}
         self.answers = self.answer_bytes = 0
         for session_id, session in list(self.table.items()):
@@ -263,7 +271,7 @@ class Sessions:
     # -- after an entry
 
     def end_entry(self, stamp: int) -> None:
-        """Drop what has expired, then what is too much. No roll_back after this."""
+        """Expire results, then evict any excess. `roll_back` is not possible afterwards."""
         self._visits.clear()
         expired = (stamp - self.limits.window_ms) // SLICE_MS
         if expired > self._expired_slice:
@@ -279,7 +287,7 @@ class Sessions:
         assert self.answer_bytes >= 0
 
     def _expire(self, expired: int) -> None:
-        """Drop all answers issued in a slice below `expired`, and the sessions that have nothing else."""
+        """Drop results issued in slices below `expired`, and the sessions left empty."""
         bound = expired * SLICE_MS
         for at in [at for at in self._filed if at < expired]:
             for session_id in self._filed.pop(at):
@@ -293,10 +301,10 @@ class Sessions:
                 self._file(session_id, session, item[0] // SLICE_MS)
 
     def _evict(self) -> None:
-        """Drop the oldest until there is room again for a while, and raise the floor to the last one dropped."""
+        """Evict the oldest results to make headroom, and raise the floor to the last one evicted."""
         answers_keep = _kept(self.limits.answers_max, self.answers_over)
         bytes_keep = _kept(self.limits.answer_bytes_max, self.answer_bytes_over)
-        heap: list[tuple[int, bytes, int]] = []  # the oldest item of each session that was looked at
+        heap: list[tuple[int, bytes, int]] = []  # the oldest item of each visited session
         at = min(self._filed)
         while self._exceeds(answers_keep, bytes_keep):
             while self._filed and (not heap or at <= heap[0][0] // SLICE_MS):
@@ -308,7 +316,7 @@ class Sessions:
             session = self.table[session_id]
             self.floor = max(self.floor, issued_at)
             if len(session.answers) <= 1 and session.newest <= self.floor:
-                self._forget(session_id, session)  # nothing is left of it, so it is not copied to be changed
+                self._forget(session_id, session)  # it would be empty, so skip the copy-on-write
                 continue
             session = self._own(session_id, session)
             self._drop(session_id, session, seq)
@@ -316,7 +324,7 @@ class Sessions:
             heappush(heap, (issued_at, session_id, seq))
         for issued_at, session_id, _ in heap:
             session, at = self.table[session_id], issued_at // SLICE_MS
-            if session.slice != at:  # thousands were only looked at, and a copy of each would be most of the work
+            if session.slice != at:  # copying thousands of unchanged sessions would dominate the cost
                 session = self._own(session_id, session)
             self._file(session_id, session, at)
 
@@ -330,7 +338,7 @@ class Sessions:
         self._changed[session_id] = session
 
     def _forget(self, session_id: bytes, session: Session) -> None:
-        """The caller has taken it out of _filed."""
+        """Delete a session that the caller has already removed from `_filed`."""
         self.answers -= len(session.answers)
         self.answer_bytes -= sum(session.weights.values())
         del self.table[session_id]
@@ -349,18 +357,19 @@ class Sessions:
     # -- bytes
 
     def take_changes(self) -> ChangedSessions:
-        """Every session that changed since the last call, as it is to be stored. The first call for the child of a
-        split, and the first one after a merge, give all that there are."""
+        """Return the sessions changed since the last call, for storing.
+
+        The first call on a split child, or after a merge, returns all sessions.
+        """
         changes, self._changed = self._changed, {}
         if self._unsaved:
             changes.update(self.table)
             self._unsaved = False
-        self._owner = object()  # nobody owns any of them now
+        self._owner = object()  # give up ownership of all sessions
         return ChangedSessions(changes)
 
     def load(self, records: Mapping[bytes, bytes]) -> Iterator[None]:
-        """Put what was stored into the new table, in steps; all of it, in one call or in several. Raises
-        DamagedRecord."""
+        """Load stored sessions into a new table in steps, over one or more calls. Raises DamagedRecord."""
         for session_id, record in records.items():
             assert session_id not in self.table
             session = self.table[session_id] = Session(0, self._owner)
@@ -370,7 +379,7 @@ class Sessions:
             self._file(session_id, session, session.oldest_issued() // SLICE_MS)
 
     def dismantle(self) -> Iterator[None]:
-        """Give the memory back in steps, once the table is over. What others may hold as well is only let go of."""
+        """Free a discarded table in steps. Sessions that may be shared are only dereferenced."""
         while self.table:
             _, session = self.table.popitem()
             if session.owner is self._owner:
@@ -383,5 +392,5 @@ def _drawn_in(over: int, bound: int) -> int:
 
 
 def _kept(bound: int, over: int) -> int:
-    """Down to where eviction goes; one that is drawn in goes no further than it must."""
+    """The size to evict down to. While a raised limit shrinks, evict only the minimum."""
     return bound + over if over else bound - bound // EVICTED_FRACTION

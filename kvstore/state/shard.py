@@ -62,7 +62,7 @@ KEY_REUSED: Final = Failure(
     int(Code.INVALID), "This Idempotency-Key was already used for a different request. Use a new key for each request."
 )
 ANSWER_HELD_BACK: Final = msgspec.structs.replace(ANSWERS_TOO_LARGE, definite=False)
-"""For a mutation that an earlier attempt has executed, whose large answer does not fit in now."""
+"""Returned for a retry whose stored result is too large for this response."""
 
 
 class ShardState:
@@ -103,8 +103,8 @@ class ShardState:
         self._limits = meta.limits
         self._store = store
         self._flushed_bytes = meta.data_bytes if image.data_bytes is None else image.data_bytes
-        self._frozen_bytes = 0  # as `fresh_bytes` of the executor, and being flushed
-        self._cut_off: list[tuple[ShardState, float]] = []  # since the freeze: children, and their part of the data
+        self._frozen_bytes = 0  # the executor's `fresh_bytes` now being flushed
+        self._cut_off: list[tuple[ShardState, float]] = []  # children since the freeze, with their data share
         self._taken_in_by: ShardState | None = None
         self._executor = Executor(store, meta.descriptor, meta.limits, meta.revision)
         self._sessions = Sessions(
@@ -131,18 +131,18 @@ class ShardState:
 
     @classmethod
     def load(cls, group: int, image: ShardImage, sessions: Mapping[bytes, bytes], store: ShardData) -> ShardState:
-        """The shard as it was flushed, or as a snapshot brought it. Raises DamagedRecord."""
+        """Load the shard from a flushed image or a snapshot. Raises DamagedRecord."""
         state = cls(group, image, decode_meta(image.meta), store)
         for _ in state.load_sessions(sessions):
             pass
         return state
 
     def load_sessions(self, sessions: Mapping[bytes, bytes]) -> Iterator[None]:
-        """More of what `load` was given only a part of, in steps; before anything else. Raises DamagedRecord."""
+        """Load the sessions not passed to `load`, in steps, before any other use. Raises DamagedRecord."""
         return self._sessions.load(sessions)
 
     def dismantle(self) -> Iterator[None]:
-        """Give the memory back in steps (`StateStore.free`), once the replica is gone."""
+        """Free memory in steps (`StateStore.free`) after the replica is removed."""
         return self._sessions.dismantle()
 
     @property
@@ -151,9 +151,11 @@ class ShardState:
 
     @property
     def data_bytes(self) -> int:
-        """Full keys and values of all records, about; what the shard takes on disk is somewhat more. A flush counts
-        them, exactly until the shard is first split: what each half got was estimated. What was put since the last one
-        counts as new only if there is more of it than of all that was flushed."""
+        """Approximate size of all full keys and values; disk usage is somewhat higher.
+
+        Flushes count it exactly until the first split, which estimates each half's share. Unflushed writes count as new
+        data only if they exceed the flushed size.
+        """
         return max(0, self._flushed_bytes, self._frozen_bytes + self._executor.fresh_bytes)
 
     @property
@@ -168,12 +170,12 @@ class ShardState:
 
     @property
     def changes(self) -> int:
-        """Keys that the last entry of writes has changed, one by one or by ranges."""
+        """Number of keys changed by the last write entry, including range deletions."""
         return self._executor.changes
 
     @property
     def floor(self) -> int:
-        """ms; mutations issued at or before it may have been forgotten."""
+        """Results of mutations issued at or before this time (ms) may have been evicted."""
         return self._sessions.floor
 
     @property
@@ -191,13 +193,13 @@ class ShardState:
     # -- apply
 
     def apply_entry(self, index: int, term: int, stamp: int, writes: Sequence[DecodedWrite]) -> list[list[Result]]:
-        """One list for each write, with one result for each of its operations, in their order.
+        """Apply the writes; return a list per write with one result per operation, in order.
 
-        When the store fails (DamagedRecord), or an assertion, nothing of the entry has been applied: the caller stops
-        this replica, which can still be flushed at the entry before.
+        On DamagedRecord or a failed assertion, none of the entry is applied. The caller stops the replica, which can
+        still be flushed at the previous entry.
         """
         self._check_next(index, term)
-        if self.merging is not None:  # nothing may change any more, not even what is known of a session
+        if self.merging is not None:  # frozen: not even sessions may change
             self._advance(index, term)
             return [[STALE_ROUTE] * len(decoded.operations) for decoded in writes]
         stamp_before = self.stamp
@@ -215,22 +217,21 @@ class ShardState:
             self.stamp = stamp_before
             raise
         self._executor.end_entry()
-        self._advance(index, term)  # before what can't be taken back: data and index must never part
+        self._advance(index, term)  # before the irreversible step, so that data and index always agree
         self._sessions.end_entry(self.stamp)
         return results
 
     def apply_empty(self, index: int, term: int) -> None:
-        """The entry that a new leader begins its term with."""
+        """Apply a new leader's no-op entry."""
         self._check_next(index, term)
         self._advance(index, term)
 
     def apply_split(self, index: int, term: int, stamp: int, split: Split) -> ShardState | Failure:
-        """Keep the left half; the right half's state, as its log begins, or why the shard stays whole.
+        """Keep the left half and return the child's initial state, or the reason the split is rejected.
 
-        The child goes on from the parent's revision and stamp, and knows every answer and the floor that the parent
-        knows: which half's keys an answer was about is not recorded, and one that is known to both is right in both.
-        No record moves, since keys do not carry the shard. The child is `dirty`: the next flush has to write both
-        halves at once, or a replay of the parent would write over what the child has done since.
+        The child inherits the revision, timestamp, floor and all stored results. Results do not record their keys, and
+        are valid in both halves. No record moves, since keys contain no shard id. The child is `dirty`: the next flush
+        must write both halves atomically, or replaying the parent would overwrite the child's later writes.
         """
         if not self._begin_admin_command(index, term, stamp):
             return FROZEN
@@ -263,7 +264,7 @@ class ShardState:
         return child
 
     def apply_prepare_merge(self, index: int, term: int, stamp: int, prepare: PrepareMerge) -> Failure | None:
-        """Freeze: from here on nothing but the applied index and term changes, until a rollback. Or why not."""
+        """Freeze, or return why not. Until a rollback, only the applied index and term change."""
         if not self._begin_admin_command(index, term, stamp):
             return FROZEN
         refused = refuses_freeze(self.descriptor, self.conf_state, prepare)
@@ -274,7 +275,7 @@ class ShardState:
         return refused
 
     def apply_rollback_merge(self, index: int, term: int, stamp: int, rollback: RollbackMerge) -> Failure | None:
-        """Thaw, or why not."""
+        """Unfreeze, or return why not."""
         merging = self.merging
         if merging is not None and merging.index == rollback.index:
             self.merging = None
@@ -282,7 +283,7 @@ class ShardState:
         return None if began and merging is not None else NOT_FROZEN
 
     def apply_bar_merge(self, index: int, term: int, stamp: int, bar: BarMerge) -> Failure | None:
-        """Let the epoch move on if it is still the named one; or why not."""
+        """Advance the shard epoch if it still matches, or return why not."""
         if not self._begin_admin_command(index, term, stamp):
             return FROZEN
         descriptor = self.descriptor
@@ -292,7 +293,7 @@ class ShardState:
         return None
 
     def refuses_merge(self, commit: CommitMerge) -> Failure | None:
-        """Why this shard, as it is now, would not take the source in."""
+        """The reason this shard would currently reject the merge, if any."""
         if self.merging is not None:
             return FROZEN
         whole = merged(self.descriptor, self.conf_state, commit)
@@ -301,8 +302,11 @@ class ShardState:
     def apply_commit_merge(
         self, index: int, term: int, stamp: int, commit: CommitMerge, source: ShardState | None
     ) -> Failure | None:
-        """Take the source in, which stands frozen, and is nobody's any more; None: it is not needed, since the merge is
-        refused. Revision, stamp and floor go on from the higher ones; an answer is known if either shard knew it."""
+        """Absorb the frozen source, which must no longer be in use.
+
+        The source may be None if the merge will be rejected. The merged shard takes the higher revision, timestamp and
+        floor, and the union of the stored results.
+        """
         if not self._begin_admin_command(index, term, stamp):
             return FROZEN
         whole = merged(self.descriptor, self.conf_state, commit)
@@ -327,7 +331,7 @@ class ShardState:
         return None
 
     def _begin_admin_command(self, index: int, term: int, stamp: int) -> bool:
-        """What every reshape does, whatever becomes of it; False in a frozen shard, where nothing is done."""
+        """Run the steps common to all admin commands, even rejected ones. Returns False if frozen."""
         self._check_next(index, term)
         self._advance(index, term)
         if self.merging is not None:
@@ -341,7 +345,7 @@ class ShardState:
         self.descriptor = descriptor
 
     def apply_conf_change(self, index: int, term: int, conf_state: ConfState, descriptor: ShardDescriptor) -> None:
-        """Membership changes what the descriptor says of replicas, never the range nor the epoch's version."""
+        """Update the descriptor's replicas. The range and shard version never change here."""
         old = self.descriptor
         assert (descriptor.id, descriptor.keyspace) == (old.id, old.keyspace)
         assert (descriptor.start, descriptor.end, descriptor.version) == (old.start, old.end, old.version)
@@ -362,7 +366,7 @@ class ShardState:
         self.dirty = True
 
     def _apply_plainly(self, decoded: DecodedWrite) -> list[Result]:
-        """Without a session: no exactly-once, as the caller wished."""
+        """Apply a write without a session, and so without deduplication."""
         if decoded.write.version != self.descriptor.version:
             return [STALE_ROUTE] * len(decoded.operations)
         executor = self._executor
@@ -386,7 +390,7 @@ class ShardState:
         ]
 
     def _apply_in_session(self, decoded: DecodedWrite) -> list[Result]:
-        """The order of the tests is part of the promise; docs/state.md says why."""
+        """The exactly-once guarantee depends on the order of the checks; see docs/state.md."""
         write = decoded.write
         fingerprint = write.fingerprint if isinstance(write, FingerprintedWrite) else b""
         if fingerprint and self._is_reused(write):
@@ -405,7 +409,7 @@ class ShardState:
             result: Result
             if seq in answers or seq < low:
                 result = self._refuse(session, seq, SESSION_EXPIRED)
-            elif type(operation) is Put:  # the hot path: most operations of most loads
+            elif type(operation) is Put:  # the hot path
                 key = executor.prefix + operation.key
                 if executor.start <= key < executor.end:
                     result = executor.put(key, operation.value)
@@ -426,7 +430,7 @@ class ShardState:
         return results
 
     def _refusal(self, write: Write) -> Failure | None:
-        """Why no operation of this write may be executed, known answers aside."""
+        """The reason to reject all operations of this write that have no stored result, if any."""
         limits = self._limits
         if write.issued_at <= max(self._sessions.floor, self.stamp - limits.window_ms):
             return SESSION_EXPIRED
@@ -437,7 +441,7 @@ class ShardState:
         return None
 
     def _refuse(self, session: Session, seq: int, refusal: Failure) -> Result:
-        """The known answer, or else the reason why there is none."""
+        """Return the stored result if there is one, otherwise the failure."""
         known = session.answers.get(seq)
         if known is None:
             return SESSION_EXPIRED if seq < session.low else refusal
@@ -451,8 +455,10 @@ class ShardState:
     # -- read
 
     def check_keys(self, version: int, operations: Sequence[Mutation | ReadOperation]) -> Code | None:
-        """STALE_ROUTE when the epoch is another, or a key or range is not in the shard; None = all is well. In a frozen
-        shard nothing may be read or written, whatever this says: who asks has to wait."""
+        """Return STALE_ROUTE if the epoch differs or a key or range is outside the shard, otherwise None.
+
+        Requests to a frozen shard must wait regardless of this result.
+        """
         if version != self.descriptor.version or not self._executor.covers_all(operations):
             return Code.STALE_ROUTE
         return None
@@ -481,14 +487,16 @@ class ShardState:
         return any(not one.answers.keys().isdisjoint(seqs) for one in self._sessions_of(write))
 
     def get(self, key: bytes) -> Found | None:
-        """key: the user's. The caller has checked range and epoch in the same step (check_keys)."""
+        """Read a user key. The caller must call `check_keys` in the same synchronous step."""
         full_key = self._executor.prefix + key
         assert self._executor.start <= full_key < self._executor.end
         return self._store.get(full_key)
 
     def read(self, version: int, operations: Sequence[ReadOperation]) -> list[Result] | None:
-        """What the operations find, if the epoch is this one and all keys and ranges are the shard's; else None. In a
-        frozen shard nothing may be read, whatever this says. Raises DamagedRecord."""
+        """Execute the reads, or return None if the epoch differs or a key or range is outside the shard.
+
+        The caller must not read from a frozen shard. Raises DamagedRecord.
+        """
         if version != self.descriptor.version:
             return None
         executor = self._executor
@@ -537,14 +545,14 @@ class ShardState:
         return ShardImage(self.applied_index, self.applied_term, conf_state, encode_meta(meta), self._flushed_bytes)
 
     def change(self) -> ShardChange:
-        """What is to be flushed since the last call. Take it in the same step as `store.freeze()`."""
+        """Return the changes to flush since the last call. Call in the same step as `store.freeze()`."""
         self.dirty = False
         self._frozen_bytes, self._executor.fresh_bytes = self._executor.fresh_bytes, 0
         self._cut_off.clear()
         return ShardChange(self.image(), self._sessions.take_changes(), self.descriptor.start, self.descriptor.end)
 
     def grow(self, data_bytes: int) -> None:
-        """The flush of the last `change` has found by how much the data had grown since the one before it."""
+        """Record the data growth measured while flushing the last `change`."""
         state = self
         while state._taken_in_by is not None:
             state = state._taken_in_by
@@ -557,7 +565,7 @@ class ShardState:
         state._frozen_bytes = 0
 
     def _take_away(self, part: float) -> tuple[int, int]:
-        """So much of what is counted and not flushed goes to the child of a split."""
+        """Deduct a split child's share of the unflushed byte counts."""
         frozen, fresh = int(self._frozen_bytes * part), int(self._executor.fresh_bytes * part)
         self._frozen_bytes -= frozen
         self._executor.fresh_bytes -= fresh

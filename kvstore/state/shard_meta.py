@@ -17,12 +17,14 @@ from kvstore.base.shards import ShardDescriptor
 from raft.types import ConfState
 
 FOUNDING_INDEX = 1
-"""With FOUNDING_TERM: where the logs of founders, and of a split's child, begin, so that an empty log (index 0) always
-needs a snapshot."""
+"""With FOUNDING_TERM, the log start of a bootstrapped group or split child.
+
+An empty log (index 0) therefore always needs a snapshot.
+"""
 FOUNDING_TERM = 1
-"""That of a group in which nobody has ever campaigned."""
+"""The term of a group before its first campaign."""
 CHILD_FIRST_TERM = 2
-"""That of a split's child in which nobody has ever campaigned. It may have a leader, to whom the split has left it."""
+"""The term of a split child before its first campaign. The split may appoint a leader for it."""
 
 FORMAT = 1
 _FORMAT_BYTE = bytes([FORMAT])
@@ -33,10 +35,10 @@ ConfTuple = tuple[tuple[int, ...], tuple[int, ...], tuple[int, ...], tuple[int, 
 class StateLimits(msgspec.Struct, array_like=True, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Bounds that decide results, fixed when the shard is created."""
 
-    window_ms: int = SESSION_WINDOW_MS  # how long an answer is kept, and how old a mutation may be
-    ahead_ms: int = STAMP_AHEAD_MS_MAX  # how far ahead of the stamp a mutation may have been issued
-    answers_max: int = SESSION_ANSWERS_MAX  # answers and sessions remembered
-    answer_bytes_max: int = 16 * MIB  # of answers that are more than a number
+    window_ms: int = SESSION_WINDOW_MS  # result retention, and the maximum age of a mutation
+    ahead_ms: int = STAMP_AHEAD_MS_MAX  # how far issued_at may be ahead of the timestamp
+    answers_max: int = SESSION_ANSWERS_MAX  # stored results and sessions
+    answer_bytes_max: int = 16 * MIB  # total size of structured results
     result_bytes_max: int = 8 * MIB  # values in the results of one entry: fits a stream message of 16 MiB
     delete_range_bytes_max: int = 4 * MIB  # read by one delete-range; then it stops early, with a cursor
 
@@ -49,7 +51,7 @@ class StateLimits(msgspec.Struct, array_like=True, frozen=True, kw_only=True, fo
 
 
 class Merging(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """That the shard stands frozen, to be taken in by its left neighbour (state/merge.py)."""
+    """Marks a shard as frozen for a merge into its left neighbour (state/merge.py)."""
 
     index: int  # of the PrepareMerge in this shard's log
     term: int
@@ -60,26 +62,26 @@ class Merging(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_field
 
 
 ABSORBED_MAX = 64
-"""How many of them a shard remembers, the newest."""
+"""Number of most recent merges that a shard records."""
 
 
 class Absorbed(msgspec.Struct, array_like=True, frozen=True, order=True, forbid_unknown_fields=True):
-    """That this shard, or the one that it was cut from, or one that it took in, has taken another one in."""
+    """A merge into this shard, into a shard it was split from, or into a shard it absorbed."""
 
-    version: int  # of the whole, as it became then
-    shard: int  # id of the one that was over with that
+    version: int  # shard version right after the merge
+    shard: int  # id of the source
 
 
 class ShardMeta(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     descriptor: ShardDescriptor
     revision: int
     stamp: int  # ms; of the last entry that had one
-    floor: int  # ms; a mutation issued at or before it may have been forgotten
+    floor: int  # ms; results issued at or before it may have been evicted
     limits: StateLimits
     data_bytes: int = 0  # full keys and values of all records; after a split an estimate, that may be below zero
     merging: Merging | None = None
     absorbed: tuple[Absorbed, ...] = ()  # sorted; the newest ABSORBED_MAX
-    answers_over: int = 0  # by so much more than the limits say may be remembered, for a while after a merge
+    answers_over: int = 0  # temporary allowance above the limits after a merge
     answer_bytes_over: int = 0
 
 
@@ -89,7 +91,7 @@ _metas = msgspec.msgpack.Decoder(ShardMeta)
 
 
 def encode_meta(meta: ShardMeta) -> bytes:
-    # Fields that are not used are not written, so that a program which does not know them can read the image.
+    # Omit unused fields so that older versions can read the image.
     fields = list(msgspec.structs.astuple(meta))
     while len(fields) > _FIELDS_ALWAYS and not fields[-1]:
         fields.pop()

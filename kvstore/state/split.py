@@ -26,7 +26,7 @@ from kvstore.state.command import Split
 from raft.types import ConfState
 
 BORN_CONF = 1
-"""Of a founded group, and of a child."""
+"""The initial value for a bootstrapped group or a split child."""
 
 MOVED: Final = Failure(int(Code.STALE_ROUTE), "The shard epoch changed after the split was requested.")
 JOINT: Final = Failure(
@@ -39,7 +39,7 @@ PARTS_GROUP: Final = Failure(int(Code.INVALID), "The split key is inside a key g
 def divide(
     descriptor: ShardDescriptor, conf_state: ConfState, split: Split
 ) -> tuple[ShardDescriptor, ShardDescriptor] | Failure:
-    """(left, right), or why the shard stays whole."""
+    """Return (left, right), or the reason the split is rejected."""
     if (split.version, split.conf) != (descriptor.version, descriptor.conf):
         return MOVED
     if conf_state.voters_outgoing:
@@ -59,7 +59,7 @@ def divide(
 
 
 def first_members(descriptor: ShardDescriptor) -> ConfState:
-    """The membership that a child begins with."""
+    """The child's initial membership."""
     return ConfState(
         voters=tuple(place.replica_id for place in descriptor.replicas if place.role == ReplicaRole.VOTER),
         learners=tuple(place.replica_id for place in descriptor.replicas if place.role == ReplicaRole.LEARNER),

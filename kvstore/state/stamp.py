@@ -17,13 +17,13 @@ from __future__ import annotations
 from collections import deque
 from typing import NamedTuple
 
-PROOF_MS = 2_000  # two foreign stamps this far apart, at a believable rate, show that we hear the leader live
-SLACK_MS = 500  # how unevenly stamps may arrive for that
-JUMP_MS = 1_000  # the wall clock is this far outside the bounds: a jump
+PROOF_MS = 2_000  # two remote timestamps this far apart, at a plausible rate, show a live leader rather than replay
+SLACK_MS = 500  # arrival jitter tolerated by that check
+JUMP_MS = 1_000  # a wall clock this far outside the bounds counts as a jump
 
 
 class _Anchor(NamedTuple):
-    """A stamp and when it was seen. Halves of ms, or else many small steps at half speed would be rounded away."""
+    """A timestamp and when it was seen. Uses half milliseconds so that half-speed steps are not rounded away."""
 
     halves: int
     boot_ms: int
@@ -34,23 +34,22 @@ class _Anchor(NamedTuple):
 
 
 class StampClock:
-    """One for each replica, for as long as it runs."""
+    """The timestamp source of one running replica."""
 
     __slots__ = ("_applied", "_given", "_jumping", "_probe", "_trusted", "jumps", "last")
 
     def __init__(self, stamp: int, boot_ms: int) -> None:
-        """stamp: the one that the state was loaded with, made at some time before; 0 = a state without any."""
-        self.last = stamp  # ms; the highest stamp applied here, or given and not known to be lost
+        """`stamp` is the loaded state's timestamp, of unknown age, or 0 if it has none."""
+        self.last = stamp  # ms; highest timestamp applied, or issued and not known to be lost
         self.jumps = 0  # times the wall clock was seen to leave the bounds; for a metric
         self._jumping = False
-        self._applied = _Anchor(2 * stamp, boot_ms)  # the last foreign stamp, and when it was applied here
-        self._trusted: _Anchor | None = None  # the last stamp of which we know when it was made
-        self._probe: _Anchor | None = None  # a foreign stamp that waits for a second one, to be trusted
-        self._given: deque[_Anchor] = deque()  # given here and not applied yet, rising
+        self._applied = _Anchor(2 * stamp, boot_ms)  # last remote timestamp and when it was applied
+        self._trusted: _Anchor | None = None  # last timestamp with a known creation time
+        self._probe: _Anchor | None = None  # remote timestamp awaiting a second one to confirm it
+        self._given: deque[_Anchor] = deque()  # issued here but not yet applied, ascending
 
     def fork(self) -> StampClock:
-        """For the child of a split, whose stamps go on from the parent's under the same bounds. What was given here and
-        is not applied yet is the parent's alone."""
+        """Copy the clock and its bounds for a split child, without timestamps issued but not yet applied."""
         child = StampClock(self._applied.stamp, self._applied.boot_ms)
         child._applied, child._trusted, child._probe = self._applied, self._trusted, self._probe
         child.last = max(self._applied.stamp, self._trusted.stamp if self._trusted else 0)
@@ -62,7 +61,7 @@ class StampClock:
         return bool(self._given) or self._trusted is not None
 
     def next(self, wall_ms: int, boot_ms: int) -> int:
-        """The stamp of an entry that is proposed now."""
+        """Issue the timestamp for a new proposal."""
         halves = self._halves(wall_ms, boot_ms)
         far = abs(2 * wall_ms - halves) > 2 * JUMP_MS
         if far and not self._jumping:
@@ -70,34 +69,33 @@ class StampClock:
         self._jumping = far
         stamp = halves // 2
         if self._given and self._given[-1].stamp == stamp:
-            self._given.pop()  # one anchor for each stamp, so that there are no more than ms
+            self._given.pop()  # one anchor per timestamp, so at most one per ms
         self._given.append(_Anchor(halves, boot_ms))
         assert stamp >= self.last
         self.last = stamp
         return stamp
 
     def on_applied(self, stamp: int, boot_ms: int) -> None:
-        """An entry with this stamp has been applied here, whoever gave it."""
+        """Record the timestamp of an applied entry from any leader."""
         given = self._given
         while given and given[0].stamp < stamp:
             given.popleft()
         if given and given[0].stamp == stamp:
             self._trusted = self._probe = given[0]
         else:
-            # Another leader's entry. Whatever we gave before it and is not applied by now was overwritten, and must not
-            # bind us: it may have followed a clock that was wrong. (Should it be applied all the same, it will be in
-            # the state's stamp, which never goes back.)
+            # Another leader's entry. Our earlier unapplied entries were overwritten, so discard their timestamps, which
+            # may come from a wrong clock. If one is applied anyway, the state's timestamp keeps it and never decreases.
             given.clear()
             self.last = max(self._applied.stamp, self._trusted.stamp if self._trusted else 0, stamp)
             self._applied = _Anchor(2 * stamp, boot_ms)
             self._prove(self._applied)
 
     def peek(self, wall_ms: int, boot_ms: int) -> int:
-        """The stamp that `next` would give now: what a caller that has not heard one may count issued_at from."""
+        """The value `next` would return now. A client without a timestamp can base issued_at on it."""
         return self._halves(wall_ms, boot_ms) // 2
 
     def _halves(self, wall_ms: int, boot_ms: int) -> int:
-        """The wall clock within its bounds for now, in halves of ms."""
+        """The wall clock clamped to the current bounds, in half milliseconds."""
         made = self._given[-1] if self._given else self._trusted
         low = max(2 * self.last, self._applied.halves + (boot_ms - self._applied.boot_ms))
         if made is None:
@@ -106,7 +104,7 @@ class StampClock:
         return max(low, min(2 * wall_ms, made.halves + 4 * (boot_ms - made.boot_ms)))
 
     def _prove(self, seen: _Anchor) -> None:
-        """Trust a foreign stamp if it and the probe came as far apart as they were made."""
+        """Trust a remote timestamp if it and the probe arrived as far apart as they were created."""
         if self._probe is None:
             self._probe = seen
             return
