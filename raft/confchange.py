@@ -29,7 +29,7 @@ def is_joint(conf: ConfState) -> bool:
 
 
 def is_leave(change: ConfChange) -> bool:
-    """The change that ends a joint state."""
+    """Whether the change leaves a joint configuration."""
     return not change.changes and change.transition == ConfTransition.AUTO
 
 
@@ -48,7 +48,7 @@ def apply_change(conf: ConfState, change: ConfChange) -> ConfState:
 
 
 def simple(conf: ConfState, changes: Iterable[ConfChangeSingle]) -> ConfState:
-    """At most one voter more, less or else. Raises ConfChangeRefused."""
+    """Apply a change that alters at most one voter. Raises ConfChangeRefused."""
     if is_joint(conf):
         raise ConfChangeRefused("a simple change is not possible in a joint configuration")
     after = _alter(conf, changes)
@@ -58,7 +58,7 @@ def simple(conf: ConfState, changes: Iterable[ConfChangeSingle]) -> ConfState:
 
 
 def enter_joint(conf: ConfState, changes: Iterable[ConfChangeSingle], *, auto_leave: bool) -> ConfState:
-    """The joint state with the present voters as outgoing half. Raises ConfChangeRefused."""
+    """Enter a joint configuration with the current voters as the outgoing half. Raises ConfChangeRefused."""
     if is_joint(conf):
         raise ConfChangeRefused("the configuration is already joint")
     if not conf.voters:
@@ -68,7 +68,7 @@ def enter_joint(conf: ConfState, changes: Iterable[ConfChangeSingle], *, auto_le
 
 
 def leave_joint(conf: ConfState) -> ConfState:
-    """Only the incoming half is left. Raises ConfChangeRefused."""
+    """Drop the outgoing half. Raises ConfChangeRefused."""
     if not is_joint(conf):
         raise ConfChangeRefused("the configuration is not joint")
     learners = tuple(sorted({*conf.learners, *conf.learners_next}))
@@ -76,7 +76,7 @@ def leave_joint(conf: ConfState) -> ConfState:
 
 
 def _alter(conf: ConfState, changes: Iterable[ConfChangeSingle]) -> ConfState:
-    """Carry the changes out on the incoming half, in order."""
+    """Apply the changes to the incoming half, in order."""
     voters, learners, learners_next = set(conf.voters), set(conf.learners), set(conf.learners_next)
     for single in changes:
         replica_id = single.replica_id

@@ -19,38 +19,45 @@ class Config:
     """A follower waits for [election_ticks, 2 * election_ticks) without a leader before it campaigns."""
     heartbeat_ticks: int = 2
     tick_ms: int = 50
-    """The least real time between two ticks. Only turns ticks into milliseconds for the leader lease."""
+    """Minimum real time between ticks. Used only to convert the leader lease to milliseconds."""
     pre_vote: bool = True
     check_quorum: bool = True
     lease_reads: bool = False
     """Heartbeats ask for a promise, and a voter that (re)starts refuses votes for one election timeout."""
     append_bytes_max: int = MEBIBYTE
-    """Payload of one APPEND; the entry that reaches it still goes along."""
+    """Payload limit of one APPEND. The entry that reaches the limit is included."""
     inflight_messages_max: int = 64
     inflight_bytes_max: int = 8 * MEBIBYTE
-    """What may be on its way to one peer, unanswered."""
+    """Limit on unacknowledged appends to one peer."""
     uncommitted_bytes_max: int = 64 * MEBIBYTE
-    """Payload that a leader holds proposed and not committed; beyond it, proposals are refused."""
+    """Limit on a leader's uncommitted payload. Further proposals are rejected."""
     committed_bytes_max: int = 16 * MEBIBYTE
     """Payload handed out in `Ready.committed` and not yet reported by `applied_to`."""
     spare_heartbeats: bool = False
-    """A leader sends no heartbeat while appends go to every peer and are acknowledged, one every few heartbeats
-    (`beats_covered`). On a node with many busy groups, heartbeats would be most of the messages."""
+    """Skip heartbeats while every peer receives and acknowledges an append within `beats_covered` intervals.
+
+    Otherwise heartbeats would dominate the traffic of a node with many busy groups.
+    """
     late_commits: bool = False
-    """A leader sends no message that tells a commit index and nothing else before the driver asks for it
-    (`tell_commit`): the next append, which is seldom far where there are many of them, tells it as well."""
+    """Piggyback the commit index on the next append, which comes soon under load.
+
+    Commit-only messages are sent only when the driver calls `tell_commit`.
+    """
     commit_lag_max: int = 0
-    """Entries. A hard state in which only the commit index has moved, and by no more than this since the last one, is
-    not handed out (it would be with every Ready that has entries): after a restart the leader tells it again."""
+    """How many entries the stored commit index may lag.
+
+    This avoids a hard state write in every Ready that has entries. The leader resends the index after a restart.
+    """
 
     shared_rounds: bool = False
-    """Rounds of reads ask in which epoch the peers' nodes support this one (support.py), so that the driver can do
-    without further ones (`shared_read_index`)."""
+    """Read rounds collect support epochs (support.py), so that `shared_read_index` can skip later rounds."""
 
     @property
     def beats_covered(self) -> int:
-        """For how many heartbeats an append stands, and its answer. So a peer hears from its leader within half of the
-        time for which it waits, and one loss does no harm."""
+        """Number of heartbeats that an acknowledged append replaces.
+
+        A peer still hears from its leader within half an election timeout, so one lost message is harmless.
+        """
         return max(1, self.election_ticks // (2 * self.heartbeat_ticks) - 1)
 
     def __post_init__(self) -> None:

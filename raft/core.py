@@ -36,7 +36,7 @@ from raft.types import (
 
 
 class LeaderState:
-    """What only a leader has; made anew for each term that it leads."""
+    """Leader-only state, recreated for each term."""
 
     __slots__ = (
         "absent",
@@ -58,23 +58,23 @@ class LeaderState:
     )
 
     def __init__(self, config: Config, *, first_index: int) -> None:
-        self.first_index = first_index  # of the entries of this term: the no-op
+        self.first_index = first_index  # index of this term's no-op
         self.lease = LeaderLease(config)
         self.read_only = ReadOnly()
-        # A change of the membership at or before it may not be applied yet; no other one until then.
+        # A membership change may be pending up to this index. No other is allowed until it is applied.
         self.pending_conf_index = first_index - 1
         self.send_due = True  # some peer may have something to be sent
-        self.news_index = 0  # late_commits: up to here whoever has the entries is told the commit, alone if need be
-        self.beat_due = False  # a round of heartbeats goes with the next Ready; the first append does as well
-        self.beat_round = 0  # the newest round when it was last time for a heartbeat, sent or spared
+        self.news_index = 0  # late_commits: announce commits up to here, in a separate message if needed
+        self.beat_due = False  # send heartbeats with the next Ready; initially the first append suffices
+        self.beat_round = 0  # latest round at the last heartbeat interval, sent or skipped
         self.transfer_target = NO_REPLICA
-        self.timeout_now_sent = False  # in this term: no lease any more, the target may be elected at once
+        self.timeout_now_sent = False  # disables the lease for this term: the target may win at any time
         self.uncommitted: deque[tuple[int, int]] = deque()  # (last index of a batch, its payload bytes)
         self.uncommitted_bytes = 0
-        self.sleep_index = 0  # not 0: a sleep round at this index is under way
-        self.sleep_round = 0  # number of the newest one in this term
+        self.sleep_index = 0  # index of the sleep round in progress, or 0
+        self.sleep_round = 0  # latest sleep round of this term
         self.sleep_acks: set[int] = set()
-        self.absent: frozenset[int] = frozenset()  # members that the sleep round does without
+        self.absent: frozenset[int] = frozenset()  # members excluded from the sleep round
 
     def add_uncommitted(self, *, last_index: int, size: int) -> None:
         self.uncommitted.append((last_index, size))
@@ -143,35 +143,35 @@ class Core:
         self.role = Role.FOLLOWER
         self.term = hard_state.term
         self.vote = hard_state.vote
-        self.durable_term = hard_state.term  # the term on disk, as far as acks have told
+        self.durable_term = hard_state.term  # latest term acknowledged as durable
         self.leader_id = NO_REPLICA
         self.leading: LeaderState | None = None
-        # Not 0: this replica has lost a part of its log. It neither votes nor campaigns, and says so with this number,
-        # another one for each start, by which a leader tells a new loss from one that it has heard of.
+        # Nonzero if this replica lost log records and may not vote or campaign. The value is a nonce per start, which
+        # lets the leader distinguish a new loss from a known one.
         self.lost = self.new_loss_nonce() if barred else 0
         self.loss_stored = barred  # the driver has persisted the bar, so the leader may learn of it
         self.acknowledged = 0  # according to this term's leader, this replica has acknowledged at least this index
         self.asleep = False
-        self.offered: Support | None = None  # that of this node for the sender of the message that is being stepped
-        self.support: Support | None = None  # the one that this replica is counted in, until its term changes
+        self.offered: Support | None = None  # this node's support for the current message's sender
+        self.support: Support | None = None  # the support this replica is part of until its term changes
         self.lease_reads = config.lease_reads
-        self.gone_leader_id = NO_REPLICA  # the leader of this term whose process is gone, by evidence
+        self.gone_leader_id = NO_REPLICA  # this term's leader, if it is known to have crashed
         self.heartbeat_elapsed = 0
         self.election_elapsed = 0  # ticks since the leader was heard, or the campaign or leadership began
         self.election_timeout = 0
-        # Ticks for which a lease promise holds: no vote for anybody. It was given before a restart, maybe, and is not
-        # on disk; but whoever gave one had a durable term before (see follower.on_heartbeat).
+        # Remaining ticks of the lease promise, during which no vote is granted. Promises are not persisted, so a
+        # replica with a durable term may have made one before restarting (see follower.on_heartbeat).
         may_have_promised = self.lease_reads and self.term > 0 and not newborn
         self.promise_ticks = self.promise_length() if may_have_promised else 0
-        self.messages: list[Message] = []  # may leave at once
-        self.after_append: list[Message] = []  # may leave once everything before is durable
+        self.messages: list[Message] = []  # can be sent immediately
+        self.after_append: list[Message] = []  # sent once all earlier writes are durable
         self.read_states: list[ReadState] = []
         self.reset_election_timer()
 
     # -- small questions
 
     def promise_length(self) -> int:
-        """Ticks. One more than an election timeout: the first one may come right after the promise."""
+        """The election timeout plus one tick, since the first tick may come right after the promise."""
         return self.config.election_ticks + 1
 
     def new_loss_nonce(self) -> int:
@@ -194,7 +194,7 @@ class Core:
 
     @property
     def hears_leader(self) -> bool:
-        """Within one election timeout; also true of the leader itself."""
+        """Whether the leader was heard within an election timeout. True on the leader."""
         return self.leader_id != NO_REPLICA and self.election_elapsed < self.config.election_ticks
 
     @property
@@ -208,14 +208,14 @@ class Core:
         self.election_timeout = ticks + self.rng.randrange(ticks)
 
     def send(self, message: Message) -> None:
-        """For what may leave before anything is durable."""
+        """Queue a message that does not depend on unsynced state."""
         message.from_id = self.id
         if message.term == 0:
             message.term = self.term
         self.messages.append(message)
 
     def send_durable(self, message: Message) -> None:
-        """For what may leave only when everything up to now is on disk."""
+        """Queue a message to send once all current state is durable."""
         message.from_id = self.id
         if message.term == 0:
             message.term = self.term
@@ -224,7 +224,7 @@ class Core:
     # -- roles
 
     def become_follower(self, term: int, leader_id: int) -> None:
-        """Also from follower: a new term, or a leader found."""
+        """Also called on a follower, when it learns of a new term or leader."""
         assert term >= self.term, "the term decreased"
         if term > self.term:
             self._enter_term(term, vote=NO_REPLICA)
@@ -232,7 +232,7 @@ class Core:
         self.leader_id = leader_id
 
     def become_pre_candidate(self) -> None:
-        """Asks whether it could win; neither term nor vote change (thesis, 9.6)."""
+        """Enter the pre-vote phase without changing term or vote (thesis, 9.6)."""
         assert self.role != Role.LEADER
         self._change_role(Role.PRE_CANDIDATE)
 
@@ -260,7 +260,7 @@ class Core:
         self.acknowledged = 0
 
     def give_support(self) -> int:
-        """To the leader, as it was offered: the epoch."""
+        """Grant the offered support to the leader and return its epoch."""
         if self.offered is None:
             return 0
         if self.support is not self.offered:
@@ -269,7 +269,7 @@ class Core:
         return self.support.epoch
 
     def withdraw_support(self) -> None:
-        """Whoever counts on this replica in the present term must not any more."""
+        """Revoke the support that this replica granted in the current term."""
         if self.support is not None:
             self.support.withdraw()
             self.support = None
@@ -287,7 +287,7 @@ class Core:
     # -- entries of our own
 
     def append_own(self, payloads: list[bytes], kind: EntryKind) -> int:
-        """A leader's new entries; the index of the first one."""
+        """Append the leader's new entries and return the first index."""
         assert self.leading is not None
         first = self.log.last_index + 1
         term = self.term

@@ -25,7 +25,7 @@ def maybe_campaign(core: Core, *, pre_vote: bool, transfer: bool = False) -> boo
     if core.promise_ticks > 0 and not transfer:
         return False  # a vote for itself would break the promise as well
     if core.log.has_unapplied_conf_change():
-        # It would count with a membership that is known to be outdated, two steps behind the newest, maybe.
+        # It would count votes with a stale membership, possibly two changes behind.
         return False
     if pre_vote:
         core.become_pre_candidate()
@@ -50,7 +50,7 @@ def inherit(core: Core) -> None:
 
 def _ask(core: Core, kind: MessageType, *, term: int, transfer: bool) -> None:
     index, log_term = core.log.last_index, core.log.last_term
-    # A pre-vote binds nobody, so it need not wait for the disk.
+    # A pre-vote is not binding, so it need not wait for the disk.
     send = core.send if kind == MessageType.PRE_VOTE else core.send_durable
     for voter in core.tracker.voter_ids:
         if voter != core.id:
@@ -64,7 +64,7 @@ def on_own_vote_durable(core: Core) -> None:
 
 
 def on_vote_reply(core: Core, message: Message) -> None:
-    """Also for pre-votes; the caller has sorted out the terms."""
+    """Handle a vote or pre-vote response. The caller has checked the term."""
     pre_vote = message.type == MessageType.PRE_VOTE_REPLY
     asked = Role.PRE_CANDIDATE if pre_vote else Role.CANDIDATE
     if pre_vote and not message.reject and message.term != core.term + 1:
@@ -86,7 +86,7 @@ def _on_result(core: Core, result: VoteResult) -> None:
 
 
 def refuses_candidates(core: Core, message: Message) -> bool:
-    """This replica stands by its leader: the request is dropped, and its term with it."""
+    """Whether to ignore a vote request, including its term, in favour of the current leader."""
     if message.transfer:
         return False
     return core.promise_ticks > 0 or (core.config.check_quorum and core.hears_leader)
@@ -117,7 +117,7 @@ def on_vote_request(core: Core, message: Message) -> None:
 
 
 def refuse(core: Core, request: Message) -> None:
-    """A refusal carries our term, from which the asker can learn, and how far we know the log to be committed."""
+    """Reject the request, reporting our term and commit position."""
     log = core.log
     reply = Message(_reply_type(request.type), to_id=request.from_id, reject=True)
     reply.commit, reply.log_term = log.commit, log.term(log.commit)
@@ -125,11 +125,10 @@ def refuse(core: Core, request: Message) -> None:
 
 
 def learn_commit(core: Core, message: Message) -> None:
-    """From a refusal of any term: that an entry is committed is true in all of them.
+    """Adopt the commit position from a vote rejection of any term, since commitment is permanent.
 
-    Without it a group could be stuck for ever: the one replica that must be asked has a longer log, but is no voter any
-    more and never campaigns, and the candidate that needs its vote for the old membership does not know that the
-    change is committed (it has lost that in a restart).
+    This prevents a deadlock. A candidate that forgot in a restart that a membership change committed may need the vote
+    of a former voter, which has a longer log and so rejects it, but never campaigns itself.
     """
     log = core.log
     if core.role == Role.LEADER or message.commit <= log.commit:
@@ -138,7 +137,7 @@ def learn_commit(core: Core, message: Message) -> None:
         return
     log.commit_to(message.commit)
     if core.role != Role.FOLLOWER and log.has_unapplied_conf_change():
-        core.become_follower(core.term, NO_REPLICA)  # it counts with an outdated membership; again once applied
+        core.become_follower(core.term, NO_REPLICA)  # stale membership; retry once the change is applied
 
 
 def _reply_type(request: MessageType) -> MessageType:
@@ -151,7 +150,7 @@ def tick_election(core: Core, *, may_campaign: bool) -> None:
     if core.promise_ticks > 0:
         core.promise_ticks -= 1
         if core.promise_ticks == 0 and core.gone_leader_id != NO_REPLICA:
-            # The evidence came while the promise was running; now it takes effect, a little apart from the others.
+            # The leader crashed during the promise. Act on that now, staggered from the other replicas.
             core.leader_id = NO_REPLICA
             wait = core.rng.randrange(1, core.config.heartbeat_ticks + 1)
             core.election_timeout = min(core.election_timeout, core.election_elapsed + wait)

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 
 class RaftError(Exception):
-    """Base of all refusals."""
+    """Base class of errors that reject a call."""
 
 
 class ProposalDropped(RaftError):
-    """The proposal was not taken, and nothing of it will ever be in the log (a definite answer)."""
+    """The proposal was rejected and will never appear in the log."""
 
 
 class NotLeader(ProposalDropped):
@@ -20,7 +20,7 @@ class NotLeader(ProposalDropped):
 
 
 class UncommittedLimit(ProposalDropped):
-    """Too many bytes are proposed and not committed yet; try again when some are."""
+    """Too many bytes are uncommitted. Retry after some commit."""
 
 
 class TransferInProgress(ProposalDropped):
@@ -28,11 +28,11 @@ class TransferInProgress(ProposalDropped):
 
 
 class ConfChangeRefused(ProposalDropped):
-    """The change is not legal now (another one is under way, joint or not joint, no voter would be left, ...)."""
+    """The change is invalid now: another is pending, the joint state is wrong, no voter would remain, etc."""
 
 
 class StepRefused(RaftError):
-    """The message is of no use to this replica (wrong recipient, unknown sender of a reply, local type)."""
+    """The message cannot be handled: wrong recipient, response from an unknown sender, or local type."""
 
 
 class LogCompacted(RaftError):
@@ -40,7 +40,7 @@ class LogCompacted(RaftError):
 
 
 class LogUnavailable(RaftError):
-    """The index lies behind the last one."""
+    """The index is past the end of the log."""
 
 
 class LogLost(AssertionError):

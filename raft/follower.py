@@ -22,15 +22,15 @@ def on_append(core: Core, message: Message) -> None:
     if entries and (entries[0].index != index + 1 or entries[-1].index != index + len(entries)):
         raise StepRefused("the entries of an append are not contiguous with its index")
     if index < log.commit:
-        _acknowledge(core, message.from_id, log.commit)  # old; all of that is here
+        _acknowledge(core, message.from_id, log.commit)  # stale append; already in the log
         return
     if log.maybe_append(index=index, log_term=message.log_term, entries=entries):
         last = index + len(entries)
-        # Not beyond `last`: what lies behind it may be a leftover that this leader does not have.
+        # Stop at `last`: later entries may be leftovers that this leader does not have.
         log.commit_to(min(message.commit, last))
         _acknowledge(core, message.from_id, last)
         return
-    # Where could we agree? Whatever has a higher term than the leader's entry there cannot be the leader's.
+    # Find a possible match. Entries with a term above the leader's at that index cannot match.
     hint, hint_term = log.last_at_or_before(index=min(index, log.last_index), term=message.log_term)
     if core.acknowledged > max(log.commit, min(hint, index - 1)) and not core.barred:
         raise LogLost(core.acknowledged)
@@ -51,7 +51,7 @@ def _acknowledge(core: Core, leader_id: int, index: int) -> None:
     if queue:
         last = queue[-1]
         if last.type == MessageType.APPEND_REPLY and not last.reject and last.term == core.term:
-            # One answer for several appends of one turn; it says what the earlier would have said.
+            # Coalesce the acknowledgements of one iteration: the later one implies the earlier.
             if last.index < index:
                 last.index = index
             return
@@ -62,7 +62,7 @@ def on_heartbeat(core: Core, message: Message) -> None:
     if message.commit > core.log.commit:
         _on_heartbeat_commit(core, message.commit)
     if not message.context:
-        return  # no round: the leader just tells of a commit
+        return  # commit-only heartbeat; no response needed
     promise = message.lease and core.lease_reads
     if promise:
         core.promise_ticks = core.promise_length()
@@ -102,7 +102,7 @@ def on_snapshot(core: Core, message: Message) -> None:
 
 
 def _restore(core: Core, meta: SnapshotMeta) -> bool:
-    """Take the snapshot as the new start of the log. False when it brings nothing new."""
+    """Restart the log from the snapshot. Returns False if the snapshot is redundant."""
     log = core.log
     if meta.index <= log.commit:
         return False
@@ -115,16 +115,17 @@ def _restore(core: Core, meta: SnapshotMeta) -> bool:
 
 
 def on_snapshot_installed(core: Core, meta: SnapshotMeta) -> None:
-    """Only now: changes that were handed out before may have been applied meanwhile, to the old membership.
+    """Adopt the snapshot's membership.
 
-    A replica that is being added may not be a member yet: the entries after the snapshot will say so.
+    This waits for the install because changes from earlier Readys still apply to the old membership. A joining replica
+    may not be a member until it applies the entries after the snapshot.
     """
     core.tracker.progress.clear()
     core.adopt_conf(meta.conf_state)
 
 
 def on_timeout_now(core: Core, message: Message) -> None:
-    """The leader hands over. Its lease is over, so promises to it do not bind any more (thesis, 3.10)."""
+    """Accept a leadership transfer. The leader gave up its lease, which voids promises to it (thesis, 3.10)."""
     maybe_campaign(core, pre_vote=False, transfer=True)
 
 
@@ -133,7 +134,7 @@ def on_read_index_reply(core: Core, message: Message) -> None:
 
 
 def on_leader_gone(core: Core, leader_id: int) -> bool:
-    """Evidence that the leader's process is gone. True when it ended the wait for it here and now."""
+    """Handle a crash of the leader. Returns True if the replica stopped waiting for it immediately."""
     if leader_id == NO_REPLICA or core.leader_id != leader_id or core.leader_id == core.id:
         return False
     core.gone_leader_id = leader_id
@@ -145,5 +146,5 @@ def on_leader_gone(core: Core, leader_id: int) -> bool:
 
 
 def may_hasten(core: Core) -> bool:
-    """The evidence still stands: nobody was heard from since."""
+    """Whether an early campaign is allowed: the leader crashed, no new one is known and no promise is active."""
     return core.gone_leader_id != NO_REPLICA and core.leader_id == NO_REPLICA and core.promise_ticks == 0

@@ -27,7 +27,7 @@ QUIET_REPLIES = frozenset({MessageType.HEARTBEAT_REPLY, MessageType.APPEND_REPLY
 
 
 def start_sleep(core: Core, absent: Collection[int]) -> bool:
-    """Ask the members that are there to sleep. False when something is going on, or there is no quorum of them."""
+    """Ask the live members to sleep. Returns False if the group is busy or they are not a quorum."""
     lead = core.leading
     if lead is None or core.asleep:
         return False
@@ -48,14 +48,14 @@ def start_sleep(core: Core, absent: Collection[int]) -> bool:
         return False
     lead.sleep_index = last
     lead.sleep_round += 1
-    # The message takes the place of a heartbeat, and has the time until the next one.
+    # SLEEP replaces a heartbeat, so peers have one heartbeat interval to respond.
     lead.beat_due = False
     core.heartbeat_elapsed = 0
     lead.sleep_acks.clear()
     lead.absent = frozenset(absent)
     context = encode_round(lead.sleep_round)
     for peer_id, progress in present:
-        progress.sent_commit = last  # the message tells it
+        progress.sent_commit = last  # SLEEP carries the commit index
         core.send(
             Message(
                 MessageType.SLEEP,
@@ -76,7 +76,7 @@ def on_sleep(core: Core, message: Message) -> None:
     if not held and message.index > log.commit and not core.barred:
         raise LogLost(message.index)  # the leader only asks members that have acknowledged its whole log
     same = held and message.index == log.last_index
-    # A barred one must go on asking until it is healed.
+    # A barred replica must keep sending requests until it recovers.
     quiet = same and log.stable_index == message.index and not core.barred
     if quiet:
         log.commit_to(message.commit)
@@ -115,15 +115,17 @@ def _maybe_fall_asleep(core: Core) -> None:
         lead.sleep_index = 0
         core.asleep = True
         for peer_id, progress in core.tracker.peers:
-            # Kept while it sleeps. One that is absent is nobody to hand the leadership to; the others have just agreed,
-            # though a check of the quorum may have begun to count anew since.
+            # This persists during sleep. Absent members must not be transfer targets. The others have just responded,
+            # even if a quorum check has since reset their flags.
             progress.recent_active = peer_id not in lead.absent
             progress.active_before = False
 
 
 def rouse(core: Core, from_id: int) -> None:
-    """A message has come. Whom somebody else than its leader wakes tells the leader: it would wait for heartbeats that
-    a sleeping leader does not send, and at last campaign against it."""
+    """Wake on a message, and wake the leader too if it was not the sender.
+
+    Otherwise this replica would get no heartbeats from the sleeping leader and eventually campaign.
+    """
     slept = core.asleep
     wake(core)
     if slept and from_id != core.leader_id:
@@ -131,13 +133,13 @@ def rouse(core: Core, from_id: int) -> None:
 
 
 def call_leader(core: Core) -> None:
-    """Have the leader start its timers, where another one leads."""
+    """Wake the leader, if it is another replica."""
     if core.leading is None and core.leader_id != NO_REPLICA:
         core.send(Message(MessageType.WAKE, to_id=core.leader_id))
 
 
 def wake(core: Core) -> None:
-    """Start the timers anew. Also ends a sleep round that is under way."""
+    """Restart the timers and cancel any sleep round."""
     lead = core.leading
     if not core.asleep and (lead is None or lead.sleep_index == 0):
         return
@@ -147,14 +149,16 @@ def wake(core: Core) -> None:
         lead.sleep_index = 0
         lead.beat_due = True
         core.heartbeat_elapsed = 0
-        # Nobody was asked anything meanwhile, so nobody's silence counts.
+        # Nothing was sent during sleep, so peers do not count as unresponsive.
         core.tracker.reset_active()
     assert core.role != Role.LEADER or lead is not None
 
 
 def on_leader_silent(core: Core, leader_id: int) -> bool:
-    """The leader's node was not heard of for an election timeout: go on as if its heartbeats had failed to come, which
-    a sleeping leader does not send. Votes are free at once, and the campaign comes within another timeout at most."""
+    """Treat an election timeout of silence from the leader's node as missed heartbeats.
+
+    A sleeping leader sends none. The replica may vote immediately, and campaigns within one more timeout.
+    """
     if not core.asleep or core.leading is not None or core.leader_id != leader_id:
         return False
     core.asleep = False

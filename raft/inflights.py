@@ -41,7 +41,7 @@ class Inflights:
         self.bytes += size
 
     def free_to(self, index: int) -> None:
-        """Drop everything up to `index`: the peer has it, so that the window may grow."""
+        """Release the appends acknowledged up to `index`, which lets the window grow."""
         if self.window < self.messages_max:
             self.window += 1
         queue = self.queue

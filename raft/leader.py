@@ -36,7 +36,7 @@ def leading(core: Core) -> LeaderState:
 
 
 def flush(core: Core) -> None:
-    """Put into `core.messages` what is due. Called once a Ready."""
+    """Queue all pending messages in `core.messages`. Called once per Ready."""
     lead = leading(core)
     read_only = lead.read_only
     sent_before = len(core.messages)
@@ -50,11 +50,11 @@ def flush(core: Core) -> None:
         _send_round(core, read_index=None, of_tick=True)
     lead.beat_due = False
     if len(core.messages) > sent_before:
-        lead.sleep_index = 0  # it wakes whoever has gone to sleep in this round: another round, later
+        lead.sleep_index = 0  # sending wakes peers, so cancel the sleep round
 
 
 def send_appends(core: Core, peer_id: int, progress: Progress) -> None:
-    """As much as the peer may have now: several appends when it replicates, one question when it is probed."""
+    """Send what flow control allows: several appends in REPLICATE, one in PROBE."""
     log = core.log
     last_index = log.last_index
     while True:
@@ -91,16 +91,20 @@ def _send_append(core: Core, peer_id: int, progress: Progress, *, log_term: int,
 
 
 def _send_commit(core: Core, peer_id: int, progress: Progress) -> None:
-    """The commit index and nothing else, to a peer that is known to have that much: no answer wanted. Should it get
-    lost, the next heartbeat of the tick tells it again."""
+    """Send only the commit index, to a peer known to have those entries.
+
+    No response is expected. If the message is lost, the next periodic heartbeat repeats the index.
+    """
     commit = min(progress.match, core.log.commit)
     progress.sent_commit = commit
     core.send(Message(MessageType.HEARTBEAT, to_id=peer_id, commit=commit))
 
 
 def _send_last_commit(core: Core, peer_id: int, progress: Progress) -> None:
-    """To a peer that this leader will not hear from any more: the commit index, behind what is in flight to it. To one
-    that is probed, together with what it may lack: the answer that would let more follow is not waited for."""
+    """Send a final commit index, after any in-flight appends, to a peer that this leader stops tracking.
+
+    A peer in PROBE also gets the entries it may lack, since its response will not be awaited.
+    """
     log = core.log
     index = progress.next - 1
     if progress.state == ProgressState.SNAPSHOT or progress.sent_commit >= log.commit or index < log.first_index:
@@ -121,7 +125,7 @@ def _send_last_commit(core: Core, peer_id: int, progress: Progress) -> None:
 
 
 def _send_snapshot(core: Core, peer_id: int, progress: Progress) -> None:
-    """The peer lacks what is compacted. Not for one that is silent: it would wait for a report in vain."""
+    """Send a snapshot to a peer that needs compacted entries. Skip inactive peers, whose report would never come."""
     if not progress.is_active:
         return
     meta = core.log.snapshot()
@@ -133,19 +137,19 @@ def _send_snapshot(core: Core, peer_id: int, progress: Progress) -> None:
 
 
 def may_start_round(core: Core) -> bool:
-    """Whether reads wait that a round may be begun for, and none is due anyway (a heartbeat's, which goes to all)."""
+    """Whether waiting reads can start a round, and no heartbeat broadcast is already due."""
     lead = core.leading
     return lead is not None and not lead.beat_due and core.has_term_commit and lead.read_only.can_start
 
 
 def start_round(core: Core, among: Collection[int]) -> None:
-    """A round for the reads that wait, to these voters alone."""
+    """Start a round for the waiting reads, sent only to these voters."""
     leading(core).sleep_index = 0  # as in `flush`
     _send_round(core, read_index=core.log.commit, of_tick=False, among=among)
 
 
 def repeat_round(core: Core) -> bool:
-    """Put what is not confirmed to all voters, by a new round: an answer to that confirms the older ones."""
+    """Send a new round to all voters. Its responses also confirm the earlier rounds."""
     lead = core.leading
     if lead is None or not lead.read_only.rounds:
         return False
@@ -155,8 +159,10 @@ def repeat_round(core: Core) -> bool:
 
 
 def _send_round(core: Core, *, read_index: int | None, of_tick: bool, among: Collection[int] | None = None) -> None:
-    """One round of heartbeats. Each has a number, whether it carries reads or not: its answers confirm older ones.
-    `among`: who is asked, if not all; it is for the speed of reads alone which quorum answers."""
+    """Send a heartbeat round, numbered even without reads because its responses confirm earlier rounds.
+
+    `among` limits the recipients. The choice of quorum affects only read latency.
+    """
     lead = leading(core)
     number = lead.read_only.start_round(read_index=read_index)
     lease = core.lease_reads and not lead.timeout_now_sent and lead.transfer_target == NO_REPLICA
@@ -170,7 +176,7 @@ def _send_round(core: Core, *, read_index: int | None, of_tick: bool, among: Col
             progress.on_beat()
         elif progress.is_learner or (among is not None and peer_id not in among):
             continue
-        if core.config.late_commits:  # should it get lost, the next one tells it
+        if core.config.late_commits:  # if this one is lost, the next repeats the commit index
             progress.sent_commit = max(progress.sent_commit, min(progress.match, commit))
         core.send(
             Message(
@@ -204,7 +210,7 @@ def tick_leader(core: Core) -> None:
             core.become_follower(core.term, NO_REPLICA)
             return
         core.tracker.reset_active()
-        # The target did not make it in one election timeout: take proposals again (thesis, 3.10).
+        # The transfer exceeded one election timeout: accept proposals again (thesis, 3.10).
         lead.transfer_target = NO_REPLICA
     if core.heartbeat_elapsed >= config.heartbeat_ticks:
         core.heartbeat_elapsed = 0
@@ -213,8 +219,10 @@ def tick_leader(core: Core) -> None:
 
 
 def _spares_beat(core: Core) -> bool:
-    """Whether appends to every peer do what a heartbeat would. A lease needs its rounds all the same; and reads whose
-    round has got lost wait for the answers to a newer one."""
+    """Whether appends to every peer make a heartbeat unnecessary.
+
+    Rounds are still needed to renew a lease, and to confirm reads whose round was lost.
+    """
     covered = core.config.beats_covered
     peers = core.tracker.peers
     lead = leading(core)
@@ -236,7 +244,7 @@ def _spares_beat(core: Core) -> bool:
 
 
 def _news_index(core: Core) -> int:
-    """The commit index that is worth a message of its own."""
+    """The commit index that justifies a commit-only message."""
     return leading(core).news_index if core.config.late_commits else core.log.commit
 
 
@@ -284,11 +292,11 @@ def on_append_reply(core: Core, message: Message, progress: Progress) -> None:
         if news:
             progress.inflights.free_to(message.index)
     elif state is ProgressState.PROBE:
-        # An old answer without news is none to the probe (unless that was empty): the pipeline would begin with each.
+        # A stale response does not answer a non-empty probe; otherwise each would restart the pipeline.
         if news or (progress.probe_empty and message.index == progress.match):
             progress.become_replicate()
     elif progress.match + 1 >= log.first_index:
-        # Good enough to go on from the log, wherever it got that from.
+        # The peer can continue from the log, however it caught up.
         progress.become_probe()
         progress.become_replicate()
     if news:
@@ -299,15 +307,14 @@ def on_append_reply(core: Core, message: Message, progress: Progress) -> None:
 
 
 def _on_append_rejected(core: Core, message: Message, progress: Progress) -> None:
-    """The peer does not have (index, its term); it says where its log could agree with ours."""
+    """Handle a rejected append, using the peer's hint of where the logs may match."""
     hint = message.reject_hint
     if hint < progress.match:
-        # The peer has everything up to `match`, so it could agree there: this was sent before it had, together with
-        # dozens of others after one loss, and each would begin the pipeline anew. (Or the peer has lost log records;
-        # then its answer to the next heartbeat says so.)
+        # The peer has everything up to `match`, so this rejection is stale. One lost append causes dozens, and each
+        # would restart the pipeline. If the peer lost log records, its next heartbeat response reports that.
         return
     if message.log_term > 0:
-        # Nothing of ours with a higher term than the peer's there can be the peer's either.
+        # Our entries with a term above the peer's at that index cannot match either.
         hint, _ = core.log.last_at_or_before(index=hint, term=message.log_term)
     if not progress.maybe_decrease(rejected=message.index, hint=hint):
         return
@@ -333,14 +340,14 @@ def on_heartbeat_reply(core: Core, message: Message, progress: Progress) -> None
 
 
 def on_lost(core: Core, message: Message, progress: Progress) -> None:
-    """What the peer acknowledged and has lost must not count for a commit any more (the commit index never falls)."""
+    """Stop counting the peer's lost entries towards commits. The commit index never decreases."""
     if message.lost:
         progress.on_lost(nonce=message.lost, durable_index=message.index)
         leading(core).send_due = True
 
 
 def on_unreachable(core: Core, progress: Progress) -> None:
-    """The driver could not send. What is in flight is lost, most likely: begin again, carefully."""
+    """Handle a failed send: assume that in-flight appends are lost and probe again."""
     if progress.state == ProgressState.REPLICATE:
         progress.become_probe()
 
@@ -351,7 +358,7 @@ def on_snapshot_report(core: Core, progress: Progress, *, ok: bool) -> None:
     if not ok:
         progress.pending_snapshot = 0
     progress.become_probe()
-    # Success: its answer will come with the position. Failure: not at once again. Either way the next heartbeat helps.
+    # On success, await the peer's response; on failure, delay the retry. The next heartbeat resumes both.
     progress.paused = True
 
 
@@ -386,7 +393,7 @@ def confirm_rounds(core: Core) -> None:
 
 
 def shared_read_index(core: Core, peers: Collection[int]) -> int | None:
-    """The read index of reads that need nothing but that these peers' nodes still support this one."""
+    """The read index for reads that only need these peers' nodes to confirm their support."""
     lead = core.leading
     if lead is None or core.lease_reads or lead.read_only.waiting or not core.has_term_commit:
         return None
@@ -398,10 +405,10 @@ def shared_read_index(core: Core, peers: Collection[int]) -> int | None:
 
 
 def has_support(core: Core, peer_id: int, epoch: int, term: int) -> bool:
-    """Whether the peer is in no later term than this leader while its node is in that epoch. If not, it is asked anew.
+    """Whether the peer stays at or below our term during that support epoch. If not, request support again.
 
-    Who led in `term`, was deposed, and leads again may be supported too, but what was committed between is not in an
-    index from then.
+    A leader deposed since `term` and re-elected may also have support, but its old read index misses the commits in
+    between.
     """
     progress = core.tracker.progress.get(peer_id)
     if core.leading is None or core.term != term or progress is None:
@@ -412,7 +419,7 @@ def has_support(core: Core, peer_id: int, epoch: int, term: int) -> bool:
 
 
 def _tell_asker(core: Core, peer_id: int) -> None:
-    """Who is told a read index waits for the commit index that it rests on."""
+    """Send the commit index that the recipient of a read index will wait for."""
     progress = core.tracker.progress.get(peer_id)
     if core.config.late_commits and progress is not None and progress.wants_commit(core.log.commit):
         _send_commit(core, peer_id, progress)
@@ -440,19 +447,19 @@ def start_transfer(core: Core, to_id: int) -> None:
     if progress is None or not core.tracker.is_voter(to_id):
         raise StepRefused("only a voter can become the leader")
     if to_id == core.id:
-        lead.transfer_target = NO_REPLICA  # stay; an earlier TIMEOUT_NOW cannot be called back
+        lead.transfer_target = NO_REPLICA  # cancel; a TIMEOUT_NOW already sent cannot be revoked
         return
     if to_id == lead.transfer_target:
         return
     lead.transfer_target = to_id
-    core.election_elapsed = 0  # the time that the target has
+    core.election_elapsed = 0  # starts the transfer timeout
     lead.send_due = True
     if not maybe_finish_transfer(core, to_id, progress):
-        progress.append_due = True  # if it is not under way already, this brings to light what the target lacks
+        progress.append_due = True  # find out what the target lacks
 
 
 def maybe_finish_transfer(core: Core, peer_id: int, progress: Progress) -> bool:
-    """Once the target has everything, it may campaign at once."""
+    """Send TIMEOUT_NOW once the target has caught up."""
     lead = leading(core)
     if lead.transfer_target != peer_id or progress.match != core.log.last_index:
         return False
@@ -469,26 +476,26 @@ def propose_change(core: Core, change: ConfChange) -> int:
     lead = leading(core)
     if lead.pending_conf_index > core.log.applied:
         raise ConfChangeRefused("another membership change may be in progress")
-    apply_change(core.tracker.conf, change)  # refuses what would not be possible
+    apply_change(core.tracker.conf, change)  # validation only
     index = core.append_own([encode_change(change)], EntryKind.CONF_CHANGE)
     lead.pending_conf_index = index
     return index
 
 
 def maybe_leave_joint(core: Core) -> None:
-    """A joint state that leaves by itself is applied: propose the end of it."""
+    """Propose leaving an auto-leave joint configuration once it is applied."""
     conf = core.tracker.conf
     if is_joint(conf) and conf.auto_leave and leading(core).pending_conf_index <= core.log.applied:
         propose_change(core, ConfChange())
 
 
 def adopt_change(core: Core, change: ConfChange) -> None:
-    """The membership that this leader counts with changes. Raises ConfChangeRefused."""
+    """Apply a membership change on the leader. Raises ConfChangeRefused."""
     before = core.tracker.peers
     core.adopt_change(change)
     stays = core.tracker.is_voter(core.id)
     for peer_id, progress in before:
-        # Who goes shall know that, as far as it can be told; and when the leader goes, all others what is committed.
+        # Best effort: send the commit index to removed peers, or to all peers if the leader itself leaves.
         if not stays or peer_id not in core.tracker.progress:
             _send_last_commit(core, peer_id, progress)
     if not stays:

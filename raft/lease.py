@@ -16,7 +16,7 @@ from raft.config import Config
 
 LEASE_PERCENT = 80
 SENT_MAX = 256
-"""Rounds whose sending time is kept, one for each time that a tick told; a lease is over long before."""
+"""Number of send times kept, one per tick time. They span much longer than a lease."""
 
 
 class LeaderLease:
@@ -28,7 +28,7 @@ class LeaderLease:
         self._sent: deque[tuple[int, int]] = deque()  # (first round sent at that time, ms), both rising
 
     def on_round(self, *, number: int, now_ms: int) -> None:
-        """A round that asks for promises is sent. `now_ms` may lag (the last tick's time): that only shortens."""
+        """Record a round that requests promises. `now_ms` may lag (last tick), which only shortens the lease."""
         sent = self._sent
         if sent and sent[-1][1] == now_ms:
             return
@@ -37,8 +37,10 @@ class LeaderLease:
         sent.append((number, now_ms))
 
     def confirm(self, number: int) -> None:
-        """A quorum has promised in round `number` or a later one. Taken anew each time: with another membership
-        the quorum's round may be an older one."""
+        """Record that a quorum promised in round `number` or later.
+
+        The lease is recomputed each time, since a membership change can move the quorum's round back.
+        """
         sent = self._sent
         while len(sent) > 1 and sent[1][0] <= number:
             sent.popleft()

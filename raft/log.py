@@ -19,7 +19,7 @@ from raft.types import Entry, EntryKind, SnapshotMeta
 from raft.unstable import UnstableTail
 
 SCAN_BYTES_MAX = 1024 * 1024
-"""How much is read at a time when entries are looked through and not sent."""
+"""Read size for scanning entries locally."""
 
 
 def payload_bytes(entries: Sequence[Entry]) -> int:
@@ -35,13 +35,13 @@ class RaftLog:
         self._reader = reader
         self.unstable = UnstableTail(offset=last_index + 1)
         self.commit = min(max(commit, applied), last_index)
-        self.applied = applied  # the driver said so
-        self.applying = applied  # handed out
+        self.applied = applied  # reported by the driver
+        self.applying = applied  # returned in a Ready
         self._batches: deque[tuple[int, int]] = deque()  # (last index, payload bytes) handed out and not applied
         self._applying_bytes = 0
 
     def snapshot(self) -> SnapshotMeta | None:
-        """What the driver can send now."""
+        """The snapshot that the driver can send now."""
         return self._reader.snapshot()
 
     # -- positions
@@ -88,14 +88,14 @@ class RaftLog:
             return False
 
     def is_up_to_date(self, *, index: int, term: int) -> bool:
-        """A log that ends with (index, term) has at least what this one has (paper, 5.4.1)."""
+        """Whether a log ending at (index, term) is at least as up to date as this one (paper, 5.4.1)."""
         last_term = self.last_term
         return term > last_term or (term == last_term and index >= self.last_index)
 
     def last_at_or_before(self, *, index: int, term: int) -> tuple[int, int]:
-        """The last position at or before `index` whose term is at most `term`, as (index, its term).
+        """The last (index, term) at or before `index` whose term is at most `term`.
 
-        The term is 0 when the answer lies in what is compacted: only the index may be used then.
+        If that position is compacted, the term is 0 and only the index is meaningful.
         """
         lowest = self.first_index - 1
         if index < lowest:
@@ -152,23 +152,23 @@ class RaftLog:
     # -- writing
 
     def append(self, entries: Sequence[Entry]) -> None:
-        """Take entries as they are, replacing the ones from the first one's index on."""
+        """Append entries, truncating the log from the first one's index."""
         assert entries[0].index > self.commit, "a committed entry would be overwritten"
         self.unstable.append(entries)
 
     def maybe_append(self, *, index: int, log_term: int, entries: Sequence[Entry]) -> bool:
-        """Take entries that follow (index, log_term). False when that is not in the log (paper, 5.3)."""
+        """Append entries after (index, log_term). Returns False if that is not in the log (paper, 5.3)."""
         if not self.matches(index=index, term=log_term):
             return False
         if entries:
-            # Entries already here are left alone: this may be an old message, and what comes after may be newer.
+            # Keep matching entries: a stale message must not truncate newer ones.
             fresh = self._known_count(entries)
             if fresh < len(entries):
                 self.append(entries[fresh:])
         return True
 
     def _known_count(self, entries: Sequence[Entry]) -> int:
-        """How many of them, from the first on, are in the log already."""
+        """The number of leading entries already in the log."""
         known = min(len(entries), self.last_index - entries[0].index + 1)
         if known == 0 or self.matches(index=entries[known - 1].index, term=entries[known - 1].term):
             return known  # logs that agree at one position agree before it (log matching)
@@ -185,7 +185,7 @@ class RaftLog:
         self.applying = meta.index
 
     def commit_to(self, index: int) -> bool:
-        """True when that moved the commit index; it never falls."""
+        """Advance the commit index, never lowering it. Returns True if it changed."""
         if index <= self.commit:
             return False
         assert index <= self.last_index, "the log ends before the commit index: acknowledged entries are lost"
@@ -196,7 +196,7 @@ class RaftLog:
 
     @property
     def has_committed(self) -> bool:
-        """`take_committed` would return something, its byte limit apart."""
+        """Whether `take_committed` would return entries, ignoring its byte limit."""
         return self.applying < self.commit and self.unstable.snapshot is None
 
     def can_take_committed(self, bytes_max: int) -> bool:
@@ -224,7 +224,7 @@ class RaftLog:
             self._applying_bytes -= batches.popleft()[1]
 
     def stable_snapshot_to(self, index: int) -> SnapshotMeta | None:
-        """The snapshot at `index` is installed, which applies everything up to it. None when a newer one came."""
+        """Mark the snapshot at `index` as installed and applied. Returns None if a newer one replaced it."""
         meta = self.unstable.stable_snapshot_to(index)
         if meta is not None:
             self.applied_to(index)

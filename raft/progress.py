@@ -32,49 +32,49 @@ class Progress:
     state: ProgressState = ProgressState.PROBE
     is_learner: bool = False
     recent_active: bool = False
-    """Heard from since the last check of the quorum."""
+    """The peer responded since the last quorum check."""
     active_before: bool = False
-    """Heard from between that check and the one before it."""
+    """The peer responded between the last two quorum checks."""
     checked: bool = False
-    """There was such a check since this leader began, or since the peer is a member."""
+    """A quorum check has run since this leader was elected or the peer joined."""
     paused: bool = False
-    """PROBE only: the one append is out; the answer, or that to a heartbeat of the tick, ends it."""
+    """PROBE only: a probe is in flight. Cleared by a response to it or to a periodic heartbeat."""
     probe_empty: bool = False
-    """PROBE only: the one that is out has no entries, so its answer brings no news."""
+    """PROBE only: the probe has no entries, so its response reports no progress."""
     append_due: bool = False
-    """An append must go even if it is empty: it makes the peer say what it lacks after a loss."""
+    """Send an append even if empty, so that the peer reports what it lacks after message loss."""
     beat_due: bool = False
-    """A heartbeat of the tick is out; its answer may resume the flow (answers to read rounds must not: too many)."""
+    """A periodic heartbeat is in flight; its response may resume appends. Read rounds are too frequent for that."""
     beat_match: int = 0
     beat_next: int = 0
-    """`match` and `next` when the newest heartbeat of the tick was sent or spared."""
+    """`match` and `next` when the last periodic heartbeat was sent or skipped."""
     unsent_beats: int = 0
-    """How many of them there were since entries were sent."""
+    """Heartbeat intervals since entries were last sent."""
     unheard_beats: int = 0
-    """The same since the peer acknowledged any."""
+    """Heartbeat intervals since the peer last acknowledged entries."""
     stalled: bool = False
-    """As of that heartbeat: what was under way at the one before has not been acknowledged at all."""
+    """At the last heartbeat, nothing in flight at the previous one had been acknowledged."""
     lost_seen: int = 0
-    """The nonce of the peer's newest loss of log records that was heard of in this term."""
+    """The nonce of the latest log loss that the peer reported in this term."""
     pending_snapshot: int = 0
-    """SNAPSHOT only: the index of what was sent."""
+    """SNAPSHOT only: the index of the pending snapshot."""
     sent_commit: int = 0
-    """The highest commit index that the peer was told and can use: it has, or was sent, the log up to there."""
+    """The highest commit index sent to the peer for which it has, or was sent, the entries."""
     acked_round: int = 0
     """The newest heartbeat round that the peer answered in this term."""
     promised_round: int = 0
     """The newest one that it answered with a lease promise."""
     support: int = 0
-    """The epoch in which the peer's node said that this peer follows in this term (support.py); 0 = not known."""
+    """The support epoch that the peer reported in this term (support.py); 0 = unknown."""
 
     @property
     def is_active(self) -> bool:
-        """Heard from lately, whenever that is asked: right after a check nobody has been heard from since."""
+        """Whether the peer responded recently. Includes the previous interval, since a quorum check resets the flag."""
         return self.recent_active or self.active_before
 
     @property
     def is_silent(self) -> bool:
-        """It has had time to answer, and has not. Who has just been elected has heard some voters only."""
+        """Whether the peer had time to respond and did not. A new leader has heard from only some voters."""
         return self.checked and not self.is_active
 
     def on_quorum_checked(self) -> None:
@@ -83,18 +83,20 @@ class Progress:
         self.recent_active = False
 
     def on_beat(self) -> None:
-        """A heartbeat of the tick goes out."""
+        """Record that a periodic heartbeat was sent."""
         self.stalled = self.match == self.beat_match and self.match + 1 < self.beat_next
         self._note_beat()
         self.beat_due = True
 
     def flows(self, covered: int) -> bool:
-        """Within the last `covered` heartbeats of the tick entries went out, and some were acknowledged. Another one
-        would tell nothing to the peer, nor its answer to us: it hears its leader, it is active, nothing stalls."""
+        """Whether entries were both sent and acknowledged in the last `covered` heartbeat intervals.
+
+        If so, a heartbeat is redundant: the peer hears its leader, is active and is not stalled.
+        """
         return self.unsent_beats < covered and self.unheard_beats < covered and self.state == ProgressState.REPLICATE
 
     def on_beat_spared(self) -> None:
-        """It was time for a heartbeat, and there is no need of one."""
+        """Record that a periodic heartbeat was skipped."""
         self.stalled = False
         self._note_beat()
 
@@ -105,7 +107,7 @@ class Progress:
         self.unheard_beats += 1
 
     def on_beat_answered(self, *, last_index: int) -> None:
-        """The peer is there. If something seems to be lost, an append must go and bring it to light."""
+        """Handle a heartbeat response. If appends seem lost, schedule one to find out."""
         self.beat_due = False
         self.paused = False
         if self.match < last_index and (
@@ -114,7 +116,7 @@ class Progress:
             self.append_due = True
 
     def become_probe(self) -> None:
-        # A peer that is through with its snapshot is at least there, however old `match` is.
+        # A peer that installed the snapshot has reached its index, even if `match` is older.
         if self.state == ProgressState.SNAPSHOT:
             next_index = max(self.match + 1, self.pending_snapshot + 1)
         else:
@@ -144,7 +146,7 @@ class Progress:
         self.append_due = False
         self.sent_commit = max(self.sent_commit, min(commit, last_index))
         if self.state == ProgressState.PROBE:
-            # Also after an empty one: it asks a question, and a second one would learn nothing more.
+            # Pause after an empty probe too: a second one would reveal nothing more.
             self.paused = True
             self.probe_empty = count == 0
         elif count:
@@ -153,7 +155,7 @@ class Progress:
             self.inflights.add(last_index=last_index, size=size)
 
     def maybe_update(self, index: int) -> bool:
-        """The peer has `index`. False when that is no news (a late or doubled answer)."""
+        """Record that the peer has `index`. Returns False for a stale or duplicate response."""
         if index <= self.match:
             return False
         self.match = index
@@ -169,7 +171,7 @@ class Progress:
         if self.state == ProgressState.REPLICATE:
             if rejected <= self.match or rejected >= self.next:
                 return False
-            # Some append before was lost. `match` is certain, so go on from there.
+            # An earlier append was lost. Resume from `match`, which is certain.
             self.inflights.shrink()
             self.become_probe()
             return True
@@ -181,9 +183,9 @@ class Progress:
         return True
 
     def on_lost(self, *, nonce: int, durable_index: int) -> None:
-        """The peer has lost log records since it acknowledged them: nothing it said before this start counts.
+        """Discard the peer's earlier acknowledgements because it lost log records.
 
-        Once for each start: it says so in many messages, and each would begin everything anew.
+        Acts once per peer start: many messages report the loss, and each would otherwise restart replication.
         """
         if nonce in (0, self.lost_seen):
             return
@@ -194,9 +196,9 @@ class Progress:
             self.append_due = True
 
     def wants_commit(self, commit: int) -> bool:
-        """The peer has entries that are committed, and was not told of that."""
+        """Whether the peer has entries that it does not yet know are committed."""
         return self.sent_commit < commit and self.sent_commit < self.match
 
     def has_work(self, *, last_index: int, commit: int) -> bool:
-        """Something is to be sent, if it may be sent now."""
+        """Whether there is anything to send, subject to flow control."""
         return self.next <= last_index or self.append_due or self.wants_commit(commit)

@@ -12,17 +12,17 @@ from collections.abc import Iterable, Mapping
 from enum import IntEnum
 
 INDEX_INFINITE = (1 << 63) - 1
-"""What the empty configuration has committed."""
+"""The commit index of the empty configuration."""
 
 
 class VoteResult(IntEnum):
-    PENDING = 0  # the voters not heard from decide
-    LOST = 1  # not even all of them could win it
+    PENDING = 0  # depends on the outstanding votes
+    LOST = 1  # cannot win even with all outstanding votes
     WON = 2
 
 
 def majority_index(acknowledged: list[int]) -> int:
-    """The highest index that a majority acknowledged. One value a voter, 0 = not heard from. Sorts the list."""
+    """The highest index acknowledged by a majority. Takes one value per voter (0 = none) and sorts the list."""
     if not acknowledged:
         return INDEX_INFINITE
     acknowledged.sort()
@@ -37,7 +37,7 @@ def joint_index(incoming: list[int], outgoing: list[int]) -> int:
 
 
 def majority_vote(voters: Iterable[int], votes: Mapping[int, bool]) -> VoteResult:
-    """`votes` may hold answers of replicas that are no voters; they do not count."""
+    """Tally `votes`, ignoring non-voters."""
     size = granted = missing = 0
     for voter in voters:
         size += 1

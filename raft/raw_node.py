@@ -54,24 +54,26 @@ class RawNode:
         campaign_barred: bool = False,
         newborn: bool = False,
     ) -> None:
-        """`applied`: what the driver's state machine holds; the log's ConfState is the one at that index.
+        """`applied` is the state machine's applied index; the log's ConfState must be the one at that index.
 
         `campaign_barred`: the replica has lost log records. It neither votes nor campaigns until `unbar`.
-        `newborn`: no process before this one has run the replica, so no lease was promised that would be forgotten.
+        `newborn`: the replica has never run before, so it cannot have forgotten a lease promise.
         """
         core = Core(config, log, rng, applied=applied, now_ms=now_ms, barred=campaign_barred, newborn=newborn)
         self._core = core
         self._ready_number = 0
         self._outstanding: deque[int] = deque()  # numbers of the Readys whose acks are awaited
         self._handed_state = (core.term, core.vote, core.log.commit)  # last handed out for persistence
-        self._commit_due = False  # a commit index that is to be stored, whatever the settings allow
+        self._commit_due = False  # persist the commit index regardless of the allowed lag
         self._told = (core.role, core.term, core.leader_id)  # as of the last Ready
 
     # -- input
 
     def tick(self, now_ms: int, *, may_campaign: bool = True) -> None:
-        """At most once in tick_ms of real time. `now_ms`: a clock that never goes back (CLOCK_BOOTTIME).
-        `may_campaign`: False puts off a campaign whose time has come, and nothing else."""
+        """Advance the timers. Call at most once per tick_ms of real time.
+
+        `now_ms` must be monotonic (CLOCK_BOOTTIME). `may_campaign=False` only postpones a due campaign.
+        """
         core = self._core
         assert now_ms >= core.now_ms, "the clock moved backwards"
         core.now_ms = now_ms
@@ -83,7 +85,7 @@ class RawNode:
             election.tick_election(core, may_campaign=may_campaign)
 
     def step(self, message: Message) -> None:
-        """Take a message from another replica. Raises StepRefused for one that is of no use here, and LogLost."""
+        """Process a message from another replica. Raises StepRefused, LogLost."""
         step(self._core, message)
 
     def propose(self, data: bytes) -> tuple[int, int]:
@@ -91,7 +93,7 @@ class RawNode:
         return self.propose_many((data,))
 
     def propose_many(self, payloads: Sequence[bytes]) -> tuple[int, int]:
-        """One entry each, all or none; (term, index of the first one). Raises as `propose`."""
+        """Propose one entry per payload, all or none. Returns (term, first index); raises like `propose`."""
         assert payloads
         core = self._core
         lead = core.leading
@@ -100,7 +102,7 @@ class RawNode:
         if lead.transfer_target != NO_REPLICA:
             raise TransferInProgress("a leadership transfer is in progress")
         size = sum([len(data) for data in payloads])
-        # An entry larger than the limit passes when it is alone, else it never could.
+        # Accept an oversized entry when it is alone, or it could never be proposed.
         if lead.uncommitted_bytes > 0 and lead.uncommitted_bytes + size > core.config.uncommitted_bytes_max:
             raise UncommittedLimit(f"too many uncommitted proposals: {lead.uncommitted_bytes} bytes")
         hibernation.wake(core)
@@ -121,10 +123,10 @@ class RawNode:
         return core.term, index
 
     def apply_conf_change(self, change: ConfChange) -> ConfState:
-        """The driver applies an entry with this change, before it says so with `applied_to`. The new membership.
+        """Apply a committed change and return the new membership. Call before `applied_to` for its entry.
 
-        A change that the driver refuses is just not given here. Raises ConfChangeRefused when it cannot be applied,
-        which a change that this package has proposed always can.
+        To reject a change, skip this call. Raises ConfChangeRefused if the change is invalid, which never happens for
+        one proposed through this package.
         """
         core = self._core
         if core.leading is not None:
@@ -134,9 +136,9 @@ class RawNode:
         return core.tracker.conf
 
     def read_index(self, context: bytes) -> None:
-        """Ask for a ReadState with `context`; a new context for each attempt. Raises NotLeader: nobody to ask.
+        """Request a ReadState with `context`. Raises NotLeader if no leader is known.
 
-        May stay without an answer (a lost message, a lost leadership): then ask again with a new context.
+        A lost message or leader change can leave the request unanswered. Use a new context for each attempt.
         """
         core = self._core
         if core.leading is not None:
@@ -147,14 +149,16 @@ class RawNode:
         else:
             hibernation.wake(core)
             message = Message(MessageType.READ_INDEX, to_id=core.leader_id, context=context)
-            # This read tells when the log is whole again, so the leader has to hear of the loss before it answers.
+            # This read decides when recovery ends, so the leader must learn of the loss before responding.
             follower.say_lost(core, message)
             core.send(message)
 
     def start_round(self, among: Collection[int]) -> bool:
-        """Begin a round for the reads that wait now, not with the next Ready: `take_messages` has what is to be sent.
-        `among`: the voters to ask, the others are spared; with this replica a quorum, or no answer comes. False: it is
-        left to the next Ready."""
+        """Start a round for the waiting reads without waiting for a Ready; then call `take_messages`.
+
+        `among` lists the voters to ask, which must form a quorum with this replica. Returns False if the round is left
+        to the next Ready.
+        """
         core = self._core
         if not leader.may_start_round(core):
             return False
@@ -162,21 +166,23 @@ class RawNode:
         return True
 
     def repeat_round(self) -> bool:
-        """Rounds have no answer yet: ask all voters. False if there are none. Then as after `start_round`."""
+        """Retry unconfirmed rounds with all voters; then call `take_messages`. Returns False if there are none."""
         return leader.repeat_round(self._core)
 
     def offer_support(self, support: Support) -> None:
-        """A heartbeat that asks for it is to be stepped next: this is our node's for its sender's."""
+        """Provide this node's Support for the sender's node, just before stepping a heartbeat that requests it."""
         self._core.offered = support
 
     def withdraw_support(self) -> None:
-        """This replica ends, and can't tell any more when it leaves its term."""
+        """Revoke support when the replica stops, since it can no longer report leaving its term."""
         self._core.withdraw_support()
 
     def shared_read_index(self, peers: Collection[int]) -> int | None:
-        """For reads that came before now: they may be answered at this index as soon as `has_support` was true, for the
-        term of now, of each of these peers, a quorum together with this replica, by an epoch that its node has said
-        *after* now. None: take a round (`read_index`)."""
+        """Return a read index for reads that have already arrived, or None if `read_index` is needed.
+
+        The peers must form a quorum with this replica. The index is confirmed once `has_support` holds for each of
+        them, with the current term and an epoch that its node reported *after* this call.
+        """
         return leader.shared_read_index(self._core, peers)
 
     def has_support(self, peer_id: int, epoch: int, *, term: int) -> bool:
@@ -184,30 +190,35 @@ class RawNode:
         return leader.has_support(self._core, peer_id, epoch, term)
 
     def take_messages(self) -> list[Message]:
-        """What may leave at once, taken before the next Ready, which would have had it."""
+        """Take the messages that can be sent immediately, ahead of the next Ready."""
         core = self._core
         messages, core.messages = core.messages, []
         return messages
 
     def take_read_states(self) -> list[ReadState]:
-        """What the next Ready would have as `read_states`."""
+        """Take `read_states` ahead of the next Ready."""
         core = self._core
         states, core.read_states = core.read_states, []
         return states
 
     def lease_valid(self, now_ms: int) -> bool:
-        """No other leader can have been elected up to now. Asked when a read begins *and* after the value was read,
-        each time with a fresh `now_ms`; the package docstring has the whole recipe."""
+        """Whether the lease rules out another leader up to now.
+
+        Check before *and* after reading the value, each time with a fresh `now_ms`. See the package docstring.
+        """
         return leader.lease_valid(self._core, now_ms)
 
     def set_lease_reads(self, enabled: bool) -> None:
-        """Switch the read mode. When switching off, do not make that durable within an election timeout: a voter
-        that restarts in index mode does not stand by a promise that it may have given before."""
+        """Switch the read mode.
+
+        After disabling leases, wait an election timeout before persisting the setting: a voter that restarts in index
+        mode does not honour earlier promises.
+        """
         assert self._core.config.check_quorum or not enabled
         self._core.lease_reads = enabled
 
     def transfer_leader(self, to_id: int) -> None:
-        """Hand the leadership over. Raises NotLeader; StepRefused when `to_id` is no voter."""
+        """Transfer leadership. Raises NotLeader, or StepRefused if `to_id` is not a voter."""
         core = self._core
         if core.leading is None:
             raise NotLeader(core.leader_id)
@@ -215,38 +226,41 @@ class RawNode:
         hibernation.wake(core)
 
     def campaign(self) -> bool:
-        """Now, with PreVote when it is on. False when this replica may not (no voter, barred, a promise, ...)."""
+        """Campaign now, with PreVote if enabled. Returns False if not allowed (non-voter, barred, promise, ...)."""
         core = self._core
         return election.maybe_campaign(core, pre_vote=core.config.pre_vote)
 
     def campaign_without_prevote(self) -> bool:
-        """For a new group whose members have nothing to ask each other (the child of a split)."""
+        """Campaign directly, for a new group that needs no pre-vote (a split child)."""
         return election.maybe_campaign(self._core, pre_vote=False)
 
     def inherit(self) -> None:
-        """Lead a new group from its first moment on, unasked: whatever has founded it has left it to this replica, as a
-        committed entry of another group can. The hard state that the group begins with here says so by its vote.
+        """Lead a new group's first term without an election. The group's creator, such as a committed entry of another
+        group, appoints this replica through the vote in its initial hard state.
 
-        The caller answers for it that in this term no other replica is told to, nor asks for votes (all begin with it,
-        and campaign for later ones), and that this one is told once, in the process that has written the hard state.
-        Then the term has one leader, as if all had voted for it before anything was in their logs.
+        The caller guarantees that no other replica is appointed or campaigns in this term (all start in it and campaign
+        for later ones), and calls this once, in the process that wrote the hard state. The term then has one leader, as
+        if all had voted for it with empty logs.
         """
         election.inherit(self._core)
 
     def leader_gone(self, leader_id: int) -> bool:
-        """Evidence that the process of this leader is gone. True when that ended the wait for it: now call `hasten`
-        after a short random time. With a lease promise running it takes effect when that has run out, by itself."""
+        """Report that this leader's process has died.
+
+        If this returns True, call `hasten` after a short random delay. During a lease promise, the report takes effect
+        automatically when the promise expires.
+        """
         return follower.on_leader_gone(self._core, leader_id)
 
     def hasten(self) -> bool:
-        """Campaign now if the evidence still stands."""
+        """Campaign early if the `leader_gone` report still holds."""
         core = self._core
         if core.role != Role.FOLLOWER or not follower.may_hasten(core):
             return False
         return election.maybe_campaign(core, pre_vote=core.config.pre_vote)
 
     def forget_leader(self) -> None:
-        """Do not refuse candidates for the sake of the present leader. No effect on a leader or a promise."""
+        """Stop rejecting candidates in favour of the current leader. Does not affect a leader or a promise."""
         core = self._core
         if core.leading is None:
             core.leader_id = NO_REPLICA
@@ -264,7 +278,7 @@ class RawNode:
         self._core.loss_stored = True
 
     def unbar(self) -> None:
-        """The log is whole again (see the design of damage): vote and campaign as everybody."""
+        """Resume voting and campaigning after the log has recovered."""
         core = self._core
         if core.barred and core.vote == NO_REPLICA:
             core.vote = core.id  # it may have forgotten a vote in this term, and must not cast a second one
@@ -278,30 +292,34 @@ class RawNode:
             leader.on_unreachable(core, progress)
 
     def report_snapshot(self, replica_id: int, ok: bool) -> None:
-        """What became of the snapshot that a SNAPSHOT message asked for. Without a report the peer gets nothing."""
+        """Report the outcome of a snapshot transfer. Replication to the peer is paused until then."""
         core = self._core
         progress = core.tracker.progress.get(replica_id)
         if core.leading is not None and progress is not None:
             leader.on_snapshot_report(core, progress, ok=ok)
 
     def sleep(self, absent: Collection[int] = ()) -> bool:
-        """Leader: begin to put the group to sleep, without the members that are known to be dead. False: not now."""
+        """Leader: start hibernating, ignoring members known to be dead. Returns False if not possible now."""
         return hibernation.start_sleep(self._core, absent)
 
     def wake(self) -> None:
-        """Start the timers of this replica and, if another one leads, of the leader (which may sleep alone)."""
+        """Wake this replica and its leader, which may be the only one asleep."""
         hibernation.wake(self._core)
         hibernation.call_leader(self._core)
 
     def leader_silent(self, leader_id: int) -> bool:
-        """Nothing at all was heard from this leader's node for an election timeout. True when that woke this replica;
-        one that is awake knows by itself."""
+        """Report that this leader's node was silent for an election timeout.
+
+        Returns True if that woke the replica. An awake replica relies on its own timer.
+        """
         return hibernation.on_leader_silent(self._core, leader_id)
 
     def calls_to_wake(self) -> list[Message]:
-        """Of a replica that the driver has stopped for good, while its node goes on: to be sent now and then. A
-        leader's followers may sleep, and would wait for it; a follower's leader may sleep, and would never learn that
-        it has to be healed. They have no effect once another one leads."""
+        """Messages to send periodically for a permanently stopped replica whose node keeps running.
+
+        Without them, sleeping followers would wait for a stopped leader, and a sleeping leader would never learn that a
+        follower needs recovery. They have no effect after a leader change.
+        """
         core = self._core
         if core.leading is None:
             asked = [core.leader_id] if core.leader_id != NO_REPLICA else []
@@ -314,7 +332,7 @@ class RawNode:
     # -- output
 
     def has_ready(self) -> bool:
-        # Asked for each group that anything has happened to, mostly in vain: nothing is called that need not be.
+        # Hot path, run for every touched group and usually false: avoid unnecessary calls.
         core = self._core
         if core.messages or core.after_append or core.read_states:
             return True
@@ -336,7 +354,7 @@ class RawNode:
         return core.has_term_commit and leading(core).read_only.can_start
 
     def ready(self) -> Ready:
-        """Everything to be done now; it counts as handed out. Several may be under way."""
+        """Take all pending work. Several Readys may be outstanding."""
         core = self._core
         log = core.log
         if core.leading is not None:
@@ -350,7 +368,7 @@ class RawNode:
         if hard_state is not None or entries or snapshot is not None or (after_append and self._outstanding):
             ack = self._new_ack(snapshot)
         elif after_append:
-            messages += after_append  # all that they speak of is durable already
+            messages += after_append  # the state they depend on is already durable
             after_append = []
         read_states, core.read_states = core.read_states, []
         told = (core.role, core.term, core.leader_id)
@@ -369,9 +387,11 @@ class RawNode:
         )
 
     def _take_hard_state(self, entries: list[Entry], snapshot: SnapshotMeta | None) -> HardState | None:
-        """Term and vote as soon as they change. The commit index only along with something else: it can be learned
-        again, but has to be durable no later than entries that rest on it (a second change of the membership). Along
-        with other entries it may lag behind, for a while."""
+        """Return the hard state to persist, always when the term or vote changed.
+
+        The commit index can be relearned, so it is only written with other state and may lag. It must be durable no
+        later than entries that depend on it (a second membership change).
+        """
         core = self._core
         state = (core.term, core.vote, core.log.commit)
         handed = self._handed_state
@@ -386,8 +406,10 @@ class RawNode:
         return HardState(*state)
 
     def _new_ack(self, snapshot: SnapshotMeta | None) -> AppendAck:
-        """It speaks for everything handed out until now and not durable yet, not only for its own Ready: writes are
-        done in order. So an ack that is dropped because the term has changed is made up for by the next one."""
+        """Create an ack that covers all outstanding writes, since they complete in order.
+
+        If an ack is dropped after a term change, the next one therefore replaces it.
+        """
         core = self._core
         self._ready_number += 1
         self._outstanding.append(self._ready_number)
@@ -401,7 +423,7 @@ class RawNode:
         )
 
     def on_durable(self, ack: AppendAck) -> None:
-        """Everything that its Ready asked to persist is durable. In the order of the Readys."""
+        """Report that a Ready's writes are durable. Call in Ready order."""
         core = self._core
         assert self._outstanding
         assert self._outstanding[0] == ack.number, "acks out of order"
@@ -412,8 +434,8 @@ class RawNode:
             if meta is not None:
                 follower.on_snapshot_installed(core, meta)
         if ack.term != core.term:
-            # The bytes may have been replaced since, and those in the log now only look the same (ABA). A later
-            # Ready has persisted the new term, and its ack speaks for all of the tail.
+            # The entries may have been replaced by identical-looking ones (ABA). A later Ready persists the new term,
+            # and its ack covers the whole tail.
             return
         if ack.last_index:
             core.log.unstable.stable_to(index=ack.last_index, term=ack.last_term)
@@ -430,18 +452,22 @@ class RawNode:
             leader.maybe_leave_joint(core)
 
     def store_commit(self) -> None:
-        """Something that was applied shall be known as committed after a crash, without a leader who would tell it:
-        the next Ready has the commit index, if that is not on its way to the disk yet."""
+        """Persist the commit index with the next Ready, unless it is already being written.
+
+        Use this when an applied entry must be known as committed after a crash, even without a leader.
+        """
         self._commit_due = True
 
     def tell_commit(self) -> None:
-        """With `late_commits`: the next Ready tells the commit index to whoever lacks it. No effect but on a leader."""
+        """With `late_commits`, send the commit index to peers that lack it in the next Ready. Leader only."""
         if self._core.leading is not None:
             leader.tell_commit(self._core)
 
     def learn_commit(self, *, index: int, term: int) -> bool:
-        """The driver knows for certain, not from this group's leader, that the entry with this index and term is
-        committed. False when the log does not hold it."""
+        """Commit (index, term), which the driver knows to be committed from a source other than the leader.
+
+        Returns False if the entry is not in the log.
+        """
         core = self._core
         if not core.log.matches(index=index, term=term):
             return False
@@ -473,7 +499,7 @@ class RawNode:
 
     @property
     def hears_leader(self) -> bool:
-        """Within one election timeout; also true of the leader itself."""
+        """Whether the leader was heard within an election timeout. True on the leader."""
         return self._core.hears_leader
 
     @property
@@ -490,7 +516,7 @@ class RawNode:
 
     @property
     def durable_index(self) -> int:
-        """The log is durable here up to this index, as far as acks have told; 0 while a snapshot is installed."""
+        """The last index acknowledged as locally durable; 0 while a snapshot is being installed."""
         return self._core.log.stable_index
 
     @property
@@ -499,7 +525,7 @@ class RawNode:
 
     @property
     def reads_wait(self) -> bool:
-        """Leader: reads were asked for that are in no round yet, and may be."""
+        """Leader: whether reads are waiting and a round can start for them."""
         return leader.may_start_round(self._core)
 
     @property

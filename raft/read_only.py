@@ -13,7 +13,7 @@ from collections import deque
 from dataclasses import dataclass, field
 
 ROUNDS_MAX = 64
-"""Rounds without a confirmation; more reads wait and share the next one. A bound for a leader that is cut off."""
+"""Limit on unconfirmed rounds, for a partitioned leader. Further reads wait and share the next round."""
 
 ROUND_BYTES = 8
 
@@ -21,7 +21,7 @@ ROUND_BYTES = 8
 @dataclass(slots=True)
 class ReadRequest:
     context: bytes
-    from_id: int  # who asked; this replica's own id for a local read
+    from_id: int  # the requester; this replica's id for a local read
 
 
 @dataclass(slots=True)
@@ -46,7 +46,7 @@ class ReadOnly:
         return bool(self.waiting) and len(self.rounds) < ROUNDS_MAX
 
     def start_round(self, *, read_index: int | None) -> int:
-        """The number of a new round; with a read index, everything that waits becomes a part of it."""
+        """Start a round and return its number. Given a read index, it includes all waiting reads."""
         self.newest_round += 1
         if read_index is not None and self.can_start:
             self.rounds.append(ReadRound(self.newest_round, read_index, self.waiting))
@@ -66,5 +66,5 @@ def encode_round(number: int) -> bytes:
 
 
 def decode_round(context: bytes) -> int:
-    """0 for what no leader of ours has sent."""
+    """Return the round number, or 0 for an invalid context."""
     return int.from_bytes(context, "big") if len(context) == ROUND_BYTES else 0

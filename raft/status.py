@@ -15,7 +15,7 @@ class PeerStatus:
     state: ProgressState
     is_learner: bool
     is_active: bool  # heard from in the last election timeout or two
-    inflight: int  # appends on their way
+    inflight: int  # unacknowledged appends
     inflight_bytes: int
     pending_snapshot: int  # 0 = none
 
@@ -44,12 +44,12 @@ class Status:
     applied: int
     first_index: int
     last_index: int
-    stable_index: int  # durable here up to this one
+    stable_index: int  # last locally durable index
     conf_state: ConfState
     transfer_target: int
     asleep: bool
     barred: bool
     lease_until_ms: int | None  # leader with a lease only
-    promise_ticks: int  # for which no vote is given
+    promise_ticks: int  # ticks until the replica may vote
     uncommitted_bytes: int
     progress: dict[int, PeerStatus] = field(default_factory=dict)  # leader only; itself included

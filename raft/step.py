@@ -28,7 +28,7 @@ VOTE_REQUESTS = frozenset({MessageType.VOTE, MessageType.PRE_VOTE})
 VOTE_REPLIES = frozenset({MessageType.VOTE_REPLY, MessageType.PRE_VOTE_REPLY})
 
 _TYPES = range(max(MessageType) + 1)
-# By type. Every message passes here, and to look for a member of an enum in a set calls its hash function in Python.
+# Indexed by type. This is the hot path, and a set lookup would call the enum's Python-level hash function.
 _IS_QUIET = [kind in hibernation.QUIET_REPLIES for kind in _TYPES]
 _IS_FROM_LEADER = [kind in FROM_LEADER for kind in _TYPES]
 _IS_OF_ELECTION = [kind in VOTE_REQUESTS or kind in VOTE_REPLIES for kind in _TYPES]
@@ -47,7 +47,7 @@ def step(core: Core, message: Message) -> None:
         raise StepRefused("the message has no valid sender")
     kind = message.type
     if kind is _WAKE and message.term < core.term:
-        return  # of a leader, or to one, whose time is over
+        return  # from or to a former leader
     if (core.asleep or core.leading is not None) and not _IS_QUIET[kind]:
         hibernation.rouse(core, sender)
     if message.term < core.term:
@@ -58,7 +58,7 @@ def step(core: Core, message: Message) -> None:
         return
     elif _IS_FROM_LEADER[kind]:
         _on_leader(core, message)
-    elif kind is not _WAKE:  # that one has done all that it can
+    elif kind is not _WAKE:  # WAKE needs no further handling
         _on_peer(core, message)
 
 
@@ -70,7 +70,7 @@ def _on_election(core: Core, message: Message) -> None:
 
 
 def _adopt_term(core: Core, message: Message) -> bool:
-    """A higher term. False when that is all that the message has to say."""
+    """Handle a higher term. Returns False if the message needs no further processing."""
     if message.type == MessageType.PRE_VOTE_REPLY and not message.reject:
         return True  # it names the term that we would campaign at
     core.become_follower(message.term, NO_REPLICA)
@@ -82,11 +82,11 @@ def _on_old_term(core: Core, message: Message) -> None:
     if kind in VOTE_REQUESTS:
         election.refuse(core, message)
     elif kind in (MessageType.APPEND, MessageType.SNAPSHOT) or (kind == MessageType.HEARTBEAT and message.context):
-        # A leader that we have left behind (by a campaign that nobody else joined) would never hear of our term, and
-        # we take nothing from it: this makes it step down, and a new election bring us together (thesis, 4.2.3).
+        # After our failed campaign, we ignore the old leader but it would never learn our term. This response makes it
+        # step down, so that a new election lets us rejoin (thesis, 4.2.3).
         core.send_durable(Message(MessageType.APPEND_REPLY, to_id=message.from_id, reject=True))
     elif kind in VOTE_REPLIES and message.reject:
-        # Who refuses a pre-vote does not take over its term, so it may be behind in that for ever and still know more.
+        # Rejecting a pre-vote does not raise the term, so a sender stuck in an old term may know a later commit.
         election.learn_commit(core, message)
 
 
@@ -100,7 +100,7 @@ def _on_candidate(core: Core, message: Message) -> None:
 
 
 def _on_leader(core: Core, message: Message) -> None:
-    """From the leader of our term."""
+    """Handle a message from the current leader."""
     assert core.leading is None, "two leaders in one term"
     sender = message.from_id
     if core.role is not _FOLLOWER:
@@ -125,7 +125,7 @@ def _on_leader(core: Core, message: Message) -> None:
 
 
 def _on_peer(core: Core, message: Message) -> None:
-    """To the leader of our term."""
+    """Handle a message addressed to the current leader."""
     if core.leading is None:
         raise StepRefused("this replica is not the leader")
     kind = message.type

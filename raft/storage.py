@@ -18,7 +18,7 @@ class LogReader(Protocol):
     """Invariant: first_index <= last_index + 1, and term(first_index - 1) is known."""
 
     def initial_state(self) -> tuple[HardState, ConfState]:
-        """What was durable when the replica was started; a new replica has empty ones."""
+        """The durable state at startup; empty for a new replica."""
 
     def first_index(self) -> int:
         """Index of the first entry held; the ones before are compacted."""
@@ -51,7 +51,7 @@ class MemoryLog:
         self._start = 0
         self._start_term = 0
         self._entries: list[Entry] = []
-        self.offered: SnapshotMeta | None = None  # what `snapshot` answers; set by whoever drives this
+        self.offered: SnapshotMeta | None = None  # returned by `snapshot`; set by the driver
 
     # -- LogReader
 
@@ -95,7 +95,7 @@ class MemoryLog:
         self._hard_state = replace(hard_state)
 
     def set_conf_state(self, conf_state: ConfState) -> None:
-        """The membership as of what is applied."""
+        """Set the membership at the applied index."""
         self._conf_state = replace(conf_state)
 
     def append(self, entries: Sequence[Entry]) -> None:
@@ -115,7 +115,7 @@ class MemoryLog:
         self._start, self._start_term = index, term
 
     def apply_snapshot(self, meta: SnapshotMeta) -> None:
-        """The log starts anew after the snapshot."""
+        """Restart the log after the snapshot."""
         assert meta.index > self._start
         self._entries = []
         self._start, self._start_term = meta.index, meta.term

@@ -17,7 +17,7 @@ EPOCH_BITS = 62
 
 
 class Support:
-    """This process's for the leaders on one other node."""
+    """This process's support epoch for the leaders on one peer node."""
 
     __slots__ = ("epoch",)
 
@@ -25,5 +25,5 @@ class Support:
         self.epoch = rng.getrandbits(EPOCH_BITS) | 1  # 0 on the wire: none
 
     def withdraw(self) -> None:
-        """One that was counted on has left its term."""
+        """Advance the epoch because a supporting replica left its term."""
         self.epoch += 1

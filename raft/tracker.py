@@ -45,14 +45,14 @@ class Tracker:
         for member in sorted({*self.voter_ids, *learners}):
             known = self.progress.get(member)
             if known is None:
-                # Counted as active: else the next check of the quorum would hold its late arrival against it.
+                # Start as active, or the next quorum check would count the new member as down.
                 known = Progress(self._new_inflights(), next=max(last_index, 1), recent_active=True)
             known.is_learner = member in learners
             progress[member] = known
         self._set_progress(progress)
 
     def reset_progress(self, *, last_index: int) -> None:
-        """A new leader knows nothing of anybody's log, its own excepted (that comes with the next durable write)."""
+        """Reset all progress for a new leader. Its own advances with the next durable write."""
         self._set_progress(
             {
                 member: Progress(self._new_inflights(), next=last_index + 1, is_learner=known.is_learner)
@@ -63,7 +63,7 @@ class Tracker:
     def _set_progress(self, progress: dict[int, Progress]) -> None:
         own = progress.get(self._self_id)
         if own is not None:
-            own.state = ProgressState.REPLICATE  # by its own disk
+            own.state = ProgressState.REPLICATE  # advanced by local writes
         self.progress = progress
         self.peers = [(member, known) for member, known in progress.items() if member != self._self_id]
 
@@ -117,6 +117,6 @@ class Tracker:
     # -- votes
 
     def record_vote(self, replica_id: int, *, granted: bool) -> VoteResult:
-        """The first answer of a replica stands: a later one is a duplicate."""
+        """Record a replica's first response and ignore duplicates."""
         self.votes.setdefault(replica_id, granted)
         return joint_vote(self.conf.voters, self.conf.voters_outgoing, self.votes)

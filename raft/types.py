@@ -13,7 +13,7 @@ from enum import IntEnum
 from msgspec import Struct
 
 NO_REPLICA = 0
-"""The replica id that nobody has: no leader known, no vote given."""
+"""Reserved replica id for no leader or no vote."""
 
 
 class EntryKind(IntEnum):
@@ -22,7 +22,7 @@ class EntryKind(IntEnum):
 
 
 class MessageType(IntEnum):
-    """What travels between replicas of one group. The numbers are on the wire: never reuse one."""
+    """Raft message types. The numbers are part of the wire format: never reuse one."""
 
     APPEND = 1  # leader -> peer: entries after (index, log_term); empty entries probe or carry the commit index
     APPEND_REPLY = 2  # index = last index that is durable and matches; or reject with (reject_hint, log_term)
@@ -32,13 +32,13 @@ class MessageType(IntEnum):
     PRE_VOTE_REPLY = 6
     HEARTBEAT = 7  # commit = min(match, commit); lease = promise asked; context = the round, none = no answer wanted
     HEARTBEAT_REPLY = 8  # echoes context; lease = promise given
-    SNAPSHOT = 9  # snapshot metadata; the bytes travel beside, the driver steps this in once they are installed-ready
+    SNAPSHOT = 9  # metadata only; the driver transfers the data and steps this once it is ready to install
     TIMEOUT_NOW = 10  # leader -> transfer target: campaign at once
-    READ_INDEX = 11  # follower -> leader (forwarded read), context is the asker's
+    READ_INDEX = 11  # follower -> leader (forwarded read), with the requester's context
     READ_INDEX_REPLY = 12  # index = the read index for context
-    SLEEP = 13  # leader -> peer: nothing is going on at (index, commit); stop the timers; context = the sleep round
-    SLEEP_REPLY = 14  # echoes context; reject = true where something is pending here
-    WAKE = 15  # member -> leader: I am awake, so be you; or a leader that was stopped -> member: do not count on me
+    SLEEP = 13  # leader -> peer: idle at (index, commit); stop the timers; context = the sleep round
+    SLEEP_REPLY = 14  # echoes context; reject = the sender has pending work
+    WAKE = 15  # member -> leader: wake up; stopped leader -> member: stop waiting for this leader
 
 
 class Entry(Struct, gc=False):
@@ -50,7 +50,7 @@ class Entry(Struct, gc=False):
 
 @dataclass(slots=True)
 class HardState:
-    """What must be durable before a message that depends on it may leave (paper, figure 2)."""
+    """State that must be durable before dependent messages are sent (paper, figure 2)."""
 
     term: int = 0
     vote: int = NO_REPLICA
@@ -95,7 +95,7 @@ class ConfChangeSingle:
 
 
 class ConfTransition(IntEnum):
-    """How a change is carried out. AUTO takes the simple way for one change and an auto-leaving joint one for more."""
+    """How a change is applied. AUTO is simple for one change, and joint with auto-leave for several."""
 
     AUTO = 0
     JOINT_IMPLICIT = 1  # joint, left by itself as soon as it is committed
@@ -108,7 +108,7 @@ class ConfChange:
 
     changes: tuple[ConfChangeSingle, ...] = ()
     transition: ConfTransition = ConfTransition.AUTO
-    context: bytes = b""  # the driver's own (who runs the new replica, ...), opaque here
+    context: bytes = b""  # opaque driver data, such as the new replica's node
 
 
 class Message(Struct, gc=False):
@@ -131,7 +131,7 @@ class Message(Struct, gc=False):
     lease: bool = False
     context: bytes = b""
     snapshot: SnapshotMeta | None = None
-    lost: int = 0  # not 0: the sender has lost log records; index = what is durable there; a nonce of its start
+    lost: int = 0  # per-start nonce if the sender lost log records, else 0; index = its durable index
     support: int = 0  # HEARTBEAT_REPLY: epoch in which the sender's node supports the leader's; HEARTBEAT: 1 = asked
 
 
@@ -151,10 +151,10 @@ class ReadState(Struct, gc=False):
 
 
 class AppendAck(Struct, gc=False):
-    """What the driver gives back once everything that a Ready asked to persist is durable.
+    """The token that the driver returns once a Ready's writes are durable.
 
-    Carries the position *and* term of the last entry, so that an ack for bytes that a later append has
-    replaced is told apart (the ABA problem of asynchronous log writes).
+    It carries the last entry's index *and* term, to detect acks for entries that a later append replaced (the ABA
+    problem of asynchronous log writes).
     """
 
     number: int  # of the Ready; acks come back in this order
@@ -165,13 +165,13 @@ class AppendAck(Struct, gc=False):
 
 
 class Ready(Struct, gc=False):
-    """Everything that a group wants done now. See the package docstring for the order in which to do it."""
+    """A group's pending work. See the package docstring for the processing order."""
 
-    messages: list[Message]  # may leave now, before anything here is durable
-    after_append: list[Message]  # may leave only once hard_state, entries and snapshot of this Ready are durable
+    messages: list[Message]  # can be sent before this Ready is durable
+    after_append: list[Message]  # send only once this Ready's hard_state, entries and snapshot are durable
     hard_state: HardState | None  # to persist when not None
     entries: list[Entry]  # to persist; overwrite whatever is stored at and after entries[0].index
-    snapshot: SnapshotMeta | None  # to install, before the entries; the log starts anew after it
+    snapshot: SnapshotMeta | None  # to install before the entries; the log restarts after it
     committed: list[Entry]  # to apply, in order; may not be durable here yet, but is so on a majority
     read_states: list[ReadState]
     ack: AppendAck | None  # hand it to `on_durable` once persisted; None = nothing to persist

@@ -21,7 +21,7 @@ class UnstableTail:
     def __init__(self, *, offset: int) -> None:
         self.offset = offset  # index of entries[0]; also when there are none
         self.entries: list[Entry] = []  # owned here, handed out as slices
-        self.handed_index = offset - 1  # up to here a Ready has asked for persistence
+        self.handed_index = offset - 1  # last index returned in a Ready for persisting
         self.snapshot: SnapshotMeta | None = None  # accepted and not yet durable; lies just before the entries
         self.snapshot_handed = False
 
@@ -46,7 +46,7 @@ class UnstableTail:
         self.handed_index = min(self.handed_index, first - 1)
 
     def restore(self, meta: SnapshotMeta) -> None:
-        """A snapshot takes the place of the whole log."""
+        """Replace the whole log with a snapshot."""
         self.snapshot = meta
         self.snapshot_handed = False
         self.entries = []
@@ -54,7 +54,7 @@ class UnstableTail:
         self.handed_index = meta.index
 
     def take_entries(self) -> list[Entry]:
-        """What is to be persisted and was not handed out yet."""
+        """Take the entries not yet returned in a Ready."""
         fresh = self.entries[self.handed_index + 1 - self.offset :]
         if fresh:
             self.handed_index = fresh[-1].index
@@ -68,7 +68,7 @@ class UnstableTail:
 
     @property
     def has_fresh(self) -> bool:
-        """Something is to be handed out."""
+        """Whether there is new state for a Ready to persist."""
         return self.handed_index < self.last_index or (self.snapshot is not None and not self.snapshot_handed)
 
     def handed_position(self) -> tuple[int, int]:
@@ -79,7 +79,7 @@ class UnstableTail:
         return self.handed_index, self.entries[position].term
 
     def stable_to(self, *, index: int, term: int) -> None:
-        """Drop what is durable. A stale ack is normal (the leader changed meanwhile), not an error."""
+        """Drop durable entries. A stale ack is normal after a leader change."""
         position = index - self.offset
         if position < 0 or index > self.handed_index or self.entries[position].term != term:
             return
@@ -88,7 +88,7 @@ class UnstableTail:
         assert not self.entries or self.entries[0].index == self.offset
 
     def stable_snapshot_to(self, index: int) -> SnapshotMeta | None:
-        """Forget the snapshot, now that it is installed; None when it is not (only) that one that is awaited."""
+        """Release the installed snapshot. Returns None if a different one is pending."""
         meta = self.snapshot
         if meta is None or not self.snapshot_handed or meta.index != index:
             return None
