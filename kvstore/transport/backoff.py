@@ -6,7 +6,7 @@ import random
 
 
 class Backoff:
-    """Seconds."""
+    """Retry delays, in seconds."""
 
     __slots__ = ("_rng", "_seconds", "_seconds_max", "_seconds_min")
 
@@ -25,5 +25,5 @@ class Backoff:
         self._seconds = self._seconds_min
 
     def slow_down(self) -> None:
-        """The trouble will not pass by itself soon: go to the longest pause."""
+        """Jump to the maximum delay, for a failure that is likely to persist."""
         self._seconds = self._seconds_max

@@ -39,12 +39,12 @@ from kvstore.transport.settings import TransportSettings
 log = logging.getLogger(__name__)
 
 _AT_ONCE_BYTES_MAX = 32 * KIB
-"""Of one frame: what is larger may as well wait for what comes with it."""
+"""Size limit for sending a frame immediately; larger ones wait to be coalesced."""
 
 
 @dataclass(slots=True)
 class LinkStats:
-    """Counts since the start of the process, over all connections with one peer. Bytes are of frames."""
+    """Per-peer counters since process start, across connections. Byte counts are frame sizes."""
 
     connects: int = 0
     messages_sent: int = 0
@@ -55,11 +55,11 @@ class LinkStats:
     bytes_sent: int = 0
     bytes_received: int = 0
     frames_refused: int = 0  # malformed ones; each ended its connection
-    heard: int = 0  # WebSocket messages: whole frames, parts of large ones, beats
+    heard: int = 0  # WebSocket messages received: frames, frame parts and keepalives
 
 
 class PeerConnection:
-    """`cut` ends the TCP connection at once, whatever is still queued in it."""
+    """`cut` aborts the TCP connection, discarding queued data."""
 
     def __init__(
         self,
@@ -71,7 +71,7 @@ class PeerConnection:
     ) -> None:
         self.hello = hello
         self.queued_bytes = 0
-        self.ending: HelloError | None = None  # the named reason, once there is one
+        self.ending: HelloError | None = None  # the close reason, once known
         self._websocket = websocket
         self._cut = cut
         self._settings = settings
@@ -84,21 +84,21 @@ class PeerConnection:
         self._stopped: asyncio.Future[None] = loop.create_future()
         self._ended: asyncio.Future[None] = loop.create_future()
         self._open = True
-        self._sent = False  # something else than a beat, since the last one
+        self._sent = False  # data was sent since the last keepalive
         self._heard = True
         self._silent_beats = 0
         self._beat_due = False
-        self._full: asyncio.Future[None] | None = None  # the socket takes nothing until then
+        self._full: asyncio.Future[None] | None = None  # resolves when the socket is writable again
 
     @property
     def open(self) -> bool:
-        """False from the first sign of its end, while it still says goodbye."""
+        """False as soon as the connection starts closing."""
         return self._open
 
     # -- towards the peer
 
     def send(self, messages: list[GroupMessage], *, at_once: bool = False) -> bool:
-        """Queue them all, or drop them all and give False. `at_once`: what is queued may leave now."""
+        """Queue all messages, or drop all and return False. `at_once` allows an immediate flush."""
         stats = self._stats
         if not self._open:
             stats.messages_dropped += len(messages)
@@ -106,7 +106,7 @@ class PeerConnection:
         sizes = [message_bytes_max(one.message) for one in messages]
         size = sum(sizes)
         if max(sizes, default=0) > PEER_MESSAGE_BYTES_MAX:
-            # Raft would repeat it for ever: somebody let an entry grow beyond base.limits.
+            # An entry exceeds base.limits; Raft would retransmit it forever.
             log.error("can't send a message larger than %d bytes to %s", PEER_MESSAGE_BYTES_MAX, self.hello.name)
             stats.messages_dropped += len(messages)
             return False
@@ -123,14 +123,16 @@ class PeerConnection:
         return True
 
     def send_removed(self, group: int, replica_id: int) -> None:
-        """Tell of a tombstone; dropped when too many wait (the removed replica asks again)."""
+        """Send a tombstone notice. Dropped if the queue is full, since the removed replica retries."""
         if self._open and len(self._removed) < self._settings.removed_max:
             self._removed.append(Removed(group, replica_id))
             self._wake_writer()
 
     def beat(self) -> None:
-        """Called each settings.beat_seconds. Counts turns and not time, so that a pause of *this* process, in which
-        nothing could be heard, is not taken for the peer's silence."""
+        """Run the keepalive, every settings.beat_seconds.
+
+        It counts calls rather than time, so a pause of *this* process is not mistaken for a silent peer.
+        """
         if not self._sent:
             self._beat_due = True
             self._wake_writer()
@@ -143,7 +145,7 @@ class PeerConnection:
             self.stop(Fault.TOO_SLOW, "timed out waiting for a heartbeat")
 
     def stop(self, fault: Fault, text: str) -> None:
-        """End it; `run` says goodbye and returns soon."""
+        """Make `run` close the connection and return."""
         self._open = False
         if not self._stopped.done():
             self.ending = HelloError(fault, text)
@@ -155,7 +157,7 @@ class PeerConnection:
     # -- the life of the connection
 
     async def run(self, handler: PeerHandler) -> None:
-        """Carry messages until either side ends it. Raises only what the handler raised."""
+        """Exchange messages until either side closes. Raises only the handler's exceptions."""
         reader = asyncio.create_task(self._read(handler), name=f"peer-reader {self.hello.name}")
         writer = asyncio.create_task(self._write(), name=f"peer-writer {self.hello.name}")
         try:
@@ -237,7 +239,7 @@ class PeerConnection:
             return
 
     def _next_frame(self) -> bytes:
-        """Everything that waits, up to the size of one frame; an empty frame is a beat."""
+        """Build one frame from the queue. An empty frame is a keepalive."""
         budget = self._settings.coalesce_bytes_max
         queue = self._queue
         messages: list[GroupMessage] = []
@@ -260,13 +262,13 @@ class PeerConnection:
         return frame
 
     def _push(self) -> bool:
-        """Send what waits without the writer's turn, if it is small and the writer is at rest."""
+        """Send the queue directly if it is small and the writer is idle."""
         if self._writer_waits is None or self.queued_bytes > _AT_ONCE_BYTES_MAX:
             return False
         try:
             self._full = hand_over(self._websocket.send_bytes(self._next_frame()))
         except (ConnectionError, aiohttp.ClientError):
-            return True  # the reader hears of the end
+            return True  # the reader detects the close
         return self._full is None  # else the writer waits for room
 
     def _wake_writer(self) -> None:

@@ -26,7 +26,7 @@ PATHS = {
 }
 PEER_HEADER = "Kv-Peer"
 """Marks a forwarding stream, so that a node at its client connection limit still accepts it."""
-_UNACKNOWLEDGED_MS_MAX = 10_000  # then the kernel gives up what is still to be sent; a close would linger for minutes
+_UNACKNOWLEDGED_MS_MAX = 10_000  # then the kernel drops unsent data; otherwise a close lingers for minutes
 
 
 class TlsFailed(ConnectionError):
@@ -100,14 +100,14 @@ async def dial(
         _shut(sockets)
         try:
             if websocket is not None:
-                await websocket.close()  # without a socket it only lets go of the connection
+                await websocket.close()  # without a socket, this only releases the connection
                 let_go(websocket)
-        finally:  # also for who is cancelled a second time
+        finally:  # also runs on a second cancellation
             await session.close()
 
 
 def set_socket_options(websocket: aiohttp.ClientWebSocketResponse | aiohttp.web.WebSocketResponse) -> None:
-    """TCP_NODELAY, since a message must not wait for the answer to the last one; bounded lingering."""
+    """Set TCP_NODELAY, so that messages do not wait for earlier ACKs, and bound lingering."""
     raw = websocket.get_extra_info("socket")
     if raw is None or raw.family not in (socket.AF_INET, socket.AF_INET6):
         return
@@ -116,12 +116,14 @@ def set_socket_options(websocket: aiohttp.ClientWebSocketResponse | aiohttp.web.
         if hasattr(socket, "TCP_USER_TIMEOUT"):
             raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _UNACKNOWLEDGED_MS_MAX)
     except OSError:
-        pass  # closed already; the next use says so
+        pass  # already closed; the next use reports it
 
 
 def let_go(websocket: aiohttp.ClientWebSocketResponse | aiohttp.web.WebSocketResponse) -> None:
-    """When it has ended. aiohttp keeps the error that it ended with, whose traceback leads back to the WebSocket: a
-    circle of fifty objects, which would wait for Python's collector."""
+    """Break the reference cycle of a closed WebSocket.
+
+    aiohttp keeps the final error, whose traceback refers to the WebSocket, leaving about 50 objects for the GC.
+    """
     error = websocket.exception()
     while error is not None:
         error.__traceback__ = None
@@ -129,7 +131,7 @@ def let_go(websocket: aiohttp.ClientWebSocketResponse | aiohttp.web.WebSocketRes
 
 
 def _shut(sockets: list[socket.socket]) -> None:
-    """The raw sockets, as neither loop nor WebSocket offers a way to drop what is queued."""
+    """Shut down the raw sockets, since neither the loop nor the WebSocket can discard queued data."""
     for one in sockets:
         try:
             one.shutdown(socket.SHUT_RDWR)

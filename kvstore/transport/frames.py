@@ -25,9 +25,9 @@ from kvstore.transport.protocol import GroupMessage
 from raft.types import ConfState, Entry, EntryKind, Message, MessageType, SnapshotMeta
 
 FRAME_VERSION = 1
-PART_BYTES_MAX = 256 * KIB  # of one WebSocket message: what a stranger can make a node buffer, and, as a peer's silence
-# is measured between messages, small enough to pass a slow link within a second or two
-WEBSOCKET_BYTES_MAX = PART_BYTES_MAX + KIB  # the limit given to the WebSocket library, with room for a part's head
+PART_BYTES_MAX = 256 * KIB  # per WebSocket message; bounds buffering for unauthenticated peers. Silence
+# is measured between messages, so one must cross a slow link within 1-2 s.
+WEBSOCKET_BYTES_MAX = PART_BYTES_MAX + KIB  # the WebSocket library's limit, including the part header
 FRAME_MESSAGES_MAX = 65_536
 REMOVED_MAX = 65_536
 ENTRIES_MAX = 1 << 18  # of one frame: an APPEND of 1 MiB has that many only if its payloads have 4 bytes each
@@ -93,7 +93,7 @@ class _WireMessage(msgspec.Struct, array_like=True, gc=False):
     reject_hint: _Int
     context: Annotated[bytes, msgspec.Meta(max_length=CONTEXT_BYTES_MAX)] = b""
     first_index: _Int = 0
-    terms: Annotated[tuple[_Int, ...], msgspec.Meta(max_length=2 * ENTRIES_MAX)] = ()  # term, how often, term, ...
+    terms: Annotated[tuple[_Int, ...], msgspec.Meta(max_length=2 * ENTRIES_MAX)] = ()  # term, count, term, count, ...
     conf_changes: Annotated[tuple[_Int, ...], msgspec.Meta(max_length=ENTRIES_MAX)] = ()  # offsets in `payloads`
     payloads: Annotated[list[bytes], msgspec.Meta(max_length=ENTRIES_MAX)] = []
     snapshot: _WireSnapshot | None = None
@@ -117,8 +117,7 @@ _decode_version = msgspec.msgpack.Decoder(_WireVersion).decode
 
 
 def message_bytes_max(message: Message) -> int:
-    """An upper bound of the message's encoded size, cheap enough for every send; above PEER_MESSAGE_BYTES_MAX = it
-    can't be sent."""
+    """A cheap upper bound on the encoded size. Messages above PEER_MESSAGE_BYTES_MAX cannot be sent."""
     size = 160 + len(message.context)
     if message.entries:
         if len(message.entries) > ENTRIES_MAX:
@@ -137,7 +136,7 @@ def encode(messages: Sequence[GroupMessage], removed: Sequence[Removed] = ()) ->
 
 
 def decode(data: bytes) -> Frame:
-    """The frame of the bytes. Raises FrameError."""
+    """Decode a frame. Raises FrameError."""
     if len(data) > PEER_MESSAGE_BYTES_MAX:
         raise FrameError(f"frame has {len(data)} bytes; at most {PEER_MESSAGE_BYTES_MAX} are allowed")
     try:
@@ -152,7 +151,7 @@ def decode(data: bytes) -> Frame:
 
 
 def _why_undecodable(data: bytes, error: Exception) -> str:
-    """A frame of another version may have any shape; say so rather than complain of the shape."""
+    """Explain a decode failure. A version mismatch takes priority, since other versions may have any layout."""
     try:
         version = _decode_version(data).version
     except (msgspec.DecodeError, RecursionError, UnicodeDecodeError):
@@ -287,7 +286,7 @@ def cut(frame: bytes) -> list[bytes]:
 
 
 class Assembler:
-    """Puts the parts of one connection together again.
+    """Reassembles one connection's frames from their parts.
 
     Invariant: holds at most `bytes_max` bytes.
     """

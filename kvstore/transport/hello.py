@@ -52,14 +52,14 @@ class Fault(IntEnum):
     CLUSTER_MISMATCH = 4001  # the peer belongs to another cluster
     NODE_MISMATCH = 4002  # another node answers at this address
     PROTOCOL_MISMATCH = 4003  # the peer speaks another version
-    SECRET_MISMATCH = 4004  # the proof does not fit any accepted secret
-    OWN_NODE = 4005  # the node speaks to itself, or to a copy of its directory
+    SECRET_MISMATCH = 4004  # the proof matches no accepted secret
+    OWN_NODE = 4005  # connected to itself, or to a node with a copy of its data directory
     MALFORMED = 4006  # not a hello, or not a frame
     TOO_SLOW = 4007  # the hello took too long
     WRONG_DIALER = 4008  # the other side knows this node and dials it itself
     BUSY = 4009  # too many connections
-    REPLACED = 4010  # the same node has connected anew
-    LEAVING = 4011  # the node stops, or no longer counts the peer as one
+    REPLACED = 4010  # the same node has reconnected
+    LEAVING = 4011  # the node is stopping, or has dropped this peer
     DUPLICATE_NAME = 4012  # two nodes have one name
 
 
@@ -75,14 +75,14 @@ class HelloError(Exception):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Identity:
-    """Who this node is, for as long as the process runs."""
+    """This node's identity for the lifetime of the process."""
 
     cluster: str
     node: str
     name: str
     boot: str
-    address: str = ""  # HOST:PORT, for those who have to find this node when something is wrong
-    wall_ms: Callable[[], int] = field(default=lambda: 0, compare=False)  # what it tells of its clock
+    address: str = ""  # HOST:PORT, for diagnostics
+    wall_ms: Callable[[], int] = field(default=lambda: 0, compare=False)  # the clock reported to peers
 
 
 class _Version(msgspec.Struct, array_like=True):
@@ -125,7 +125,7 @@ def encode_greeting(hello: PeerHello, purpose: Purpose, nonce: bytes) -> bytes:
 
 
 def decode_greeting(data: bytes) -> tuple[PeerHello, Purpose]:
-    """The checked form of a peer's greeting. Raises HelloError."""
+    """Decode and validate a peer's greeting. Raises HelloError."""
     if len(data) > GREETING_BYTES_MAX:
         raise HelloError(Fault.MALFORMED, f"the greeting is too large: {len(data)} bytes")
     try:
@@ -153,13 +153,13 @@ def decode_greeting(data: bytes) -> tuple[PeerHello, Purpose]:
 
 
 def check_hello(hello: PeerHello, identity: Identity, *, expected: str) -> None:
-    """Is the peer one of ours, and each of us the one whom the other means? `expected` "" = any. Raises HelloError."""
+    """Check that the peer is in our cluster and both node ids match. `expected` "" = any. Raises HelloError."""
     if hello.cluster != identity.cluster:
         raise HelloError(Fault.CLUSTER_MISMATCH, "the two nodes belong to different clusters")
     if hello.node == identity.node:
         raise HelloError(Fault.OWN_NODE, "both ends have the same node id")
     if hello.name == identity.name:
-        # Both addresses, as each side logs its own fault with what the other one tells.
+        # Include both addresses, since both sides log this fault.
         raise HelloError(
             Fault.DUPLICATE_NAME, f"{hello.name} is used by both {identity.address} and {hello.address}"[:100]
         )
@@ -196,9 +196,9 @@ def check_proof(proof: bytes, secrets: Sequence[bytes], role: bytes, dialer: byt
 async def greet_as_dialer(
     socket: WebSocket, identity: Identity, secrets: Sequence[bytes], *, node: str, purpose: Purpose
 ) -> PeerHello:
-    """Open as the side that connected; `node` is whom it wants ("" = any). Raises HelloError, ConnectionError.
+    """Run the dialer's handshake with `node` ("" = any). Raises HelloError, ConnectionError.
 
-    The caller bounds the time, and on HelloError calls `refuse`.
+    The caller sets the timeout, and calls `refuse` on HelloError.
     """
     mine = encode_greeting(_hello(identity, to_node=node), purpose, random_source.token_bytes(NONCE_BYTES))
     await socket.send_bytes(mine)
@@ -220,9 +220,9 @@ async def greet_as_listener(
     purpose: Purpose,
     admit: Callable[[PeerHello], None],
 ) -> PeerHello:
-    """Open as the side that was connected to; `admit` may refuse, by HelloError, a dialer that has proved itself.
+    """Run the listener's handshake. `admit` may reject an authenticated dialer by raising HelloError.
 
-    Raises as `greet_as_dialer` does.
+    Raises like `greet_as_dialer`.
     """
     theirs = await _receive(socket)
     hello, asked = decode_greeting(theirs)
@@ -240,17 +240,17 @@ async def greet_as_listener(
 
 
 async def refuse(socket: WebSocket, fault: Fault, text: str, *, seconds_max: float) -> None:
-    """Close with the fault's name, so that the peer can log it; waits at most so long for its answer."""
+    """Close with the fault's name for the peer to log, and wait a bounded time for its response."""
     reason = f"{fault.name}: {text}".encode()[:_REASON_BYTES_MAX].decode("utf-8", "ignore").encode()
     try:
         async with asyncio.timeout(seconds_max):
             await socket.close(code=int(fault), message=reason)
     except (TimeoutError, ConnectionError, aiohttp.ClientError):
-        pass  # the peer is gone already, or does not listen: the caller cuts the connection anyway
+        pass  # the peer is gone or unresponsive; the caller aborts the connection anyway
 
 
 def fault_of(message: aiohttp.WSMessage) -> HelloError | None:
-    """The named error of a close frame, None if it carries none of ours."""
+    """The error in a close frame, or None if its code is not a Fault."""
     if message.type is not WSMsgType.CLOSE or message.data not in _FAULTS:
         return None
     fault = Fault(message.data)

@@ -9,19 +9,19 @@ import asyncio
 
 from aiohttp import web
 
-TURN_SECONDS = 1e-6  # so short that the timer fires in the next turn of the loop
+TURN_SECONDS = 1e-6  # short enough to fire in the next loop iteration
 TURNS_OF_A_CONNECTION = 2
 
 
 class ListeningSite(web.SockSite):
-    """On a socket that listens already.
+    """A site on a socket that is already listening.
 
-    asyncio attaches a connection to its server one turn of the loop after it has accepted it, and neither serves nor
-    closes it if the server is closed in between (CPython's issue 109564). In each turn timers fire after the accepts:
-    what a timer wakes runs, in the next turn, after these have been attached and before more are accepted.
+    asyncio attaches a connection to its server one loop iteration after accepting it, and leaks it if the server closes
+    in between (CPython issue 109564). Timers fire after accepts, so a task woken by a timer runs after those
+    connections are attached and before more are accepted.
 
-    aiohttp closes the connections on which it awaits a request, and waits for all others as for requests under way. So
-    these get the turns in which they are made known to it and begin to await.
+    aiohttp closes connections that await a request and treats all others as in flight. New connections therefore get
+    enough iterations to register and start waiting.
     """
 
     async def stop(self) -> None:

@@ -28,15 +28,15 @@ from kvstore.transport.settings import TransportSettings
 
 @dataclass(slots=True, kw_only=True)
 class LatencyModel:
-    """What the network does to frames. May be changed at any time."""
+    """Frame delay and loss. May be changed at any time."""
 
     latency_seconds_min: float = 0.0002
     latency_seconds_max: float = 0.001
-    loss: float = 0.0  # of each frame, 0 to 1
+    loss: float = 0.0  # probability per frame
 
 
 class MemoryNetwork:
-    """All nodes of a simulated world, and what lies between them."""
+    """The simulated nodes and the links between them."""
 
     def __init__(
         self,
@@ -53,11 +53,11 @@ class MemoryNetwork:
         self._ends: dict[_End, None] = {}  # all open ones
 
     def transport(self, identity: Identity, address: str) -> MemoryTransport:
-        """A node's end; it listens from `start` to `close` or `kill`. A later one at the address takes it over."""
+        """Create a transport that listens from `start` to `close` or `kill`. It replaces any at that address."""
         return MemoryTransport(self, identity, address)
 
     def cut(self, sources: Iterable[str], targets: Iterable[str]) -> None:
-        """Nothing gets from any of the sources to any of the targets any more (one way); node ids."""
+        """Block traffic in one direction, from the source node ids to the targets."""
         targets = list(targets)
         self._cuts.update({(source, target): None for source in sources for target in targets if source != target})
         for end in list(self._ends):
@@ -71,13 +71,13 @@ class MemoryNetwork:
         self.cut(other_side, one_side)
 
     def heal(self) -> None:
-        """End every cut; what was held by it arrives now, unless its connection has ended."""
+        """Remove all cuts and deliver the delayed data of connections that are still open."""
         self._cuts.clear()
         for end in list(self._ends):
             end.release()
 
     def uncut(self, source: str, target: str) -> None:
-        """End this cut alone."""
+        """Remove only this cut."""
         self._cuts.pop((source, target), None)
         for end in list(self._ends):
             if end.peer_node == source and end.owner.node == target:
@@ -87,16 +87,16 @@ class MemoryNetwork:
         return (source, target) in self._cuts
 
     def latency(self, source: str, target: str) -> float:
-        """Seconds from node to node, of what sets out now."""
+        """The delay in seconds for data sent now."""
         latency_model = self.latency_model
         return self.rng.uniform(latency_model.latency_seconds_min, latency_model.latency_seconds_max)
 
     def loses(self, source: str, target: str) -> bool:
-        """Whether a frame that sets out now is lost."""
+        """Whether a frame sent now is lost."""
         return self.latency_model.loss > 0 and self.rng.random() < self.latency_model.loss
 
     def ends_of(self, transport: MemoryTransport) -> list[_End]:
-        """Those that are open."""
+        """The open endpoints."""
         return [end for end in self._ends if end.owner is transport]
 
     def at(self, address: str) -> MemoryTransport | None:
@@ -111,7 +111,7 @@ class MemoryNetwork:
 
 
 class _End:
-    """One side's end of a connection, with what is on its way to it."""
+    """One endpoint of a connection, with its inbound data in flight."""
 
     def __init__(self, owner: MemoryTransport, peer: MemoryTransport) -> None:
         self.owner = owner
@@ -130,7 +130,7 @@ class _End:
         self._network._ends[self] = None
 
     def push(self, on_arrival: Callable[[], None], size: int = 0) -> None:
-        """Something of that many bytes sets out for this end; it arrives after all that set out before."""
+        """Schedule in-order delivery of that many bytes to this endpoint."""
         self.under_way_bytes += size
         if self._network.is_cut(self.peer_node, self.owner.node) or self._held:
             self._held.append((on_arrival, size))
@@ -144,7 +144,7 @@ class _End:
         self.push(partial(self.owner.deliver, self, frame), len(frame))
 
     def expect_silence(self) -> None:
-        """The other's beats stop arriving: after some of them the connection is given up."""
+        """Start the timeout for missing keepalives."""
         if self._silence is None and self.open:
             settings = self._network.settings
             seconds = settings.beat_seconds * settings.silent_beats_max
@@ -160,7 +160,7 @@ class _End:
             self.push(on_arrival, size)
 
     def shut(self) -> None:
-        """No more arrives here, and the other side learns of it in its turn."""
+        """Stop receiving. The other side sees the close after the data already sent."""
         if not self.open:
             return
         self.open = False
@@ -184,7 +184,7 @@ class _Peer:
     def __init__(self, node: str, backoff: Backoff) -> None:
         self.node = node
         self.frames = 0  # received
-        self.beats = 0  # those that have come, as far as anybody has asked
+        self.beats = 0  # keepalives received, counted lazily
         self.address: str | None = None
         self.end: _End | None = None
         self.timer: asyncio.TimerHandle | None = None
@@ -203,7 +203,7 @@ class MemoryTransport:
         self._addresses: dict[str, str] = {}
         self._peers: dict[str, _Peer] = {}
         self._closed = False
-        self.context = contextvars.copy_context()  # what comes from others runs in it: a simulation tells by it whose
+        self.context = contextvars.copy_context()  # for inbound calls; identifies the node in simulations
         self._bucket = TokenBucket(rate=network.settings.snapshot_bytes_per_second, burst=0)
         self._installs: dict[asyncio.Task[None], _Stream] = {}
         self._sending: dict[_Stream, None] = {}  # snapshots to others
@@ -253,7 +253,7 @@ class MemoryTransport:
         return peer is not None and peer.end is not None
 
     def heard(self, node: str) -> int:
-        """Beats are not sent, only counted when somebody asks: a timer would keep an idle world from standing still."""
+        """Keepalives are counted lazily rather than sent, so an idle simulation needs no timers."""
         peer = self._peers.get(node)
         if peer is None:
             return 0
@@ -267,7 +267,7 @@ class MemoryTransport:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     def kill(self) -> None:
-        """The process ends at once. What it sent before still arrives; what is on its way to it does not."""
+        """Simulate a crash. Outbound data in flight still arrives; inbound data is lost."""
         if self._closed:
             return
         self._closed = True
@@ -276,11 +276,11 @@ class MemoryTransport:
             if peer.timer is not None:
                 peer.timer.cancel()
             peer.end = None
-        for end in self.network.ends_of(self):  # those as well that were dialled, and whose answer is on its way
+        for end in self.network.ends_of(self):  # includes dials still awaiting a response
             end.shut()
         for task, stream in self._installs.items():
             task.cancel()
-            stream.lose()  # in a simulation nothing of a dead process runs, so the task does not end
+            stream.lose()  # a dead simulated process runs nothing, so the task would never finish
         for stream in self._sending:
             stream.fail(ConnectionResetError("the sender has stopped"))
 
@@ -331,7 +331,7 @@ class MemoryTransport:
             end.shut()
 
     def _try_later(self, peer: _Peer, seconds: float) -> None:
-        """Dial, or see whether somebody still listens there: a SYN's way and back after the pause."""
+        """Dial or probe the peer after the backoff plus one round trip."""
         if peer.timer is not None:
             peer.timer.cancel()
         seconds += self.network.latency(self.node, peer.node)
@@ -423,7 +423,7 @@ class MemoryTransport:
                 stream.end()
                 break
             if not await stream.put(number, data, self.network.settings.snapshot_window):
-                break  # the handler has ended without wanting more
+                break  # the handler returned early
             number += 1
         assert stream.installing is not None
         await stream.installed()
@@ -458,7 +458,7 @@ class MemoryTransport:
         stream.installing = task
         stream.source = node, header
         self._installs[task] = stream
-        # In this node's context: the sender's may be over by then, and the place would stay taken for ever.
+        # Use this node's context: if the sender died first, the slot would never be released.
         task.add_done_callback(lambda done: self._installs.pop(done, None), context=self.context.copy())
         task.add_done_callback(stream.on_installed)
         return at
@@ -469,7 +469,7 @@ class _Stream(AsyncIterator[tuple[int, bytes]]):
 
     def __init__(self) -> None:
         self.taken = 0
-        self.source = ("", b"")  # whose it is: node, header
+        self.source = ("", b"")  # (sending node, header)
         self.installing: asyncio.Task[None] | None = None
         self._lost = False  # the receiver's process is gone
         self._waiting: deque[tuple[int, bytes]] = deque()
@@ -492,11 +492,11 @@ class _Stream(AsyncIterator[tuple[int, bytes]]):
 
     def on_installed(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled():
-            task.exception()  # the sender may be gone; nobody else asks
+            task.exception()  # mark as retrieved, since the sender may be gone
         self._changed.set()
 
     async def put(self, number: int, data: bytes, window: int) -> bool:
-        """Once there is room; False when the handler has ended. Raises ConnectionResetError."""
+        """Queue a chunk once there is room. Returns False if the handler ended. Raises ConnectionResetError."""
         assert self.installing is not None
         while number - self.taken >= window and not self.installing.done():
             await self._change()
@@ -505,7 +505,7 @@ class _Stream(AsyncIterator[tuple[int, bytes]]):
         return not self.installing.done()
 
     async def installed(self) -> None:
-        """Until the handler has ended. Raises ConnectionResetError."""
+        """Wait for the handler to finish. Raises ConnectionResetError."""
         assert self.installing is not None
         while not self.installing.done():
             await self._change()

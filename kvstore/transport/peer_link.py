@@ -40,17 +40,17 @@ from kvstore.transport.upgrade import GONE_STATUS, upgrade
 log = logging.getLogger(__name__)
 
 _WAITS_BEFORE_DIAL = 3
-"""So many pauses the node with the higher id gives the other one to dial; then that one may not know it."""
+"""Backoff periods that the higher-id node waits to be dialled, before assuming that the peer does not know it."""
 
 
 class _Peer:
-    """What is known of one other node."""
+    """The state of one peer node."""
 
     __slots__ = ("address", "backoff", "boot", "changed", "connection", "keeper", "node", "stats")
 
     def __init__(self, node: str, backoff: Backoff) -> None:
         self.node = node
-        self.address: str | None = None  # None = a node that connected and that nobody told us of
+        self.address: str | None = None  # None = an inbound peer not listed in `set_peers`
         self.boot = ""  # of its last hello
         self.connection: PeerConnection | None = None
         self.keeper: asyncio.Task[None] | None = None
@@ -60,7 +60,7 @@ class _Peer:
 
 
 class WebSocketTransport:
-    """See protocol.PeerTransport. `rng` spreads the pauses; it decides nothing else."""
+    """See protocol.PeerTransport. `rng` is used only for backoff jitter."""
 
     def __init__(
         self,
@@ -79,7 +79,7 @@ class WebSocketTransport:
         self._handler: PeerHandler | None = None
         self._addresses: dict[str, str] = {}
         self._peers: dict[str, _Peer] = {}
-        self._greetings: dict[asyncio.Task[Any], web.Request] = {}  # those that have not proved yet who they are
+        self._greetings: dict[asyncio.Task[Any], web.Request] = {}  # not yet authenticated
         self._tasks: set[asyncio.Task[None]] = set()
         self._closed = False
         self._quiet = QuietLog(log)
@@ -96,12 +96,12 @@ class WebSocketTransport:
         ]
 
     def identify(self, identity: Identity) -> None:
-        """Say who this node is; needed before `start`, once the cluster is known."""
+        """Set this node's identity. Call before `start`, once the cluster is known."""
         assert self._handler is None
         self._identity = identity
 
     def set_secrets(self, secrets: Sequence[bytes]) -> None:
-        """The secrets accepted from now on, the first one is used to prove. Open connections stay."""
+        """Set the accepted secrets; the first signs our proofs. Open connections are unaffected."""
         self._secrets = tuple(secrets)
 
     async def start(self, handler: PeerHandler) -> None:
@@ -158,7 +158,7 @@ class WebSocketTransport:
         return {node: peer.stats for node, peer in self._peers.items()}
 
     def queued_bytes(self, node: str) -> int:
-        """What waits to be sent to the node."""
+        """Bytes queued for the node."""
         peer = self._peers.get(node)
         return peer.connection.queued_bytes if peer is not None and peer.connection is not None else 0
 
@@ -171,7 +171,7 @@ class WebSocketTransport:
         await self._snapshot_sender.send(node, header, read_chunk)
 
     async def close(self) -> None:
-        """Say goodbye to all peers and end every task; call it before the HTTP server is stopped."""
+        """Close all connections and stop all tasks. Call before stopping the HTTP server."""
         if self._closed:
             return
         self._closed = True
@@ -209,11 +209,11 @@ class WebSocketTransport:
         peer.address = None
 
     async def _keep(self, peer: _Peer) -> None:
-        """Redial, or wait for the peer to dial, and look for evidence meanwhile; ends when the peer is forgotten."""
+        """Redial or wait to be dialled, probing for a crash meanwhile, until the peer is removed."""
         assert self._handler is not None and self._identity is not None
         settings, lower = self._settings, self._identity.node < peer.node
         pause = linger = 0.0
-        waited = 0  # how often somebody was there and did not dial us
+        waited = 0  # times the peer was listening but did not dial us
         while peer.address is not None and not self._closed:
             peer.changed.clear()
             if peer.connection is not None:
@@ -247,14 +247,14 @@ class WebSocketTransport:
         return self._pause_after(peer, loop.time() - began)
 
     def _pause_after(self, peer: _Peer, lived: float) -> float:
-        """Seconds to wait before dialling a peer whose connection lived so long: none, unless it flaps."""
+        """The redial delay in seconds, given the last connection's lifetime: 0 unless it flaps."""
         if lived >= self._settings.steady_seconds:
             peer.backoff.reset()
             return 0.0
         return peer.backoff.next()
 
     async def _pause(self, peer: _Peer, seconds: float) -> None:
-        """Until the time is over, the address changes or the peer connects."""
+        """Wait until the delay elapses, the address changes or the peer connects."""
         try:
             async with asyncio.timeout(seconds):
                 await peer.changed.wait()
@@ -262,7 +262,7 @@ class WebSocketTransport:
             pass
 
     async def _dial(self, peer: _Peer) -> float | None:
-        """Connect and carry until it ends. Gives the seconds that the connection lived, None if there was none."""
+        """Connect and run until closed. Returns the lifetime in seconds, or None if the dial failed."""
         address, loop = peer.address, asyncio.get_running_loop()
         if address is None or peer.connection is not None or self._closed:
             return None
@@ -345,7 +345,7 @@ class WebSocketTransport:
     async def _greet(
         self, websocket: web.WebSocketResponse, purpose: Purpose, request: web.Request
     ) -> PeerHello | None:
-        """The hello of whoever connected, None if it was refused."""
+        """Run an inbound handshake. Returns the peer's hello, or None if rejected."""
         assert self._identity is not None
         task = asyncio.current_task()
         assert task is not None
@@ -369,7 +369,7 @@ class WebSocketTransport:
         return None
 
     def _admit(self, purpose: Purpose, hello: PeerHello) -> None:
-        """The last check of a node that has proved who it is. Raises HelloError."""
+        """The final admission check for an authenticated node. Raises HelloError."""
         assert self._identity is not None
         if self._closed:
             raise HelloError(Fault.LEAVING, "the node is shutting down")
@@ -380,7 +380,7 @@ class WebSocketTransport:
             raise HelloError(Fault.BUSY, "too many peers")
 
     async def _carry(self, websocket: WebSocket, hello: PeerHello, cut: Callable[[], None]) -> None:
-        """Let the connection count, and run it to its end."""
+        """Make the connection active and run it until it closes."""
         assert self._handler is not None
         peer = self._peer(hello.node)
         connection = PeerConnection(websocket, hello, cut, self._settings, peer.stats)
@@ -431,7 +431,7 @@ class WebSocketTransport:
 
     def _log_refusal(self, error: HelloError, whom: str) -> None:
         if error.fault is Fault.WRONG_DIALER:
-            log.debug("%s: %s", whom, error)  # nothing is wrong: the dial of the other side comes
+            log.debug("%s: %s", whom, error)  # expected: the other side will dial
         elif error.remote:
             self._warn(f"{whom} {error.fault}", f"{whom} refused this node: {error}")
         else:
@@ -453,8 +453,10 @@ class WebSocketTransport:
 
 
 def _report_bug(text: str, error: BaseException) -> None:
-    """Nothing that a peer sends may raise here, so this is the handler's bug or ours: the loop's exception handler,
-    which is the node's, decides whether the process may go on."""
+    """Pass the error to the node's loop exception handler, which decides whether to exit.
+
+    Peer input must never raise here, so this is a bug in the handler or the transport.
+    """
     asyncio.get_running_loop().call_exception_handler({"message": text, "exception": error})
 
 

@@ -17,7 +17,7 @@ from raft.types import Message
 
 @dataclass(slots=True)
 class GroupMessage:
-    """A Raft message with the group it belongs to. The node is the connection's."""
+    """A Raft message and its group. The connection identifies the node."""
 
     group: int
     message: Message
@@ -25,36 +25,42 @@ class GroupMessage:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PeerHello:
-    """How every connection between nodes opens, from both sides."""
+    """The first message from each side of a peer connection."""
 
     cluster: str
     node: str  # NodeId of the sender
-    to_node: str  # whom it believes to speak to ("" = not known yet)
+    to_node: str  # the intended recipient ("" = unknown)
     name: str
     boot: str
     protocol: int
-    address: str = ""  # HOST:PORT of the sender, by its own account
-    wall_ms: int = 0  # its wall clock; 0 = not told
+    address: str = ""  # the sender's advertised HOST:PORT
+    wall_ms: int = 0  # the sender's wall clock; 0 = not reported
 
 
 class PeerHandler(Protocol):
-    """What the host does with what comes in."""
+    """The host's callbacks for inbound events."""
 
     def on_messages(self, node: str, messages: list[GroupMessage]) -> None: ...
     def on_removed(self, node: str, group: int, replica_id: int) -> None:
         """The peer says that this replica was removed (its tombstone is higher)."""
 
     def on_peer_up(self, node: str, boot: str, wall_ms: int) -> None:
-        """A connection is open, for the first time or again; another boot id than before = another process. `wall_ms`:
-        the peer's wall clock, of now; 0 = not told."""
+        """A connection opened; a changed boot id means that the peer restarted.
+
+        `wall_ms` is the peer's current wall clock, or 0 if not reported.
+        """
 
     def on_peer_gone(self, node: str) -> None:
-        """Evidence: all connections to the peer are closed and a new one was refused. Said again with each further
-        refusal (a few times a second) until the peer is back."""
+        """The peer crashed: all its connections closed and a new one was refused.
+
+        Called again on each refusal, a few times per second, until the peer returns.
+        """
 
     async def on_snapshot(self, node: str, header: bytes, chunks: AsyncIterator[tuple[int, bytes]]) -> None:
-        """A snapshot arrives; raising SnapshotRefused tells the sender why. Where the connection breaks, `chunks`
-        raises ConnectionError and a later call may go on; the call itself is cancelled only by `close`."""
+        """Receive a snapshot, or raise SnapshotRefused with a reason for the sender.
+
+        On a disconnect, `chunks` raises ConnectionError and a later call may resume. Only `close` cancels this call.
+        """
 
     def snapshot_resume_at(self, node: str, header: bytes) -> int:
         """Number of the first chunk that is still wanted (0 = all)."""
@@ -63,17 +69,21 @@ class PeerHandler(Protocol):
 class PeerTransport(Protocol):
     async def start(self, handler: PeerHandler) -> None: ...
     def set_peers(self, addresses: Mapping[str, str]) -> None:
-        """Node id -> HOST:PORT of every other node that there should be a connection with (the own one is skipped)."""
+        """Set the peers to connect to, as node id -> HOST:PORT. This node's own id is ignored."""
 
     def send(self, node: str, messages: list[GroupMessage], *, at_once: bool = False) -> bool:
-        """Queue one WebSocket message; False when it was dropped (no connection, full queue). `at_once`: no more is to
-        come for the node in this turn, so that what waits may leave now, and not with the next turn."""
+        """Queue one WebSocket message; return False if it was dropped (no connection, full queue).
+
+        `at_once` means that nothing more follows for this node in this iteration, so the queue can be flushed now.
+        """
 
     def send_removed(self, node: str, group: int, replica_id: int) -> None: ...
     def connected(self, node: str) -> bool: ...
     def heard(self, node: str) -> int:
-        """A number that grows with whatever comes from the node; between two that are connected something comes each
-        `beat_seconds` or two. To be looked at now and then: as long as it grows, the node is there."""
+        """A counter of traffic from the node, to poll for liveness.
+
+        While connected, it grows at least once every two `beat_seconds`.
+        """
 
     async def send_snapshot(
         self, node: str, header: bytes, read_chunk: Callable[[int], Awaitable[bytes | None]]

@@ -17,7 +17,7 @@ class QuietLog:
         self._last: dict[str, float] = {}
 
     def warn(self, key: str, text: str, *, now: float) -> bool:
-        """Log the text as a warning unless `key` was said less than a minute before `now` (seconds). True = logged."""
+        """Log a warning unless `key` was logged in the minute before `now` (seconds). Returns True if logged."""
         last = self._last.get(key)
         if last is not None and now - last < REPEAT_SECONDS:
             return False
@@ -29,5 +29,5 @@ class QuietLog:
         return True
 
     def forget(self, key: str) -> None:
-        """The trouble is over; say it again when it comes back."""
+        """Reset the key, so that a recurrence is logged immediately."""
         self._last.pop(key, None)

@@ -17,7 +17,7 @@ class TokenBucket:
         self.set_rate(rate, burst=burst)
 
     def set_rate(self, rate: float, *, burst: float) -> None:
-        """From now on; what has been reserved stays."""
+        """Change the rate. Existing reservations are unaffected."""
         assert rate > 0
         assert burst >= 0
         self._rate = rate
@@ -25,7 +25,7 @@ class TokenBucket:
         self._level = min(self._level, burst)
 
     def reserve(self, amount: int, *, now: float) -> float:
-        """Take the amount, going into debt if need be; the seconds after which it may be sent."""
+        """Reserve the amount, going into debt if needed. Returns the seconds to wait before sending."""
         if self._now is not None:
             self._level = min(self._burst, self._level + self._rate * max(0.0, now - self._now))
         self._now = now

@@ -44,10 +44,10 @@ _BURST_SECONDS = 0.05
 
 
 class _Outgoing:
-    """One snapshot on its way, over all its connections."""
+    """One outgoing snapshot, across reconnects."""
 
     def __init__(self, header: bytes, read_chunk: ReadChunk, bucket: TokenBucket, settings: TransportSettings) -> None:
-        self.taken = 0  # the receiver has everything before it
+        self.taken = 0  # all earlier chunks are acknowledged
         self._header = header
         self._read_chunk = read_chunk
         self._bucket = bucket
@@ -55,7 +55,7 @@ class _Outgoing:
         self._progress = asyncio.Event()
 
     async def run(self, socket: SnapshotSocket) -> None:
-        """Once over one connection. Returns when installed; raises SnapshotRefused, StreamBroken."""
+        """Make one transfer attempt. Returns when installed; raises SnapshotRefused, StreamBroken."""
         await socket.send(Begin(self._header))
         try:
             async with asyncio.timeout(self._settings.snapshot_answer_seconds_max):
@@ -72,7 +72,7 @@ class _Outgoing:
         try:
             await asyncio.wait((reading, pumping), return_when=asyncio.FIRST_COMPLETED)
             if not reading.done() and not _failed_otherwise(pumping):
-                # The receiver may have told why it closed before the pump ran into the closed connection.
+                # The receiver may have sent a reason before the send failed on the closed connection.
                 await asyncio.wait((reading,))
             await (reading if reading.done() else pumping)
         finally:
@@ -113,7 +113,7 @@ class _Outgoing:
 
 
 def _failed_otherwise(pumping: asyncio.Task[None]) -> bool:
-    """Did reading a chunk fail? Then nothing is to be waited for."""
+    """Whether reading a chunk failed, in which case no response will come."""
     error = pumping.exception()
     return error is not None and not isinstance(error, StreamBroken)
 
@@ -137,11 +137,11 @@ class SnapshotSender:
         self._closed = False
 
     def set_rate(self, bytes_per_second: float) -> None:
-        """Of all together, those under way too."""
+        """Set the combined rate of all transfers, including active ones."""
         self._bucket.set_rate(bytes_per_second, burst=_burst_of(bytes_per_second))
 
     async def send(self, node: str, header: bytes, read_chunk: ReadChunk) -> None:
-        """See PeerTransport.send_snapshot. What `read_chunk` raises comes out here."""
+        """See PeerTransport.send_snapshot. Exceptions from `read_chunk` propagate."""
         settings = self._settings
         if len(header) > HEADER_BYTES_MAX - 64:
             raise SnapshotRefused(f"the snapshot header is too large: {len(header)} bytes")
@@ -155,7 +155,7 @@ class SnapshotSender:
         try:
             await asyncio.wait((task,))
         finally:
-            task.cancel()  # nothing to a task that is done
+            task.cancel()  # no-op if already done
             await asyncio.gather(task, return_exceptions=True)
         if task.cancelled():
             raise ConnectionError("the transport was closed")
@@ -192,27 +192,27 @@ class SnapshotSender:
 
 
 class _Incoming(AsyncIterator[tuple[int, bytes]]):
-    """One connection's chunks, between the reader of the connection and the handler, who iterates over it."""
+    """Buffers one connection's chunks for the handler to iterate over."""
 
     def __init__(self, socket: SnapshotSocket, *, at: int, window: int) -> None:
         self._socket = socket
         self._window = window
         self._next = at  # to be received
         self._taken = at  # by the handler
-        self._in_hand = False  # the handler works on one
+        self._in_hand = False  # the handler is processing a chunk
         self._waiting: deque[tuple[int, bytes]] = deque()
         self._ended = False
         self._error: ConnectionError | None = None
         self._changed = asyncio.Event()
 
     async def read(self) -> None:
-        """Until the connection ends or breaks a rule, which it tells the iterator of. Never returns normally."""
+        """Read until a disconnect or protocol error, and pass that to the iterator. Never returns normally."""
         try:
             while True:
                 self._take(await self._socket.read_from_sender())
                 self._changed.set()
         except ConnectionError as error:
-            self.fail(StreamBroken(str(error)))  # not itself: its traceback holds this object, in a cycle
+            self.fail(StreamBroken(str(error)))  # a copy: the original's traceback would form a cycle
             raise
 
     def fail(self, error: ConnectionError) -> None:
@@ -241,9 +241,9 @@ class _Incoming(AsyncIterator[tuple[int, bytes]]):
         return self
 
     async def __anext__(self) -> tuple[int, bytes]:
-        """The handler's next chunk; raises ConnectionError when the connection broke before the end.
+        """Return the next chunk. Raises ConnectionError if the connection broke early.
 
-        Not a generator: one that is left half-way is closed by a task of its own, later than we could wait for.
+        Not a generator: an abandoned one is closed later by a separate task, which we could not await.
         """
         if self._in_hand:
             self._in_hand = False
@@ -260,7 +260,7 @@ class _Incoming(AsyncIterator[tuple[int, bytes]]):
             self._changed.clear()
             await self._changed.wait()
         self._in_hand = True
-        return self._waiting.popleft()  # even after a break: what came whole need not come again
+        return self._waiting.popleft()  # even after a disconnect, to avoid resending it
 
 
 class SnapshotReceiver:
@@ -273,7 +273,7 @@ class SnapshotReceiver:
         self._serving: set[asyncio.Task[None]] = set()
 
     async def serve(self, websocket: WebSocket, node: str, handler: PeerHandler) -> None:
-        """One authenticated connection, to its end."""
+        """Serve one authenticated connection until it closes."""
         task = asyncio.create_task(self._serve(SnapshotSocket(websocket), node, handler), name="snapshot-receiver")
         self._serving.add(task)
         task.add_done_callback(self._serving.discard)
@@ -286,7 +286,7 @@ class SnapshotReceiver:
             task.result()
 
     async def close(self) -> None:
-        """Cancels the handlers too; what they have half written is theirs to find again."""
+        """Also cancels the handlers, which must recover their own partial writes."""
         tasks = list(self._serving)
         for task in tasks:
             task.cancel()
@@ -314,7 +314,7 @@ class SnapshotReceiver:
             self._slots.release()
 
     async def _free(self, node: str, header: bytes) -> bool:
-        """End an older connection of the same snapshot and get a slot. False = not within the time."""
+        """Close any older connection for this snapshot and acquire a slot. Returns False on timeout."""
         try:
             async with asyncio.timeout(self._settings.snapshot_wait_seconds_max):
                 while (older := self._active.get((node, header))) is not None:
@@ -349,7 +349,7 @@ class SnapshotReceiver:
             del self._active[node, header]
 
     async def _answer(self, socket: SnapshotSocket, installing: asyncio.Task[None]) -> None:
-        """Tell the sender. Raises StreamBroken, and AssertionError of the handler, which must not be hidden."""
+        """Send the outcome to the sender. Raises StreamBroken, and propagates the handler's AssertionError."""
         error = installing.exception()
         if error is None:
             await socket.send(Installed())

@@ -28,15 +28,17 @@ from kvstore.transport.hello import WebSocket, fault_of
 
 HEADER_BYTES_MAX = PART_BYTES_MAX
 MESSAGE_BYTES_MAX = 64 * MIB
-"""A chunk holds whole records, and all that a shard has answered to one client is one record: some 20 MiB at most, and
-twice as much for a while after a merge."""
+"""A chunk holds whole records, and one client's stored results are one record.
+
+That is at most about 20 MiB, or twice as much shortly after a merge.
+"""
 _REASON_CHARS_MAX = 500
 
 _Number = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 
 
 class StreamBroken(ConnectionError):
-    """The connection ended, or carried what it must not. The stream may be resumed on another one."""
+    """A disconnect or protocol error. The stream can resume on a new connection."""
 
 
 class Begin(msgspec.Struct, array_like=True, tag=1, gc=False):
@@ -50,16 +52,16 @@ class Chunk(msgspec.Struct, array_like=True, tag=2, gc=False):
 
 
 class End(msgspec.Struct, array_like=True, tag=3, gc=False):
-    count: _Number  # of all chunks = the number that the next one would have
+    count: _Number  # total number of chunks
 
 
 class Resume(msgspec.Struct, array_like=True, tag=1, gc=False):
     at: _Number
-    window: Annotated[int, msgspec.Meta(ge=1, le=64)]  # chunks that may be on the way and not taken
+    window: Annotated[int, msgspec.Meta(ge=1, le=64)]  # limit on unacknowledged chunks
 
 
 class Taken(msgspec.Struct, array_like=True, tag=2, gc=False):
-    next: _Number  # everything before it was taken in
+    next: _Number  # all earlier chunks were consumed
 
 
 class Installed(msgspec.Struct, array_like=True, tag=3, gc=False):

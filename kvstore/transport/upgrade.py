@@ -5,11 +5,11 @@ from __future__ import annotations
 from aiohttp import web
 
 GONE_STATUS = 400
-"""For the response that aiohttp wants all the same; nobody reads it."""
+"""For the response that aiohttp requires even though the client is gone."""
 
 
 async def upgrade(websocket: web.WebSocketResponse, request: web.Request) -> bool:
-    """Answer the request; False if whoever sent it has gone, as after a pause of this process."""
+    """Accept the upgrade. Returns False if the client has disconnected, as after a pause of this process."""
     try:
         await websocket.prepare(request)
     except ConnectionResetError:
