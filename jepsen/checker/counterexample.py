@@ -20,40 +20,40 @@ from jepsen.checker.model import ILLEGAL, Bound, Model, State, relevant
 from jepsen.checker.search import Answer, Limits, Search
 
 _spent = time.process_time
-"""All times here are of the processor: what is found must not depend on who else uses it."""
+"""All limits here are CPU time, so that results do not depend on machine load."""
 SECONDS_MAX = 10.0
-"""To shrink one part. Small ones take 0.1 s."""
+"""Budget for shrinking one part. Small ones take 0.1 s."""
 FOLLOW_SECONDS_MAX = 2.0
-"""To follow the longest orders: a search without hints may have no end; mostly the longest is found first."""
+"""Budget for finding the longest orders. A search without hints may not finish, but usually finds them first."""
 LATEST_MIN = 8
-"""Answers that are kept at first, then twice as many each time."""
+"""Initial number of results to keep; doubled on each attempt."""
 STARTS_MAX = 16
-"""States from which the rest of a history is judged once its past is forgotten: each is a search of its own."""
+"""Limit on the start states tried after dropping a prefix. Each needs its own search."""
 STEP_SECONDS_MAX = 0.5
-"""For one look at a smaller history. Past it the step is not taken: smaller is wanted, certain is needed."""
+"""Budget for checking one reduction. On timeout the reduction is skipped, which keeps the result sound."""
 
 
 @dataclass(slots=True)
 class Counterexample:
     part: Part
     core: list[Operation] = field(default_factory=list)
-    """The operations that contradict each other, by call."""
-    cut: int = NEVER  # the history up to this position is already illegal, and up to the return before it was not
+    """The operations that contradict each other, in call order."""
+    cut: int = NEVER  # the earliest return at which the history is illegal
     begin: int = 0  # what returned before this position does not matter, nor the state that it left
-    smallest: bool = False  # every single operation of the core was tried without, in time
+    smallest: bool = False  # removing each core operation was tried within the budget
     longest: dict[int, list[Operation]] = field(default_factory=dict)
     """Operation index -> the longest partial linearization that was found with it."""
     best: list[Operation] = field(default_factory=list)
-    """The longest of them all."""
+    """The longest partial linearization overall."""
     state: State = None  # after `best`
     edges: list[tuple[int, int, str, str]] = field(default_factory=list)
-    """Of a cycle of transactions instead: index of one, of one that must be later, kind, why."""
+    """For a transaction cycle, its edges: (earlier index, later index, kind, reason)."""
     stuck: list[Operation] = field(default_factory=list)
-    """What would have to come next, and cannot in that state."""
+    """Operations that must come next but are illegal in that state."""
 
 
 def explain(model: Model, part: Part, seconds_max: float = SECONDS_MAX) -> Counterexample:
-    """For a part that is illegal."""
+    """Build a counterexample for an illegal part."""
     assert part.answer is Answer.ILLEGAL
     found = Counterexample(part)
     begin = _spent()
@@ -67,7 +67,7 @@ def explain(model: Model, part: Part, seconds_max: float = SECONDS_MAX) -> Count
 
 
 def explain_all(model: Model, parts: Sequence[Part]) -> list[Counterexample]:
-    """As many illegal parts as there is time for, the smallest first, at least one: they mostly have one cause."""
+    """Explain illegal parts, smallest first, while time remains. At least one; they usually share a cause."""
     begin = _spent()
     found: list[Counterexample] = []
     for part in sorted(parts, key=lambda one: len(one.operations)):
@@ -78,19 +78,19 @@ def explain_all(model: Model, parts: Sequence[Part]) -> list[Counterexample]:
 
 
 def upto(operations: Sequence[Operation], position: int) -> list[Operation]:
-    """The history as it was known right after a position: what had not returned has an unknown outcome."""
+    """Truncate the history after a position. Operations still open get an unknown outcome."""
     return [one if one.ret <= position else one.weakened() for one in operations if one.call <= position]
 
 
 def since(operations: Sequence[Operation], position: int) -> list[Operation]:
-    """The history from a position on: what returned before it is past, what was open then may be past or not."""
+    """Drop operations that returned before a position. Those open at it may already have taken effect."""
     return [
         one if one.call >= position or one.ret == NEVER else one.weakened() for one in operations if one.ret >= position
     ]
 
 
 def _illegal(models: Sequence[Model], operations: list[Operation], deadline: float) -> bool:
-    """Whether it is certainly illegal for each of the models. Not known counts as no."""
+    """Whether the history is proven illegal under every model. An unknown result counts as False."""
     now = _spent()
     if now >= deadline:
         return False
@@ -99,7 +99,7 @@ def _illegal(models: Sequence[Model], operations: list[Operation], deadline: flo
 
 
 def _cut(model: Model, operations: list[Operation], deadline: float) -> int:
-    """The earliest return by which the history is illegal: every beginning of a valid history is valid."""
+    """Find the earliest return at which the history is illegal. Every prefix of a valid history is valid."""
     returns = sorted(one.ret for one in operations if one.ret < NEVER)
     legal, illegal = 0, len(returns) - 1  # up to returns[illegal] it is illegal; below returns[legal] not known to be
     while legal < illegal:
@@ -112,9 +112,9 @@ def _cut(model: Model, operations: list[Operation], deadline: float) -> int:
 
 
 def _begin(model: Model, operations: list[Operation], deadline: float) -> int:
-    """The latest call from which on the history is illegal whatever the state was; 0 if there is none, or unknown.
+    """Find the latest call from which the history is illegal for every start state; 0 if none is found.
 
-    If it is illegal from a moment on, it is so from every earlier one: the state at that moment is one of all states.
+    This is monotonic: a history that is illegal from one position is also illegal from every earlier one.
     """
     calls = sorted(one.call for one in operations if one.known)
 
@@ -125,7 +125,7 @@ def _begin(model: Model, operations: list[Operation], deadline: float) -> int:
 
     legal, span = len(calls), 1
     illegal = len(calls) - 1
-    while (answer := illegal_from(illegal)) is False and illegal > 0:  # from the end, doubling: near ones are cheap
+    while (answer := illegal_from(illegal)) is False and illegal > 0:  # double from the end: short suffixes are cheap
         legal, span = illegal, 2 * span
         illegal = max(0, illegal - span)
     if not answer:
@@ -140,7 +140,7 @@ def _begin(model: Model, operations: list[Operation], deadline: float) -> int:
 
 
 def _shrink(models: Sequence[Model], operations: list[Operation], found: Counterexample, deadline: float) -> None:
-    """Forgets the outcomes of ever smaller groups, observers first, and keeps what may not be forgotten."""
+    """Discard outcomes in ever smaller groups, observers first, keeping those that the violation needs."""
     wanted, current = _latest(models, operations, deadline)
     wanted.sort(key=lambda one: (not models[0].observer(one), one.call))
     size = max(1, len(wanted) // 2)
@@ -161,7 +161,7 @@ def _shrink(models: Sequence[Model], operations: list[Operation], found: Counter
 def _latest(
     models: Sequence[Model], operations: list[Operation], deadline: float
 ) -> tuple[list[Operation], dict[int, Operation]]:
-    """The last few answers that suffice, all earlier ones forgotten: mostly few do, and little is quickly judged."""
+    """Keep only the last results needed for the violation. A few usually suffice and are quick to check."""
     known = sorted((one for one in operations if one.known), key=lambda one: one.call)
     size = LATEST_MIN
     while size < len(known):
@@ -176,7 +176,7 @@ def _latest(
 def _forget(
     models: Sequence[Model], current: dict[int, Operation], wanted: list[Operation], size: int, deadline: float
 ) -> tuple[list[Operation], bool]:
-    """One pass over `wanted` in groups. `current` is the history as it stands, with what was forgotten weakened."""
+    """Try discarding the outcomes of `wanted`, group by group. `current` is the history as weakened so far."""
     kept: list[Operation] = []
     for start in range(0, len(wanted), size):
         group = wanted[start : start + size]
@@ -190,7 +190,7 @@ def _forget(
 
 
 def _follow(model: Model, operations: list[Operation], found: Counterexample, deadline: float) -> None:
-    """Searches without the hints that let the search give up early, so that orders go as far as they can."""
+    """Search without pruning hints, so that partial orders extend as far as possible."""
     plain = Bound(model, relevant(model, operations))
     hinted = model.bind(operations)
     for bound, share in ((plain, 0.7), (hinted, 1.0)):
@@ -211,7 +211,7 @@ def _follow(model: Model, operations: list[Operation], found: Counterexample, de
 
 
 def _length(order: list[Operation]) -> tuple[int, int]:
-    """Of two orders the one with more answered operations is longer, then the one with fewer others."""
+    """Rank an order by most completed operations, then by fewest others."""
     answered = sum(one.known for one in order)
     return answered, answered - len(order)
 

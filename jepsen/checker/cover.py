@@ -32,5 +32,5 @@ def complaints(rows: Sequence[Row]) -> Iterator[str]:
 
 
 def _beyond(end: bytes, begin: bytes) -> bool:
-    """Whether a range with this end reaches over the beginning of the next one. Empty: the end of the keyspace."""
+    """Whether a range with this end overlaps the next one. An empty end is the end of the keyspace."""
     return begin != b"" and (end == b"" or end > begin)

@@ -21,7 +21,7 @@ from itertools import islice
 
 WW, WR, RW, REALTIME = "ww", "wr", "rw", "realtime"
 KINDS = (("G0", WW, (WW,)), ("G1c", WR, (WW, WR)), ("G-single", RW, (WW, WR)), ("G2", RW, (WW, WR, RW)))
-"""A name, an edge that such a cycle has, and what the way back from it may be made of."""
+"""(anomaly name, required edge kind, edge kinds allowed on the return path)."""
 TRIED_MAX = 300
 """Starting edges to try per component and kind of cycle. The shortest cycle found is reported."""
 
@@ -42,7 +42,7 @@ class Cycle:
 
 @dataclass(slots=True)
 class Graph:
-    """Nodes are numbers. Of several edges between two nodes of one kind the first one is kept."""
+    """A graph on integer nodes. Keeps only the first edge of each kind between two nodes."""
 
     _edges: dict[int, dict[tuple[int, str], Edge]] = field(default_factory=dict)
 
@@ -70,7 +70,7 @@ def find(graph: Graph) -> list[Cycle]:
 
 
 def classify(edges: list[Edge]) -> str:
-    """What a cycle is called."""
+    """The anomaly name of a cycle."""
     kinds = [edge.kind for edge in edges]
     if kinds.count(RW) > 1:
         name = "G2"
@@ -82,7 +82,7 @@ def classify(edges: list[Edge]) -> str:
 
 
 def components(graph: Graph, kinds: Collection[str]) -> list[set[int]]:
-    """The strongly connected components of more than one node. Iterative: a history is deeper than the stack."""
+    """The strongly connected components with several nodes. Iterative, to avoid stack overflow."""
     index: dict[int, int] = {}
     low: dict[int, int] = {}
     stack: list[int] = []
@@ -127,7 +127,7 @@ def _pop_component(stack: list[int], on_stack: set[int], node: int, found: list[
 
 
 def _shortest(graph: Graph, component: set[int], must: str, kinds: Collection[str]) -> list[Edge]:
-    """The shortest cycle through an edge of the kind that it must have; the way back uses `kinds`. Empty if none."""
+    """The shortest cycle through an edge of the required kind, returning via `kinds`. Empty if none."""
     best: list[Edge] = []
     firsts = (edge for node in sorted(component) for edge in graph.edges(node, (must,)) if edge.target in component)
     for first in islice(firsts, TRIED_MAX):
@@ -138,7 +138,7 @@ def _shortest(graph: Graph, component: set[int], must: str, kinds: Collection[st
 
 
 def _path(graph: Graph, start: int, goal: int, component: set[int], kinds: Collection[str]) -> list[Edge] | None:
-    """A shortest path inside of a component, by breadth."""
+    """Breadth-first shortest path within a component."""
     came: dict[int, Edge] = {}
     queue = deque([start])
     while queue:

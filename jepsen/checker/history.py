@@ -17,13 +17,13 @@ from dataclasses import dataclass, field
 from enum import Enum
 
 NEVER = 1 << 60
-"""The position of a return that does not come: later than every event."""
+"""The return position of an operation that never returns; later than every event."""
 
 Value = Hashable
 
 
 class HistoryError(ValueError):
-    """The text is no history. `line` counts from 1 (0: the text as a whole)."""
+    """The text is not a valid history. `line` is 1-based, or 0 for the whole text."""
 
     def __init__(self, line: int, why: str) -> None:
         super().__init__(f"line {line}: {why}" if line else why)
@@ -39,10 +39,9 @@ class Outcome(Enum):
 
 @dataclass(slots=True)
 class Event:
-    """One line of a history, already in the terms of this module whatever the file's format was.
+    """One history event, independent of the file format.
 
-    `silent` marks a completion that answers nothing (a read that returned no information): the operation has an OK
-    outcome for the eye, and constrains nothing.
+    `silent` marks a completion that carries no information. It is displayed as OK but constrains nothing.
     """
 
     line: int
@@ -54,13 +53,13 @@ class Event:
     time: int | None = None  # ns since the start of the run
     error: str | None = None
     observed: tuple[Value, ...] | None = None
-    """Of a refusal: () says that the expectation was wrong, (v,) also that v was there instead."""
+    """For a failed condition: () if the expectation was wrong, (v,) if the actual value v is also known."""
     silent: bool = False
 
 
 @dataclass(slots=True)
 class Operation:
-    """A call and what became of it. `call` and `ret` are positions in the order of all events."""
+    """A call and its outcome. `call` and `ret` are positions in the event order."""
 
     index: int  # position among the operations, by call
     process: int
@@ -75,17 +74,17 @@ class Operation:
     ret_ns: int | None = None
     error: str | None = None
     refused: tuple[Value, ...] | None = None
-    """Event.observed of an operation that was refused for what it saw: OK as an observation, without an effect."""
+    """Event.observed of a failed conditional operation, which counts as an OK observation without effect."""
     silent: bool = False
     line: int = 0
-    heard: int = NEVER  # where the process said that it does not know the outcome; for pictures only
+    heard: int = NEVER  # position of the unknown-outcome event; for display only
 
     @property
     def known(self) -> bool:
         return self.outcome is Outcome.OK
 
     def weakened(self) -> Operation:
-        """The same call with nothing known of its outcome. A valid history stays valid with it (the converse not)."""
+        """A copy with an unknown outcome. This keeps a valid history valid, but may also hide a violation."""
         return Operation(
             index=self.index,
             process=self.process,
@@ -105,7 +104,7 @@ class Operation:
 
 @dataclass(slots=True)
 class Annotation:
-    """Something on the time axis that is no operation: a fault and its healing. Positions as in Operation."""
+    """A non-operation on the timeline, such as a fault and its healing. Positions are as in Operation."""
 
     process: str
     f: str
@@ -121,7 +120,7 @@ class History:
     operations: list[Operation] = field(default_factory=list)
     annotations: list[Annotation] = field(default_factory=list)
     events: int = 0  # positions are below this
-    meta: dict[str, object] = field(default_factory=dict)  # what the header of the file says: model, initial, seed, ...
+    meta: dict[str, object] = field(default_factory=dict)  # from the file header: model, initial, seed, ...
     truncated: bool = False  # the last line was cut off, as a crashed writer leaves it
 
     def functions(self) -> set[str]:
@@ -129,7 +128,7 @@ class History:
 
 
 def freeze(value: object) -> Value:
-    """A hashable twin of a JSON value: lists become tuples, objects tuples of sorted pairs."""
+    """Make a JSON value hashable: lists become tuples, objects tuples of sorted pairs."""
     if isinstance(value, list | tuple):
         return tuple(freeze(one) for one in value)
     if isinstance(value, dict):
@@ -139,7 +138,7 @@ def freeze(value: object) -> Value:
 
 
 class Pairing:
-    """Events in, one by one; operations out. Raises HistoryError where a process contradicts itself."""
+    """Pairs events into operations incrementally. Raises HistoryError if a process's events are inconsistent."""
 
     def __init__(self) -> None:
         self._history = History()
@@ -158,7 +157,7 @@ class Pairing:
             self._complete(event, event.process, position)
 
     def finish(self) -> History:
-        """What is still open has no completion: its outcome is unknown, a fault lasts to the end."""
+        """Close the history: open operations become unknown, and open faults last to the end."""
         for fault in self._faults.values():
             fault.end = self._history.events
         return self._history
@@ -204,7 +203,7 @@ class Pairing:
         operation.ret = position
 
     def _annotate(self, event: Event, position: int) -> None:
-        """An `invoke` of a nemesis opens a period, its next completion of the same f ends it; all else is a moment."""
+        """A nemesis `invoke` opens an interval that its next completion of the same f ends. Other events are points."""
         name = (str(event.process), event.f)
         open_fault = self._faults.pop(name, None)
         if open_fault is not None and event.type != "invoke":
@@ -219,7 +218,7 @@ class Pairing:
 
 
 def pair(events: Iterable[Event]) -> History:
-    """All events of a history at once."""
+    """Pair all events of a history."""
     pairing = Pairing()
     for event in events:
         pairing.add(event)

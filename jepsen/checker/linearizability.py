@@ -18,16 +18,16 @@ from jepsen.checker.search import Answer, Limits, Result, Search
 
 SECONDS_MAX = 300.0
 MEMORY_BYTES_MAX = 4 << 30
-"""Defaults of the bounds of one check. The slowest recorded history needs 20 ms and a few MB."""
+"""Default limits of one check. The slowest recorded history needs 20 ms and a few MB."""
 
 
 @dataclass(slots=True)
 class Part:
-    """The operations of one key (or of all, where a model cannot be split) and what was found."""
+    """The operations of one key (or all keys, if the model cannot be partitioned) and their result."""
 
     key: Hashable
     operations: list[Operation]
-    result: Result | None = None  # None: not looked at, since another part had settled the verdict
+    result: Result | None = None  # None: skipped because another part decided the verdict
 
     @property
     def answer(self) -> Answer:
@@ -51,13 +51,13 @@ class Verdict:
         return [part for part in self.parts if part.answer is Answer.ILLEGAL]
 
     def summary(self) -> dict[str, object]:
-        """What the command line says last."""
+        """The final line of the command-line output."""
         valid: object = "unknown" if self.valid is None else self.valid
         return {"valid": valid, "ops": self.operations, "seconds": round(self.seconds, 6)}
 
 
 def split(history: History, model: Model) -> list[Part]:
-    """The parts, in the order of their first operations. What certainly did not happen is in none."""
+    """Partition the history, ordering parts by first operation and dropping definite failures."""
     parts: dict[Hashable, Part] = {}
     for operation in history.operations:
         if operation.outcome is not Outcome.FAILED:
@@ -74,9 +74,9 @@ def check(
     memory_bytes_max: int = MEMORY_BYTES_MAX,
     every_part: bool = False,
 ) -> Verdict:
-    """Judges a history. With `every_part` all parts are judged even if one is illegal (for a report).
+    """Check a history. `every_part` continues past an illegal part, for reports.
 
-    Raises ModelError if an operation is none of the model's.
+    Raises ModelError for an operation that the model does not support.
     """
     begin = time.monotonic()
     limits = Limits(deadline=begin + seconds_max, memory_bytes_max=memory_bytes_max)
@@ -102,12 +102,12 @@ SEVERITY = {Answer.ILLEGAL: 0, Answer.UNKNOWN: 1, Answer.LEGAL: 2}
 
 
 def judge(model: Model, operations: list[Operation], limits: Limits, *, trace: bool = False) -> Result:
-    """One part. `trace` also keeps the longest partial orders, for a person to see where it ends."""
+    """Check one part. `trace` also keeps the longest partial orders, for display."""
     bound = model.bind(operations)
     if bound.impossible is not None:
         if not trace:
             return Result(Answer.ILLEGAL, why=_said(bound))
-        bound = Bound(model, bound.operations)  # search all the same: how far does it get?
+        bound = Bound(model, bound.operations)  # search anyway, to find the partial orders
     result = Search(bound, limits, trace=trace).run()
     if result.answer is Answer.LEGAL:
         _assert_legal(model, operations, result.order)
@@ -115,7 +115,7 @@ def judge(model: Model, operations: list[Operation], limits: Limits, *, trace: b
 
 
 def _assert_legal(model: Model, operations: list[Operation], order: list[Operation]) -> None:
-    """Looks at an order once more, without anything that the search took for granted: a pass is never a mistake."""
+    """Recheck an order without the search's assumptions, to rule out a false pass."""
     originals = {one.index: one for one in operations}
     state = model.initial()
     latest_call = -1

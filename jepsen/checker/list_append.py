@@ -37,7 +37,7 @@ List = tuple[Value, ...]
 
 @dataclass(slots=True)
 class Anomaly:
-    """A name, the transactions that show it, and why, in words."""
+    """An anomaly's name, transactions and explanation."""
 
     name: str
     operations: list[Operation]
@@ -50,12 +50,12 @@ class Appended:
     """One value that a transaction appended to a list."""
 
     operation: Operation
-    last: bool = True  # the transaction's last one to this key: others must not be seen as the end of a list
+    last: bool = True  # the transaction's last append to this key; only that may end a list that others read
 
 
 @dataclass(slots=True)
 class Inference:
-    """All that reads and appends say, gathered in one pass."""
+    """The facts inferred from reads and appends, gathered in one pass."""
 
     operations: list[Operation]
     appends: dict[tuple[Value, Value], Appended] = field(default_factory=dict)
@@ -91,7 +91,7 @@ class Verdict:
 
 
 class Lists(Model):
-    """Transactions on lists as one sequential object: what strict serializability means, and what a page shows."""
+    """The sequential model of list transactions, which defines strict serializability. Used in reports."""
 
     name = NAME
     promise = "strictly serializable"
@@ -125,7 +125,7 @@ def is_of(history: History) -> bool:
 
 
 def shown(history: History, verdict: Verdict) -> tuple[linearizability.Verdict, list[Counterexample]]:
-    """The verdict in the form that report.write shows: each anomaly's transactions are a contradiction."""
+    """Convert the verdict for report.write, with each anomaly's transactions as a counterexample."""
     operations = [one for one in history.operations if one.outcome is not Outcome.FAILED]
     parts = [] if verdict.anomalies else [linearizability.Part(None, operations, Result(Answer.LEGAL))]
     examples = []
@@ -142,7 +142,7 @@ def shown(history: History, verdict: Verdict) -> tuple[linearizability.Verdict, 
 
 
 def check(history: History) -> Verdict:
-    """Raises ModelError for an operation that is no transaction on lists, or a value that is appended twice."""
+    """Raises ModelError for an operation that is not a list transaction, or a value appended twice."""
     begin = time.monotonic()
     found = Inference([one for one in history.operations if one.outcome is not Outcome.FAILED])
     _gather_appends(found, history.operations)
@@ -161,7 +161,7 @@ def check(history: History) -> Verdict:
 
 
 def steps_of(one: Operation) -> Iterator[tuple[bool, Value, Value]]:
-    """(is an append, key, value) of each step: as answered, or as asked if there is no answer."""
+    """(is an append, key, value) of each step, from the completion or else the invocation."""
     steps = one.output if one.known else one.input
     if one.f != "txn" or not isinstance(steps, tuple):
         raise ModelError(one, "list-append supports only txn with a list of steps")
@@ -193,7 +193,7 @@ def _gather_appends(found: Inference, operations: list[Operation]) -> None:
 
 
 def _gather_reads(found: Inference, one: Operation) -> None:
-    """Reads before a transaction's own appends tell of others; later ones must agree with what it did itself."""
+    """Collect external reads, and check that reads after a transaction's own appends agree with them."""
     known: dict[Value, List | None] = {}  # by key: the list as this transaction must see it
     own: dict[Value, List] = {}
     for append, key, value in steps_of(one):
@@ -215,7 +215,7 @@ def _gather_reads(found: Inference, one: Operation) -> None:
 
 
 def _judge_reads(found: Inference) -> None:
-    """What a single read, or two of them, show to be wrong; and the order of the versions of each key."""
+    """Find anomalies visible in one or two reads, and infer each key's version order."""
     for one, key, seen in found.reads:
         text = transaction_text(one)
         if len(set(seen)) < len(seen):
@@ -244,7 +244,7 @@ def _judge_reads(found: Inference) -> None:
 
 def _dependencies(found: Inference) -> Graph:
     graph = Graph()
-    unread: dict[Value, list[Value]] = {}  # by key: appended for certain, and in no read: after all that was read
+    unread: dict[Value, list[Value]] = {}  # by key: committed but never read, so ordered after all read values
     for (key, value), appended in found.appends.items():
         if appended.operation.known and value not in found.longest.get(key, ((),))[0]:
             unread.setdefault(key, []).append(value)
@@ -273,7 +273,7 @@ def _link_read(graph: Graph, found: Inference, one: Operation, key: Value, seen:
         graph.add(maker.index, one.index, WR, why)
     versions = found.longest.get(key, ((), one))[0]
     if versions[: len(seen)] != seen:
-        return  # an incompatible order, already reported: what comes next in it is not known
+        return  # an incompatible order, already reported; the next version is unknown
     following = versions[len(seen) : len(seen) + 1] or tuple(unread)
     for after in following:
         overwriter = found.maker(key, after)
@@ -283,7 +283,7 @@ def _link_read(graph: Graph, found: Inference, one: Operation, key: Value, seen:
 
 
 def _link_time(graph: Graph, found: Inference) -> None:
-    """Enough edges that all others follow: those answered before a call, less those with an answered successor."""
+    """Add realtime edges from the transactions completed before each call, omitting transitive ones."""
     calls = [(one.call, 1, one) for one in found.operations]
     returns = [(one.ret, 0, one) for one in found.operations if one.ret < NEVER]
     frontier: list[Operation] = []

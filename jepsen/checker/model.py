@@ -36,7 +36,7 @@ class _Illegal:
 
 
 ILLEGAL = _Illegal()
-"""What step returns where the operation cannot have had this answer."""
+"""Returned by `step` if the operation's result is impossible in that state."""
 
 
 class _Any:
@@ -45,11 +45,11 @@ class _Any:
 
 
 ANY = _Any()
-"""What needs returns for an operation that is legal in more than one state, or that the model is not sure of."""
+"""Returned by `needs` if the operation is, or may be, legal in several states."""
 
 
 class ModelError(ValueError):
-    """An operation that the model does not know, or whose values it cannot be about."""
+    """The model does not support an operation or its values."""
 
     def __init__(self, operation: Operation, why: str) -> None:
         super().__init__(f"line {operation.line}: {operation.f} {operation.input!r}: {why}")
@@ -58,7 +58,7 @@ class ModelError(ValueError):
 
 @dataclass(slots=True)
 class Impossible:
-    """An answer that no order explains, seen before any search: the operation, and why."""
+    """An operation whose result no order can explain, found before the search, and the reason."""
 
     operation: Operation
     why: str
@@ -69,9 +69,9 @@ class Model:
 
     name = "?"
     promise = "linearizable"
-    """What a history with a legal order is called."""
+    """The term for a valid history under this model."""
     functions: frozenset[str] = frozenset()
-    """The operations it knows; what a file's model is guessed from."""
+    """The supported operations, used to detect a file's model."""
 
     def initial(self) -> State:
         raise NotImplementedError
@@ -110,22 +110,22 @@ class Model:
         return Bound(self, relevant(self, operations))
 
     def starts(self, operations: Sequence[Operation]) -> list[Model]:
-        """The model begun in each state that these operations can tell apart: all that an unknown past may have left.
+        """One model per start state that these operations can distinguish, covering any unknown prefix.
 
-        Empty if the model cannot say. Only counterexamples ask for it.
+        Empty if unsupported. Used only for counterexamples.
         """
         return []
 
     def describe(self, state: State) -> str:
-        """The state for a person's eye."""
+        """Format the state for display."""
         return "nil" if state is None else str(state)
 
 
 @dataclass(slots=True)
 class Bound:
-    """A model and the operations of one part, prepared for the search, in the order of their calls.
+    """A model and one part's operations in call order, prepared for the search.
 
-    Invariant: some order of the part's operations is legal exactly if there is nothing impossible and one of these is.
+    Invariant: the part has a legal order if and only if nothing is impossible and these operations have one.
     """
 
     model: Model
@@ -134,20 +134,20 @@ class Bound:
 
 
 def relevant(model: Model, operations: Sequence[Operation]) -> list[Operation]:
-    """Without what constrains nothing: answers that tell nothing, observers whose answer is not known."""
+    """Drop operations that constrain nothing: silent completions and observers with unknown results."""
     return [one for one in operations if not one.silent and (one.ret < NEVER or one.known or not model.observer(one))]
 
 
 ORDER_ROUNDS = 4
-"""Rounds of Intervals.same_order: each may let the next find more, and none is needed for the verdict."""
+"""Rounds of Intervals.same_order. Each may enable more narrowing; none affects the verdict."""
 
 
 class Intervals:
-    """Narrows the intervals of operations by what was seen of them, without losing an order that was possible.
+    """Narrows operation intervals using observed values, without excluding any legal order.
 
-    If only one operation can have made what a reader saw, it lies before the reader in every order: its return may be
-    taken to be no later than the reader's, and the reader's call no earlier than its call. An unknown write that was
-    read is then as good as known. Where several can have made it, the reader still lies after the first call of them.
+    If a value has only one possible writer, it precedes the reader in every order. Its return is then no later than the
+    reader's, and the reader's call no earlier than its call. An unknown write that was read thus becomes known. With
+    several possible writers, the reader still follows the earliest of their calls.
     """
 
     def __init__(self, operations: Sequence[Operation]) -> None:
@@ -157,12 +157,12 @@ class Intervals:
         self._changed = False
 
     def settle(self) -> bool:
-        """Whether nothing has changed since the last time: then another round would find nothing new."""
+        """Whether nothing changed since the last call, so that another round would be useless."""
         changed, self._changed = self._changed, False
         return not changed
 
     def before(self, first: Operation, then: Operation) -> None:
-        """`first` lies before `then` in every legal order."""
+        """Record that `first` precedes `then` in every legal order."""
         self._earlier_ret(first, self._ret[then.index])
         self._later_call(then, self._call[first.index])
 
@@ -173,7 +173,7 @@ class Intervals:
         return self._ret[operation.index]
 
     def not_called_within(self, operation: Operation, begin: int, end: int) -> None:
-        """The operation does not happen between two positions: a call in between may as well be the end."""
+        """The operation cannot take effect between two positions, so move a call in that span to its end."""
         if begin < self._call[operation.index] < end:
             self._later_call(operation, end)
 
@@ -182,14 +182,14 @@ class Intervals:
             self._earlier_ret(operation, begin)
 
     def after_one_of(self, makers: Sequence[Operation], reader: Operation) -> None:
-        """One of the makers lies before the reader in every legal order. `makers` are in the order of their calls."""
+        """Record that one of `makers`, given in call order, precedes the reader in every legal order."""
         if len(makers) == 1 or makers[1].call > self._ret[reader.index]:
             self.before(makers[0], reader)
         else:
             self._later_call(reader, makers[0].call)
 
     def same_order(self, pairs: Sequence[tuple[Operation, Operation]]) -> None:
-        """The first ones of the pairs have the same order as the second ones: what is certain of one, holds of both."""
+        """Record that the pairs' first and second elements have the same order, and propagate constraints both ways."""
         for _ in range(ORDER_ROUNDS):
             self._follow([(one, other) for one, other in pairs])
             self._follow([(other, one) for one, other in pairs])
@@ -197,7 +197,7 @@ class Intervals:
                 break
 
     def _follow(self, pairs: list[tuple[Operation, Operation]]) -> None:
-        """Where the first ones do not overlap, the second ones are in their order."""
+        """Order the second elements wherever the first elements do not overlap."""
         by_ret = sorted(pairs, key=lambda pair: self._ret[pair[0].index])
         by_call = sorted(pairs, key=lambda pair: self._call[pair[0].index])
         latest, place = -1, 0
@@ -224,7 +224,7 @@ class Intervals:
         return sorted(result, key=lambda one: (one.call, one.index))
 
     def contradiction(self) -> Operation | None:
-        """An operation that would have to lie before its own call."""
+        """Find an operation that would have to take effect before its own call."""
         return next((one for one in self._operations if self._ret[one.index] < self._call[one.index]), None)
 
     def _earlier_ret(self, operation: Operation, ret: int) -> None:

@@ -11,14 +11,14 @@ from jepsen.checker.model import Model
 from jepsen.checker.search import Answer
 
 LINES_MAX = 24
-"""Operations of a counterexample that are listed; the report has all."""
+"""Limit on the counterexample operations listed. The report shows all."""
 TEXT_MAX = 60
 ASKING = ("read", "get", "dequeue")
 """Operations whose result is shown even if it is nil."""
 
 
 def value_text(value: Value) -> str:
-    """A value as JSON would write it, roughly; long ones are cut in the middle, since both ends tell most."""
+    """Format a value roughly as JSON. Long values are elided in the middle, since the ends matter most."""
     if value is None:
         return "nil"
     if isinstance(value, tuple):
@@ -47,7 +47,7 @@ def operation_text(one: Operation) -> str:
 
 
 def _transaction_text(one: Operation) -> str:
-    """`r x [1 2] · append y 3`: the steps as they were answered, or else as they were asked."""
+    """Format steps as `r x [1 2] · append y 3`, from the completion or else the invocation."""
     steps = one.output if one.known else one.input
     if not isinstance(steps, tuple):
         return f"txn {value_text(steps)}"
@@ -85,7 +85,7 @@ def counterexample_lines(model: Model, found: Counterexample) -> Iterator[str]:
 
 
 def _list(operations: list[Operation]) -> Iterator[str]:
-    """All of few, or both ends of many: the last ones are where it breaks."""
+    """List the operations, or both ends of a long list, since the violation is at the end."""
     left_out = len(operations) - LINES_MAX
     for number, one in enumerate(operations):
         if left_out <= 0 or not LINES_MAX // 2 <= number < LINES_MAX // 2 + left_out:

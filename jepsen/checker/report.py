@@ -23,7 +23,7 @@ from jepsen.checker.narration import operation_text, value_text
 from jepsen.checker.search import Answer
 
 ORDERS_MAX = 60
-"""Partial orders that are kept of an illegal part, the longest first: each may be as long as the part."""
+"""Limit on the partial orders kept per illegal part, longest first. Each may be as long as the part."""
 STATE_TEXT_MAX = 160
 MARK = re.compile(r"\{\{(\w+)\}\}")
 SCRIPTS = ("data.js", "lanes.js", "draw.js", "panel.js", "page.js")
@@ -47,12 +47,12 @@ def page(history: History, verdict: Verdict, examples: Sequence[Counterexample],
         "SCRIPT": "\n".join(_asset(name) for name in SCRIPTS),
         "DATA": embedded(data),
     }
-    pieces = MARK.split(text)  # text, mark, text, mark, ..., text: what is filled in is not searched again
+    pieces = MARK.split(text)  # text, mark, ..., text, so that substituted content is not rescanned
     return "".join(fields[piece] if number % 2 else piece for number, piece in enumerate(pieces))
 
 
 def embedded(data: object) -> str:
-    """JSON that may stand in a <script>: nothing in it can end the element or begin a comment."""
+    """JSON that is safe in a <script>: it cannot close the element or open a comment."""
     return orjson.dumps(data).decode().replace("<", "\\u003c").replace("\u2028", "\\u2028").replace("\u2029", "\\u2029")
 
 
@@ -94,7 +94,7 @@ def _data(history: History, verdict: Verdict, examples: Sequence[Counterexample]
 
 
 def _shown_end(one: Operation) -> int:
-    """Where the bar of an operation ends: -1 if nothing more was heard of it."""
+    """Where the operation's bar ends, or -1 if it has no completion event."""
     end = one.heard if one.ret == NEVER else one.ret
     return end if end < NEVER else -1
 
@@ -118,7 +118,7 @@ def _part(model: Model, part: Part, example: Counterexample | None) -> dict[str,
 
 
 def _order(model: Model, order: Sequence[Operation]) -> dict[str, object]:
-    """`states` are texts, each once, and `state` says which one holds after each operation."""
+    """`states` holds the distinct state texts, and `state` the index of the one after each operation."""
     texts: dict[str, int] = {}
     numbers = [texts.setdefault(_state_text(model, state), len(texts)) for state in states_of(model, order)]
     return {"ops": [one.index for one in order], "states": list(texts), "state": numbers}
@@ -131,7 +131,7 @@ def _state_text(model: Model, state: object) -> str:
 
 
 def _example(model: Model, example: Counterexample) -> dict[str, object]:
-    """The orders, the longest first, and for each operation which one is the longest that has it."""
+    """The orders, longest first, and for each operation the longest order that contains it."""
     orders: dict[int, list[Operation]] = {}
     for order in [example.best, *sorted(example.longest.values(), key=len, reverse=True)]:
         if order and len(orders) < ORDERS_MAX:

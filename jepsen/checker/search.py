@@ -36,15 +36,17 @@ from jepsen.checker.model import ANY, ILLEGAL, Bound, Model, State
 from jepsen.checker.windows import Traits, Windows
 
 CHECK_EVERY = 512
-"""Configurations between two looks at the clock."""
+"""Configurations between deadline checks."""
 COMPARE_MAX = 100
-"""Sets of used optional operations that are compared with a new one. Missing one costs time, never the verdict."""
+"""Number of sets of used optional operations checked for dominance. A miss costs time, not correctness."""
 REMEMBER_BACK = 64
-"""How many operations in a row must know a longer path before the rest of a path is taken to know one, too."""
+"""Stop recording a path once this many consecutive operations already have a longer one."""
 CONFIGURATION_BYTES = 320
 STATE_BYTES = 500
-"""What an entered configuration costs (key, integers, list, path), and a state besides itself (number, transitions).
-Upper bounds, measured with tracemalloc: 70 to 870 bytes together for each configuration."""
+"""Memory per visited configuration (key, integers, list, path) and overhead per state (number, transitions).
+
+These are upper bounds: tracemalloc measured 70 to 870 bytes per configuration in total.
+"""
 
 
 class Answer(Enum):
@@ -55,7 +57,7 @@ class Answer(Enum):
 
 @dataclass(slots=True)
 class Limits:
-    """Bounds of a whole check: the moment to stop at, by `clock`, and bytes for what a search remembers."""
+    """Limits of a whole check: a deadline on `clock`, and the search's memory in bytes."""
 
     deadline: float = float("inf")
     memory_bytes_max: int = 4 << 30
@@ -74,7 +76,7 @@ class Result:
 
 
 _Path = tuple["_Path", int] | None
-"""The placed operations, last first: the rank of one that must be placed, ~place of an optional one."""
+"""The placed operations, last first: the rank of a required one, or ~position of an optional one."""
 _Configuration = tuple[int, int, int, int, int, _Path]
 """r, placed, used, state, the state before the optional operation that led here (or -1), path."""
 
@@ -108,7 +110,7 @@ class Search:
         )
         self._needs = [self._model.needs(one) for one in self._examples]
         self._last_need, self._ways_out = self._needed()
-        self._stay_until: list[int] = []  # by state number: the last call that needs a state that cannot come again
+        self._stay_until: list[int] = []  # by state number: the last call that needs a non-recurring state
         self._way_out: list[int] = []  # by state number: the effect that leads out of such a state, or -1
         self._states: dict[State, int] = {}
         self._values: list[State] = []
@@ -138,7 +140,7 @@ class Search:
         return ranks
 
     def _following(self, watched: list[int]) -> list[int]:
-        """For each rank the place in `watched` of the first one that is not lower."""
+        """For each rank, the position in `watched` of the first rank at or above it."""
         places = []
         place = 0
         for rank in range(len(self._must)):
@@ -156,7 +158,7 @@ class Search:
         return {rank: bisect_left(calls, self._must[rank].ret) for rank in self._watched}
 
     def _needed(self) -> tuple[dict[State, int], dict[State, int]]:
-        """For each state that some operation needs the last call of an observer, and the effect that leads out."""
+        """For each needed state, the last call of an observer and the effect that exits the state."""
         last: dict[State, int] = {}
         out: dict[State, int] = {}
         for one, effect in zip(self._must, self._must_effect, strict=True):
@@ -249,7 +251,7 @@ class Search:
         return Result(Answer.ILLEGAL, [], entered, "no order is legal", self._traced())
 
     def _place_at_once(self, r: int, k: int, s: int, path: _Path) -> tuple[int, int, int, _Path, bool]:
-        """Rule 2, and on to the first operation that is not placed."""
+        """Apply rule 2, then advance to the first unplaced operation."""
         row = self._rows[s]
         moved = False
         while r < len(self._must):
@@ -282,7 +284,7 @@ class Search:
         return (self._step(s, effect) if after is None else after) != s
 
     def _push(self, stack: list[_Configuration], r: int, k: int, u: int, s: int, previous: int, path: _Path) -> bool:
-        """What may go next, the best choice last, since it is popped first. Whether any of it must be placed."""
+        """Push the candidates, best last so that it is popped first. Returns whether any is required."""
         opened = self._windows.at(r)
         row = self._rows[s]
         out = self._way_out[s]
@@ -316,7 +318,7 @@ class Search:
     def _push_optional(
         self, stack: list[_Configuration], count: int, taken: set[int], configuration: _Configuration
     ) -> None:
-        """The first of the optional operations of each effect, unless one that must be placed has the same effect."""
+        """Push the first optional operation of each effect, unless a required one has the same effect."""
         r, k, u, s, previous, path = configuration
         row = self._rows[s]
         for effect, bits in self._optional_at(count):
@@ -356,7 +358,7 @@ class Search:
         return order
 
     def _remember(self, path: _Path) -> None:
-        """Keeps, for each operation in a path that leads no further, the longest such path."""
+        """Record the longest dead-end path that contains each operation."""
         assert self._longest is not None
         placed = optional = 0
         step = path
@@ -364,7 +366,7 @@ class Search:
             placed += step[1] >= 0
             optional += step[1] < 0
             step = step[0]
-        length = (placed, -optional)  # what had to be placed counts; what need not have been, not
+        length = (placed, -optional)  # prefer more required operations, then fewer optional ones
         step, old = path, 0
         while step is not None and old < REMEMBER_BACK:
             best = self._longest.get(step[1])

@@ -23,7 +23,7 @@ from jepsen.checker.models.collections import elements
 from jepsen.checker.narration import value_text
 
 SHOWN_MAX = 10
-"""Elements of each kind that are named in words."""
+"""Number of elements listed per category."""
 
 Element = tuple[Value, Value]  # key of the set, element
 
@@ -43,7 +43,7 @@ class SetCounts:
 
     @property
     def valid(self) -> bool:
-        """Of a set that promises linearizable reads; one that promises less may allow what is stale."""
+        """Validity under linearizable reads. A weaker guarantee may allow stale elements."""
         return not (self.lost or self.stale or self.duplicated or self.unexpected or self.risen)
 
     def numbers(self) -> dict[str, int]:
@@ -68,7 +68,7 @@ def _text(element: Element) -> str:
 
 
 def count(history: History) -> SetCounts:
-    """Counts over all keys. `add` has an element, `read` answers all elements as a list; all else is skipped."""
+    """Classify over all keys. `add` takes an element and `read` returns a list; other operations are skipped."""
     counts = SetCounts()
     by_key: dict[Value, list[Operation]] = {}
     for one in history.operations:
@@ -106,7 +106,7 @@ def _count_reads(counts: SetCounts, key: Value, adds: list[Operation], reads: li
     tried = {one.input for one in adds if one.outcome is not Outcome.FAILED}
     answered = {one.input for one in adds if one.known}
     failed = {one.input for one in adds} - tried
-    seen: dict[Value, None] = {}  # in the order of the first read: the same history gives the same words
+    seen: dict[Value, None] = {}  # in first-read order, for deterministic output
     twice: dict[Value, None] = {}
     for read in reads:
         assert isinstance(read.output, tuple | frozenset)
@@ -125,7 +125,7 @@ def _count_reads(counts: SetCounts, key: Value, adds: list[Operation], reads: li
 def _fates(
     known: dict[Value, int], reads: list[Operation], present: list[frozenset[Value]]
 ) -> dict[Value, tuple[int, int]]:
-    """Element -> numbers of the last read that should have had it and had not, and of the last that had it (or -1)."""
+    """Element -> numbers of the last read that wrongly lacked it and the last read that had it (or -1)."""
     fates = dict.fromkeys(known, (-1, -1))
     waiting = sorted(known.items(), key=lambda item: item[1], reverse=True)
     expected: set[Value] = set()

@@ -19,7 +19,7 @@ from jepsen.checker.history import Operation
 
 @dataclass(slots=True)
 class Traits:
-    """What the model says of each effect (by its number); see model.py."""
+    """The model's properties of each effect, by effect number; see model.py."""
 
     observes: list[bool]
     at_once: list[bool]  # observers, and what is eager or absorbed
@@ -41,7 +41,7 @@ class Window:
 
 @dataclass(slots=True)
 class _Sketch:
-    """What is needed to work out a window."""
+    """The inputs for computing a window."""
 
     at_once: tuple[int, ...]
     moving: tuple[int, ...]

@@ -15,13 +15,13 @@ from jepsen.checker.history import Event, History, HistoryError, pair
 
 FORMATS = ("porcupine-etcd", "porcupine-kv", "knossos", "jsonl")
 INITIAL = {"porcupine-etcd": None, "knossos": 0}
-"""What a register holds before the first write, where the format says it."""
+"""The register's initial value, for formats that define one."""
 SUFFIXES = {".log": "porcupine-etcd", ".txt": "porcupine-kv", ".edn": "knossos"}
 HEAD_BYTES = 4096
 
 
 def guess(path: Path) -> str:
-    """The format by the file's first bytes; an empty file by its name (it has no operation, so it does not matter)."""
+    """Detect the format from the first bytes, or from the name for an empty file, where it does not matter."""
     with path.open("rb") as file:
         head = file.read(HEAD_BYTES).decode("utf-8", "replace")
     text = re.sub(r"\A(\s|;[^\n]*(\n|\Z))+", "", head)  # EDN may begin with comments

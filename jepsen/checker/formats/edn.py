@@ -1,7 +1,9 @@
-"""A reader of EDN, as much of it as histories use.
+"""Reads the subset of EDN that histories use.
 
-Keywords become strings without their colon, vectors and lists tuples, maps dicts, sets frozensets, nil None. Tagged
-values lose their tag. Positions are counted in lines, for errors.   Source: github.com/edn-format/edn
+Keywords become strings without the colon, vectors and lists tuples, maps dicts, sets frozensets, and nil None. Tags are
+dropped. Errors report line numbers.
+
+Source: github.com/edn-format/edn
 """
 
 from __future__ import annotations
@@ -16,21 +18,21 @@ CLOSING = {"(": ")", "[": "]", "{": "}", "#{": "}"}
 WORDS = {"nil": None, "true": True, "false": False}
 ESCAPES = {"n": "\n", "t": "\t", "r": "\r", "\\": "\\", '"': '"'}
 DEPTH_MAX = 64
-"""Nesting of a value: histories need three; without a bound the text could exhaust the interpreter's stack."""
+"""Nesting limit, to prevent stack overflow. Histories need three levels."""
 
 Tokens = Iterator[tuple[str, int]]
 
 
 def read(text: str) -> Iterator[tuple[object, int]]:
-    """The values in the text one after the other, each with the line on which it begins."""
+    """Yield each top-level value with its starting line."""
     tokens = _tokens(text)
     yield from ((_value(token, line, tokens, 0), line) for token, line in _kept(tokens, 0))
 
 
 def read_elements(text: str) -> Iterator[tuple[object, int]]:
-    """As read, with the elements of lists and vectors in their place: they have lines of their own."""
+    """Like `read`, but expands lists and vectors into their elements, each with its own line."""
     tokens = _tokens(text)
-    inside: list[tuple[str, int]] = []  # the closings that are waited for, and the lines of their openings
+    inside: list[tuple[str, int]] = []  # expected closing brackets, with their opening lines
     for token, line in _kept(tokens, 0):
         if token in ("(", "[") and len(inside) < DEPTH_MAX:
             inside.append((CLOSING[token], line))
@@ -43,7 +45,7 @@ def read_elements(text: str) -> Iterator[tuple[object, int]]:
 
 
 def _kept(tokens: Tokens, depth: int) -> Tokens:
-    """Without the values that `#_` leaves out."""
+    """Skip the values discarded by `#_`."""
     for token, line in tokens:
         if token == "#_":
             _value(*_next(tokens, line), tokens, depth + 1)
@@ -82,7 +84,7 @@ def _value(token: str, line: int, tokens: Tokens, depth: int) -> object:
         return WORDS[token]
     if token in ")]}":
         raise HistoryError(line, f"unexpected {token}")
-    if token[0] == "#":  # a tag: the value that follows stands for itself
+    if token[0] == "#":  # a tag: use the following value as is
         return _value(*_next(tokens, line), tokens, depth + 1)
     return _number(token)
 

@@ -23,7 +23,7 @@ VERSION = 1
 TYPES = frozenset({"invoke", "ok", "fail", "info"})
 CONFLICT = "CONFLICT"
 LINE_BYTES_MAX = 16 << 20
-"""Longer than any answer of the store (4 MiB, in base64 and with its key): more is another file, not a history."""
+"""Exceeds any store response (4 MiB in base64, plus key). A longer line means that the file is not a history."""
 
 
 class HistoryWriter:
@@ -44,7 +44,7 @@ class HistoryWriter:
         value: object = None,
         **more: object,
     ) -> None:
-        """One event; `more` may be error and observed. Values are what JSON can say; the caller encodes bytes."""
+        """Write one event. `more` may hold error and observed. Values must be JSON types; the caller encodes bytes."""
         assert type in TYPES, type
         fields: dict[str, object] = {"process": process, "type": type, "f": f}
         if key is not None:
@@ -54,7 +54,7 @@ class HistoryWriter:
 
 
 class Reader:
-    """Lines of bytes in, events out, one at a time; `meta` and `truncated` are filled on the way."""
+    """Parses byte lines into events lazily, setting `meta` and `truncated` as it goes."""
 
     def __init__(self) -> None:
         self.meta: dict[str, object] = {}

@@ -23,17 +23,17 @@ MODELS: dict[str, Callable[[Value], Model]] = {
     "lock": lambda _: Lock(),
     "multi-register": MultiRegister,
 }
-"""Name -> a model from its initial value (None: the model's own)."""
+"""Name -> model factory, taking an initial value (None for the default)."""
 ALIASES = {"cas-register": "register", "mutex": "lock", "append": "kv-append"}
 
 
 def model_named(name: str, initial: Value = None) -> Model:
-    """Raises KeyError for a name that is none."""
+    """Raises KeyError for an unknown name."""
     return MODELS[ALIASES.get(name, name)](initial)
 
 
 def guess(history: History) -> str:
-    """The model that knows all functions of the history; where a set and a counter both do, the answers decide."""
+    """Pick the model that supports all functions in the history. Results distinguish a set from a counter."""
     used = history.functions()
     if used <= {"read", "add"} and "add" in used:
         reads = [one.output for one in history.operations if one.f == "read" and one.known and not one.silent]

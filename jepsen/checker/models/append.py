@@ -49,11 +49,11 @@ class AppendStore(Model):
 
 
 LOST = None
-"""The state of a string that no get answered, nor began an answer with: only a put leads to one that matters."""
+"""Stands for any string that is not a prefix of a get's result. Only a put leaves this state."""
 
 
 class _Prefixes(AppendStore):
-    """The store, with all strings as one that no get answered and none began with."""
+    """The store with one merged state for all strings that are not a prefix of a get's result."""
 
     def __init__(self, outputs: list[str]) -> None:
         self._outputs = outputs
@@ -77,17 +77,17 @@ class _Prefixes(AppendStore):
 
 
 def _tell_apart(operations: Sequence[Operation]) -> bool:
-    """Whether a string shows which operations made it: no value is empty, and none ends in another (a suffix code)."""
+    """Whether strings decode uniquely into operations: no value is empty or a suffix of another."""
     ends = sorted(str(one.input)[::-1] for one in operations if one.f != "get")
     return all(not after.startswith(end) for end, after in pairwise(ends)) and "" not in ends
 
 
 def _bind_decoded(model: AppendStore, operations: list[Operation]) -> Bound:
-    """Each answer names the operations that made it, and their order, with nothing in between."""
+    """Decode each result into the exact sequence of operations that produced it."""
     makers = {str(one.input): one for one in operations if one.f != "get"}
     lengths = sorted({len(value) for value in makers})
     intervals = Intervals(operations)
-    needs: dict[str, str] = {}  # value -> the string before it, of those that were seen
+    needs: dict[str, str] = {}  # observed value -> the string before it
     decoded: set[str] = {""}
     for get in sorted((one for one in operations if one.f == "get"), key=lambda one: len(str(one.output))):
         rest, later = str(get.output), get
@@ -115,7 +115,7 @@ def _last(text: str, lengths: list[int], makers: dict[str, Operation]) -> str:
 
 
 class _Decoded(AppendStore):
-    """The store of values that tell apart: what was seen happened right after what it was seen after."""
+    """The store for uniquely decodable values: an observed append directly follows its observed predecessor."""
 
     def __init__(self, needs: dict[str, str]) -> None:
         self._needs = needs
@@ -132,7 +132,7 @@ class _Decoded(AppendStore):
         return before + operation.input if state == before else ILLEGAL
 
     def absorbed(self, operation: Operation) -> bool:
-        """What nobody saw may happen whenever the string is lost anyway."""
+        """An unobserved operation can be placed whenever the string is already unobservable."""
         return operation.f != "get" and operation.input not in self._needs
 
     def reachable(self, state: State, observer: Operation) -> bool:

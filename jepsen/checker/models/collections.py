@@ -52,14 +52,14 @@ class SetModel(Model):
 
 
 def elements(operation: Operation) -> frozenset[Value]:
-    """What a read of a set answered. A duplicate is no linearizability matter: set_check counts them."""
+    """The elements that a read returned. Duplicates are left to set_check."""
     if not isinstance(operation.output, tuple | frozenset):
         raise ModelError(operation, f"a read of a set must return a list, not {operation.output!r}")
     return frozenset(operation.output)
 
 
 class _GrowingSet(SetModel):
-    """A set without removals: a state that has what a later read lacks is lost for good."""
+    """A set without removals. A state holding an element that a later read lacks is a dead end."""
 
     def reachable(self, state: State, observer: Operation) -> bool:
         assert isinstance(state, frozenset)
@@ -73,7 +73,7 @@ class _GrowingSet(SetModel):
 
 
 def _bind_growing(model: Model, operations: list[Operation]) -> Bound:
-    """An element that was read was added before; one added once that was not read was added after."""
+    """Order an add before the reads that contain it and, if it is unique, after those that do not."""
     adds: dict[Value, list[Operation]] = {}
     reads = [one for one in operations if one.f == "read"]
     seen: set[Value] = set()
@@ -183,7 +183,7 @@ class QueueModel(Model):
         return operation.f == "dequeue" and operation.known and operation.output is None
 
     def bind(self, operations: Sequence[Operation]) -> Bound:
-        """Values are mostly unique: then what was dequeued first was enqueued first, and each order is forced."""
+        """With unique values, the usual case, the enqueue and dequeue orders determine each other."""
         useful = relevant(self, operations)
         puts = {one.input: one for one in useful if one.f == "enqueue"}
         takes = {one.output: one for one in useful if one.f == "dequeue" and one.known and one.output is not None}
@@ -220,7 +220,7 @@ class _Ordered(QueueModel):
     def step(self, state: State, operation: Operation) -> State:
         assert isinstance(state, tuple)
         if operation.f == "dequeue" and not operation.known and state and state[0] in self._takes:
-            return ILLEGAL  # it would take what another one answered
+            return ILLEGAL  # another dequeue returned this value
         after = super().step(state, operation)
         if operation.f != "enqueue" or not state:
             return after
@@ -230,7 +230,7 @@ class _Ordered(QueueModel):
         return after
 
     def eager(self, operation: Operation) -> bool:
-        """What is at the front can leave only by its own dequeue, and nothing but enqueues goes on before it does."""
+        """Only its own dequeue can remove the head, and only enqueues can come before that."""
         return operation.f == "dequeue" and operation.known
 
     def _later(self, value: Value, take: Operation) -> bool:

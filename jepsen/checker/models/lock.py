@@ -39,7 +39,7 @@ class Lock(Model):
 
 
 class MultiRegister(Model):
-    """Registers by name; txn is a list of [read, key, value] and [write, key, value] that happen at one moment."""
+    """Named registers; txn is an atomic list of [read, key, value] and [write, key, value]."""
 
     name = "multi-register"
     functions = frozenset({"txn"})

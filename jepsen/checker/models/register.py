@@ -12,11 +12,11 @@ from jepsen.checker.model import ANY, ILLEGAL, Bound, Impossible, Intervals, Mod
 from jepsen.checker.models import zones
 
 ROUNDS_MAX = 8
-"""Rounds of narrowing: each may let the next find more, and the first two find nearly all."""
+"""Narrowing rounds. Each may enable more, but the first two find nearly everything."""
 
 
 class _Other:
-    """All values that no operation of the part asks for, as one."""
+    """Stands for all values that no operation in the part tests for."""
 
     def __repr__(self) -> str:
         return "(a value that was never read)"
@@ -26,7 +26,7 @@ OTHER = _Other()
 
 
 class Register(Model):
-    """read -> value; write value; delete; cas (from, to) -> done, or refused since the value was another one."""
+    """read -> value; write value; delete; cas (from, to) -> success, or a mismatch."""
 
     name = "register"
     functions = frozenset({"read", "write", "delete", "cas"})
@@ -91,10 +91,10 @@ class _Binding:
     operations: list[Operation]
     makers: dict[Value, list[Operation]] = field(default_factory=lambda: defaultdict(list))
     readers: list[tuple[Operation, Value]] = field(default_factory=list)
-    asked: set[Value] = field(default_factory=set)  # values that some operation can tell from others
-    ways_out: dict[Value, Operation] = field(default_factory=dict)  # of a value: an answered cas that replaced it
+    asked: set[Value] = field(default_factory=set)  # values that some operation distinguishes
+    ways_out: dict[Value, Operation] = field(default_factory=dict)  # value -> a completed cas that replaced it
     members: dict[Value, list[Operation]] = field(default_factory=dict)
-    """Of each value that was made once and seen: what certainly made it, and what saw it."""
+    """For each observed value that was written once: its definite writer and its readers."""
     touched: list[tuple[Operation, frozenset[Value]]] = field(default_factory=list)
 
     @property
@@ -121,7 +121,7 @@ class _Binding:
         return Bound(_BoundRegister(self.initial, frozenset(self.asked), once), useful)
 
     def _seen(self, intervals: Intervals) -> Impossible | None:
-        """What made a value lies before what saw it; what saw it before what led out of it, if it came only once."""
+        """Order a value's writer before its readers and, if it was written once, the readers before its replacement."""
         for reader, value in self.readers:
             makers = self.makers[value]
             if value != self.initial:
@@ -165,7 +165,7 @@ class _Binding:
             self.readers.append((operation, value))
 
     def _useful(self, operations: list[Operation]) -> list[Operation]:
-        """Without unknown writes that nobody can have noticed."""
+        """Drop unknown writes that no operation can have observed."""
         if any(self.model.effect(one)[0] == "differs" for one in operations):
             return operations
         return [one for one in operations if one.ret < NEVER or self._made(one) in self.asked]
@@ -175,7 +175,7 @@ class _Binding:
 
 
 class _BoundRegister(Register):
-    """A register that keeps apart only the values that somebody asks for."""
+    """A register that distinguishes only the values that some operation tests for."""
 
     def __init__(self, initial: Value, asked: frozenset[Value], once: frozenset[Value]) -> None:
         super().__init__(initial if initial in asked else OTHER)

@@ -25,7 +25,7 @@ class Zone:
     begin: int
     end: int
     value: Value
-    last: Operation  # whose call is the end
+    last: Operation  # its call ends the zone
 
 
 def narrow(
@@ -34,7 +34,7 @@ def narrow(
     touched: Sequence[tuple[Operation, frozenset[Value]]],
     initial: Value,
 ) -> Impossible | None:
-    """One round. `members` of each value made once; `touched` says of every operation which values it is about."""
+    """Run one round. `members` has the operations of each value written once; `touched`, each operation's values."""
     zones = []
     for value, operations in members.items():
         begin = -1 if value == initial else min(intervals.ret(one) for one in operations)
