@@ -44,7 +44,7 @@ REMOVAL_PAUSE_SECONDS = 1.0
 
 
 class Forget(Enum):
-    """When the node that was known by a name is removed from the members, so that another one may have the name."""
+    """When to remove a node's old membership, so that a new node can reuse its name."""
 
     AT_ONCE = "at once"
     ONCE_IT_ENDS = "once it ends"
@@ -81,9 +81,9 @@ class SimCluster:
             loop, random.Random(rng.getrandbits(64)), self.chance, latency_model=self.latency_model, settings=settings
         )
         self.crashes: list[str] = []
-        self.on_broken: Callable[[], None] = lambda: None  # it is, whatever comes now
+        self.on_broken: Callable[[], None] = lambda: None  # called once the run has definitely failed
         self.machines: dict[str, Machine] = {}
-        self.on_node: Callable[[str, SimNode], None] = lambda name, node: None  # one that has started
+        self.on_node: Callable[[str, SimNode], None] = lambda name, node: None  # called when a node starts
         for _ in range(swarm.nodes):
             self._build(joins=False)
         self._founders = {machine.name: machine.address for machine in self.machines.values()}
@@ -198,7 +198,7 @@ class SimCluster:
             self.network.end(node.net)
 
     async def stop(self, name: str) -> None:
-        """Gracefully."""
+        """Stop gracefully."""
         machine = self.machines[name]
         process, node = machine.process, machine.node
         if process is None or node is None or not machine.serves:
@@ -206,13 +206,13 @@ class SimCluster:
         stopping = process.spawn(node.stop(), f"stop {process.name}")
         done, _ = await asyncio.wait((stopping,), timeout=STOP_SECONDS_MAX)
         if process.dead:
-            return  # it was killed over it
+            return  # killed while stopping
         if not done:
             raise SimulationError(f"{process.name} did not stop")
         stopping.result()
         machine.stopped = True
         for task in self.loop.tasks_of(process):
-            if task.get_name() == ADMINISTRATION:  # a request that is under way then ends with its server
+            if task.get_name() == ADMINISTRATION:  # an in-flight request ends with its server
                 task.cancel()
         await asyncio.sleep(STOPPED_SECONDS)
         if process.dead:
@@ -228,14 +228,14 @@ class SimCluster:
         self._leave(machine)
 
     def retire(self, name: str) -> None:
-        """Its machine is gone for good."""
+        """Remove the node's machine permanently."""
         self.machines[name].retired = True
         self.kill(name)
 
     def join(self) -> str:
         """Add a new node and return its name."""
         machine = self._build(joins=True)
-        machine.may_end = True  # it gives up if nobody answers for long
+        machine.may_end = True  # it exits if the join times out
         self.start(machine.name)
         return machine.name
 
@@ -251,7 +251,7 @@ class SimCluster:
             if not machine.running:
                 if forget is Forget.AT_ONCE or (forget is Forget.ONCE_IT_ENDS and machine.gave_up):
                     await self.remove_member(name, unknown_is_fine=True)
-                    forget, machine.joins = Forget.NEVER, True  # the founders may all be gone
+                    forget, machine.joins = Forget.NEVER, True  # all initial nodes may be gone
                 self.start(name)
                 tries += 1
             await asyncio.sleep(POLL_SECONDS * min(tries + 1, START_PAUSES_MAX))
@@ -269,7 +269,7 @@ class SimCluster:
         raise SimulationError(f"cannot remove member {name}")
 
     def pause(self, name: str) -> None:
-        """SIGSTOP: it keeps its connections, and says nothing on them."""
+        """Simulate SIGSTOP: connections stay open but silent."""
         machine = self.machines[name]
         own = self.end_of(name)
         if machine.process is None or machine.process.paused or own is None:
@@ -310,7 +310,7 @@ class SimCluster:
 
     @property
     def addresses(self) -> list[str]:
-        """HOST:PORT of all that are not gone for good: of the founders none may be left."""
+        """HOST:PORT of all nodes that are not retired, since the initial nodes may all be gone."""
         return [self.machines[name].address for name in self.names]
 
     def client(self, rng: random.Random, *, timeout: float) -> Client:
@@ -328,7 +328,7 @@ class SimCluster:
         return found
 
     def shards(self) -> dict[int, str]:
-        """Users' shards that have a leader, with its name."""
+        """The user shards that have a leader, with the leader's name."""
         shards: dict[int, str] = {}
         for machine in self.machines.values():
             if machine.serves and machine.node is not None:
@@ -338,7 +338,7 @@ class SimCluster:
         return dict(sorted(shards.items()))
 
     def replicas(self) -> list[tuple[str, Replica]]:
-        """Of all nodes that serve, with the node's name."""
+        """The replicas of all serving nodes, with the node's name."""
         return [
             (name, replica)
             for name, machine in self.machines.items()
@@ -364,7 +364,7 @@ class SimCluster:
         return "done"
 
     async def wait_started(self) -> None:
-        """Until all nodes run and have started. Raises SimulationError."""
+        """Wait until all nodes have started. Raises SimulationError."""
 
         def missing() -> str | None:
             self.check()
@@ -373,7 +373,7 @@ class SimCluster:
         await until(missing, seconds=START_SECONDS_MAX)
 
     def check(self) -> None:
-        """Raises SimulationError when a node has ended by itself."""
+        """Raise SimulationError if a node exited unexpectedly."""
         if self.crashes:
             raise SimulationError("; ".join(self.crashes))
 

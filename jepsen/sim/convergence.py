@@ -17,14 +17,14 @@ WHOLE_SECONDS_MAX = LEADERLESS_SECONDS + 100.0
 """Long enough for a replica that missed its removal to discover it, which another replica may be waiting for."""
 FACTOR = 3
 Floors = dict[int, tuple[int, int]]
-"""By shard: what was applied when its members were first seen as they are (by `conf`)."""
+"""By shard: the applied index when its current membership (`conf`) was first seen."""
 
 
 def missing(cluster: SimCluster, floors: Floors, *, exact: bool = False) -> str | None:
     """Return why the cluster has not converged, or None. All nodes must serve, and each shard needs a leader and all
     its voters, healthy and caught up to `floors`. `exact` also rejects learners and surplus voters."""
     away = [name for name in cluster.names if not cluster.machines[name].serves]
-    if away:  # with it, a shard of which nothing can be seen
+    if away:  # it may hold a shard that is not visible elsewhere
         return f"{away[0]} is not serving"
     replicas = cluster.replicas()
     running = {end for name in cluster.serving if (end := cluster.end_of(name)) is not None}

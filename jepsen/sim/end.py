@@ -27,7 +27,7 @@ async def at_the_end(cluster: SimCluster, invariants: InvariantChecker) -> None:
 
 
 async def _whole(cluster: SimCluster, invariants: InvariantChecker) -> None:
-    """The replication factor is restored, and what was removed is gone."""
+    """Check that the replication factor is restored and removed replicas are deleted."""
     floors: Floors = {}
 
     def lacking() -> str | None:

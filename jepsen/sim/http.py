@@ -115,8 +115,10 @@ async def exchange(
     source: str = CLIENTS,
     context: Context = CONTEXT_OF_NOBODY,
 ) -> tuple[int, dict[str, str], bytes]:
-    """(status, headers in lower case, body). `source`: the end of a link; `context`: of whoever lives there. Raises
-    ConnectionError, TimeoutError."""
+    """Return (status, lower-case headers, body). Raises ConnectionError, TimeoutError.
+
+    `source` is the calling link endpoint and `context` the context of its process.
+    """
     async with asyncio.timeout(seconds):
         try:
             host = await network.reach(source, address)
@@ -148,7 +150,7 @@ def _head(address: str, method: str, path: str, body: bytes, headers: Mapping[st
 
 
 def _parse(data: bytes) -> tuple[int, dict[str, str], bytes]:
-    """Raises ConnectionResetError when it is not all there."""
+    """Raises ConnectionResetError if the response is incomplete."""
     head, blank, body = data.partition(b"\r\n\r\n")
     if not blank:
         raise ConnectionResetError("the connection closed before the response")

@@ -36,7 +36,7 @@ LOOK_SECONDS = 1.0
 SCAN_KEYS = 100_000
 SCAN_BYTES = 1 << 30
 TASKS_MAX = 1_000
-"""Of all processes: some dozens a node, a few for each client."""
+"""Total over all processes: a few dozen per node and a few per client."""
 
 
 class InvariantChecker:
@@ -46,9 +46,9 @@ class InvariantChecker:
         self._cluster = cluster
         self._ranges = Ranges()
         self._leaders: dict[tuple[int, int], int] = {}  # (shard, term) -> replica id
-        self._states: dict[tuple[int, int], tuple[object, str]] = {}  # (shard, index) -> (what it was, on whom)
-        self._applied: dict[Replica, int] = {}  # as last looked at
-        self._digests: dict[tuple[int, int], tuple[str, str]] = {}  # (shard, index) -> (digest, on whom)
+        self._states: dict[tuple[int, int], tuple[object, str]] = {}  # (shard, index) -> (state, node)
+        self._applied: dict[Replica, int] = {}  # at the last check
+        self._digests: dict[tuple[int, int], tuple[str, str]] = {}  # (shard, index) -> (digest, node)
         self._buried: dict[tuple[str, int], int] = {}  # (node id, shard) -> highest replica id that was removed
         self._broken: Broken | None = None
         self.digests = 0  # compared
@@ -127,7 +127,7 @@ class InvariantChecker:
             self._ranges.check_node(name, [one.state.descriptor for one in core.replicas.values() if one.state])
 
     def _is_durable(self, name: str, group: int) -> bool:
-        """Whether the tombstone is on the disk: before that a crash may take it back."""
+        """Whether the tombstone is durable. Until then, a crash may undo it."""
         key = log_key(group, LogKind.REPLICA_IDENTITY)
         raw = self._cluster.machines[name].disk.durable_log(key)
         return raw is not None and records.is_sound(key, raw) and records.decode_identity(key, raw).tombstone
@@ -158,7 +158,7 @@ class InvariantChecker:
         try:
             digest = _digest(node, replica)
         except DamagedRecord:
-            return  # it is found out when somebody reads it
+            return  # the store detects the corruption when it reads the record
         key = replica.group, state.applied_index
         before, other = self._digests.setdefault(key, (digest, name))
         self.digests += other != name
@@ -185,7 +185,7 @@ class _Looker:
     """Poses as a future waiting for the host's next iteration, so that checks run inline without an extra callback."""
 
     def __init__(self, host: HostDriver, look: Callable[[], bool]) -> None:
-        """`look` says whether to go on."""
+        """`look` returns whether to keep checking."""
         self._host = host
         self._look = look
 
@@ -217,5 +217,5 @@ def _shown(key: bytes, record: Record) -> tuple[object, ...]:
 
 def _sessions(replica: Replica) -> Iterable[tuple[bytes, bytes]]:
     assert replica.state is not None
-    table = replica.state._sessions.table  # nobody else needs to see it
+    table = replica.state._sessions.table  # private, since only this check needs it
     return ((session_id, encode_session(session)) for session_id, session in table.items())

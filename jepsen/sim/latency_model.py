@@ -19,7 +19,7 @@ _MASK = (1 << 64) - 1
 
 
 class Chance:
-    """Numbers in [0, 1) by name and moment."""
+    """Deterministic numbers in [0, 1), keyed by name and time."""
 
     def __init__(self, loop: VirtualLoop, seed: int) -> None:
         self._loop = loop
@@ -48,7 +48,7 @@ class ModelledNetwork(MemoryNetwork):
     ) -> None:
         super().__init__(rng, latency_model=latency_model, settings=settings)
         self._chance = chance
-        self._slower: dict[Pair, dict[object, float]] = {}  # seconds more at most, by whoever wants it
+        self._slower: dict[Pair, dict[object, float]] = {}  # maximum extra delay in seconds, per fault
         self._lossier: dict[Pair, dict[object, float]] = {}
 
     def latency(self, source: str, target: str) -> float:

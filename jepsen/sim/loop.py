@@ -35,13 +35,13 @@ class Process:
         self.name = name
         self.paused = False
         self.dead = False
-        self.held: deque[asyncio.Handle] = deque()  # while it does not run
+        self.held: deque[asyncio.Handle] = deque()  # callbacks deferred while suspended
         self.context = contextvars.copy_context()
         self.context.run(_OWNER.set, self)
         self._loop = loop
 
     def run(self, function: Callable[..., Any], *arguments: Any) -> Any:
-        """Call it now, as a part of the process, wherever this is called from."""
+        """Call the function now in this process's context, from any caller."""
         return self.context.copy().run(function, *arguments)
 
     def spawn(self, work: Coroutine[Any, Any, Any], name: str) -> asyncio.Task[Any]:
@@ -83,7 +83,7 @@ class NumberedTask(asyncio.Task[Any]):
 
 
 class _Handle(asyncio.Handle):
-    """Without the debug mode: a run makes tens of thousands of them each second."""
+    """A handle without debug support, since a run creates tens of thousands per second."""
 
     __slots__ = ()
 
@@ -122,15 +122,15 @@ class _TimerHandle(asyncio.TimerHandle):
         self._when = when
 
     def cancel(self) -> None:
-        """It is passed over when its time comes."""
+        """Mark the handle to be skipped when due."""
         self._cancelled = True
         self._callback = self._args = None  # type: ignore[assignment]
 
 
 class VirtualLoop(asyncio.BaseEventLoop):
-    """No sockets, no threads: what is for a worker thread is done at once. No debug mode."""
+    """A loop without sockets, threads or debug mode. Executor jobs run inline."""
 
-    get_debug = staticmethod(bool)  # False; each future and task asks
+    get_debug = staticmethod(bool)  # returns False; called by every future and task
 
     _ready: deque[Any]  # of the base class: handles
     _closed: bool
@@ -144,8 +144,8 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self._timers: list[tuple[float, int, Any]] = []  # timer handles
         self._timer_count = 0
         self._tasks = 0
-        self._turns = 0  # in this instant
-        self._kept: list[asyncio.Task[Any]] = []  # the loop itself knows tasks by weak references alone
+        self._turns = 0  # iterations at the current virtual time
+        self._kept: list[asyncio.Task[Any]] = []  # asyncio holds only weak references to tasks
         self._kept_max = KEPT_MIN
         self.set_exception_handler(lambda _, context: self.complaints.append(context))
         self.set_task_factory(self._make_task)
@@ -154,7 +154,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         return self._now
 
     def tasks_of(self, process: Process) -> list[asyncio.Task[Any]]:
-        """Those that are not done, in the order in which they were begun."""
+        """The process's unfinished tasks, in creation order."""
         return [
             task for task in self._kept if isinstance(task, NumberedTask) and task.owner is process and not task.done()
         ]
@@ -208,7 +208,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         handles.clear()
 
     def _write_to_self(self) -> None:
-        """Nobody sleeps in a selector."""
+        """No-op: there is no selector to wake."""
 
     def _run_once(self) -> None:
         """Run one iteration: the due timers and ready callbacks."""

@@ -14,14 +14,14 @@ from kvstore.storage.memory import MemoryDisk
 
 DISK_BYTES = 100 << 30
 FULL_BYTES = 600 << 20
-"""What is left on a disk that counts as full."""
+"""Free space on a disk that counts as full."""
 
 
 class Machine:
-    """What a node lives on."""
+    """The host of one node."""
 
     def __init__(self, name: str, address: str, chance: Chance, clock: SimClock, *, joins: bool) -> None:
-        """`joins`: its node was not among the founders."""
+        """`joins`: the node joins an existing cluster instead of bootstrapping it."""
         self.name = name
         self.address = address
         self.clock = clock
@@ -29,22 +29,22 @@ class Machine:
         self.disk_seconds = (0.0005, 0.002)
         self.disk = self._new_disk(chance)
         self.lives = 0
-        self.process: Process | None = None  # that runs, or is paused
+        self.process: Process | None = None  # running or paused
         self.node: SimNode | None = None
         self.starting: asyncio.Task[None] | None = None
-        self.silence: list[Pair] = []  # cuts that stand for a pause
-        self.full = False  # the disk, nearly
-        self.may_end = False  # by itself, since something was done to it that no node survives
-        self.stopped = False  # its process has stopped, and is gone in a moment
-        self.gave_up = False  # its last process has ended by itself
-        self.retired = False  # for good
+        self.silence: list[Pair] = []  # link cuts that simulate a pause
+        self.full = False  # the disk is nearly full
+        self.may_end = False  # an exit is expected, because of a fatal fault
+        self.stopped = False  # the process has stopped and is about to exit
+        self.gave_up = False  # the last process exited on its own
+        self.retired = False  # permanently removed
         self._chance = chance
 
     def _new_disk(self, chance: Chance) -> MemoryDisk:
         return MemoryDisk(latency=lambda: chance.between((self.name, "disk"), self.disk_seconds))
 
     def wipe(self) -> None:
-        """Another disk, an empty one."""
+        """Replace the disk with an empty one."""
         assert self.process is None
         self.disk = self._new_disk(self._chance)
 

@@ -23,13 +23,13 @@ from kvstore.transport.memory import LatencyModel
 from kvstore.transport.settings import TransportSettings
 
 CLIENTS = "clients"
-"""The end of a link where all clients are."""
+"""The link endpoint shared by all clients."""
 SYN_AGAIN_SECONDS = 0.2
 SENT_AGAIN_SECONDS = 0.2
-"""What TCP needs to notice a loss."""
+"""TCP's retransmission delay."""
 SENT_AGAIN_MAX = 10
 DUPLICATE_CHANCE = 0.01
-"""Of a datagram."""
+"""Probability that a datagram is delivered twice."""
 
 CONTEXT_OF_NOBODY = contextvars.Context()
 
@@ -37,23 +37,23 @@ Answer = Callable[[str, Any], Awaitable[Any]]
 
 
 class Host:
-    """A process on the network: what it listens with, once it does."""
+    """A process on the network, and its handlers once it listens."""
 
     def __init__(self, node: str, address: str, process: Process) -> None:
         self.node = node
         self.address = address
         self.process = process
-        self.accept: Callable[[Stream], Any] | None = None  # of client streams; what the server's side is
-        self.accept_http: Callable[[Stream], Any] | None = None  # of connections that carry bytes
-        self.answer: Answer | None = None  # of questions between nodes
+        self.accept: Callable[[Stream], Any] | None = None  # for client streams; returns the server side
+        self.accept_http: Callable[[Stream], Any] | None = None  # for byte streams
+        self.answer: Answer | None = None  # for peer requests
         self.on_datagram: Callable[[bytes, str], None] | None = None
         self.streams: dict[Stream, None] = {}
-        self.opened: dict[Stream, None] = {}  # by its own node, to others
-        self.questions: dict[asyncio.Future[Any], str] = {}  # that it is answering, and who asks
+        self.opened: dict[Stream, None] = {}  # outbound streams
+        self.questions: dict[asyncio.Future[Any], str] = {}  # requests being served, with their senders
 
 
 class Network:
-    """What lies between all processes."""
+    """The network between all processes."""
 
     def __init__(
         self,
@@ -64,13 +64,13 @@ class Network:
         latency_model: LatencyModel,
         settings: TransportSettings,
     ) -> None:
-        """`rng` decides what does not depend on the moment: how long whoever is refused waits before it tries again."""
+        """`rng` drives the choices not keyed by time: the backoff after a refused connection."""
         self.loop = loop
         self.latency_model = latency_model
         self.chance = chance
         self.raft = ModelledNetwork(chance, rng, latency_model=latency_model, settings=settings)
         self._hosts: dict[str, Host] = {}  # by address
-        self.holding: dict[Pipe, None] = {}  # those in which a cut holds something, also of processes that are dead
+        self.holding: dict[Pipe, None] = {}  # pipes with data held by a cut, even from dead processes
         self._cuts: Counter[Pair] = Counter()
 
     # -- processes
@@ -118,7 +118,7 @@ class Network:
         return not self._cuts
 
     def latency(self, source: str, target: str) -> float:
-        """Of something that is sent again when it is lost."""
+        """The delay of reliable traffic, including retransmissions."""
         seconds = self.raft.latency(source, target)
         attempt = 0
         while attempt < SENT_AGAIN_MAX and self.raft.loses(source, target, attempt):
@@ -129,7 +129,7 @@ class Network:
     # -- datagrams
 
     def send_datagram(self, source: Host, address: str, datagram: bytes) -> None:
-        """Lost, late, or twice."""
+        """Send a datagram, which may be lost, delayed or duplicated."""
         target = self._hosts.get(address)
         if target is None:
             return
@@ -170,7 +170,7 @@ class Network:
             raise Unavailable(f"no answer from {address} in time") from None
 
     async def reach(self, source: str, address: str) -> Host:
-        """Once a connection is open: a SYN is sent again and again."""
+        """Wait until a connection opens, retransmitting the SYN."""
         while True:
             await asyncio.sleep(self.latency(source, address) + self.latency(address, source))
             target = self._hosts.get(address)
@@ -186,7 +186,7 @@ class Network:
         self.loop.create_task(self._answer(source, target, *question))
 
     async def _answer(self, source: str, target: Host, path: str, body: Any, answer: asyncio.Future[Any]) -> None:
-        """Lost if the way back is cut: whoever asks gives it up by its own time."""
+        """The response is lost if the return link is cut; the caller then times out."""
         try:
             result = (
                 await target.answer(path, body)
@@ -230,7 +230,7 @@ class Pipe:
 
 
 class Stream:
-    """A connection with a node: messages both ways. Either side may end it; then nothing more arrives."""
+    """A bidirectional message stream to a node. Nothing arrives after either side closes it."""
 
     def __init__(
         self,
@@ -240,7 +240,7 @@ class Stream:
         source: str = CLIENTS,
         context: contextvars.Context = CONTEXT_OF_NOBODY,
     ) -> None:
-        """`source`: the end of the link where it comes from; `context`: of the process there."""
+        """`source` is the calling link endpoint and `context` the context of its process."""
         self._host = host
         self._up = Pipe(network, source, host.node, host.process.context)
         self._down = Pipe(network, host.node, source, context)
@@ -264,7 +264,7 @@ class Stream:
         self._down.push(lambda: self.on_end_at_client())
 
     def reset_by_server(self) -> None:
-        """Its process is dead; what it has sent still arrives."""
+        """Reset because the server died. Data already sent still arrives."""
         self._host.streams.pop(self, None)
         self.end_by_server()
 

@@ -46,7 +46,7 @@ _decode_cargo = msgspec.msgpack.Decoder(tuple[bytes, list[msgspec.Raw]]).decode
 _decode_items = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
 
-LOOK_SECONDS = 0.0002  # on the clock for work
+LOOK_SECONDS = 0.0002  # how far each read advances `perf`
 
 
 class SimClock:
@@ -70,7 +70,7 @@ class SimClock:
 
 
 class Ground(Protocol):
-    """What a node is given by its machine (jepsen.sim.machine)."""
+    """The resources that a machine (jepsen.sim.machine) provides to its node."""
 
     disk: MemoryDisk
     full: bool
@@ -122,7 +122,7 @@ class SimNode(Node):
         self.exits.callback(state.close)
         identity = log.node_identity()
         address = self.config.advertise_address
-        # A node that has none yet is known by its address: nobody cuts it off before it has told its id.
+        # A node without an id is identified by its address. No fault partitions it before it has an id.
         node = identity.node if identity is not None else address
         self._host_on_network = self._network.host(node, address, self._process)
         return NodeStores(log, state, self._machine.space, lambda: self._machine.full)
@@ -169,7 +169,7 @@ class SimNode(Node):
 
 
 class SimTransport(MemoryTransport):
-    """With what a node asks of a transport that has sockets."""
+    """Adds the methods that a node expects of a socket-based transport."""
 
     def identify(self, identity: Identity) -> None:
         self.identity = identity
@@ -187,7 +187,7 @@ class SimTransport(MemoryTransport):
 
 
 class SimEndpoint:
-    """Fulfils gossip.endpoint.Endpoint."""
+    """Implements gossip.endpoint.Endpoint."""
 
     def __init__(self, network: Network, host: Host) -> None:
         self.errors: dict[str, int] = {}

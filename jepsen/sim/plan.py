@@ -31,13 +31,13 @@ LAST = -1
 
 @dataclass(frozen=True, slots=True)
 class Injection:
-    """One fault. Times are seconds; `at` counts from the beginning of the attack."""
+    """One fault. Times are in seconds; `at` is relative to the start of the fault phase."""
 
     number: int
-    slot: int  # those of a slot follow one another; of several slots they may overlap
+    slot: int  # faults in one slot are sequential; different slots may overlap
     fault: str
     at: float
-    share: float  # of the range of times that such a fault lasts, 0 to 1
+    share: float  # position within this fault's duration range, 0 to 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,10 +102,10 @@ def _numbers(spans: str) -> set[int]:
 @dataclass(frozen=True, slots=True)
 class Plan:
     swarm: Swarm
-    seconds: float  # of the attack
-    strikes: tuple[Injection, ...]  # by their time, in each slot
-    steps: tuple[Step, ...]  # by their time, for each client
-    finals: tuple[Step, ...]  # what is asked last, in this order
+    seconds: float  # duration of the fault phase
+    strikes: tuple[Injection, ...]  # in time order within each slot
+    steps: tuple[Step, ...]  # in time order for each client
+    finals: tuple[Step, ...]  # the final operations, in order
 
     @property
     def size(self) -> str:
@@ -182,7 +182,7 @@ def draw(
     workloads: Mapping[str, Callable[[random.Random], Workload]],
     seconds_of: Mapping[str, tuple[float, float]],
 ) -> Plan:
-    """`seconds_of`: how long a fault lasts, from and to, by its name."""
+    """`seconds_of` gives the minimum and maximum duration of each fault by name."""
     strikes = [
         injection
         for slot in range(options.faults_at_once)
@@ -205,7 +205,7 @@ def draw(
 
 
 def _slot(options: Swarm, slot: int, seconds_of: Mapping[str, tuple[float, float]]) -> list[Injection]:
-    """One fault after the other."""
+    """Draw one slot's sequence of faults."""
     rng = random.Random(f"{options.seed} slot {slot}")
     strikes: list[Injection] = []
     at = 0.0
@@ -221,7 +221,7 @@ def _slot(options: Swarm, slot: int, seconds_of: Mapping[str, tuple[float, float
 
 
 def _steps(options: Swarm, name: str, workload: Workload) -> list[Step]:
-    """In the order in which clients would begin them if none had to wait."""
+    """Draw the client operations, ordered by scheduled start time."""
     rng = random.Random(f"{options.seed} clients {name}")
     pause = options.clients / options.rate
     due = [rng.uniform(0.0, RATE_SPREAD * pause) for _ in range(options.clients)]

@@ -20,8 +20,8 @@ class Ranges:
     def __init__(self) -> None:
         self._newest: dict[int, ShardDescriptor] = {}
         self._by_epoch: dict[tuple[int, int, int], tuple[ShardDescriptor, str]] = {}
-        self._frozen: dict[int, tuple[int, int | None]] = {}  # by shard: (as of its index, who is to take it in)
-        self._over: dict[int, None] = {}  # shards that were
+        self._frozen: dict[int, tuple[int, int | None]] = {}  # shard -> (log index, merge target)
+        self._over: dict[int, None] = {}  # shards that no longer exist
 
     def see(self, name: str, descriptor: ShardDescriptor, index: int) -> bool:
         """Record a descriptor and return whether a range changed. Raises Broken."""

@@ -23,7 +23,7 @@ CUTS = (0.1, 0.25, 0.4, 0.5, 0.6, 0.7, 0.8, 0.9)
 """Fractions of the fault phase at which to try ending it."""
 RUNS_MAX = 10_000
 SECONDS_MIN = 0.5
-"""An attack that is shorter still shows nothing more."""
+"""Shortening the fault phase below this gains nothing."""
 
 
 @dataclass(slots=True)
@@ -81,7 +81,7 @@ class Shrinker:
         return any(self._fails(plan.until(plan.seconds * part)) for part in CUTS if plan.seconds * part > SECONDS_MIN)
 
     def _drop_kinds(self) -> bool:
-        """All faults of one name at once."""
+        """Try removing all faults of each kind."""
         dropped = False
         for name in sorted({one.fault for one in self._best.plan.strikes}):
             plan = self._best.plan
@@ -105,7 +105,7 @@ class Shrinker:
         return self._drop(lambda: self._best.plan.steps, lambda kept: self._fails(self._best.plan.keeping(steps=kept)))
 
     def _drop(self, items: Callable[[], Sequence[Item]], fails: Callable[[list[Item]], bool]) -> bool:
-        """All of them, pieces of half of them, of a quarter, ..., of one."""
+        """Try removing all items, then halves, quarters and so on down to single items."""
         dropped = False
         size = max(1, len(items()))
         while items() and not self._over:
@@ -120,6 +120,6 @@ class Shrinker:
 
 
 def _pieces(items: Sequence[Item], size: int) -> Iterator[Sequence[Item]]:
-    """The last first: what came after the failure is seldom needed."""
+    """Split into groups, last first, since items after the failure are rarely needed."""
     for start in reversed(range(0, len(items), size)):
         yield items[start : start + size]

@@ -52,13 +52,13 @@ class Result:
     valid: bool | None
     operations: int
     faults: Mapping[str, int]  # that took effect, by name
-    seconds: float  # of the simulated time
+    seconds: float  # simulated time
     processor_seconds: float
     problems: list[str] = field(default_factory=list)
     kinds: set[str] = field(default_factory=set)
     histories: dict[str, bytes] = field(default_factory=dict)
-    states: int = 0  # of two replicas at the same index, compared
-    digests: int = 0  # the same with all records and answers
+    states: int = 0  # state comparisons between replicas at the same index
+    digests: int = 0  # comparisons that included all records and stored results
 
     @property
     def seed(self) -> int:
@@ -79,7 +79,7 @@ def _collected() -> Iterator[None]:
     try:
         yield
     finally:
-        # aiohttp remembers the last 1,024 handlers that it has called, and through each the node, and all of its world.
+        # aiohttp caches its last 1,024 handlers, each of which keeps a node and its whole simulation alive.
         web_app._cached_build_middleware.cache_clear()
         gc.collect(0)
         gc.enable()
@@ -97,7 +97,7 @@ class Simulation:
         self._recorders = {name: self._recorder(name, one) for name, one in self._workloads.items()}
         self._problems: list[tuple[str, str]] = []  # kind, text
         self._stop = asyncio.Event()
-        self._began = 0.0  # the attack, by the loop's clock
+        self._began = 0.0  # loop time at the start of the fault phase
         self._faults: dict[str, int] = {}
         self._invariants: InvariantChecker | None = None
 
@@ -111,7 +111,7 @@ class Simulation:
         """See `run_plan`."""
         began, spent = self._loop.time(), time.process_time()
         level = logging.root.manager.disable
-        logging.disable(logging.CRITICAL)  # what nodes have to say would be most of the work
+        logging.disable(logging.CRITICAL)  # node logging would dominate the run time
         try:
             self._loop.run_until_complete(self._phases())
         except SimulationError as error:
@@ -249,7 +249,7 @@ class Simulation:
             recorder.fault("nemesis", name, begin=begin, value=value)
 
     async def _until(self, at: float) -> None:
-        """Seconds since the attack began."""
+        """Wait until this many seconds into the fault phase."""
         await self._pause(self._began + at - self._loop.time())
 
     async def _pause(self, seconds: float) -> None:

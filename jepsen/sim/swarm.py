@@ -15,14 +15,14 @@ from typing import Any
 
 @dataclass(frozen=True, slots=True)
 class Swarm:
-    """Times in the unit that the name says; pairs are from, to."""
+    """Time units are in the field names. Pairs are (minimum, maximum)."""
 
     seed: int
     workloads: tuple[str, ...]
     nemeses: tuple[str, ...]
     nodes: int
-    clients: int  # of each workload
-    rate: float  # operations a second of each workload
+    clients: int  # per workload
+    rate: float  # operations per second per workload
     fault_seconds: float
     pause_seconds: tuple[float, float]  # between two faults in one slot
     faults_at_once: int
@@ -35,8 +35,8 @@ class Swarm:
     election_ms: int
     flush_ms: int
     read_mode: str
-    shards: int = 1  # into which the users' keys are split before the attack
-    of_workloads: tuple[str, ...] = ()  # what it was drawn from
+    shards: int = 1  # user shards created before the fault phase
+    of_workloads: tuple[str, ...] = ()  # the workloads to draw from
     of_nemeses: tuple[str, ...] = ()
 
     def text(self) -> str:
@@ -50,7 +50,7 @@ class Swarm:
 
 
 def draw(seed: int, workloads: Sequence[str], nemeses: Sequence[str]) -> Swarm:
-    """One of the workloads, some of the nemeses."""
+    """Draw one workload and a subset of the nemeses."""
     rng = random.Random(f"swarm {seed}")
     count = rng.randint(1, len(nemeses)) if nemeses else 0
     chosen = set(rng.sample(list(nemeses), count))
@@ -83,6 +83,6 @@ def draw(seed: int, workloads: Sequence[str], nemeses: Sequence[str]) -> Swarm:
 
 
 def from_json(read: Mapping[str, Any]) -> Swarm:
-    """What `dataclasses.asdict` and JSON have made of one. Raises TypeError."""
+    """Rebuild from the JSON form of `dataclasses.asdict`. Raises TypeError."""
     fields: dict[str, Any] = {name: tuple(value) if isinstance(value, list) else value for name, value in read.items()}
     return Swarm(**fields)

@@ -102,7 +102,7 @@ async def dial(network: Network, address: str, caller: Host | None = None) -> Si
 
 
 class SimConnector:
-    """Of one client."""
+    """One client's connector."""
 
     def __init__(self, network: Network) -> None:
         self._network = network
@@ -114,7 +114,7 @@ class SimConnector:
 
 
 class _Served:
-    """The node's side of one stream: what api/stream/socket is on a WebSocket."""
+    """The node's side of one stream; the counterpart of api/stream/socket."""
 
     def __init__(self, stream: Stream, make: Callable[[Callable[[], None]], StreamSession]) -> None:
         self._stream = stream
@@ -154,14 +154,16 @@ class _Served:
 
 
 class NoListener:
-    """Nobody listens on a socket."""
+    """A stub listener that opens no socket."""
 
     def close(self) -> None: ...
 
 
 class SimServer(NodeHttp):
-    """What answers clients and other nodes: the production server, which gets its connections from another network.
-    Clients' streams do not take the way through WebSockets, whose work would be most of a run's."""
+    """The production server, accepting connections from the simulated network.
+
+    Client streams bypass WebSockets, which would dominate the run time.
+    """
 
     def __init__(
         self,
@@ -176,7 +178,7 @@ class SimServer(NodeHttp):
         super().__init__(config, cast(socket.socket, NoListener()), clock, metrics, founding_state=founding_state)
         self._host = host
         self._served: list[_Served] = []
-        self.gossip: Callable[[str, Any], Any] | None = None  # what answers the questions of other nodes' gossip
+        self.gossip: Callable[[str, Any], Any] | None = None  # handles gossip requests from peers
         host.answer = self._answer
 
     async def listen(self, runner: web.AppRunner) -> None:
@@ -192,13 +194,13 @@ class SimServer(NodeHttp):
         self._host.accept = accept_client
 
     async def _answer(self, path: str, body: Any) -> Any:
-        """Of gossip. Raises KVError."""
+        """Handle a gossip request. Raises KVError."""
         if self.gossip is None:
             raise Unavailable("the node does not take part in gossip now")
         return self.gossip(path, body)
 
     async def drain(self) -> None:
-        """New requests are refused, and the streams end when what is under way has been answered."""
+        """Reject new requests, and close the streams once in-flight requests finish."""
         self._host.accept = self._host.accept_http = None
         for one in self._served:
             if not one.session.closed:
@@ -211,7 +213,7 @@ class SimServer(NodeHttp):
 
 
 class _ForwardSocket:
-    """What `router.forward.Link` asks of a WebSocket."""
+    """The part of the WebSocket interface that `router.forward.Link` uses."""
 
     def __init__(self, connection: SimConnection) -> None:
         self._connection = connection
@@ -237,7 +239,7 @@ class _ForwardSocket:
 
 
 class SimForwarder(Forwarder):
-    """The one hop, over a stream of the simulated network."""
+    """Forwards requests one hop over a simulated stream."""
 
     def __init__(self, network: Network, host: Host) -> None:
         super().__init__()
@@ -257,7 +259,7 @@ class SimForwarder(Forwarder):
 
 
 class SimPeers(PeerClient):
-    """Questions go over the simulated network."""
+    """Sends peer requests over the simulated network."""
 
     def __init__(self, network: Network, host: Host, clock: Clock) -> None:
         super().__init__(secrets=(), clock=clock)

@@ -17,7 +17,7 @@ from kvstore.client import Client
 
 
 class SimRest(OverRest):
-    """Over the simulated network."""
+    """REST over the simulated network."""
 
     network: Network
 
@@ -38,7 +38,7 @@ class SimRest(OverRest):
 
 
 class SimIdempotence(SimRest, Idempotence):
-    """One operation, sent to many."""
+    """Sends the same operation to several nodes."""
 
 
 class SimRegisterRest(SimRest, RegisterRest):

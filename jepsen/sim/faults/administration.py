@@ -51,7 +51,7 @@ class Transfer(Administration):
 
 
 class Split(Administration):
-    """In the middle, or at a key that clients use."""
+    """Splits a shard in the middle, or at a key that clients use."""
 
     name = "split"
 
@@ -108,7 +108,7 @@ class Merge(Administration):
         return None if said is None else [shard, neighbour, said]
 
     def _pairs(self) -> list[tuple[int, int]]:
-        """Neighbours, as their leaders have them; those whose replicas are on the same nodes if there are such."""
+        """Adjacent shards according to their leaders, preferring pairs with replicas on the same nodes."""
         led = [descriptor for _, replica in self.cluster.replicas() if (descriptor := replica.leads) is not None]
         led.sort(key=lambda one: (one.start, one.version))
         meeting = [(left, right) for left, right in pairwise(led) if left.end == right.start]

@@ -23,11 +23,11 @@ class Attack:
     def __init__(self, cluster: SimCluster) -> None:
         self.cluster = cluster
         self.busy: dict[str, None] = {}  # nodes under some fault
-        self.losing: dict[str, None] = {}  # that have lost something, or will have
-        self.damaged: str | None = None  # whose files were damaged: that may be found at any time later
+        self.losing: dict[str, None] = {}  # nodes that have lost data or are about to
+        self.damaged: str | None = None  # node with corrupted files, which may be detected at any later time
 
     def may_lose(self, name: str | None = None) -> bool:
-        """Whether this node, or one that is not there yet, may lose what it has."""
+        """Whether this node, or one that has yet to join, may lose its data."""
         return not self.losing and self.damaged in (None, name)
 
     async def regain(self, name: str) -> None:
@@ -36,7 +36,7 @@ class Attack:
 
         def lacking() -> str | None:
             self.cluster.check()
-            self.cluster.start(name)  # somebody else may have killed it meanwhile, and leaves it to this fault
+            self.cluster.start(name)  # another fault may have killed it and left the restart to this one
             why = missing(self.cluster, floors)
             return None if why is None else f"the replicas lost on {name} were not rebuilt: {why}"
 
@@ -56,7 +56,7 @@ class Fault:
         self.cluster = attack.cluster
         self.rng = rng
         self.targets: list[str] = []
-        self.took_effect = True  # False: it was refused, or got no answer, or came when there was nothing to break
+        self.took_effect = True  # False if it was rejected, got no response or had no target
 
     async def inject(self) -> object:
         """Start the fault and return JSON details for the history, or None if it could not be injected."""

@@ -31,7 +31,7 @@ class SlowDisk(Fault):
 
 
 class DiskFull(Fault):
-    """Nearly, so that writes are refused: one node's disk, or all."""
+    """Nearly fills the disk of one node or all nodes, so that writes are rejected."""
 
     name = "disk-full"
     seconds = (2.0, 8.0)
@@ -48,7 +48,7 @@ class DiskFull(Fault):
 
 
 class Ending(Fault):
-    """A node must end by itself, and is started again."""
+    """A fault after which the node must exit. It is then restarted."""
 
     text = "?"
 
@@ -105,7 +105,7 @@ class Loss(Fault):
 
 
 class Wipe(Loss):
-    """The disk is empty: the node comes back as another one under the same name."""
+    """Erases the disk. The node rejoins with a new identity under the same name."""
 
     name = "wipe"
     seconds = (0.5, 3.0)

@@ -38,7 +38,7 @@ class KillVoter(Fault):
         try:
             after = await self._elected(shard, before)
             voters = [] if after is None else self._voters(shard, after)
-            self._cut = [] if after is None else self._cut_off(after)  # from those who are about to be killed, too
+            self._cut = [] if after is None else self._cut_off(after)  # includes the nodes about to be killed
             cluster.kill(*voters)
         finally:
             cluster.network.heal(first)
@@ -65,7 +65,7 @@ class KillVoter(Fault):
         return None
 
     def _voters(self, shard: int, leader: str) -> list[str]:
-        """Who voted for it, itself left out."""
+        """The other nodes that voted for it."""
         replicas = {name: replica for name, replica in self.cluster.replicas() if replica.group == shard}
         elected = replicas[leader]
         return [

@@ -37,7 +37,7 @@ class Membership(Fault):
         machine = self.cluster.machines[name]
         with contextlib.suppress(SimulationError):
             await until(lambda: None if machine.serves or not machine.running else name, seconds=JOIN_SECONDS_MAX)
-        if machine.serves and machine.disk.failure is None:  # or else another fault lets it end
+        if machine.serves and machine.disk.failure is None:  # otherwise another fault may make it exit
             machine.may_end = False
 
     async def heal(self) -> None:

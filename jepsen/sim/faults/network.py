@@ -42,7 +42,7 @@ class PartitionOne(Cut):
 
 
 class PartitionHalves(Cut):
-    """The clients are on either side, or on both."""
+    """Partitions the nodes in two, with the clients on either side or both."""
 
     name = "partition-halves"
 
@@ -53,7 +53,7 @@ class PartitionHalves(Cut):
 
 
 class PartitionLeader(Cut):
-    """Its clients reach it or do not."""
+    """Isolates a leader, which clients may or may not still reach."""
 
     name = "partition-leader"
 
@@ -110,7 +110,7 @@ class Flapping(PartitionOne):
 
 
 class Degraded(Fault):
-    """All links are worse, or those of one node, or one link one way."""
+    """Degrades all links, one node's links, or one direction of one link."""
 
     async def inject(self) -> object:
         ends = self.cluster.ends()

@@ -8,7 +8,7 @@ from jepsen.sim.faults.base import Fault
 
 
 class Kill(Fault):
-    """SIGKILL; started again after a while, often at once."""
+    """SIGKILL, followed by a delayed or often immediate restart."""
 
     name = "kill"
 
@@ -72,7 +72,7 @@ class Pause(Fault):
 
 
 class Restart(Fault):
-    """Gracefully, with the leaderships handed over first."""
+    """A graceful restart that transfers leaderships first."""
 
     name = "restart"
     seconds = (0.0, 2.0)
@@ -89,7 +89,7 @@ class Restart(Fault):
 
 
 class Clock(Fault):
-    """A wall clock jumps; sometimes it is never set right."""
+    """A wall clock jump, which is sometimes never corrected."""
 
     name = "clock"
 
