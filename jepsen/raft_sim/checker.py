@@ -36,7 +36,7 @@ _LEADER_ONLY = (
 
 
 def quorum_holds(conf: ConfState, has: Callable[[int], bool]) -> bool:
-    """Whether a majority of the voters, of both halves while joint, has it. Learners are not even asked."""
+    """Whether it holds for a majority of voters, in both halves if joint. Learners are ignored."""
     for half in (conf.voters, conf.voters_outgoing):
         if half and sum(map(has, half)) * 2 <= len(half):
             return False
@@ -63,7 +63,7 @@ class Checker:
         self._newest_leader = newest_leader
         self.founding = founding
         self.leaders: dict[int, int] = {}  # term -> replica
-        self.inherited: dict[int, int] = {}  # term -> who leads it without a vote
+        self.inherited: dict[int, int] = {}  # term -> leader appointed without an election
         self.votes: dict[tuple[int, int], int] = {}  # (replica, term) -> candidate, durable
         self.voted_with: dict[
             tuple[int, int], tuple[int, int]
@@ -74,21 +74,21 @@ class Checker:
         self.committed: list[int] = [founding.term] * (founding.index + 1)  # term at index
         self.committed_under: list[int] = [founding.term] * (founding.index + 1)  # term of the leader that committed it
         self.states: dict[int, MachineState] = {founding.index: founding}  # after applying index
-        self.promised: dict[tuple[int, int], bytes] = {}  # (index, term) -> payload, as told to the proposer
-        self.refused: dict[bytes, str] = {}  # payloads of which it was said that they are never in the log
-        self.disks: dict[int, Disk] = {}  # of every replica there ever was
+        self.promised: dict[tuple[int, int], bytes] = {}  # (index, term) -> payload, as reported to the proposer
+        self.refused: dict[bytes, str] = {}  # rejected payloads, which must never appear in the log
+        self.disks: dict[int, Disk] = {}  # includes removed replicas
         self.lost: dict[int, LogImage] = {}  # what was durable at a damaged replica before the damage
-        self.marks: Counter[str] = Counter()  # what happened in this run, to see that the runs are not idle
+        self.marks: Counter[str] = Counter()  # coverage counters for this run
 
     @property
     def commit(self) -> int:
-        """The highest index that anybody called committed."""
+        """The highest commit index of any replica."""
         return len(self.committed) - 1
 
     # -- logs
 
     def on_append(self, replica: Observed, entries: Sequence[Entry]) -> None:
-        """Before `replica.view` takes entries over."""
+        """Called before entries are added to `replica.view`."""
         view = replica.view
         first = entries[0].index
         if first > view.last + 1:
@@ -123,7 +123,7 @@ class Checker:
                 )
 
     def _check_replaced(self, replica: Observed, entries: Sequence[Entry]) -> None:
-        """What is replaced or cut off must not be committed."""
+        """Check that no committed entry is replaced or truncated."""
         self.marks["truncated"] += 1
         view = replica.view
         first = entries[0].index
@@ -172,7 +172,7 @@ class Checker:
         self.marks["elections"] += 1
 
     def _check_voters_logs(self, replica: Observed, term: int, conf: ConfState) -> None:
-        """Nobody has elected a log that is behind its own. The no-op of the new term does not count."""
+        """Check that no voter elected a log behind its own, ignoring the new term's no-op."""
         view = replica.view
         last = view.last
         while last > view.offset and view.term(last) == term:
@@ -224,7 +224,7 @@ class Checker:
             )
 
     def _has_stored(self, voter: int, index: int, term: int) -> bool:
-        """The entry is, or (at a damaged replica) was durable there."""
+        """Whether the entry is durable on the replica, or was before it lost records."""
         if voter not in self.disks:
             return False
         images = [self.disks[voter].log, *([self.lost[voter]] if voter in self.lost else [])]
@@ -264,12 +264,12 @@ class Checker:
             raise Violation("one-vote", f"{replica} forgets its vote of term {hard_state.term}")
 
     def on_damage(self, replica: Observed, before: LogImage) -> None:
-        """The disk has lost records that others may have been told of."""
+        """The disk lost records that may have been acknowledged."""
         self.marks["damages"] += 1
         self.lost[replica.id] = before
 
     def on_send(self, replica: Observed, message: Message) -> None:
-        """A message leaves; what it says must be durable by now."""
+        """Check that the state an outgoing message reports is durable."""
         kind = message.type
         if kind in _LEADER_ONLY:
             known = self.leaders.setdefault(message.term, replica.id)
@@ -281,7 +281,7 @@ class Checker:
         disk = replica.disk
         if kind is _VOTE_REPLY:
             if disk.hard_state.term > message.term:
-                # Voted and moved on to a newer term in one turn: that term on disk keeps the vote as well.
+                # Voted and advanced to a newer term in one iteration: the durable term also prevents a second vote.
                 self.votes.setdefault((replica.id, message.term), message.to_id)
             if self.votes.get((replica.id, message.term)) != message.to_id:
                 raise Violation(
@@ -294,8 +294,8 @@ class Checker:
                 raise Violation(
                     "term-durable", f"{replica} acknowledges in term {message.term}, {disk.hard_state.term} is stored"
                 )
-            # With a newer term on disk the promise counts for nothing any more, and entries of that term may have taken
-            # the place of what is acknowledged, all in one turn.
+            # A newer durable term voids the acknowledgement, and its entries may have replaced the acknowledged ones
+            # within the same iteration.
             if disk.hard_state.term == message.term and disk.log.last < message.index:
                 raise Violation("append-durable", f"{replica} acknowledges {message.index}, {disk.log.last} is stored")
 
@@ -312,7 +312,7 @@ class Checker:
             raise Violation("state-machine-safety", f"{replica} reaches {state} by {entry}, elsewhere {known}")
 
     def check_read(self, replica: Observed, kind: str, index: int, floor: int) -> None:
-        """A read may be answered from `index`; when it was asked for, `floor` was committed."""
+        """Check a read at `index` against `floor`, the commit index when it was requested."""
         if index < floor:
             raise Violation(
                 "stale-read", f"{replica} serves a {kind} read at {index}, {floor} was committed when it began"

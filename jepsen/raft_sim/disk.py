@@ -41,7 +41,7 @@ class LogImage:
         return 0
 
     def holds(self, index: int, term: int) -> bool:
-        """Whether the entry is here; what is compacted was committed, so it counts as held."""
+        """Whether the log holds the entry. Compacted entries were committed and count as held."""
         return index < self.offset or self.term(index) == term
 
     def write(self, entries: Sequence[Entry]) -> None:

@@ -17,8 +17,8 @@ from jepsen.raft_sim.workload import Workload
 from raft.types import ConfChange
 
 _LOOK_US = 40_000
-_TIMEOUTS_MAX = 40  # election timeouts from healing until all is well
-_ENTRY_US = 20_000  # and so much for each entry that somebody may lack
+_TIMEOUTS_MAX = 40  # election timeouts allowed for recovery after healing
+_ENTRY_US = 20_000  # extra time per entry that a replica may lack
 
 
 class Finale:
@@ -49,7 +49,7 @@ class Finale:
         world.note(None, "healed", *(replica.id for replica in world.replicas.values() if replica not in self._away))
         for replica in world.replicas.values():
             self._heal(replica)
-        # With the narrowest windows a backlog goes entry by entry.
+        # With the smallest windows, a backlog replicates one entry at a time.
         backlog = max(replica.disk.log.last for replica in world.replicas.values()) - world.checker.founding.index
         timeouts_us = _TIMEOUTS_MAX * options.election_ticks * TICK_MS * 1_000
         self._deadline_us = world.now_us + timeouts_us + backlog * _ENTRY_US
@@ -57,7 +57,7 @@ class Finale:
 
     def _choose_away(self) -> list[Replica]:
         world = self._world
-        # With the membership in flux there may be no telling which quorum is asked; then all are healed.
+        # During a membership change the required quorum may be unclear; then heal all replicas.
         if not world.options.core_only_heals or world.options.work.conf_change or world.options.faults.damage:
             return []
         voters = list(world.checker.founding.conf_state.voters)
@@ -143,7 +143,7 @@ class Finale:
         return False
 
     def check_end(self) -> None:
-        """Whoever has caught up holds what was ever called committed."""
+        """Check that caught-up replicas hold every entry ever committed."""
         checker = self._world.checker
         for replica in self._world.replicas.values():
             if replica.alive and replica.machine.index >= self._index:

@@ -14,7 +14,7 @@ _ASK_AGAIN = 0.1  # chance at each tick: an answer may be lost
 
 
 class Healing:
-    """The attempt of one process."""
+    """One process's recovery attempt."""
 
     def __init__(self, replica: Driver) -> None:
         self._replica = replica
@@ -47,7 +47,7 @@ class Healing:
         return b"heal%d.%d" % (self._replica.incarnation, self._attempt)
 
     def on_read_state(self, answer: ReadState) -> bool:
-        """True when it is for the healing; only the newest attempt counts."""
+        """Return True if the read belongs to recovery. Only the latest attempt counts."""
         if not answer.context.startswith(b"heal"):
             return False
         if self._replica.damaged and answer.context == self._context():

@@ -80,7 +80,7 @@ class Nemesis:
             self._crash_one(replica)
 
     def _crash_candidate(self) -> None:
-        """And it is back at once, to campaign again: in the same term, when that had not reached its disk."""
+        """Crash a candidate and restart it at once. It reuses the term if that was not yet durable."""
         world = self._world
         for replica in world.live():
             if replica.node.role is Role.CANDIDATE:
@@ -110,7 +110,7 @@ class Nemesis:
             world.note(replica, "slow-disk")
 
     def _damage(self) -> None:
-        """One at a time: what two have lost together, nobody may have."""
+        """Damage one replica at a time, since two could lose every copy of an entry."""
         world = self._world
         replica = self._any()
         if replica is None or any(other.damaged for other in world.replicas.values()):
@@ -121,7 +121,7 @@ class Nemesis:
     # -- network
 
     def _partition(self) -> None:
-        """Two random sides; not the same as isolating one, as a minority of several can elect among itself or not."""
+        """Partition into two random sides. Unlike one isolated replica, a minority can exchange votes."""
         world = self._world
         rng = world.rng
         sides: tuple[list[int], list[int]] = ([], [])
@@ -160,7 +160,7 @@ class Nemesis:
             world.checker.marks["partitions"] += 1
 
     def _one_ear(self) -> None:
-        """What the leader hears says nothing of what has become of what it says."""
+        """Cut the leader's links asymmetrically: it still receives from one peer, but its own messages are lost."""
         world = self._world
         leader = self._leader()
         others = [other for other in world.replicas if leader is not None and other != leader.id]
@@ -175,7 +175,7 @@ class Nemesis:
         world.checker.marks["one-way cuts"] += 1
 
     def _one_way(self) -> None:
-        """One replica is not heard, or does not hear, by or from some of the others."""
+        """Cut one direction between a replica and some of the others."""
         world = self._world
         rng = world.rng
         replica = self._leader() if rng.random() < 0.5 else self._any()

@@ -29,7 +29,7 @@ class Network:
         self._late = options.late
         self._late_us = options.late_us
         self._busy_until: dict[tuple[int, int], int] = {}
-        self.cuts: set[tuple[int, int]] = set()  # (from, to); only ever asked for membership
+        self.cuts: set[tuple[int, int]] = set()  # (from, to); never iterated
 
     def arrivals(self, now_us: int, from_id: int, to_id: int) -> tuple[int, ...]:
         """When the copies of a message sent now arrive; empty = lost."""

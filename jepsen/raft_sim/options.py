@@ -11,13 +11,13 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 TICK_MS = 50
-LEASE_SHARE = 0.8  # of the election timeout, design of the lease
+LEASE_SHARE = 0.8  # lease length as a share of the election timeout
 
 
 @dataclass(slots=True)
 class NetworkOptions:
     latency_us: tuple[int, int] = (500, 5_000)
-    ordered: bool = True  # links keep the order, as TCP does; otherwise each message takes its own time
+    ordered: bool = True  # in-order links, as in TCP; otherwise each message is delayed independently
     loss: float = 0.0
     duplicate: float = 0.0
     late: float = 0.0  # share of messages that take `late_us` more
@@ -30,8 +30,8 @@ class DiskOptions:
     sync_us: tuple[int, int] = (300, 2_000)
     slow: float = 0.0  # share of syncs that take `slow_us` more
     slow_us: int = 0
-    synced_at_crash: float = 0.5  # chance that the sync under way at a crash had reached the platter (its ack is lost)
-    torn_at_crash: float = 0.3  # else chance that some of its Readys had, in order
+    synced_at_crash: float = 0.5  # chance that a sync in flight at a crash completed (its ack is lost)
+    torn_at_crash: float = 0.3  # otherwise, chance that a prefix of its Readys is durable
 
 
 @dataclass(slots=True)
@@ -46,20 +46,20 @@ class FaultWeights:
     isolate_leader: int = 0
     split_halves: int = 0  # of a joint configuration
     one_way: int = 0
-    one_ear: int = 0  # the leader is heard by nobody and hears but one
+    one_ear: int = 0  # the leader reaches no peer and receives from only one
     heal: int = 0
     pause: int = 0
     pause_leader: int = 0
     slow_disk: int = 0
-    damage: int = 0  # a replica loses synced log records, and knows it (a checksum that does not match)
+    damage: int = 0  # a replica loses synced log records and detects it (checksum mismatch)
 
 
 @dataclass(slots=True)
 class WorkWeights:
-    """Relative frequency of each thing that the users and the driver of the group ask for."""
+    """Relative frequency of each client and driver request."""
 
     propose: int = 10
-    propose_stale: int = 0  # to whoever believes to lead, not to the newest leader
+    propose_stale: int = 0  # to any replica that considers itself leader
     read_index: int = 0
     lease_read: int = 0
     transfer: int = 0
@@ -68,7 +68,7 @@ class WorkWeights:
     replace_all: int = 0  # all voters but the leader at once, by a joint configuration
     flush: int = 0  # make the applied state durable
     compact: int = 0
-    campaign: int = 0  # an election that nobody needs
+    campaign: int = 0  # an unnecessary election
     campaign_hard: int = 0  # the same, without PreVote
     false_evidence: int = 0
     sleep: int = 0
@@ -96,8 +96,8 @@ class Options:
     spare_heartbeats: bool = False
     reads_at_once: bool = False  # the driver begins and answers rounds of reads without a Ready
     shared_rounds: bool = False  # reads ask the peers' nodes whether they still support this one
-    late_commits: bool = False  # and nobody asks for them: heartbeats tell them
-    inherits: bool = False  # the first founder leads from the beginning on, unasked
+    late_commits: bool = False  # without `tell_commit`; heartbeats carry the commit index
+    inherits: bool = False  # the first initial member leads without an election
     drift: float = 0.0  # clocks run at [1 - drift, 1 + drift]
     late_tick: float = 0.0  # share of ticks that come late (a busy process)
     pump_us: int = 0  # the driver gathers events this long before it takes a Ready; 0 = one Ready per event
@@ -106,12 +106,12 @@ class Options:
     batch_max: int = 3
     work_us: int = 40_000  # mean time between two requests
     fault_us: int = 400_000  # mean time between two faults; each lasts about as long
-    restart_us: int = 400_000  # mean time that a crashed replica stays away
-    evidence: bool = True  # the driver sees connections close and says so
+    restart_us: int = 400_000  # mean downtime of a crashed replica
+    evidence: bool = True  # the driver reports closed connections (crash detection)
     snapshot_us: tuple[int, int] = (2_000, 80_000)
     snapshot_loss: float = 0.0
-    tell_removed: float = 0.5  # chance that a removed replica that speaks is told so
-    core_only_heals: bool = False  # at the end only a quorum is healed, the others stay away
+    tell_removed: float = 0.5  # chance that a removed replica is notified when it sends a message
+    core_only_heals: bool = False  # heal only a quorum at the end
     network: NetworkOptions = field(default_factory=NetworkOptions)
     disk: DiskOptions = field(default_factory=DiskOptions)
     faults: FaultWeights = field(default_factory=FaultWeights)

@@ -13,7 +13,7 @@ from jepsen.raft_sim.options import FaultWeights, Options, WorkWeights
 
 
 def _lease(options: Options, rng: random.Random) -> None:
-    """Lease reads at a leader that is cut off, paused or handing over while another one is elected in haste."""
+    """Lease reads on a partitioned, paused or transferring leader, while another is elected early."""
     options.lease_reads = True
     options.voters = rng.choice((3, 3, 5))
     options.work.lease_read = 20
@@ -31,7 +31,7 @@ def _lease(options: Options, rng: random.Random) -> None:
 
 
 def _reads(options: Options, rng: random.Random) -> None:
-    """ReadIndex reads at a leader that does not know that it is one no more."""
+    """ReadIndex reads on a leader unaware that it was deposed."""
     options.voters = rng.choice((3, 3, 5))
     options.lease_reads = False
     options.work.lease_read = 0
@@ -49,7 +49,7 @@ def _reads(options: Options, rng: random.Random) -> None:
 
 
 def _membership(options: Options, rng: random.Random) -> None:
-    """Changes of membership, one after another, with elections among halves that do not know the newest one."""
+    """Consecutive membership changes, with elections among replicas that lack the latest one."""
     options.voters = rng.choice((2, 3, 3, 4))
     options.learners = rng.choice((0, 1))
     options.work.conf_change = 12
@@ -64,7 +64,7 @@ def _membership(options: Options, rng: random.Random) -> None:
 
 
 def _snapshots(options: Options, rng: random.Random) -> None:
-    """Followers that fall behind a log that is compacted at once; late and doubled snapshots."""
+    """Followers that lag behind an eagerly compacted log; delayed and duplicated snapshots."""
     options.voters = rng.choice((3, 5))
     options.work.flush = 8
     options.work.compact = 8
@@ -81,7 +81,7 @@ def _snapshots(options: Options, rng: random.Random) -> None:
 
 
 def _disk(options: Options, rng: random.Random) -> None:
-    """Slow syncs, crashes in the midst of them, leaders that replace what is still on its way to the disk."""
+    """Slow syncs, crashes during syncs, and leaders that overwrite unsynced entries."""
     options.voters = rng.choice((3, 3, 5))
     options.disk.sync_us = rng.choice(((1_000, 30_000), (20_000, 100_000), (20_000, 400_000)))
     options.network.latency_us = (200, 5_000)
@@ -100,7 +100,7 @@ def _disk(options: Options, rng: random.Random) -> None:
 
 
 def _elections(options: Options, rng: random.Random) -> None:
-    """Many candidates, logs of different lengths, late and doubled votes, restarts in between."""
+    """Many candidates, logs of different lengths, delayed and duplicated votes, and restarts."""
     options.voters = rng.choice((3, 4, 5))
     options.election_ticks = rng.randint(3, 5)
     options.heartbeat_ticks = 1
@@ -121,7 +121,7 @@ def _elections(options: Options, rng: random.Random) -> None:
 
 
 def _crash_candidate(options: Options, rng: random.Random) -> None:
-    """Candidates that crash before their disk has what they asked for votes with, and are back at once."""
+    """Candidates that crash before the state they campaigned with is durable, and restart at once."""
     options.voters = 3
     options.learners = 0
     options.election_ticks = rng.randint(3, 6)
@@ -166,7 +166,7 @@ def _joint_reads(options: Options, rng: random.Random) -> None:
 
 
 def _late_rounds(options: Options, rng: random.Random) -> None:
-    """Leadership goes to and fro among three while answers to heartbeats of former terms are still under way."""
+    """Leadership moves among three replicas while heartbeat responses from old terms are in flight."""
     _reads(options, rng)
     options.voters = 3
     options.election_ticks = 3
@@ -193,7 +193,7 @@ def _lease_restarts(options: Options, rng: random.Random) -> None:
 
 
 def _lease_transfers(options: Options, rng: random.Random) -> None:
-    """Transfers whose TIMEOUT_NOW arrives when the leader has given them up, and hears nothing any more."""
+    """TIMEOUT_NOW arrives after the leader has aborted the transfer and become isolated."""
     _lease(options, rng)
     options.work = WorkWeights(propose=8, lease_read=10, transfer=rng.choice((1, 3)))
     options.faults = FaultWeights(pause_leader=2, one_way=6, heal=6)
@@ -203,7 +203,7 @@ def _lease_transfers(options: Options, rng: random.Random) -> None:
 
 
 def _slow_leader(options: Options, rng: random.Random) -> None:
-    """Leaders whose disk is stuck while others replace what is on its way to it."""
+    """Leaders with a stalled disk, whose pending writes other leaders overwrite."""
     options.voters = rng.choice((3, 5))
     options.election_ticks = 3
     options.heartbeat_ticks = 1
@@ -241,7 +241,7 @@ def _damage(options: Options, rng: random.Random) -> None:
 
 
 def _damage_unseen(options: Options, rng: random.Random) -> None:
-    """A loss of which the leader, whose own disk is stuck, hears late or not at all."""
+    """A log loss that a leader with a stalled disk learns of late or never."""
     _damage(options, rng)
     options.voters = 3
     options.evidence = False
@@ -273,7 +273,7 @@ def _demotions(options: Options, rng: random.Random) -> None:
 
 
 def _hibernation(options: Options, rng: random.Random) -> None:
-    """Groups with so little to do that they sleep, while their leaders die, stand still or are cut off."""
+    """Idle groups that sleep while their leaders crash, pause or are partitioned."""
     options.work = WorkWeights(propose=3, read_index=1, sleep=12, transfer=1, flush=1, conf_change=rng.choice((0, 1)))
     options.work.lease_read = 2 if options.lease_reads else 0
     options.work_us = rng.choice((50_000, 200_000))
@@ -305,4 +305,4 @@ PROFILES: dict[str, Callable[[Options, random.Random], None]] = {
     "damage": _damage,
     "damage-unseen": _damage_unseen,
 }
-"""By name. "swarm" is the name of the whole space."""
+"""Profiles by name. "swarm" is the unrestricted option space."""

@@ -17,13 +17,13 @@ from raft.types import ReadState
 @dataclass(slots=True)
 class Read:
     kind: str
-    floor: int  # what was committed when the read began
-    index: int = 0  # what must be applied before it is answered
-    term: int = 0  # lease reads, shared ones: in which it was taken up
+    floor: int  # commit index when the read began
+    index: int = 0  # must be applied before the read is served
+    term: int = 0  # term in which a lease read or shared read started
 
 
 class Reads:
-    """Those of one process; they do not outlive it."""
+    """One process's pending reads, lost when it crashes."""
 
     def __init__(self, replica: Driver, ask_shared: Callable[[Read], bool]) -> None:
         self._ask_shared = ask_shared
@@ -58,12 +58,12 @@ class Reads:
     def on_read_state(self, answer: ReadState) -> None:
         read = self._asked.pop(answer.context, None)
         if read is None:
-            return  # answered twice, or asked by the process before this one
+            return  # a duplicate, or a response to the previous process
         read.index = answer.index
         self.answer(read)
 
     def answer(self, read: Read) -> None:
-        """Its index is confirmed; it may have to be applied yet."""
+        """Serve a confirmed read once its index is applied."""
         replica = self._replica
         checker = replica.world.checker
         checker.check_read(replica, read.kind, read.index, read.floor)
@@ -75,9 +75,9 @@ class Reads:
     # -- by lease
 
     def ask_lease(self, floor: int) -> None:
-        """The request is being looked at; it may have waited in a socket since `floor` was committed.
+        """Start a lease read, which may have waited in a socket since `floor` was committed.
 
-        `turn_ms` was read when this turn of the loop began, so the first check is only a filter.
+        `turn_ms` dates from the start of this loop iteration, so the first check is only a filter.
         """
         replica = self._replica
         node = replica.node
@@ -102,6 +102,6 @@ class Reads:
             self._replica.world.checker.on_read(self._replica, read.kind, index, read.floor)
 
     def lease_still_held(self, term: int) -> bool:
-        """By a clock read *after* the value: a pause in between would make the value stale."""
+        """Check the lease with a clock read *after* the value, or a pause in between could make the value stale."""
         node = self._replica.node
         return node.term == term and node.lease_valid(self._replica.clock_ms())

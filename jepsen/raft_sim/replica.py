@@ -29,7 +29,7 @@ from raft.errors import StepRefused
 from raft.raw_node import RawNode
 from raft.types import AppendAck, Entry, EntryKind, HardState, Message, MessageType, Ready, Role
 
-_READYS_MAX = 20_000  # in one turn; more would be a Ready that never empties
+_READYS_MAX = 20_000  # per iteration; more indicates an endless Ready loop
 
 
 class Replica:
@@ -47,8 +47,8 @@ class Replica:
         self.clock_offset_ms = 0
         self.last_tick_ms = 0
         self.disk_slow_until_us = 0
-        self.damaged = False  # durable: it has lost log records and is not whole again
-        self.damaged_in = 0  # incarnation; what older ones have sent is dropped
+        self.damaged = False  # durable: lost log records and has not yet recovered
+        self.damaged_in = 0  # incarnation; messages from earlier ones are dropped
 
     def __str__(self) -> str:
         return f"replica {self.id}"
@@ -70,7 +70,7 @@ class Replica:
         self.apply_due = False
         self.apply_queue: deque[Entry | MachineState] = deque()
         self.applied_reported = self.machine.index
-        self.staged: dict[tuple[int, int], MachineState] = {}  # snapshots whose bytes are here
+        self.staged: dict[tuple[int, int], MachineState] = {}  # snapshots whose data has arrived
         self.reads: Reads = Reads(self, self._ask_shared)
         self.shared: SharedRounds = SharedRounds(self, self.reads)
         self.healing = Healing(self)
@@ -119,7 +119,7 @@ class Replica:
         )
 
     def crash(self) -> None:
-        """The process ends now. Of the sync under way, the disk may have all, nothing, or the first Readys."""
+        """Crash the process. Any prefix of the Readys being synced may survive."""
         assert self.alive
         self.alive = False
         self.incarnation += 1
@@ -142,7 +142,7 @@ class Replica:
         self.requests.clear()
 
     def lose_records(self, count: int) -> None:
-        """While it is down, its disk loses the last records, and the next start finds out."""
+        """Drop a stopped replica's last log records. The next start detects the loss."""
         assert not self.alive
         before = self.disk.log.copy()
         if self.disk.damage(count):
@@ -152,7 +152,7 @@ class Replica:
             self.world.note(self, "damage", before.last, self.disk.log.last)
 
     def destroy(self) -> None:
-        """The driver removes a replica that is no member any more; its id never comes back."""
+        """Delete a removed replica. Its id is never reused."""
         if self.alive:
             self.crash()
         self.destroyed = True
@@ -171,7 +171,7 @@ class Replica:
         return interval
 
     def _tick(self) -> None:
-        """Two ticks are never closer than a tick by the replica's own clock, however late the first was."""
+        """Keep ticks at least one interval apart on the replica's clock, even after a late one."""
         node = self.node
         self.turn_ms = now_ms = self.clock_ms()
         assert not self.last_tick_ms or now_ms >= self.last_tick_ms + TICK_MS
@@ -188,7 +188,7 @@ class Replica:
         world.later(self.tick_us(world.options.late_tick), self, self._tick, ())
 
     def _watch_sleep(self) -> None:
-        """A sleeping group is watched from outside: the leader's node must be there, the same process as before."""
+        """Monitor a sleeping group: the leader's node must be reachable and must not have restarted."""
         world = self.world
         node = self.node
         leader = world.replicas.get(node.leader_id)
@@ -225,10 +225,10 @@ class Replica:
         self.turn_over()
 
     def turn_over(self) -> None:
-        """Events have changed the core: take Readys now, or soon, when others have gathered."""
+        """Process Readys after an event, either now or after a batching delay."""
         node = self.node
         if node.commit != self.commit and node.role is Role.LEADER:
-            # Looked at now: before the next Ready it may lead no more, or count with another membership.
+            # Observe now: the role or membership may change before the next Ready.
             self._observe_commit(self.world.checker)
         if self.world.options.reads_at_once:
             self._take_at_once()
@@ -240,7 +240,7 @@ class Replica:
             self.world.later(self.world.rng.randrange(pump_us), self, self.pump, ())
 
     def _take_at_once(self) -> None:
-        """What a driver may take without a Ready. A round goes to any voters, be they enough or not."""
+        """Take the output available without a Ready. Rounds go to arbitrary voters, not necessarily a quorum."""
         node = self.node
         world = self.world
         if node.reads_wait:
@@ -290,7 +290,7 @@ class Replica:
                 self.reads.on_read_state(read_state)
 
     def observe(self, checker: Checker) -> None:
-        """Compare role, term and commit index with those of the last look."""
+        """Compare role, term and commit index with the last observation."""
         node = self.node
         term = node.term
         role = node.role
@@ -332,7 +332,7 @@ class Replica:
         if disk.syncing:
             return
         if write.ready.ack is None:
-            # Nothing to store and nothing before it on its way: its messages need not wait.
+            # Nothing to store and no earlier write pending, so the messages need not wait.
             self.sync_done()
         else:
             self._begin_sync()
@@ -342,7 +342,7 @@ class Replica:
         self.world.disk_later(self)
 
     def sync_done(self) -> None:
-        """The platter has it. This happens in the disk, whatever the process does (it may be paused)."""
+        """Complete a sync. This is a disk event, so it happens even while the process is paused."""
         disk = self.disk
         if not disk.syncing:
             disk.begin_sync()
@@ -382,7 +382,7 @@ class Replica:
     # -- applying
 
     def _install(self, state: MachineState) -> None:
-        """The snapshot is durable: the state machine starts from it. What waits before it in the queue is in it."""
+        """Reset the state machine to a durable snapshot, which covers the entries queued before it."""
         queue = self.apply_queue
         while queue:
             head = queue.popleft()
@@ -404,7 +404,7 @@ class Replica:
 
     def _apply_turn(self) -> None:
         self.apply_due = False
-        # The last Ready before a change of membership must be looked at under the membership it was made under.
+        # Check the last Ready before a membership change against the membership that produced it.
         self.pump()
         self._apply_chunk()
         self.turn_over()
@@ -420,7 +420,7 @@ class Replica:
         return True
 
     def _apply_chunk(self) -> None:
-        """Up to a change of membership, a snapshot that is not durable yet, or the end of the queue."""
+        """Apply up to a membership change, a snapshot that is not yet durable, or the end of the queue."""
         queue = self.apply_queue
         checker = self.world.checker
         machine = self.machine

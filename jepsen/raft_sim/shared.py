@@ -20,7 +20,7 @@ class SharedRead:
 
 
 class SharedRounds:
-    """Those of one process."""
+    """One process's shared rounds."""
 
     def __init__(self, replica: Driver, reads: Reads) -> None:
         self._reads = reads
@@ -36,7 +36,7 @@ class SharedRounds:
         return support
 
     def ask(self, read: Read) -> bool:
-        """False: it needs a round of its own."""
+        """Start a shared read. Returns False if it needs its own ReadIndex round."""
         replica = self._replica
         node, world = replica.node, replica.world
         peers = self._quorum()
@@ -52,7 +52,7 @@ class SharedRounds:
         return True
 
     def _quorum(self) -> list[int]:
-        """Voters that are one together with this replica, and none too many."""
+        """A minimal set of voters that forms a quorum with this replica."""
         node = self._replica.node
         asked = list(node.voter_peers)
         self._replica.world.rng.shuffle(asked)

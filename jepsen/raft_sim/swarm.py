@@ -84,7 +84,7 @@ def _draw_disk(options: Options, rng: random.Random) -> None:
 def _draw_faults(options: Options, rng: random.Random) -> None:
     faults = options.faults
     if _coin(rng, 0.1):
-        return  # a quiet run: what fails without any fault is seen best here
+        return  # a fault-free run, which best exposes bugs that need no fault
     options.fault_us = rng.choice((150_000, 300_000, 600_000, 1_500_000))
     options.restart_us = rng.choice((30_000, 300_000, 1_500_000))
     if _coin(rng):
@@ -144,7 +144,7 @@ def _draw_work(options: Options, rng: random.Random) -> None:
 
 
 def _fit_drift(options: Options) -> None:
-    """The lease bears only so much drift; fewer ticks bear less."""
+    """Limit clock drift to what the lease tolerates, which is less with fewer election ticks."""
     if not options.lease_reads:
         return
     options.check_quorum = True
@@ -172,10 +172,10 @@ def options_of(seed: int, profile: str = "swarm") -> Options:
     if options.work.conf_change or options.voters < 3:
         options.faults.damage = 0  # a quorum without the damaged one must be left
     if not options.network.ordered:
-        # Links keep their order in the real world. Without it, each overtaken append of a window is refused, and each
-        # refusal may send the window again: wide windows of tiny appends would flood the run and show nothing.
+        # Real links are ordered. With reordering, each overtaken append is rejected and each rejection may resend the
+        # window, so large windows of tiny appends would only flood the run.
         options.inflight_messages_max = min(options.inflight_messages_max, 8)
-    # Drawn last: the seeds' other options stay what they were.
+    # Drawn last, so that existing seeds keep their other options.
     options.commit_lag_max = rng.choice((0, 0, 4, 1_000))
     options.spare_heartbeats = _coin(rng)
     options.reads_at_once = _coin(rng)

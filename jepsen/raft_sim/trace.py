@@ -9,7 +9,7 @@ from raft.types import Message
 
 
 class Trace:
-    """The last `size` events. `messages`: those of the network too."""
+    """The last `size` events. `messages` includes network events."""
 
     def __init__(self, size: int, *, messages: bool = True) -> None:
         self.messages = messages
@@ -29,7 +29,7 @@ def _line(now_us: int, replica_id: int, what: str, details: tuple[object, ...]) 
 
 
 def message_text(message: Message) -> str:
-    """Route and type, then the fields that say something."""
+    """Format the route, type and non-empty fields."""
     parts = [f"{message.from_id}->{message.to_id} {message.type.name} term={message.term}"]
     for name in ("log_term", "index", "commit", "reject", "reject_hint", "transfer", "lease", "context", "snapshot"):
         value = getattr(message, name)

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 EXIT_CRASH = 127  # an exception or a failed assertion inside raft/
 EXIT_LIVENESS = 128  # healed, and yet no progress within the bound
-EXIT_SAFETY = 129  # a promise was broken
+EXIT_SAFETY = 129  # a safety property was violated
 
 
 class Violation(Exception):
-    """A rule that did not hold. `invariant` is its short name, the same in every run."""
+    """A violated invariant. `invariant` is its stable short name."""
 
     def __init__(self, invariant: str, text: str, *, exit_code: int = EXIT_SAFETY) -> None:
         super().__init__(f"{invariant}: {text}")

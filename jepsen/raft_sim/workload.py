@@ -64,7 +64,7 @@ class Workload:
         return self._world.rng.choice(live) if live else None
 
     def _believer(self) -> Replica | None:
-        """Somebody who thinks that it leads: clients do not know better either."""
+        """Pick any replica that considers itself leader, as a client might."""
         believers = self._world.believers()
         return self._world.rng.choice(believers) if believers else None
 
@@ -85,7 +85,7 @@ class Workload:
         return self.payloads(world.rng.randint(1, world.options.batch_max))
 
     def payloads(self, count: int) -> list[bytes]:
-        """New ones, never used before in this run."""
+        """Generate payloads that are unique in this run."""
         world = self._world
         low, high = world.options.value_bytes
         payloads = []
@@ -95,7 +95,7 @@ class Workload:
         return payloads
 
     def propose_now(self, replica: Replica, payloads: list[bytes]) -> tuple[int, int] | None:
-        """(term, index of the last) when taken."""
+        """Return (term, last index) if the proposal is accepted."""
         checker = self._world.checker
         try:
             if len(payloads) == 1:
@@ -125,7 +125,7 @@ class Workload:
             self._ask(replica, _read_index, self.context(replica), self._world.checker.commit, kind)
 
     def context(self, replica: Replica) -> bytes:
-        """A new one for each attempt, also over restarts of the asker."""
+        """A read context that is unique per attempt, even across restarts."""
         return b"r%d.%d" % (replica.id, self._number)
 
     def _lease_read(self) -> None:
@@ -170,7 +170,7 @@ class Workload:
         replica.turn_over()
 
     def _false_evidence(self) -> None:
-        """Connections to a living leader break for some of the others."""
+        """Falsely report a live leader as crashed to some replicas."""
         world = self._world
         leader = world.newest_leader()
         if leader is None:
@@ -185,7 +185,7 @@ class Workload:
 
     def _sleep_now(self, replica: Replica) -> None:
         world = self._world
-        # One dead node must not keep every group awake; a live one that is taken for dead must not matter.
+        # A dead node must not keep every group awake, and mistaking a live one for dead must be safe.
         gone = [other.id for other in world.replicas.values() if not other.alive or world.rng.random() < 0.05]
         if replica.node.sleep(gone if world.rng.random() < 0.5 else ()):
             self._world.note(replica, "sleep")
@@ -204,7 +204,7 @@ class Workload:
             self._ask(leader, self.propose_change, change)
 
     def _demote_leader(self) -> None:
-        """By itself: what it has in its log beyond that change, nobody may ever commit."""
+        """The leader demotes itself. Its entries after that change may never commit."""
         world = self._world
         leader = world.newest_leader()
         if leader is None or len(leader.node.conf_state.voters) < 2:
@@ -216,7 +216,7 @@ class Workload:
         self._ask(leader, self.propose_now, self._some_payloads())
 
     def _replace_all(self) -> None:
-        """The leader and as many new replicas as there are ids left for, instead of all others."""
+        """Replace all voters but the leader with new replicas, as far as ids remain."""
         world = self._world
         leader = world.newest_leader()
         if leader is None:
@@ -283,7 +283,7 @@ class Workload:
         elif kind is add and conf.learners:
             replica_id = rng.choice(conf.learners)
         else:
-            replica_id = rng.choice(members)  # demoted, removed, or made what it is already
+            replica_id = rng.choice(members)  # demoted, removed or unchanged
         return None if replica_id in touched else ConfChangeSingle(kind, replica_id)
 
     # -- housekeeping

@@ -26,11 +26,11 @@ from jepsen.raft_sim.workload import Workload
 from raft.types import ConfState, HardState, Message, MessageType, Role
 
 FOUNDING_INDEX = 5
-"""The founders start here, with a state that only a snapshot can bring to others."""
+"""The initial members' log start. Other replicas can get that state only from a snapshot."""
 FOUNDING_TERM = 1
 HEIR = 1
-"""Whom a group may have been left to."""
-_EVENTS_MAX = 120_000  # of one run; more is a storm of messages
+"""The replica that may be appointed as the first leader."""
+_EVENTS_MAX = 120_000  # per run; more indicates a message storm
 
 
 class World:
@@ -63,7 +63,7 @@ class World:
     # -- the run
 
     def run(self) -> None:
-        """Raises Violation. What raft/ itself raises (a failed assertion, say) becomes one."""
+        """Raises Violation, which also wraps exceptions from raft/ such as failed assertions."""
         try:
             for replica in self.replicas.values():
                 replica.start()
@@ -103,7 +103,7 @@ class World:
         action(*arguments)
 
     def digest(self) -> int:
-        """Equal for equal runs: every draw and every event has gone into it."""
+        """A fingerprint of the run that covers every random draw and event."""
         return hash((self.events, self.now_us, self.rng.getrandbits(60), self.checker.commit))
 
     # -- time
@@ -114,7 +114,7 @@ class World:
         heappush(self._queue, (self.now_us + delay_us, self._sequence, replica, incarnation, action, arguments))
 
     def now_or_after_pause(self, replica: Replica, action: Action, arguments: tuple[Any, ...]) -> None:
-        """Something reaches a process: at once, or when it runs again; never when it is gone."""
+        """Deliver an event to a process now, or when it resumes. Dropped if the process is dead."""
         if not replica.alive:
             return
         if replica.paused_until_us:
@@ -123,7 +123,7 @@ class World:
             action(*arguments)
 
     def request(self, replica: Replica, action: Action, arguments: tuple[Any, ...]) -> None:
-        """A client or the driver's owner asks something of a process; it waits in a socket of its own."""
+        """Deliver a client or admin request to a process. It queues separately from Raft messages."""
         if replica.alive and replica.paused_until_us:
             replica.requests.append((action, arguments))
         elif replica.alive:
@@ -147,7 +147,7 @@ class World:
         return [replica for replica in self.replicas.values() if replica.alive]
 
     def believers(self) -> list[Replica]:
-        """Who thinks that it leads."""
+        """The replicas that consider themselves leader."""
         return [replica for replica in self.replicas.values() if replica.alive and replica.node.role is Role.LEADER]
 
     def leader_seen(self, replica: Replica, term: int) -> None:
@@ -165,7 +165,7 @@ class World:
         return self.checker.states[max(self.checker.states)]
 
     def check_leases(self, leader: Replica, term: int) -> None:
-        """Something was committed in `term`: nobody may still believe in a lease of an older one."""
+        """After a commit in `term`, check that no lease from an older term is still valid."""
         for other in self.replicas.values():
             if other is leader or not other.alive:
                 continue
@@ -187,7 +187,7 @@ class World:
         self.evidence(replica, gone)
 
     def evidence(self, replica: Replica, leader_id: int) -> None:
-        """Tell a replica that the leader's process is gone (true or not), and let it act on that soon."""
+        """Report a leader crash, true or not, to a replica and schedule its early campaign."""
         if replica.node.leader_gone(leader_id):
             self.checker.marks["evidence"] += 1
             self.later(self.rng.randrange(20_000, 80_000), replica, self._hasten, (replica,))
@@ -203,7 +203,7 @@ class World:
             replica.start()
 
     def pause(self, replica: Replica, for_us: int = 0) -> None:
-        """The process stands still (its disk does not)."""
+        """Pause the process. Its disk keeps working."""
         if not replica.alive or replica.paused_until_us:
             return
         if not for_us:
@@ -212,13 +212,13 @@ class World:
         replica.paused_until_us = self.now_us + for_us
         self.note(replica, "pause", for_us)
         self.checker.marks["pauses"] += 1
-        # World's own event, not the replica's: that would wait for the end of the pause.
+        # Schedule on the world, since a replica event would wait for the pause to end.
         self.later(for_us, None, self.resume, (replica, replica.incarnation))
 
     def resume(self, replica: Replica, incarnation: int) -> None:
-        """It goes on where it stood: in the midst of a turn of its loop, whose clock was read before the pause.
+        """Resume in the middle of a loop iteration whose clock was read before the pause.
 
-        What has come in meanwhile is taken up in the order of the sockets: requests before messages, or after them.
+        Queued input is processed socket by socket, so requests come either before or after messages.
         """
         if replica.incarnation != incarnation or not replica.paused_until_us:
             return
@@ -238,10 +238,10 @@ class World:
             action(*arguments)
 
     def maybe_tell_removed(self, replica: Replica) -> None:
-        """A replica that is no member is told so and destroyed - not before a quorum of the others is sure of it.
+        """Notify and destroy a removed replica, once a quorum of the others durably knows of the removal.
 
-        Sure = durable. Otherwise the others could forget that the removal was committed (a commit index need not
-        survive a crash) and need the vote of a replica that does not exist any more.
+        Otherwise they could forget that the removal committed (a commit index need not survive a crash) and need the
+        vote of a replica that no longer exists.
         """
         state = self.newest_state()
         conf = state.conf_state
@@ -266,7 +266,7 @@ class World:
             heappush(self._queue, (at, self._sequence, None, 0, self._deliver, (message, None, replica.incarnation)))
 
     def say(self, replica: Replica, to_id: int, what: str, *details: object) -> None:
-        """From driver to driver, about reads that share their rounds; `what` hears it there."""
+        """Send a shared-round message between drivers; `what` handles it on the receiver."""
         for at in self.network.arrivals(self.now_us, replica.id, to_id):
             self._sequence += 1
             heard = (replica.id, replica.incarnation, to_id, what, details)
@@ -279,7 +279,7 @@ class World:
         self.now_or_after_pause(replica, getattr(replica.shared, what), (from_id, *details))
 
     def _handover_arrivals(self, arrivals: tuple[int, ...]) -> tuple[int, ...]:
-        """The message that a transfer hangs on is late on purpose: by then the leader may have given it up."""
+        """Delay TIMEOUT_NOW on purpose, so that it may arrive after the transfer was aborted."""
         options = self.options
         if self.rng.random() >= options.network.late_handover:
             return arrivals
@@ -287,7 +287,7 @@ class World:
         return tuple(at + late_us for at in arrivals)
 
     def send_snapshot(self, replica: Replica, message: Message) -> None:
-        """The bytes travel beside the message; the sender's driver learns how it went."""
+        """Transfer the snapshot data alongside the message, and report the outcome to the sender."""
         meta = message.snapshot
         assert meta is not None
         state = self.checker.states[meta.index]
@@ -313,7 +313,7 @@ class World:
         if (message.from_id, to_id) in self.network.cuts:
             return
         if sent_in < self.replicas[message.from_id].damaged_in:
-            return  # connections name the process; one that has lost records disowns what the one before has said
+            return  # connections identify the process; after a log loss, drop messages from earlier ones
         replica = self.replicas.get(to_id)
         if replica is None:
             if to_id >= self.next_id:
