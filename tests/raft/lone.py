@@ -1,4 +1,4 @@
-"""One replica whose messages are written by hand: for tests of what it answers to a single message."""
+"""A single replica driven by scripted messages, for testing individual responses."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The recorded cases in cases/: see the README there for their form."""
+"""Loads the recorded cases in cases/. The README there describes the format."""
 
 from __future__ import annotations
 

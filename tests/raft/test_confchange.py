@@ -1,5 +1,8 @@
-"""Goal: memberships change as they may and no other way. Method: every recorded case, random changes against a second
-implementation that thinks in roles of members, and the overlap of quorums between one membership and the next."""
+"""Only valid membership changes are accepted.
+
+Checks the recorded cases, random changes against a role-based reference implementation, and quorum overlap between
+consecutive configurations.
+"""
 
 from __future__ import annotations
 

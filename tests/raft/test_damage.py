@@ -1,5 +1,7 @@
-"""Goal: a replica that lost log records does no harm, and gets them again. Method: messages by hand (lone.py); the
-transcript is data/damaged.txt."""
+"""A replica that lost log records stays safe and recovers them.
+
+Uses scripted messages (lone.py). The transcript is data/damaged.txt.
+"""
 
 from __future__ import annotations
 

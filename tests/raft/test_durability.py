@@ -1,6 +1,6 @@
-"""Goal: nothing is told that a crash could take back. Method: a replica whose disk is slow, and messages by hand.
+"""No message reports state that a crash could lose. Uses scripted messages and a slow disk.
 
-Thesis, 3.8 (what must be persistent before a server answers) and 10.2.1.
+Thesis: 3.8 (state to persist before responding), 10.2.1.
 """
 
 from __future__ import annotations

@@ -1,5 +1,7 @@
-"""Goal: a quiet group sleeps, one with work does not, and nothing is lost by it. Method: messages by hand (lone.py);
-the transcript is data/hibernate.txt."""
+"""Idle groups sleep, busy groups do not, and hibernation loses nothing.
+
+Uses scripted messages (lone.py). The transcript is data/hibernate.txt.
+"""
 
 from __future__ import annotations
 

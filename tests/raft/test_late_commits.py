@@ -1,7 +1,4 @@
-"""Goal: a commit index costs no message of its own, unless somebody asks for it or waits for it.
-
-Method: a leader whose peers are written by hand.
-"""
+"""The commit index is piggybacked unless it is requested or awaited. Uses a leader with scripted peers."""
 
 from __future__ import annotations
 

@@ -1,7 +1,9 @@
-"""Goal: the lease never outlives the promises it rests on. Method: the pure lease against a list of rounds; promises by
-hand; the transcript is data/lease.txt, and the simulation reads by the lease under drifting clocks.
+"""The leader lease never outlives the promises behind it.
 
-Thesis, 6.4.1. Election timeout 10 ticks of 50 ms: a lease lasts 400 ms.
+Checks the lease against a list of rounds, and promises with scripted messages. The transcript is data/lease.txt; the
+simulation covers clock drift.
+
+Thesis: 6.4.1. With an election timeout of 10 ticks of 50 ms, a lease lasts 400 ms.
 """
 
 from __future__ import annotations

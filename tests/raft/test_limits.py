@@ -1,4 +1,4 @@
-"""Goal: every queue has a bound, and a full one refuses or waits, and never blocks for ever. Units: payload bytes."""
+"""Every queue is bounded. A full one rejects or waits, but never blocks forever. Sizes are payload bytes."""
 
 from __future__ import annotations
 

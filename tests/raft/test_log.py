@@ -1,5 +1,7 @@
-"""Goal: the log is one list of entries, wherever its parts are. Method: random operations against a plain list that
-knows what is durable, with a disk that is late; and the edges by hand. Paper, 5.3; thesis, 10.2.1."""
+"""The log's durable and unstable parts behave as one list.
+
+Compares random operations on a lagging disk with a list model, plus edge cases. Paper: 5.3. Thesis: 10.2.1.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
-"""Goal: the simulation finds safety bugs. Method: break one rule of raft/ at a time, and see that a run goes wrong.
+"""Checks that the simulation detects safety bugs, by breaking one rule of raft/ at a time.
 
-A simulation that passes says nothing by itself: it may look away, or never come near. Each mutation takes one rule away
-(sim/mutations.py); it must be found within a bounded number of seeds, and the seed that shows it must pass without it.
-`python -m tests.raft.sim --judge` prints the table.
+A passing simulation might lack a check or never reach the bug. Each mutation (sim/mutations.py) must therefore fail
+within a bounded number of seeds, on a seed that passes without it. `python -m tests.raft.sim --judge` prints the table.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""The Raft paper (Ongaro and Ousterhout, extended version), sections 5.1 and 5.2: one test for each claim.
+"""One test per claim in sections 5.1 and 5.2 of the Raft paper (Ongaro and Ousterhout, extended version).
 
-Method: one replica, messages written by hand (lone.py); whole conversations are in data/.
+Uses one replica with scripted messages (lone.py). Multi-replica transcripts are in data/.
 """
 
 from __future__ import annotations

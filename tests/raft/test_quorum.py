@@ -1,4 +1,4 @@
-"""Goal: quorums are right. Method: every recorded case, and random cases against a second, dumb implementation."""
+"""Checks quorum calculations against recorded cases and, on random cases, a naive reference implementation."""
 
 from __future__ import annotations
 

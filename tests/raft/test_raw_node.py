@@ -1,5 +1,7 @@
-"""Goal: the contract of RawNode at its edges: what is refused, and that a refusal changes nothing; evidence.
-Method: messages by hand (lone.py). The ordinary course of things is in data/."""
+"""RawNode edge cases: rejected calls, which must change nothing, and leader crash reports.
+
+Uses scripted messages (lone.py). The transcripts in data/ cover normal operation.
+"""
 
 from __future__ import annotations
 

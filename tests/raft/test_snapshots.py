@@ -1,5 +1,8 @@
-"""Goal: a peer that needs what is compacted gets a snapshot, and goes on from the log. Method: messages by hand
-(lone.py). The follower's side: test_durability.py, test_paper_operation.py; transcripts: data/snapshot*.txt."""
+"""A peer that needs compacted entries gets a snapshot, then continues from the log.
+
+Uses scripted messages (lone.py). For the follower side, see test_durability.py and test_paper_operation.py. The
+transcripts are data/snapshot*.txt.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Goal: a heartbeat is spared only where it would tell nothing. Method: a leader whose peers are written by hand."""
+"""Heartbeats are skipped only when redundant. Uses a leader with scripted peers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Goal: MemoryLog keeps the LogReader contract, and its writes do what a driver's would. Method: against a list."""
+"""Checks MemoryLog's writes and its LogReader contract against a list model."""
 
 from __future__ import annotations
 

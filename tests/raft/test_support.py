@@ -1,6 +1,6 @@
-"""The epoch in which a node supports another one's leaders: who is told it, what ends it, what a leader may do by it.
+"""Support epochs: who receives one, what ends it, and what it allows a leader to do.
 
-Method: single replicas whose messages are written by hand; two of them stand for two groups of one node.
+Uses single replicas with scripted messages. Two replicas represent two groups on one node.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""One test for each claim of Ongaro's thesis that goes beyond the paper, the section in its docstring.
+"""One test per claim of Ongaro's thesis beyond the paper. Each docstring names the section.
 
-Method: one replica, messages written by hand (lone.py); whole conversations are in data/.
+Uses one replica with scripted messages (lone.py). Multi-replica transcripts are in data/.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
-"""Golden transcripts: whole conversations of small groups, with everything that is said, stored and applied.
+"""Golden transcripts of everything that small groups send, store and apply.
 
-Each file in data/ tells one story. After a change run `pytest tests/raft --rewrite` and read the diff: it shows what
-the change does to every one of them.
+Each file in data/ is one scenario. After a change, run `pytest tests/raft --rewrite` and review the diff.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
-"""Crashes in the middle of splits, merges, snapshots and destructions: which step of them a node is at, as its own
-state tells, and the wait for one that is at the step that a crash is aimed at.
+"""Targets crashes at specific steps of splits, merges, snapshots and replica deletion, by inspecting node state.
 
-Invariant: a step is looked at in the moment of the crash, so what is counted was really cut off there.
+Invariant: the step is read at the moment of the crash, so every counted step was really interrupted.
 """
 
 from __future__ import annotations

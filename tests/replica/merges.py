@@ -1,5 +1,4 @@
-"""Shards that merge, in a simulated cluster: each node has the production's administration of merges, and these reach
-each other as nodes do, or, if a test wants it, do not."""
+"""Merge support for simulated clusters. Nodes run the production merge code, and tests can drop its requests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Shards that split, in a simulated cluster: how to ask for one, and what must hold on every node at every moment."""
+"""Split support for simulated clusters: requests splits and checks the per-node invariants."""
 
 from __future__ import annotations
 

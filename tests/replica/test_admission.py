@@ -1,5 +1,7 @@
-"""How many may wait. Method: a queue that is served at a known rate, on a clock of its own, offered what a test says;
-the window is all that stands before it."""
+"""Admission control, tested with scripted load on a queue with a known service rate and a simulated clock.
+
+The admission window is the only limit in front of the queue.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Replicas come, go, crash and get snapshots under load, at random: nothing acknowledged is lost, no replica fails.
+"""Random replica additions, removals, crashes and snapshots under load.
 
-Every seed is a run of its own; a failing one is repeated by its number.
+No acknowledged write may be lost and no replica may fail. Each seed is an independent, reproducible run.
 """
 
 from __future__ import annotations

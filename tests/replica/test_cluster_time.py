@@ -1,6 +1,6 @@
-"""What time it is by most of the nodes, and what would come of a clock that is an hour fast.
+"""Cluster time follows the majority of nodes, even if one clock is an hour fast.
 
-Method: a table of clocks; then a cluster on virtual time, in which such a node starts anew and leads.
+Uses a table of clocks, then a cluster on virtual time in which the fast node restarts and leads.
 """
 
 from __future__ import annotations

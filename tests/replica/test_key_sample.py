@@ -1,6 +1,6 @@
-"""Goal: the sample of a shard's keys says where its load is, is bounded, and follows the load.
+"""A shard's key sample is bounded and tracks its load.
 
-Method: frames of very different sizes, in rhythms that a fixed step would fall into.
+Uses frames of very different sizes, in patterns that would alias with a fixed sampling interval.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Long work of a node takes turns: one step a round of the loop, whoever's."""
+"""A node's long-running jobs share the loop: one step per iteration across all jobs."""
 
 from __future__ import annotations
 

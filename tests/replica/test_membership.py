@@ -1,4 +1,4 @@
-"""Descriptors follow from configuration changes; an id tells a coming replica from a removed one."""
+"""Descriptors follow configuration changes, and replica ids distinguish joining replicas from removed ones."""
 
 from __future__ import annotations
 

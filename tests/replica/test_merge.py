@@ -1,8 +1,7 @@
-"""A shard takes its neighbour in, in a running cluster: nothing is lost or done twice, and whoever asks meanwhile
-waits.
+"""Merges in a running cluster: nothing is lost or applied twice, and concurrent requests wait.
 
-Method: three nodes on virtual time; each test brings about one situation, a crash or a loss at one step of a merge, and
-looks at all replicas.
+Uses three nodes on virtual time. Each test sets up one scenario, such as a crash or loss at one merge step, and checks
+all replicas.
 """
 
 from __future__ import annotations

@@ -1,10 +1,8 @@
-"""Shards split and merged at random places and moments, while nodes crash, are cut off, lag, come back and get
-snapshots.
+"""Random splits and merges while nodes crash, are partitioned, lag, restart and receive snapshots.
 
-Method: that of test_split_churn, with merges among what is done, and steps of them to aim at. They are driven by the
-production's administration, whose questions and answers are lost now and then. In the end nothing is frozen, no replica
-of a shard that is over is left anywhere, and the shards hold exactly what was acknowledged, each mutation done once.
-Wild storms (`MergeStorm`) are more of a storm.
+Extends test_split_churn with merges and crashes targeted at their steps. The production merge code runs with occasional
+request and response loss. At the end no shard is frozen, no replica of an absorbed shard remains, and the shards hold
+exactly the acknowledged mutations, each applied once. The wild variant of `MergeStorm` is more aggressive.
 """
 
 from __future__ import annotations

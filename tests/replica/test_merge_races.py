@@ -1,7 +1,6 @@
-"""What else goes on while a shard is frozen, or is being taken in: other merges, changes of the membership, sleep,
-backups, and questions that come late.
+"""Races between a merge and other merges, membership changes, hibernation, backups and delayed requests.
 
-Method: that of test_merge, which has the merge by itself.
+Uses the setup of test_merge, which covers merges in isolation.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Writes between arrival and applied entry: each is answered once, and definitely only where that is certain.
+"""Each proposed write gets one response, which is definite only if the outcome is certain.
 
-Method: a stand-in for the Raft core that gives indexes as it is told; and a random game in which a leader loses the end
-of its log, leads again, and entries of any term are applied.
+Uses a stub Raft core with scripted indexes, and a random test in which a leader loses its log tail, is re-elected and
+applies entries of any term.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Rounds of read indexes: who joins which, what a lost one means, and what a stale read may claim."""
+"""ReadIndex rounds: batching, lost rounds and the guarantees of stale reads."""
 
 from __future__ import annotations
 

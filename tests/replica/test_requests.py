@@ -1,4 +1,4 @@
-"""Requests: answered exactly once, by their deadline at the latest, and truly told whether they may have happened."""
+"""Each request gets exactly one response by its deadline, which correctly reports whether it may have applied."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The routes that a refusal tells: of the shards that hold its keys, each once, and not too many."""
+"""A rejection carries a bounded, duplicate-free list of routes for the shards that hold its keys."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""replica/slow_requests.py: what a slow request says it waited for.
+"""The wait-time breakdown of slow requests (replica/slow_requests.py).
 
-Method: the arithmetic on entries with known times; then real clusters whose disks are held up, seen by the log's lines.
+Checks the arithmetic on entries with known times, then the log output of real clusters with stalled disks.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""A shard splits in a running cluster: both halves go on, with all that was there, and nothing is done twice.
+"""Splits in a running cluster: both halves keep serving, and nothing is lost or applied twice.
 
-Method: three nodes on virtual time; each test brings about one situation and looks at all replicas.
+Uses three nodes on virtual time. Each test sets up one scenario and checks all replicas.
 """
 
 from __future__ import annotations

@@ -1,12 +1,11 @@
-"""Shards split at random places and moments, while nodes crash, are cut off, lag, come back and get snapshots.
+"""Random splits while nodes crash, are partitioned, lag, restart and receive snapshots.
 
-Method: clients with sessions write keys of their own and repeat each mutation, unchanged, until it is answered, however
-often its shard has split meanwhile. A record counts its changes, so a mutation that was lost or done twice shows in
-`version`. Each storm aims its crashes at one step (`ambush`) of a split, a snapshot or a destruction, and goes on until
-one has hit it; the others come as they come. After the storm all nodes must have the same shards, without gap or
-overlap, holding exactly what was acknowledged.
+Clients with sessions write their own keys and retry each mutation unchanged, across splits, until it is answered. A
+lost or duplicated mutation shows in the key's `version`. Each run targets crashes at one step (`ambush`) of a split,
+snapshot or replica deletion until one hits; other steps are hit by chance. Afterwards all nodes must have the same
+shards, without gaps or overlaps, holding exactly the acknowledged writes.
 
-Every seed is a run of its own; a failing one is repeated by its number.
+Each seed is an independent, reproducible run.
 """
 
 from __future__ import annotations

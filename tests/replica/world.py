@@ -1,6 +1,6 @@
-"""Hosts on memory stores and the memory transport, on a loop whose time jumps: seconds of a cluster in milliseconds.
+"""Hosts on in-memory stores and transport, with virtual time that simulates seconds in milliseconds.
 
-Everything below the API is the production code; a crash loses what the memory disk had not synced.
+Everything below the API is production code. A crash loses unsynced writes.
 """
 
 from __future__ import annotations

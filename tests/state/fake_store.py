@@ -1,4 +1,4 @@
-"""The least that ShardState needs of a store: a dict of records and what was flushed. Not a test of the real stores."""
+"""A minimal store for ShardState: a dict of records and the flushed state. Does not exercise the real stores."""
 
 from __future__ import annotations
 

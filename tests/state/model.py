@@ -1,6 +1,6 @@
-"""The dumb second implementation: the rules of docs/state.md in dicts and sorts, without a thought of speed.
+"""A naive reference implementation of docs/state.md.
 
-Nothing of kvstore/state is used but its limits and the texts of its refusals.
+It shares only limits and error messages with kvstore/state.
 """
 
 from __future__ import annotations

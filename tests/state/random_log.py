@@ -1,10 +1,10 @@
-"""A random log of entries from a seed, as bytes, and a replica of it in a process of its own.
+"""Generates an encoded random log from a seed, and replays it in a separate process.
 
     python -m tests.state.random_log SEED ENTRIES FLUSH_EVERY RELOAD
 
-prints a digest of every byte of the state after the log. FLUSH_EVERY is in entries; RELOAD = 1 also starts anew from
-what each flush left, as after a restart, and with 2 from a copy, as after an installed snapshot. The log is a function
-of SEED and ENTRIES alone; the state must be one of the log alone.
+prints a digest of the final state. FLUSH_EVERY is in entries. RELOAD = 1 reloads after each flush, like a restart; 2
+reloads from a copy, like a snapshot install. The log depends only on SEED and ENTRIES, and the state must depend only
+on the log.
 """
 
 from __future__ import annotations

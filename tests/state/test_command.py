@@ -1,4 +1,4 @@
-"""Goal: an entry's bytes come back as they went in, and nothing but DamagedRecord comes of any other bytes."""
+"""Entries round-trip through their encoding, and invalid bytes raise only DamagedRecord."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Goal: one log gives one state, to the last byte, on every replica - whatever its process, its hash seed, when it
-flushed, restarted or was installed from a snapshot. Method: replay a random log and compare digests of data, images and
-sessions.
+"""One log gives byte-identical state, regardless of process, hash seed, flushes, restarts and snapshots.
+
+Replays a random log and compares digests of data, images and sessions.
 """
 
 from __future__ import annotations

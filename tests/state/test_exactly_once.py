@@ -1,5 +1,6 @@
-"""Goal: the promise of exactly-once. First the order of the rules as a table, then any traffic that a network can make
-of a client's mutations, then what bounds the table. docs/state.md, "Exactly once".
+"""The exactly-once guarantee: the order of checks, arbitrary network behaviour and the table's limits.
+
+See docs/state.md, "Exactly once".
 """
 
 from __future__ import annotations

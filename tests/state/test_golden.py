@@ -1,7 +1,7 @@
-"""Goal: what is on disks, in logs and in snapshots stays readable. Method: blobs of each format, kept for ever.
+"""Permanent golden blobs of each format keep existing disks, logs and snapshots readable.
 
-A blob that no longer decodes to its value is a broken upgrade; one that its value no longer encodes to is a change of
-format: raise the FORMAT byte, keep reading the old one, and add blobs of the new one beside these.
+A blob that no longer decodes to its value breaks upgrades. A value that encodes differently is a format change: raise
+the FORMAT byte, keep the old decoder and add new blobs.
 """
 
 from __future__ import annotations

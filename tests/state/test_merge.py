@@ -1,8 +1,8 @@
-"""Goal: a merge makes one shard of two without losing, doubling or moving anything, the same on every replica.
+"""A merge loses, duplicates and moves nothing, and is identical on every replica.
 
-Method: that of test_split: many shards on one store, split and merged in random places, against one dumb model each.
-The models of two shards are united by the plain rule: an answer is known if either knew it, and what either may have
-forgotten is forgotten. Beside it the rules, one by one, and what a frozen shard does with entries that reach it.
+As in test_split, shards on one store are split and merged at random and compared with one reference model each. A
+merged model keeps the results of both shards, except those that either may have evicted. Other tests cover the
+individual rules and entries applied to a frozen shard.
 """
 
 from __future__ import annotations

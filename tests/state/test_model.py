@@ -1,9 +1,8 @@
-"""Goal: every operation, and everything that is remembered about sessions, does what docs/state.md says.
+"""Checks operations and sessions against the reference model of docs/state.md (tests/state/model.py).
 
-Method: hypothesis makes logs of entries - several writes an entry, sessions that repeat, regroup and forget, time that
-jumps, epochs that are wrong - and the machine must agree with the dumb model in tests/state/model.py after each: in its
-answers, its data, its revision, its floor and each session's answers. In between it is reloaded from what it flushed.
-Bounds are tiny, so that eviction, early ends and refusals for size happen all the time.
+Hypothesis generates logs with multi-write entries, retried, regrouped and acknowledged mutations, time jumps and wrong
+epochs. Results, data, revision, floor and stored results must match after each entry, with reloads from flushed state
+in between. Tiny limits make eviction, early stops and size rejections frequent.
 """
 
 from __future__ import annotations

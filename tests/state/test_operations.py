@@ -1,4 +1,4 @@
-"""Goal: the operations on the cases that a reader of docs/state.md would try. Method: short scripts by hand."""
+"""Short example-based tests of the operations in docs/state.md."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Goal: an entry that the store fails in the middle of (a damaged record) has no effect at all.
+"""An entry interrupted by a storage error (a corrupt record) has no effect.
 
-Method: apply a random log; before each entry, let every one of the store's reads fail in turn, and compare every byte.
+Before each entry of a random log, fails each store read in turn and compares the state byte for byte.
 """
 
 from __future__ import annotations

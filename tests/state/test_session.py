@@ -1,6 +1,6 @@
-"""Goal: the oldest answer of a session is found, and its bytes are the same, whatever came and went before.
+"""A session's oldest result and its encoding do not depend on its history.
 
-Method: random additions and removals against a plain minimum over all that is there.
+Compares random additions and removals with a plain minimum over all results.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
-"""Goal: a split divides a shard without losing, doubling or moving anything, the same on every replica.
+"""A split loses, duplicates and moves nothing, and is identical on every replica.
 
-Method: many shards on one store, made by splits in random places, against one dumb model each (tests/state/model.py),
-which is divided by the plain rule: both halves know what the whole knew. After every entry all agree; shards are
-reloaded from one flush of all; and a replay of the first shard's log alone must end with its data, and touch nothing
-that is another's.
+Shards on one store are split at random and compared after every entry with one reference model each
+(tests/state/model.py), in which both halves inherit all stored results. Shards are reloaded from a common flush.
+Replaying only the first shard's log must reproduce its data without touching other shards.
 """
 
 from __future__ import annotations

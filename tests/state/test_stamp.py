@@ -1,7 +1,7 @@
-"""Goal: stamps follow the wall clock within half and twice of real time, whatever the wall clock does, and do not stay
-behind after an outage. Method: tables of (what happened, real time passed, wall clock) and a random drive.
+"""Timestamps follow any wall clock at between half and twice real time, and catch up after an outage.
 
-Times are ms; the wall clock is told relative to WALL, real time (CLOCK_BOOTTIME) relative to BOOT.
+Uses tables of (event, elapsed real time, wall clock) and a random test. Times are in ms: the wall clock relative to
+WALL, and real time (CLOCK_BOOTTIME) relative to BOOT.
 """
 
 from __future__ import annotations

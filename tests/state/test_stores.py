@@ -1,7 +1,7 @@
-"""Goal: the state machine on the stores of a node ends at the same bytes as on the fake that the other tests use.
+"""The state machine produces the same bytes on LMDB and the memory store as on the fake store.
 
-Method: one random log; flushes, crashes and restarts at random, each restart from what was flushed plus the log behind
-it; then every record, the image and the sessions are compared. Runs on LMDB and on the memory store.
+Applies a random log with random flushes, crashes and restarts that replay from the last flush, then compares all
+records, the image and the sessions.
 """
 
 from __future__ import annotations

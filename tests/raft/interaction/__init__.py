@@ -1,5 +1,4 @@
-"""The environment in which transcripts run: a group of replicas whose disks and network move only when told to.
+"""The transcript environment: a group of replicas whose disks and network advance only on command.
 
-Read: script (the form of a transcript), commands (what a line may say), cluster and member (what it acts on),
-describe (how things are printed).
+Read script (syntax), commands, cluster and member (the simulated group), then describe (output format).
 """

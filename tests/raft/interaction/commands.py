@@ -1,4 +1,4 @@
-"""What a line of a transcript may say: a word, then `name=value` options and other arguments.
+"""Transcript commands: a command name, then `name=value` options and other arguments.
 
 cluster voters=1,2,3 learners=4 pre_vote=off ...      (any name of Config; founded=5: the log starts after 5/1)
 blank 4                          a replica without log and membership, to be added

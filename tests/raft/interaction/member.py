@@ -1,7 +1,7 @@
-"""One replica in the environment, with the queue of its disk and the queue of what it applies.
+"""One replica in a transcript, with its write queue and apply queue.
 
-Invariant: `log` holds what is durable; writes that are asked for and not done are in `writes`, in order.
-Invariant: a crash loses `writes`, `applies` and what was applied after the last flush.
+Invariant: `log` holds the durable state, and `writes` the pending writes in order.
+Invariant: a crash loses `writes`, `applies` and everything applied since the last flush.
 """
 
 from __future__ import annotations

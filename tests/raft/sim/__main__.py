@@ -1,6 +1,6 @@
-"""`python -m tests.raft.sim`: run seeds, show progress, and say of a failing one how to run it again.
+"""`python -m tests.raft.sim`: runs seeds, shows progress and prints the replay command of a failing seed.
 
-Exit codes: 0 all passed, 127 raft/ raised or failed an assertion, 128 no progress after healing, 129 a promise broken.
+Exit codes: 0 all passed, 127 raft/ raised or failed an assertion, 128 no progress after healing, 129 safety violation.
 """
 
 from __future__ import annotations

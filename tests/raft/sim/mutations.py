@@ -1,11 +1,12 @@
-"""Safety rules of Raft, each with the edit that breaks it. The simulation must find every one (test_mutations.py).
+"""Raft safety rules, each with an edit that breaks it. The simulation must detect all of them (test_mutations.py).
 
-A mutation is the smallest change that takes one rule away. Where the core guards a rule twice (an assertion behind a
-condition), the guard behind it is taken away too: otherwise the assertion would be found and not what it protects.
-`profile` is where the rule is under strain; `seeds` bounds the search, several times what it takes. Where that is
-hundreds, it begins at `first`, a little before the seed that was found by a search from 1.
-Some of them are bugs that the simulation has found in this package once; they are marked "once a bug".
-What real systems have got wrong is taken from jepsen/bugs.
+A mutation is the smallest change that removes one rule. If an assertion also guards the rule, it is removed too, so
+that the simulation must detect the actual violation. `profile` stresses the rule, and `seeds` bounds the search at
+several times the number needed. Where that is hundreds, the search starts at `first`, just before the first failing
+seed.
+
+Mutations marked "once a bug" reintroduce bugs that the simulation found here. Bugs of real systems come from
+jepsen/bugs.
 """
 
 from __future__ import annotations

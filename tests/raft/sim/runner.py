@@ -1,6 +1,6 @@
-"""Runs seeds: one, or many on all cores; sums up what happened.
+"""Runs one seed, or many on all cores, and summarises the results.
 
-Invariant: a chunk of seeds gives the same result in whatever process and beside whatever other chunk it runs.
+Invariant: a chunk of seeds gives the same result in any process, regardless of other chunks.
 """
 
 from __future__ import annotations
