@@ -113,10 +113,10 @@ class AccessControl:
             return response
         except KVError as error:
             fields["outcome"] = error.code.name
-            if "/tokens/" in route:
-                del fields["path"]  # the caller may have given a token in place of its name
             raise
         finally:
+            if "/tokens/" in route and fields["outcome"] != "OK":
+                del fields["path"]  # the caller may have given a token in place of its name
             self._authenticator.audit.record(
                 "backup" if route == BACKUP else "admin", principal=caller.name, address=caller.address, **fields
             )

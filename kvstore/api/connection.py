@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, cast
 
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 OVERLOADED_STATUS = CODES[Code.OVERLOADED].http_status
+_QUOTED_INPUT = re.compile(r"""(:|\bb['"]).*""", re.DOTALL)  # aiohttp quotes the bad line, which may hold a token
 _NEVER_SECONDS = 10 * 365 * 86_400.0
 
 
@@ -77,7 +79,7 @@ class BoundedHandler(web.RequestHandler):
         """Answer what aiohttp could not parse. The middleware deals with errors of request handlers."""
         if status >= 500:
             return super().handle_error(request, status, exc, message)
-        text = " ".join((message or "malformed HTTP").split())[:200]
+        text = " ".join(_QUOTED_INPUT.sub("", message or "").split())[:200] or "malformed HTTP"
         logger.info("malformed request from %s: %s", request.remote, text)
         response = problem(CODES[Code.INVALID], text, status=status)
         response.force_close()

@@ -14,6 +14,7 @@ from kvstore.base.errors import Conflict, Invalid, NotFound
 from kvstore.base.policy_document import CredentialEntry, GrantEntry, TenantEntry
 from kvstore.meta.policy import Credential, Grant, Policy, Tenant
 
+NO_CREDENTIAL = "there is no credential with that name"  # not quoted: a caller may pass the token by mistake
 _HASHES = ("token_hash", "previous_hash")
 
 
@@ -33,7 +34,7 @@ def from_entry(entry: CredentialEntry) -> Credential:
 
 def find(policy: Policy, name: str) -> Credential:
     if name not in policy.credentials:
-        raise NotFound(f"there is no credential {name!r}")
+        raise NotFound(NO_CREDENTIAL)
     return policy.credentials[name]
 
 

@@ -24,6 +24,7 @@ from kvstore.transport.peer_dialer import PLAINTEXT, PeerDialer
 logger = logging.getLogger(__name__)
 
 SIGNATURE_HEADER = "Kv-Peer-Signature"  # proves that a node is forwarding, so the principals that it names count
+UNSIGNED = "unsigned"  # its value on a node without a cluster secret
 CONNECT_SECONDS = 1.0
 ANSWER_SECONDS = 0.5  # grace after the deadline, since the leader's response may be definite
 CLOSE_SECONDS = 0.5  # how long a closing side waits for the other one, which may hang
@@ -74,7 +75,7 @@ class Forwarder:
         self._failures: dict[str, tuple[float, str]] = {}  # the last one of each address: loop time, and why
         self._tasks: dict[asyncio.Task[None], None] = {}  # ordered, so that simulations are repeatable
         self._closed = False
-        self.sign: Callable[[str], str] = lambda path: "unsigned"  # the value of SIGNATURE_HEADER
+        self.sign: Callable[[str], str] = lambda path: UNSIGNED  # the value of SIGNATURE_HEADER
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
         """Run `work` in the background; `close` cancels it."""
@@ -125,7 +126,8 @@ class Forwarder:
                     link = await self._open(address)
             except (TimeoutError, OSError, aiohttp.ClientError, Invalid, TypeError) as error:
                 # TypeError: aiohttp's way to say that a close frame came instead of bytes
-                why = f"the leader at {address} can't be reached: {error!r}"
+                # Clients see this text. Never use repr: it shows the request's headers, and so this node's signature.
+                why = f"the leader at {address} can't be reached: {str(error) or type(error).__name__}"
                 self._failures[address] = loop.time(), why
                 raise Unavailable(why) from None
             if self._closed:  # `close` ran while connecting

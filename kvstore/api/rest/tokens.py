@@ -10,9 +10,10 @@ from aiohttp import web
 from kvstore.api.rest.arguments import decode_name, query_of, segment_of
 from kvstore.api.rest.body import BodyReader, decode_json
 from kvstore.api.rest.encoding import document
-from kvstore.base.errors import Invalid
+from kvstore.base.errors import Invalid, NotFound
 from kvstore.base.limits import KIB, REQUEST_BYTES_MAX
 from kvstore.base.policy_document import NewCredential, PolicyDocument, Rotation
+from kvstore.meta.policy_edits import NO_CREDENTIAL
 from kvstore.service.protocol import Credentials
 
 _BODY_BYTES_MAX = 256 * KIB
@@ -60,7 +61,10 @@ class TokenEndpoint:
 
 def _name(request: web.Request) -> str:
     query_of(request, frozenset())
-    return decode_name(segment_of(request, 3), "credential")
+    try:
+        return decode_name(segment_of(request, 3), "credential")
+    except NotFound:
+        raise NotFound(NO_CREDENTIAL) from None
 
 
 def _uncached(request: web.Request, body: object) -> web.Response:
