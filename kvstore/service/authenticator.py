@@ -19,6 +19,7 @@ from kvstore.base.errors import Forbidden, KVError, Overloaded, Unauthenticated,
 from kvstore.base.metrics import Metrics
 from kvstore.meta.policy import hash_token
 from kvstore.meta.policy_cache import PolicyCache
+from kvstore.router.forward import UNSIGNED
 from kvstore.service.audit import AuditLog
 from kvstore.service.principal import ROOT, UNRESTRICTED, Principal
 from kvstore.service.throttle import Throttle
@@ -139,13 +140,14 @@ class Authenticator:
     def peer_signature(self, path: str, name: str = "") -> str:
         """Proof that a node of this cluster requests `path` for the principal `name`."""
         if not self._secrets:
-            return "unsigned"
+            return UNSIGNED
         return sign(self._secrets[0], stamp_ms=self._clock.wall_ms(), path=path, body=name.encode())
 
     def peer(self, address: str, signature: str, path: str, name: str) -> Caller:
         """A peer acting for `name`, or an anonymous caller if the signature is wrong."""
         assert self._secrets or not self.enabled, "without a secret, any signature passes"
         body = name.encode(errors="replace")
+        signature = "" if signature == UNSIGNED else signature  # passes until the secret is required
         try:
             check_signature(self._secrets, signature, now_ms=self._clock.wall_ms(), path=path, body=body)
         except Unauthenticated:

@@ -8,9 +8,11 @@ from unittest.mock import Mock
 import pytest
 
 from kvstore.api.identity import identify
-from kvstore.base.config import NodeConfig
+from kvstore.base.cluster_secrets import NO_SECRET, effective_secrets
+from kvstore.base.config import NodeConfig, Phase
 from kvstore.base.errors import StartRefused, Unauthenticated, Unavailable
 from kvstore.base.metrics import Metrics
+from kvstore.base.versions import ClusterVersion
 from kvstore.meta.policy import Grant, Policy, hash_token
 from kvstore.meta.policy_cache import PolicyCache
 from kvstore.service.audit import EVENTS_BURST, AuditLog
@@ -44,6 +46,15 @@ def test_without_a_policy_only_root_works(auth):
     assert name_of(auth, identify(auth, bearer("root"), None)) == "root"
     with pytest.raises(Unavailable):
         auth.principal(identify(auth, bearer("app"), None))
+
+
+@pytest.mark.parametrize("phase", Phase)
+def test_a_peer_without_the_secret_is_recognized_until_it_is_required(auth, phase):
+    for secrets in ((), (NO_SECRET,)):
+        auth.set_secrets(secrets)
+        signature = auth.peer_signature("/v1/stream")
+        auth.set_secrets(effective_secrets([b"secret"], phase, ClusterVersion()))
+        assert auth.peer("", signature, "/v1/stream", "").peer == (phase != Phase.REQUIRE)
 
 
 def test_current_and_previous_tokens_expire(auth, clock):
