@@ -9,11 +9,11 @@ from collections.abc import Callable, Mapping, Sequence
 
 import msgspec
 
-from kvstore.base.errors import Forbidden, KVError, NotFound, Unavailable
+from kvstore.base.errors import Forbidden, KeyspaceSuspended, KVError, NotFound, Unavailable
 from kvstore.base.ids import SYSTEM_KEYSPACE
 from kvstore.base.operations import Mutation, ReadOperation, Restore
 from kvstore.base.stream import Routes
-from kvstore.meta.policy import Access
+from kvstore.meta.policy import Access, Tenant
 from kvstore.service.authenticator import NO_GRANT, Authenticator, Caller
 
 
@@ -57,7 +57,10 @@ class Authorizer:
             return True
         if keyspace is None:
             raise NotFound("this node does not know that shard")
-        return principal.covers(self._known(keyspace), "read")
+        allowed = principal.covers(self._known(keyspace), "read")
+        if allowed and self._tenant(keyspace).suspended:  # a backup does not pass the gate
+            raise KeyspaceSuspended("the keyspace is suspended; only the admin role can back it up")
+        return allowed
 
     def audit_restore(self, caller: Caller, keyspace: int, operations: Sequence[Mutation | ReadOperation]) -> None:
         if Restore in map(type, operations):
@@ -79,10 +82,13 @@ class Authorizer:
             self._names = {number: name for name, number in numbers.items()}
         return self._names.get(keyspace)
 
+    def _tenant(self, keyspace: int) -> Tenant:
+        policy = self._authenticator.policy.current
+        return Tenant() if policy is None else policy.tenants.get(keyspace, Tenant())
+
     def _known(self, keyspace: int) -> str:
         if (name := self._name(keyspace)) is not None:
             return name
-        policy = self._authenticator.policy.current
-        if policy is not None and keyspace in policy.tenants and policy.tenants[keyspace].deleted:
+        if self._tenant(keyspace).deleted:
             raise NotFound("the keyspace has been deleted")
         raise Unavailable("this node does not know the keyspace yet")

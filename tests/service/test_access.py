@@ -174,3 +174,12 @@ async def test_failures_are_limited_and_audited_without_secrets(monkeypatch, tmp
     assert lines[-1].items() >= {"principal": "root", "name": "shop", "outcome": "OK", "address": "127.0.0.1"}.items()
     assert token("") not in log.read_text() and "private" not in log.read_text()
     assert log.stat().st_mode & 0o777 == 0o600
+
+
+async def test_only_the_admin_role_backs_up_a_suspended_keyspace():
+    async with secured() as api:
+        assert await api.status("root", "PATCH", "/v1/keyspaces/default", json={"suspended": True}) == 200
+        for who, reason in (("owner", "keyspace_suspended"), ("stranger", None)):
+            async with api.request(who, "GET", "/v1/shards/2/backup") as response:
+                assert (response.status, (await response.json()).get("reason")) == (403, reason)
+        assert await api.status("admin", "GET", "/v1/shards/2/backup") == await api.status("", "GET", "/readyz") == 200
