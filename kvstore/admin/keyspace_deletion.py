@@ -20,7 +20,7 @@ from kvstore.admin import meta_group
 from kvstore.admin.access import META_SECONDS_MAX, NodeAccess
 from kvstore.admin.peer_api import PeerClient
 from kvstore.admin.policy import PolicyAdmin
-from kvstore.base.errors import Invalid, KVError, NotFound, Unavailable
+from kvstore.base.errors import Invalid, KVError, NotFound, Timeout, Unavailable
 from kvstore.base.ids import DEFAULT_KEYSPACE, DEFAULT_KEYSPACE_NAME, META_SHARD
 from kvstore.base.operations import Delete
 from kvstore.host.driver import HostDriver
@@ -64,7 +64,10 @@ class KeyspaceDeletion:
             raise Invalid("the default keyspace cannot be deleted; to empty it, run kvctl delete-range --all")
         await self._policy.refresh(META_SECONDS_MAX)  # refuses until every member supports deletion
         keyspace = await self._node.at_leader(META_SHARD, "resolve_keyspace", {"name": name}, seconds=META_SECONDS_MAX)
-        await self._node.at_leader(META_SHARD, "delete_keyspace", keyspace, seconds=2 * META_SECONDS_MAX)
+        try:
+            await self._node.at_leader(META_SHARD, "delete_keyspace", keyspace, seconds=2 * META_SECONDS_MAX)
+        except Unavailable as error:  # also stands for a lost response
+            raise Timeout(f"{error.message}; the keyspace may have been deleted") from None
         self._apply({keyspace["number"]})
         return keyspace
 

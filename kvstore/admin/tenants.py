@@ -13,7 +13,7 @@ from kvstore.admin.access import NodeAccess
 from kvstore.admin.policy import PolicyAdmin
 from kvstore.admin.tenant_reports import TenantReports
 from kvstore.admin.tenant_usage import Meter
-from kvstore.base.errors import Invalid, NotFound, Unavailable
+from kvstore.base.errors import Invalid, NotFound, Timeout, Unavailable
 from kvstore.base.ids import META_SHARD
 from kvstore.base.versions import Feature
 from kvstore.meta.keyspaces import numbers_of, read_keyspaces
@@ -66,7 +66,10 @@ class TenantAdmin:
         version = self._environment.cluster_version
         if not version.allows(Feature.POLICY):  # an older meta leader does not know the operation
             raise Unavailable(version.refusal(Feature.POLICY))
-        return await self._node.at_leader(META_SHARD, "set_tenant", {"name": name, "changes": dict(changes)})
+        try:
+            return await self._node.at_leader(META_SHARD, "set_tenant", {"name": name, "changes": dict(changes)})
+        except Unavailable as error:  # also stands for a lost response
+            raise Timeout(f"{error.message}; the change may have been applied") from None
 
     async def _update_here(self, *, name: str, changes: dict[str, int]) -> dict[str, Any]:
         number = 0
