@@ -273,13 +273,9 @@ class Node:
         gossip.set_secrets(self._secrets)
         routes = [*transport.routes(), *gossip.routes()]
         service = Service(router, self.config.limits, self._make_gate(router))
+        auth = self._authenticator
         await server.serve(
-            service,
-            self.admin,
-            routes,
-            cluster=identity.cluster,
-            fatal=self.on_fatal,
-            authenticator=self._authenticator,
+            service, self.admin, routes, cluster=identity.cluster, fatal=self.on_fatal, authenticator=auth
         )
         gossip.start()
         self.exits.push_async_callback(gossip.close)
