@@ -112,7 +112,7 @@ class KeyspaceRestore:
                 answer = orjson.loads(await response.read())
         except (aiohttp.ClientError, TimeoutError, OSError, orjson.JSONDecodeError) as error:
             self._unreached[endpoint] = time.monotonic() + UNREACHED_SECONDS
-            return "TIMEOUT", {"detail": f"no answer from {url}: {error!r}"}
+            return "TIMEOUT", {"detail": f"no answer from {url}: {str(error) or type(error).__name__}"}
         if response.status == 200:
             return "", answer
         return str(answer.get("code", f"HTTP_{response.status}")), answer
