@@ -119,7 +119,6 @@ class Side:
 async def serve_side(keys: int, *, lease: bool, secure: bool) -> None:
     """Commands on stdin, one a line: workload, callers, seconds; a line of JSON for each."""
     from kvstore.client.credentials import Credentials
-
     from kvstore.testing.process_cluster import ProcessCluster
     from kvstore.testing.secure import secure_flags
 

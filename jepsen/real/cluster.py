@@ -15,11 +15,11 @@ from pathlib import Path
 from typing import Any, Self
 
 import aiohttp
-from kvstore.client.credentials import Credentials
 
 from jepsen.checker import cover
 from jepsen.real.links import Network
 from kvstore.client import Client
+from kvstore.client.credentials import Credentials
 from kvstore.testing.secure import secure_flags
 from kvstore.testing.serve_process import ServeProcess
 

@@ -13,11 +13,11 @@ from dataclasses import dataclass
 
 import aiohttp
 import orjson
-from kvstore.client.credentials import Credentials
 
 from jepsen.workloads.base import Workload
 from kvstore.base.errors import ERRORS, Code, Conflict, KVError, Timeout, Unavailable
 from kvstore.client import Client
+from kvstore.client.credentials import Credentials
 
 SECONDS_MAX = 3.0
 

@@ -48,7 +48,11 @@ class AccessControl:
         route = _NO_ROUTE if resource is None else route_name(request.method, resource.canonical)
         need = Need.IDENTITY if resource is None else RULES.get(route)
         if need in (Need.NOTHING, Need.CLUSTER_SECRET):
-            return await handler(request)
+            try:
+                return await handler(request)
+            except Unauthenticated as error:
+                authenticator.denied(Caller(request.remote or ""), route, error)
+                raise
         request[CALLER] = caller = self._identify(request, route)
         if authenticator.enabled:
             try:

@@ -88,7 +88,7 @@ class NodeGossip:
                 encrypt=lambda: peers_decrypt_gossip(config, environment.cluster_version),
             )
         except Invalid as error:
-            raise StartRefused(f"invalid member details: {error.message}; check --name and --labels") from None
+            raise StartRefused(f"{error.message} Check --name and --labels.") from None
 
     def routes(self) -> list[web.RouteDef]:
         return self.driver.routes()

@@ -64,7 +64,7 @@ async def test_a_refused_connection_is_read_late_and_others_are_not(
         for _ in range(3):  # the first refusal is free; the second delays the third request
             await assert_refused(connection)
         assert time.monotonic() - began >= TURN_SECONDS / 2
-        monkeypatch.setattr(RefusalPace, "turn", lambda self, now: now + 3_600)
+        monkeypatch.setattr(RefusalPace, "reserve", lambda self, now: now + 3_600)
         await assert_refused(connection)
         assert b"key_bytes_max" in await other.ask("GET", "/v1/limits")
 
@@ -81,7 +81,7 @@ async def test_a_refused_stream_is_read_late_and_answered_at_once(
         (done,) = await ask(socket, put(3))
         assert isinstance(done, Results)
         assert time.monotonic() - began >= TURN_SECONDS / 2
-        monkeypatch.setattr(RefusalPace, "turn", lambda self, now: now + 3_600)
+        monkeypatch.setattr(RefusalPace, "reserve", lambda self, now: now + 3_600)
         slow.router.refuse = refusal(Code.OVERLOADED)
         (refused,) = await ask(socket, put(4))
         assert isinstance(refused, Refused), "the refusal itself does not wait"

@@ -151,7 +151,7 @@ async def test_an_older_leader_is_asked_only_what_it_understands() -> None:
 
     version = ClusterVersion()
     environment = SimpleNamespace(cluster_version=version, metrics=SimpleNamespace(add_gauge=lambda *_: None))
-    known = SimpleNamespace(numbers=lambda: {"default": 1}, learn=lambda names, certain: None)
+    known = SimpleNamespace(count=lambda: 1, learn=lambda names, certain: None)
     host: Any = SimpleNamespace(environment=environment, core=SimpleNamespace(replicas={}))
     node: Any = SimpleNamespace(known_keyspaces=known, at_leader=at_leader)
     admin = PlacementAdmin(host, node)

@@ -255,7 +255,7 @@ async def test_labels_that_cannot_be_told_refuse_the_start(tmp_path: Path) -> No
     port = FreePort.take()
     labels = {f"label-{number}": "x" * 64 for number in range(16)}
     config = NodeConfig(name="n1", data=tmp_path, listen=port.address, map_bytes=TEST_MAP_BYTES, labels=labels)
-    with pytest.raises(StartRefused, match=r"gossip can't tell of this node: .*--labels"):
+    with pytest.raises(StartRefused, match=r"member record is invalid: .*--labels"):
         await Node(config, listener=port.listener, datagrams=port.datagrams).start()
 
 

@@ -97,10 +97,13 @@ async def test_stopped_replica_is_told_and_its_node_still_answers_for_the_shard(
         leader = await cluster.leader()
         node = cluster.nodes[leader]
 
-        def broken(*_: Any) -> None:
-            raise AssertionError("made up")
+        apply_writes = node.host.core.applier._apply_writes
 
-        monkeypatch.setattr(node.host.core.replicas[2], "_apply_writes", broken)
+        def broken(replica, *arguments):
+            assert replica.group != 2, "made up"
+            return apply_writes(replica, *arguments)
+
+        monkeypatch.setattr(node.host.core.applier, "_apply_writes", broken)
         code, outcome = await _problem(http.put(url(cluster, leader, "/v1/kv/default/k?timeout_ms=1000"), data=b"v"))
         assert (code, outcome) == ("TIMEOUT", "unknown")
         async with http.get(url(cluster, leader, "/v1/status")) as response:

@@ -44,3 +44,9 @@ async def test_anonymous_callers_cannot_create_credentials_during_a_rollout():
         base = f"http://{cluster.address('n1')}/v1"
         assert (await http.put(f"{base}/kv/default/key")).status == 200
         assert (await http.post(f"{base}/tokens", json={"name": "planted", "role": "admin"})).status == 401
+
+
+async def test_an_unsigned_peer_request_is_audited(tmp_path):
+    async with running(nodes=1, root_tokens=("r" * 32,), audit_log=tmp_path / "audit") as (cluster, http):
+        assert (await http.post(f"http://{cluster.address('n1')}/v1/peer/admin")).status == 401
+    assert "POST /v1/peer/admin" in (tmp_path / "audit").read_text()

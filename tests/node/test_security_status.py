@@ -54,9 +54,10 @@ def test_a_secret_alone_leaves_a_node_open() -> None:
 
 def test_unfinished_phases_are_named() -> None:
     for name, listen in itertools.product(("auth", "secret", "tls"), ("0.0.0.0:1", "localhost:1")):
-        found = status(listen=listen, **ALL, **{f"{name}_mode": Phase.ACCEPT})
-        [warning] = found["warnings"]
-        assert f"--{name}-mode accept" in warning
+        names = {name, "auth"} if name == "secret" else {name}  # requiring authentication needs a required secret
+        found = status(listen=listen, **ALL, **{f"{one}_mode": Phase.ACCEPT for one in names})
+        assert len(found["warnings"]) == len(names)
+        assert any(f"--{name}-mode accept" in warning for warning in found["warnings"])
         assert found["open"] == (name != "tls" and listen == "0.0.0.0:1")
 
 
