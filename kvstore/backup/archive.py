@@ -38,6 +38,11 @@ class ArchiveDirectory(BackupDirectory):
         self._refuse_existing()
         return super().__enter__()
 
+    def __exit__(self, *details: object) -> None:
+        super().__exit__(*details)
+        with contextlib.suppress(OSError):  # it stays if it holds pieces to resume from, or unrelated files
+            self.path.rmdir()
+
     def _refuse_existing(self) -> None:
         if self._archive.exists():
             left = f"; {self.path}, left by an interrupted run, may be deleted" if self.path.exists() else ""
@@ -56,9 +61,6 @@ class ArchiveDirectory(BackupDirectory):
         sync_folder(self._archive.parent)
         for piece in finished.pieces:
             (self.path / piece.file).unlink()
-        self._lock.close()  # it may be a file in the folder
-        with contextlib.suppress(OSError):  # the directory may contain unrelated files
-            self.path.rmdir()
 
     async def _pack(self, packed: Path, finished: manifest.Manifest) -> None:
         with create_private(packed) as file:

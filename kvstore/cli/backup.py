@@ -79,8 +79,8 @@ async def take(target: Target, path: Path, rate: float, no_compress: bool, only:
     PATH must be new, empty, or an interrupted backup, which is then resumed. A .tar file is staged in PATH.part and
     temporarily needs twice its size. Each shard is captured at its own point in time.
 
-    A full backup includes hashed credentials and tenant limits, and needs the admin role. With --only, an admin grant
-    on the keyspace is enough.
+    A full backup includes hashed credentials and tenant limits, and needs the admin role. With --only, a read grant
+    on the whole keyspace is enough.
     """
     warn_of_ignored_keyspace(target, only)
     begun = time.monotonic()

@@ -92,5 +92,5 @@ class BackupScope:
             if failed.code == "NOT_FOUND":  # a cluster with a 0.2 member has no policy
                 return PolicyDocument()
             if failed.code == "FORBIDDEN":
-                failed.hint = "a full backup needs the admin role; with an admin grant, use --only KEYSPACE"
+                failed.hint = "a full backup needs the admin role; with a read grant, use --only KEYSPACE"
             raise

@@ -310,7 +310,12 @@ async def restore(
 
 async def _create(rest: Rest, keyspace: Keyspace) -> None:
     body = {} if keyspace.replication_factor is None else {"replication_factor": keyspace.replication_factor}
-    await rest.change("PUT", f"/v1/keyspaces/{quote(keyspace.name, safe='')}", body)
+    try:
+        await rest.change("PUT", f"/v1/keyspaces/{quote(keyspace.name, safe='')}", body)
+    except CommandFailed as failed:
+        if failed.code == "FORBIDDEN":
+            failed.hint = f"ask an administrator to create keyspace {keyspace.name} and give you an admin grant on it"
+        raise
 
 
 async def _restore_settings(rest: Rest, manifest: Manifest) -> list[str]:

@@ -62,6 +62,9 @@ def test_a_tenant_copies_its_keyspace_in_a_live_cluster(source, tmp_path, monkey
         assert "not empty" in source("restore", "shop.tar", exit_code=1).stderr
         for _ in range(2):  # the second run resumes
             source("restore", "shop.tar", "--as", "copy")
+        assert "create keyspace absent" in source("restore", "shop.tar", "--as", "absent", exit_code=1).stderr
+        source("backup", "denied.tar", "--only", "default", exit_code=3)
+    assert not list(tmp_path.glob("*.part"))
     assert {path.split("/")[2] for path in paths} == {"routes", "keyspaces", "kv"}
     assert len(list(tmp_path.glob("b/piece-*"))) == 1
     assert [path for path in tmp_path.rglob("*") if path.stat().st_mode & 0o077] == []
