@@ -165,9 +165,9 @@ def what_to_try(nodes: Sequence[NodeProcess]) -> list[str]:
         kvctl += f" --ca-file {shlex.quote(str(ca))}"
         options += f", ca_file={str(ca)!r}"
     if token is not None:  # print the path, never the token
-        curl += f' -H "Authorization: Bearer $(head -n 1 {shlex.quote(str(token))})"'
+        curl += f" -H \"Authorization: Bearer $(grep -om1 '^[^#[:space:]][[:graph:]]*' {shlex.quote(str(token))})\""
         kvctl += f" --token-file {shlex.quote(str(token))}"
-        options += f", token=open({str(token)!r}).readline().strip()"
+        options += f", token_file={str(token)!r}"
     return [
         "",
         "The cluster is up. In another terminal, try:",
