@@ -215,7 +215,8 @@ class BackupRun:
             try:
                 async with self._session.get(url, headers={"Kvstore-Forward": "true"}) as response:
                     if code := {401: "UNAUTHENTICATED", 403: "FORBIDDEN"}.get(response.status):
-                        raise CommandFailed(code, await _reason(response), hint=ACCESS_HINTS[code])
+                        reason = (await _reason(response)).removeprefix(f"{code}: ")
+                        raise CommandFailed(code, reason, hint=ACCESS_HINTS[code])
                     if response.status != 200:
                         raise Failed(await _reason(response))
                     await self._write(response, piece, request)

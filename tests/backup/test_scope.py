@@ -78,6 +78,8 @@ def test_a_full_backup_carries_credentials_and_limits(source, tmp_path):
     source("tokens", "rotate", "app", "--grace", "1h")
     source("tokens", "create", "operator", "--role", "monitor")
     policy(source, {"tenants": LIMITS})
+    (tmp_path / "token").write_text(token)
+    assert source("--token-file", "token", "backup", "c", "--only", "shop", exit_code=1).stderr.count("FORBIDDEN") == 1
     taken = source.json("backup", "b")
     assert (taken["credentials"], taken["tenant_limits"]) == (2, 1)
 
