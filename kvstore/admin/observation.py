@@ -40,7 +40,7 @@ class Tally:
     def __init__(self) -> None:
         self.reads = 0
         self.writes = 0
-        self._seen: dict[int, tuple[int, int, int]] = {}  # shard -> (term, operations read, revision)
+        self._seen: dict[int, tuple[int, int, int]] = {}  # shard -> (term, operations read, writes)
 
     def look(self, host: HostDriver) -> tuple[int, int]:
         """Update the totals. Returns the numbers of leaders and of replicas on this node."""
@@ -50,7 +50,7 @@ class Tally:
             state = replica.state
             if state is None or not replica.is_leader:
                 continue
-            now = replica.raw.term, replica.operations_read, state.revision
+            now = replica.raw.term, replica.operations_read, state.writes
             self._seen[group] = now
             known = before.get(group)
             if known is not None and known[0] == now[0]:

@@ -120,7 +120,7 @@ class _Meter:
 
     seconds: float
     read: int
-    revision: int
+    written: int
     reported: ShardReport | None = None
     reads: float = 0.0
     writes: float = 0.0
@@ -132,7 +132,8 @@ class _Meter:
             reported is not None
             and reported.descriptor is descriptor
             and reported.term == replica.raw.term
-            and state.revision == self.revision
+            and state.writes == self.written
+            and abs(state.data_bytes - reported.data_bytes) < BYTES_STEP  # sizes change at the flush after a write
             and replica.operations_read == self.read
             and not (reported.reads or reported.writes or reported.joint)
             and self._peers_unchanged(replica, reported.silent, reported.behind)
@@ -150,8 +151,8 @@ class _Meter:
             return
         part = min(1.0, passed / SMOOTHING_SECONDS)
         self.reads += part * (max(0, replica.operations_read - self.read) / passed - self.reads)
-        self.writes += part * (max(0, state.revision - self.revision) / passed - self.writes)
-        self.seconds, self.read, self.revision = now, replica.operations_read, state.revision
+        self.writes += part * (max(0, state.writes - self.written) / passed - self.writes)
+        self.seconds, self.read, self.written = now, replica.operations_read, state.writes
 
 
 class Reporter:
@@ -199,7 +200,7 @@ class Reporter:
                     if replica.failed:
                         stopped.append(group)
                 continue
-            meter = before.pop(group, None) or _Meter(now, replica.operations_read, state.revision)
+            meter = before.pop(group, None) or _Meter(now, replica.operations_read, state.writes)
             self._meters[group] = meter
             if meter.is_idle(replica, state, descriptor) and not full:
                 meter.seconds = now

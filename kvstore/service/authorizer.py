@@ -49,7 +49,7 @@ class Authorizer:
             raise
 
     def may_back_up(self, caller: Caller, keyspace: int | None) -> bool:
-        """`keyspace` is None for an unknown shard."""
+        """`keyspace` is None for an unknown shard. Only the admin role can back up a suspended keyspace."""
         principal = self._authenticator.principal(caller)
         if keyspace == SYSTEM_KEYSPACE:
             return False

@@ -68,12 +68,14 @@ class Executor:
         "prefix",
         "revision",
         "start",
+        "uncounted",
     )
 
     def __init__(self, store: ShardData, descriptor: ShardDescriptor, limits: StateLimits, revision: int) -> None:
         self._store = store
         self._limits = limits
         self.revision = revision
+        self.uncounted = revision  # revision minus the writes executed here; for statistics only
         self._revision_before = revision  # at the start of the entry
         self._undo: list[tuple[bytes, Held]] = []  # this entry's changes, in order
         self.fresh_bytes = self._fresh_bytes_before = 0  # approximate size of records not yet handed to a flush
@@ -88,6 +90,12 @@ class Executor:
         self.prefix = keyspace_prefix(descriptor.keyspace)
         self.start = descriptor.start
         self.end = descriptor.end
+
+    def raise_revision(self, revision: int) -> None:
+        """Skip ahead for a restore or merge. The skipped revisions are not writes."""
+        if revision > self.revision:
+            self.uncounted += revision - self.revision
+            self.revision = revision
 
     def begin_entry(self) -> None:
         assert not self._undo
@@ -280,7 +288,8 @@ class Executor:
                 continue
             record = Record(item.value, item.mod_revision, item.create_revision, item.version)
             self._note(key, item.value, self._store.put(key, record))
-        self.revision = max(self.revision, operation.revision)
+        self.raise_revision(operation.revision)
+        self.uncounted -= 1  # counts as one write, like a batch
         end = self.end[KEYSPACE_PREFIX_BYTES:] if self.end.startswith(self.prefix) else b""
         return Restored(self.revision, end)
 

@@ -150,6 +150,11 @@ class ShardState:
         return self._executor.revision
 
     @property
+    def writes(self) -> int:
+        """Writes applied since this state was loaded. Unlike the revision, it does not jump at a restore or merge."""
+        return self._executor.revision - self._executor.uncounted
+
+    @property
     def data_bytes(self) -> int:
         """Approximate size of all full keys and values; disk usage is somewhat higher.
 
@@ -318,7 +323,7 @@ class ShardState:
         assert (merging.index, merging.target) == (commit.index, self.group)
         assert source.descriptor == commit.source
         executor = self._executor
-        executor.revision = max(executor.revision, source.revision)
+        executor.raise_revision(source.revision)
         self._flushed_bytes += source._flushed_bytes
         self._frozen_bytes += source._frozen_bytes
         executor.fresh_bytes += source._executor.fresh_bytes
