@@ -278,7 +278,14 @@ async def test_a_key_group_outgrows_a_shard(cluster: LocalCluster, prometheus: P
     with pytest.MonkeyPatch.context() as patch, expect("KvstoreKeyGroupLarge"):
         patch.setattr(large_groups, "KEY_GROUP_REPORTED_BYTES", 10_000)
         async with cluster.client() as client:
+            states = [node.host.core.replicas[2].state for node in cluster.nodes.values()]
+            before = min(state.data_bytes for state in states)
+
+            async def flushed() -> bool:  # a split can only estimate where unflushed bytes belong
+                return all(state.data_bytes >= before + 200 * len(keys) for state in states)
+
             await client.put_many([(key, b"v" * 200) for key in keys])
+            await cluster.until(flushed)
             group = (await admin.split(2, b"{orders}"))["child"]
             rest = (await admin.split(group, b"{orders~"))["child"]
             await prometheus.wait_firing("KvstoreKeyGroupLarge")

@@ -211,7 +211,7 @@ async def test_batch_by_rest_across_shards_is_refused_at_once() -> None:
             async with http.post(url(cluster, name, path), json={"operations": operations}) as response:
                 answer = await response.json()
                 assert (response.status, answer["code"]) == (400, "INVALID")
-                assert "lie in different ones" in answer["detail"]
+                assert "are in different shards" in answer["detail"]
 
 
 async def test_a_key_group_that_has_outgrown_a_shard_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
