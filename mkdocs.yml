@@ -45,11 +45,13 @@ nav:
       - faq.md
       - client.md
       - operations.md
+      - security.md
       - dashboard.md
       - failures.md
       - upgrades.md
       - import-export.md
       - backup.md
+      - tenants.md
       - consistency-check.md
       - recovery.md
   - Reference:

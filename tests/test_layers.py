@@ -48,7 +48,7 @@ PURE_VALUES = {"msgspec": {"Struct"}}
 
 GOSSIP_IO = {"driver.py", "endpoint.py", "push_pull.py", "resolver.py"}
 """The only files of kvstore/gossip that see a loop or a socket; all else takes time and chance as arguments."""
-PURE_GOSSIP = PURE_STDLIB | {"hashlib", "heapq", "hmac", "math", "msgspec", "re"}
+PURE_GOSSIP = PURE_STDLIB | {"cryptography", "hashlib", "heapq", "hmac", "math", "msgspec", "re"}
 
 
 def _modules() -> list[Path]:

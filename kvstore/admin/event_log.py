@@ -91,6 +91,10 @@ class EventLog:
             self._diff_replicas(changed)
             self._routes |= {route.id: route for route in changed}
 
+    def forget_keyspaces(self, deleted: set[int]) -> None:
+        self._routes = {shard: route for shard, route in self._routes.items() if route.keyspace not in deleted}
+        self._leaders = {shard: leader for shard, leader in self._leaders.items() if shard in self._routes}
+
     # -- members ---------------------------------------------------------------------------------------------------
 
     def _diff_members(self, members: dict[str, MemberSeen]) -> None:

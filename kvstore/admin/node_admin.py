@@ -10,11 +10,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
+from functools import cached_property
 from typing import Any
 
 from kvstore.admin import meta_group
 from kvstore.admin.access import CHANGE_SECONDS_MAX
 from kvstore.admin.consistency.operations import ConsistencyAdmin
+from kvstore.admin.credentials import CredentialAdmin
 from kvstore.admin.defrag import DefragAdmin
 from kvstore.admin.keyspaces import KeyspaceAdmin
 from kvstore.admin.membership import MembershipAdmin
@@ -23,8 +25,11 @@ from kvstore.admin.meta_group import META_TIMEOUT_MS
 from kvstore.admin.observation import Observation
 from kvstore.admin.peer_api import PeerClient, encode_records
 from kvstore.admin.placement import PlacementAdmin
+from kvstore.admin.policy import PolicyAdmin
 from kvstore.admin.shards import ShardAdmin
 from kvstore.admin.status import NodeStatus
+from kvstore.admin.tenant_reports import TenantReports
+from kvstore.admin.tenants import TenantAdmin
 from kvstore.base.errors import (
     DamagedRecord,
     Invalid,
@@ -39,6 +44,7 @@ from kvstore.host.driver import HostDriver
 from kvstore.meta.bootstrap import Founders
 from kvstore.meta.member_status import Gossip
 from kvstore.meta.members import Records, read_records
+from kvstore.meta.policy_cache import PolicyCache
 from kvstore.placement.coordinator import Coordinator
 from kvstore.replica.environment import Environment
 from kvstore.replica.replica import Replica
@@ -59,6 +65,7 @@ class NodeAdmin:
         founders: Founders,
         gossip: Gossip,
         started_ms: int,
+        policy: PolicyCache | None = None,
     ) -> None:
         self._host = host
         self._environment = environment
@@ -66,14 +73,16 @@ class NodeAdmin:
         self._peers = peers
         self._gossip = gossip
         self.coordinator: Coordinator | None = None
+        self.policy = PolicyAdmin(environment, self, peers, gossip, policy or PolicyCache())
         self.placement = PlacementAdmin(host, self)
         self.known_keyspaces = router.keyspaces
         self.keyspaces = KeyspaceAdmin(
-            host, self, router.keyspaces, peers, placement_service=lambda: self.placement.placement_service
+            host, self, router, peers, self.policy, placement_service=lambda: self.placement.placement_service
         )
         router.find_keyspace = self.keyspaces.find
         self.backups = ShardBackups(host)
         self.defrag = DefragAdmin(environment.config.name, peers, self.members)
+        self.credentials = CredentialAdmin(environment, self, self.policy, self.keyspaces)
         self.merges = MergeAdmin(host, self)
         self.consistency = ConsistencyAdmin(host, peers, self.at_leader)
         self.observation = Observation(
@@ -115,14 +124,22 @@ class NodeAdmin:
             merges=self.merges,
             consistency=self.consistency,
         )
-        self._operations = self._peer_operations()
 
-    def _peer_operations(self) -> Mapping[str, Callable[..., Awaitable[dict[str, Any]]]]:
+    @cached_property
+    def tenants(self) -> TenantAdmin:
+        reports = TenantReports(self._host, self._router, self._peers, self._gossip, self.policy.cache)
+        return TenantAdmin(self._environment, self, self.policy, reports, self._router.keyspaces.numbers)
+
+    @cached_property
+    def _operations(self) -> Mapping[str, Callable[..., Awaitable[dict[str, Any]]]]:
         return {
             **self._membership.operations,
             **self._shards.operations,
             **self.placement.operations,
+            **self.policy.operations,
             **self.defrag.operations,
+            **self.credentials.operations,
+            **self.tenants.operations,
             **self.merges.operations,
             **self.consistency.operations,
             **self.keyspaces.operations,

@@ -20,6 +20,7 @@ from kvstore.admin.event_log import Event, EventLog, MemberSeen
 from kvstore.admin.peer_api import PeerClient
 from kvstore.base.errors import Code, KVError
 from kvstore.base.ids import META_SHARD
+from kvstore.base.security import security_warnings
 from kvstore.gossip.member import INCARNATIONS_PER_BOOT
 from kvstore.host.driver import HostDriver
 from kvstore.meta.member_status import Gossip
@@ -39,7 +40,7 @@ class Tally:
     def __init__(self) -> None:
         self.reads = 0
         self.writes = 0
-        self._seen: dict[int, tuple[int, int, int]] = {}  # shard -> (term, operations read, revision)
+        self._seen: dict[int, tuple[int, int, int]] = {}  # shard -> (term, operations read, writes)
 
     def look(self, host: HostDriver) -> tuple[int, int]:
         """Update the totals. Returns the numbers of leaders and of replicas on this node."""
@@ -49,7 +50,7 @@ class Tally:
             state = replica.state
             if state is None or not replica.is_leader:
                 continue
-            now = replica.raw.term, replica.operations_read, state.revision
+            now = replica.raw.term, replica.operations_read, state.writes
             self._seen[group] = now
             known = before.get(group)
             if known is not None and known[0] == now[0]:
@@ -99,6 +100,8 @@ class Observation:
     def look(self) -> None:
         routing = self._router.routing(self._version)
         self._version = routing.version
+        if routing.whole:
+            self._event_log.forget_keyspaces(self._router.keyspaces.deleted)
         members = [
             MemberSeen(
                 view.member.node,
@@ -152,6 +155,7 @@ class Observation:
             "clock_ms": 0,  # how far this clock is ahead of the requester's, which fills it in
             "uptime_ms": now_ms - self._started_ms,
             "version": __version__,
+            "security_warnings": security_warnings(environment.config),
             "reads": self._tally.reads,
             "writes": self._tally.writes,
             "leaders": leaders,

@@ -157,7 +157,7 @@ class PlacementAdmin:
         arguments: dict[str, Any] = {"report": report}
         if self._host.environment.cluster_version.allows(Feature.KEYSPACES):
             # An older leader would refuse the argument.
-            arguments["keyspaces"] = len(known.numbers())
+            arguments["keyspaces"] = known.count()
         answer = await self._at_driver("report", **arguments)
         known.learn(answer.get("keyspaces") or {}, certain="keyspaces" in answer)
         gone = tuple((int(shard), int(replica_id)) for shard, replica_id in answer.get("gone", ()))
@@ -178,7 +178,7 @@ class PlacementAdmin:
             "gone": [list(one) for one in answer.gone],
             "version": answer.version,
             "snapshot_bytes_per_second": answer.snapshot_bytes_per_second,
-            "keyspaces": {} if keyspaces == len(numbers) else numbers,
+            "keyspaces": {} if keyspaces == self._node.known_keyspaces.count() else numbers,
         }
 
     async def _operators_here(self) -> dict[str, Any]:

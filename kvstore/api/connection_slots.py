@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from typing import Protocol
 
 from aiohttp import web
 
@@ -25,16 +26,23 @@ logger = logging.getLogger(__name__)
 _MONITORING_PATHS = frozenset({"/healthz", "/readyz", "/metrics"})
 
 
+class SlotHolder(Protocol):
+    """A transport, or a socket that may not have one yet."""
+
+    def is_closing(self) -> bool: ...
+    def abort(self) -> None: ...
+
+
 class ConnectionSlots:
     def __init__(self, budget: Budget, metrics: Metrics) -> None:
         self.budget = budget
         self._metrics = metrics
-        self._clients: set[asyncio.Transport] = set()
-        self._reserved: set[asyncio.Transport] = set()
-        self._provisional: dict[asyncio.Transport, bool] = {}  # oldest first; True once counted as refused
+        self._clients: set[SlotHolder] = set()
+        self._reserved: set[SlotHolder] = set()
+        self._provisional: dict[SlotHolder, bool] = {}  # oldest first; True once counted as refused
         self._log = QuietLog(logger)
 
-    def accept(self, transport: asyncio.Transport) -> bool:
+    def accept(self, transport: SlotHolder) -> bool:
         """Register a new connection and return whether it has a client slot. May close it or another one."""
         if self.claim_client(transport):
             return True
@@ -46,7 +54,7 @@ class ConnectionSlots:
             oldest.abort()  # no forced reset: a peer's probe would take that for a dead process
         return False
 
-    def claim_client(self, transport: asyncio.Transport) -> bool:
+    def claim_client(self, transport: SlotHolder) -> bool:
         """Take a client slot if one is free."""
         if len(self._clients) >= self.budget.clients or transport.is_closing():
             return False
@@ -54,7 +62,7 @@ class ConnectionSlots:
         self._clients.add(transport)
         return True
 
-    def claim_reserved(self, transport: asyncio.Transport, request: web.BaseRequest) -> bool:
+    def claim_reserved(self, transport: SlotHolder, request: web.BaseRequest) -> bool:
         """Let a provisional connection keep its slot for this request, or count it as refused."""
         if transport not in self._provisional:
             return False
@@ -68,12 +76,12 @@ class ConnectionSlots:
         self._reserved.add(transport)
         return True
 
-    def release(self, transport: asyncio.Transport) -> None:
+    def release(self, transport: SlotHolder) -> None:
         self._clients.discard(transport)
         self._reserved.discard(transport)
         self._provisional.pop(transport, None)
 
-    def _count_refusal(self, transport: asyncio.Transport) -> None:
+    def _count_refusal(self, transport: SlotHolder) -> None:
         if self._provisional[transport]:
             return
         self._provisional[transport] = True

@@ -18,6 +18,7 @@ from kvstore.backup import manifest
 from kvstore.backup.directory import PACKED, BackupDirectory, DirectoryRefused
 from kvstore.backup.files import MANIFEST
 from kvstore.backup.piece import PART, sync_folder
+from kvstore.base.private_files import FILE_MODE, create_private
 from kvstore.storage.syscalls import sync_file
 
 SUFFIX = ".tar"
@@ -37,6 +38,11 @@ class ArchiveDirectory(BackupDirectory):
         self._refuse_existing()
         return super().__enter__()
 
+    def __exit__(self, *details: object) -> None:
+        super().__exit__(*details)
+        with contextlib.suppress(OSError):  # it stays if it holds pieces to resume from, or unrelated files
+            self.path.rmdir()
+
     def _refuse_existing(self) -> None:
         if self._archive.exists():
             left = f"; {self.path}, left by an interrupted run, may be deleted" if self.path.exists() else ""
@@ -44,6 +50,7 @@ class ArchiveDirectory(BackupDirectory):
 
     async def seal(self, finished: manifest.Manifest) -> None:
         """Pack the pieces, which doubles the space used. On DirectoryRefused or OSError the pieces are kept."""
+        self._drop_unlisted(finished)
         packed = self.path / PACKED
         try:
             await self._pack(packed, finished)
@@ -54,12 +61,9 @@ class ArchiveDirectory(BackupDirectory):
         sync_folder(self._archive.parent)
         for piece in finished.pieces:
             (self.path / piece.file).unlink()
-        self._lock.close()  # it may be a file in the folder
-        with contextlib.suppress(OSError):  # the directory may contain unrelated files
-            self.path.rmdir()
 
     async def _pack(self, packed: Path, finished: manifest.Manifest) -> None:
-        with packed.open("wb") as file:
+        with create_private(packed) as file:
             with tarfile.open(fileobj=file, mode="w", format=tarfile.GNU_FORMAT) as tar:
                 for piece in finished.pieces:
                     with (self.path / piece.file).open("rb") as source:
@@ -74,5 +78,6 @@ class ArchiveDirectory(BackupDirectory):
 def _member(name: str, size: int, finished: manifest.Manifest) -> tarfile.TarInfo:
     member = tarfile.TarInfo(name)
     member.size = size
+    member.mode = FILE_MODE
     member.mtime = finished.ended_ms // 1_000
     return member

@@ -7,6 +7,8 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
+from kvstore.base.private_files import FILE_MODE
+
 LOCK_FILE = "backup.lock"
 
 
@@ -20,7 +22,7 @@ def locked(folder: Path) -> Iterator[None]:
         try:
             import fcntl
         except ImportError:
-            (folder / LOCK_FILE).touch(exist_ok=False)
+            (folder / LOCK_FILE).touch(FILE_MODE, exist_ok=False)
             release.callback((folder / LOCK_FILE).unlink, missing_ok=True)
         else:
             descriptor = os.open(folder, os.O_RDONLY)

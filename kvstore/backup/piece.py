@@ -31,6 +31,7 @@ from kvstore.backup.frames import (
     encode_header,
 )
 from kvstore.base.errors import DamagedRecord
+from kvstore.base.private_files import create_private
 from kvstore.storage.keys import DATA
 from kvstore.storage.records import check
 from kvstore.storage.state.chunks import Pair, decode_chunk
@@ -139,7 +140,7 @@ class PieceWriter:
     def __init__(self, path: Path, *, compress: bool) -> None:
         self._path = path
         self._part = path.with_name(path.name + PART)
-        self._file: IO[bytes] = self._part.open("wb")
+        self._file: IO[bytes] = create_private(self._part)
         self._sha256 = hashlib.sha256()
         self._bytes = 0
         self._compressor = Compressor(enabled=compress)

@@ -23,6 +23,14 @@ class ReadMode(StrEnum):
     LEASE = "lease"
 
 
+class Phase(StrEnum):
+    """A step in turning on a protection without downtime. Nodes in adjacent phases work together."""
+
+    ACCEPT = "accept"  # accept both forms, send the unprotected one
+    SEND = "send"  # accept both forms, send the protected one
+    REQUIRE = "require"
+
+
 _SECRETS_MAX = 8  # the new and the old one, each as stored and as decoded text, with and without a byte order mark
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 
@@ -38,7 +46,15 @@ class NodeConfig:
     initial_cluster: Mapping[str, str] = field(default_factory=dict)  # name -> address, this node included
     join: tuple[str, ...] = ()
     labels: Mapping[str, str] = field(default_factory=dict)
-    cluster_secrets: tuple[bytes, ...] = ()  # the first signs; all are accepted, which allows rotation
+    cluster_secrets: tuple[bytes, ...] = field(default=(), repr=False)  # the first signs; all are accepted
+    secret_mode: Phase = Phase.REQUIRE
+    tls_cert: Path | None = None
+    tls_key: Path | None = None
+    tls_ca: Path | None = None
+    tls_mode: Phase = Phase.REQUIRE
+    root_tokens: tuple[str, ...] = field(default=(), repr=False)  # any turns authentication on; two during rotation
+    auth_mode: Phase = Phase.REQUIRE  # ACCEPT still serves callers that send no credentials
+    audit_log: Path | None = None  # None = the node's log
     insecure: bool = False  # listen beyond loopback without a secret
     read_mode: ReadMode = ReadMode.INDEX
     tick_ms: int = 50
@@ -61,7 +77,7 @@ class NodeConfig:
             raise StartRefused(
                 f"--name {self.name!r}: use 1 to 63 letters, digits, dots or dashes, starting with a letter or digit"
             )
-        for name in ("join", "cluster_secrets"):
+        for name in ("join", "cluster_secrets", "root_tokens"):
             if (value := getattr(self, name)) and isinstance(value, str | bytes):
                 raise StartRefused(f"{name} is a tuple, not a single string: write {name}=(value,)")
         for address in (self.listen, self.advertise_address, *self.initial_cluster.values(), *self.join):
@@ -78,6 +94,11 @@ class NodeConfig:
             raise StartRefused("times must satisfy 0 < tick <= heartbeat <= election / 4")
         if len(self.cluster_secrets) > _SECRETS_MAX:
             raise StartRefused(f"at most {_SECRETS_MAX} cluster secrets can be accepted")
+        tls_files = (self.tls_cert, self.tls_key, self.tls_ca)
+        if any(tls_files) and not all(tls_files):
+            raise StartRefused("--tls-cert, --tls-key and --tls-ca must be given together")
+        if not all(self.cluster_secrets):
+            raise StartRefused("a cluster secret cannot be empty")
         if not 0 <= self.map_bytes < 2**63:
             raise StartRefused("--map-bytes must be 0 to 2^63 - 1")
         for origin in self.allowed_origins:
@@ -95,6 +116,18 @@ class NodeConfig:
             raise StartRefused("--dead-after must be 1 to 86400 seconds")
         if not 0 < self.value_bytes_max <= 3 * VALUE_BYTES_MAX:
             raise StartRefused(f"--max-value-bytes must be 1 to {3 * VALUE_BYTES_MAX}")
+        self._check_authentication()
+
+    def _check_authentication(self) -> None:
+        if len(self.root_tokens) > 2 or not all(isinstance(token, str) and token for token in self.root_tokens):
+            raise StartRefused("root_tokens must be at most two non-empty strings")
+        if self.auth_mode not in (Phase.ACCEPT, Phase.REQUIRE):
+            raise StartRefused("--auth-mode must be accept or require")
+        if self.root_tokens and self.auth_mode == Phase.REQUIRE and self.secret_mode != Phase.REQUIRE:
+            raise StartRefused(
+                f"--secret-mode {self.secret_mode} lets anyone act as a node and bypass authentication: "
+                "use --auth-mode accept until all nodes run with --secret-mode require"
+            )
 
     @property
     def advertise_address(self) -> str:

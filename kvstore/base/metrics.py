@@ -112,6 +112,11 @@ _COUNTERS: tuple[tuple[str, str, str], ...] = (
      "Client streams closed for protocol violations."),
     ("connections_refused", "kvstore_http_connections_refused",
      "Connections refused at the client connection limit."),
+    ("auth_failures", "kvstore_auth_failures", "Requests with missing, unknown or expired credentials."),
+    ("auth_denials", "kvstore_auth_denials", "Requests refused for lack of a grant or role."),
+    ("auth_anonymous", "kvstore_auth_anonymous", "Requests without credentials served by --auth-mode accept."),
+    ("audit_dropped", "kvstore_audit_dropped", "Audit events dropped by the rate limit."),
+    ("tls_handshakes_failed", "kvstore_tls_handshakes_failed", "Incoming TLS handshakes that failed or timed out."),
     ("connections_cut", "kvstore_http_connections_cut",
      "Connections that timed out sending headers or reading a response."),
 )  # fmt: skip
@@ -152,6 +157,11 @@ _GAUGES: Mapping[str, tuple[str, str]] = {
     ),
     "kvstore_clock_seconds": ("", "Wall clock, as Unix time."),
     "kvstore_memory_bytes": ("kind", "Memory use: tables, records, session_answers, staged."),
+    "kvstore_keyspace_admitted_operations": ("keyspace", "Operations that this node admitted from clients."),
+    "kvstore_keyspace_quota_bytes": ("keyspace", "Storage quota; 0 = none."),
+    "kvstore_keyspace_rate_limit": ("keyspace", "Cluster-wide limit in operations per second; 0 = none."),
+    "kvstore_keyspace_refused_operations": ("keyspace", "Operations refused for a rate limit, quota or suspension."),
+    "kvstore_keyspace_used_bytes": ("keyspace", "Cluster-wide size of keys and values, without replication."),
     "kvstore_members": ("state", "Cluster members: alive, suspect, dead, left."),
     "kvstore_operators": ("state", "Running and recent operators. Placement driver only."),
     "kvstore_placement_shards": (
@@ -176,6 +186,7 @@ _GAUGES: Mapping[str, tuple[str, str]] = {
     "kvstore_gossip_send_errors": ("error", "Failed gossip sends, by OS error."),
     "kvstore_gossip_events": ("kind", "Gossip events, such as probes, suspicions and refutations."),
     "kvstore_http_connections": ("kind", "Connections: open (all), stream (client streams)."),
+    "kvstore_tls_expiry_seconds": ("kind", "Time until the node's certificate or its CA expires; +Inf without TLS."),
     "kvstore_http_connections_limit": ("", "Maximum client connections, given the open-file limit."),
 }
 
@@ -186,6 +197,8 @@ _CUMULATIVE = frozenset(  # read from a source like gauges, but exported as coun
         "kvstore_gossip_packets",
         "kvstore_gossip_refused",
         "kvstore_gossip_send_errors",
+        "kvstore_keyspace_admitted_operations",
+        "kvstore_keyspace_refused_operations",
         "kvstore_peer_bytes",
     }
 )
@@ -230,6 +243,11 @@ class Metrics:
         self.stream_malformed = 0
         self.connections_refused = 0
         self.connections_cut = 0
+        self.auth_failures = 0
+        self.auth_denials = 0
+        self.auth_anonymous = 0
+        self.audit_dropped = 0
+        self.tls_handshakes_failed = 0
 
         self.commit_seconds = Histogram()
         self.fsync_seconds = Histogram()

@@ -48,6 +48,7 @@ class Mutate(msgspec.Struct, array_like=True, tag=2, gc=False):
     keyspace: KeyspaceNumber = 0  # locates the keys if `shard` is unknown
     forward: bool = False  # a node that does not lead the shard passes the frame on instead of refusing it
     fingerprint: Annotated[bytes, msgspec.Meta(max_length=16)] = b""  # set when the session stands for one request
+    principal: str = ""  # the caller; the service overwrites it unless an authenticated peer forwarded the frame
 
 
 class Read(msgspec.Struct, array_like=True, tag=3, gc=False):
@@ -59,6 +60,7 @@ class Read(msgspec.Struct, array_like=True, tag=3, gc=False):
     operations: msgspec.Raw
     keyspace: KeyspaceNumber = 0  # as in Mutate
     forward: bool = False
+    principal: str = ""
 
 
 class GetRoutes(msgspec.Struct, array_like=True, tag=4, gc=False):
@@ -110,6 +112,7 @@ class Refused(msgspec.Struct, array_like=True, tag=3):
     definite: bool
     retry_after_ms: int
     routes: tuple[Route, ...] = ()
+    reason: str = ""  # see errors.REASONS
 
 
 class Routes(msgspec.Struct, array_like=True, tag=4):
@@ -120,6 +123,7 @@ class Routes(msgspec.Struct, array_like=True, tag=4):
     nodes: tuple[tuple[str, str], ...] = ()  # (name, HOST:PORT) of all members that are alive
     whole: bool = True  # False: only changes are listed, and empty `nodes` means unchanged
     all_known: bool = True  # False: some keyspaces may be missing; ask another node
+    filtered: bool = False  # only keyspaces that the caller has a grant for are listed
 
 
 class Pong(msgspec.Struct, array_like=True, tag=5):

@@ -19,7 +19,6 @@ from urllib.parse import quote_from_bytes
 
 import aiohttp
 
-from kvstore.backup import manifest
 from kvstore.backup.cover import Overlap, Range, gaps, overlap
 from kvstore.backup.directory import BackupDirectory
 from kvstore.backup.frames import BackupDamaged, Frame, FrameReader, Kind, PieceHeader, decode_header
@@ -28,11 +27,11 @@ from kvstore.backup.piece import PieceInfo, PieceWriter
 from kvstore.base.limits import SNAPSHOT_CHUNK_BYTES
 from kvstore.base.shards import keyspace_prefix
 from kvstore.cli import failure
-from kvstore.cli.failure import CommandFailed
+from kvstore.cli.backup_scope import BackupScope
+from kvstore.cli.failure import ACCESS_HINTS, CommandFailed
 from kvstore.cli.progress import Progress
 from kvstore.cli.rest import CONNECT_SECONDS, NotReached, Rest, describe
 from kvstore.cli.shard_routes import END, ShardRoute, parse_routes
-from kvstore.meta.desired_state import FACTOR_PREFIX
 from kvstore.transport.rate_limit import TokenBucket
 
 PARALLEL = 2
@@ -62,9 +61,17 @@ def user_range(header: PieceHeader) -> Range:
 
 class BackupRun:
     def __init__(
-        self, rest: Rest, folder: BackupDirectory, progress: Progress, *, bytes_per_second: float, compress: bool
+        self,
+        rest: Rest,
+        scope: BackupScope,
+        folder: BackupDirectory,
+        progress: Progress,
+        *,
+        bytes_per_second: float,
+        compress: bool,
     ) -> None:
         self._rest = rest
+        self._scope = scope
         self._folder = folder
         self._progress = progress
         self._bucket = TokenBucket(rate=bytes_per_second, burst=SNAPSHOT_CHUNK_BYTES)
@@ -85,7 +92,7 @@ class BackupRun:
     async def run(self) -> Manifest:
         """Raises CommandFailed, OSError (the disk)."""
         timeout = aiohttp.ClientTimeout(total=None, connect=CONNECT_SECONDS, sock_read=READ_SECONDS)
-        async with aiohttp.ClientSession(timeout=timeout, read_bufsize=SNAPSHOT_CHUNK_BYTES) as self._session:
+        async with self._rest.session(timeout=timeout, read_bufsize=SNAPSHOT_CHUNK_BYTES) as self._session:
             last = time.monotonic()
             while requests := await self._missing_ranges():
                 before = len(self.pieces)
@@ -96,17 +103,11 @@ class BackupRun:
                     raise self._stuck()
                 else:
                     await asyncio.sleep(PAUSE_SECONDS)
-        rows = (await self._rest.get("/v1/settings"))["settings"]
-        settings = {row["name"]: row["value"] for row in rows if row["changed"]}
+        for piece in [one for one in self.pieces if one.header.keyspace not in self.keyspaces.values()]:
+            self.pieces.remove(piece)  # its keyspace has been deleted since
+            (self._folder.path / piece.file).unlink()
         try:
-            finished = manifest.finished(
-                cluster=self.cluster,
-                keyspaces=self.keyspaces,
-                pieces=self.pieces,
-                settings=settings,
-                factors={name: settings[key] for name in self.keyspaces if (key := FACTOR_PREFIX + name) in settings},
-                ended_ms=time.time_ns() // 1_000_000,
-            )
+            finished = await self._scope.manifest_of(self.cluster, self.keyspaces, self.pieces)
         except BackupDamaged as error:
             raise CommandFailed("DAMAGED", str(error)) from None
         await self._folder.seal(finished)
@@ -149,8 +150,7 @@ class BackupRun:
     async def _routes(self) -> list[ShardRoute]:
         """Fetch the routes and refresh `keyspaces`. Returns [] while the cluster is unavailable."""
         try:
-            listed = await self._rest.get("/v1/keyspaces")
-            self.keyspaces = {row["name"]: row["number"] for row in listed}
+            self.keyspaces = await self._scope.keyspaces()
             return parse_routes(await self._rest.get("/v1/routes"))
         except CommandFailed as failed:
             if failed.code not in ("UNREACHABLE", "UNAVAILABLE", "OVERLOADED"):
@@ -191,7 +191,7 @@ class BackupRun:
 
         The user's endpoints are the fallback, because advertised addresses may be unreachable (containers).
         """
-        sources = dict.fromkeys((*[f"http://{address}" for address in request.route.sources], *self._rest.endpoints))
+        sources = dict.fromkeys((*map(self._rest.url, request.route.sources), *self._rest.endpoints))
         for endpoint in sorted(sources, key=lambda source: source in self._unreached):
             before = self._size
             try:
@@ -214,6 +214,9 @@ class BackupRun:
         with PieceWriter(self._folder.new_piece(), compress=self._compress) as piece:
             try:
                 async with self._session.get(url, headers={"Kvstore-Forward": "true"}) as response:
+                    if code := {401: "UNAUTHENTICATED", 403: "FORBIDDEN"}.get(response.status):
+                        reason = (await _reason(response)).removeprefix(f"{code}: ")
+                        raise CommandFailed(code, reason, hint=ACCESS_HINTS[code])
                     if response.status != 200:
                         raise Failed(await _reason(response))
                     await self._write(response, piece, request)

@@ -30,9 +30,11 @@ KVCTL = {
     "doctor": "doctor:doctor",
     "check": "check:check",
     "explain": "explain:explain",
+    "whoami": "whoami:whoami",
     "status": "cluster:status",
     "members": "cluster:members",
     "keyspaces": "keyspaces:keyspaces",
+    "tokens": "tokens:tokens",
     "shards": "cluster:shards",
     "routes": "cluster:routes",
     "operators": "placement:operators",
@@ -40,6 +42,7 @@ KVCTL = {
     "defrag": "defrag:defrag",
     "replicas": "cluster:replicas",
     "settings": "placement:settings",
+    "certs": "certs:certs",
     "bench": "bench:bench",
 }
 """Each command's module and attribute, in --help order."""
@@ -103,5 +106,5 @@ def kvstore() -> None:
 def kvctl() -> None:
     """Read, write and administer a kvstore cluster.
 
-    -o, --endpoints, --keyspace and --timeout are accepted before or after the command.
+    The options below, except --version, are accepted before or after the command.
     """

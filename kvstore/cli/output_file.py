@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import IO, Any
 
 from kvstore.base.limits import KIB
+from kvstore.base.private_files import private_opener
 from kvstore.storage.syscalls import sync_file
 
 _COMPRESSORS = {".bz2": ("bz2", "BZ2Compressor"), ".xz": ("lzma", "LZMACompressor")}
@@ -70,9 +71,8 @@ def _replacing(file: str) -> Iterator[IO[bytes]]:
     path = Path(os.path.realpath(file))
     old = path.stat() if path.exists() else None
     part = path.with_name(f"{path.name[:50]}.{secrets.token_hex(4)}.part")
-    mode = 0o666 if old is None else 0o600
     try:
-        with open(part, "xb", 1024 * KIB, opener=lambda name, flags: os.open(name, flags, mode)) as sink:
+        with open(part, "xb", 1024 * KIB, opener=private_opener) as sink:
             yield sink
             sink.flush()
             if old is not None:

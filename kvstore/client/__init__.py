@@ -16,9 +16,12 @@ from kvstore.base.errors import (
     DiskFull,
     Forbidden,
     Invalid,
+    KeyspaceSuspended,
     KVError,
     NotFound,
     Overloaded,
+    QuotaExceeded,
+    RateLimited,
     SessionExpired,
     Timeout,
     TooLarge,
@@ -31,6 +34,7 @@ from kvstore.client.answers import StaleRead
 from kvstore.client.batch import BatchBuilder, BatchConflict
 from kvstore.client.client import Client, ReadMode
 from kvstore.client.connection import Connection, ConnectionLost, Connector, InvalidEndpoint, WebSocketConnector
+from kvstore.client.credentials import InvalidCredentials, TLSError
 from kvstore.client.sync import SyncClient
 
 __all__ = [
@@ -49,18 +53,23 @@ __all__ = [
     "Found",
     "Get",
     "Invalid",
+    "InvalidCredentials",
     "InvalidEndpoint",
     "Item",
     "KVError",
+    "KeyspaceSuspended",
     "NotFound",
     "Overloaded",
     "Page",
     "Put",
+    "QuotaExceeded",
+    "RateLimited",
     "ReadMode",
     "Route",
     "SessionExpired",
     "StaleRead",
     "SyncClient",
+    "TLSError",
     "Timeout",
     "TooLarge",
     "Unauthenticated",

@@ -14,7 +14,7 @@ import random
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from kvstore.base.errors import Code, KVError, NotFound, Overloaded, Unavailable
+from kvstore.base.errors import Code, Forbidden, KVError, NotFound, Overloaded, Unavailable
 from kvstore.base.limits import BATCH_OPERATIONS_MAX, REQUEST_BYTES_MAX
 from kvstore.base.operations import Failure
 from kvstore.base.shards import Route
@@ -75,6 +75,7 @@ class Dispatcher:
         self.batch_operations_max = BATCH_OPERATIONS_MAX
         self._waiting_max = waiting_max
         self._keyspace = keyspace
+        self._missing: str | None = None  # why the keyspace was absent from the last routes
         self._rng = rng
         self._loop = loop
         self._spawn = spawn
@@ -137,13 +138,7 @@ class Dispatcher:
         self._keeper.close()
         if self._sweeper is not None:
             self._sweeper.cancel()
-        doomed = self.batcher.take_all() + self._unrouted
-        self._unrouted = []
-        for parked in self._parked:
-            if parked.timer is not None:
-                parked.timer.cancel()
-            doomed += parked.pendings
-        self._parked.clear()
+        doomed = self.batcher.take_all() + self._take_waiting()
         for link in self.nodes:
             link.close()
             doomed += link.queued + link.held.take()
@@ -152,6 +147,16 @@ class Dispatcher:
                 link.discard(flight)
                 doomed += self._doubt(flight)
         return doomed
+
+    def _take_waiting(self) -> list[Pending]:
+        """Remove and return the operations that wait for a route or a retry."""
+        taken, self._unrouted = self._unrouted, []
+        for parked in self._parked:
+            if parked.timer is not None:
+                parked.timer.cancel()
+            taken += parked.pendings
+        self._parked.clear()
+        return taken
 
     # -- placing (the batcher's Placer)
     def place(self, route: Route, pendings: list[Pending], mode: int, now: float, *, fresh: bool) -> Link | None:
@@ -325,7 +330,9 @@ class Dispatcher:
     def on_refused(self, link: Link, flight: Flight, reply: Refused) -> None:
         self._learn(reply.routes)
         before = flight.route
-        error = error_of(reply.code, reply.message, definite=reply.definite, retry_after_ms=reply.retry_after_ms)
+        error = error_of(
+            reply.code, reply.message, definite=reply.definite, retry_after_ms=reply.retry_after_ms, reason=reply.reason
+        )
         after = self.routes.get(before.id)
         same = after is not None and after.version <= before.version
         if same and reply.code in (Code.NOT_LEADER, Code.STALE_ROUTE):
@@ -404,7 +411,19 @@ class Dispatcher:
         queued, link.queued = link.queued, []
         for pending in lost + queued:
             pending.error = error
-        self._again(lost + queued)
+        # One node's denial is not final: its policy may lag, or only its own certificate may be bad.
+        if all(other.dial_failed for other in self.nodes) and (denial := self.nodes.denial()) is not None:
+            self._deny(lost + queued, denial)
+        else:
+            self._again(lost + queued)
+
+    def _deny(self, pendings: list[Pending], denial: KVError) -> None:
+        """Fail the waiting operations, and stop connecting until the next call, which tries every node again."""
+        self._keeper.cancel_refresh()
+        for link in self.nodes:
+            link.dial_failed = False
+        for pending in pendings + self._take_waiting():
+            self.fail(pending, denial)
 
     def _doubt(self, flight: Flight) -> list[Pending]:
         """Count a lost frame as an attempt, and mark its mutations uncertain."""
@@ -415,11 +434,11 @@ class Dispatcher:
 
     # -- routes
     async def fresh_routes(self, seconds: float) -> list[Route]:
-        """The routes as some node knows them now. Raises Unavailable or NotFound."""
+        """The routes as some node knows them now. Raises KVError."""
         if not await self._keeper.wait(seconds):
-            raise self._unreachable()
-        if self.routes.keyspace is None:
-            raise NotFound(f"there is no keyspace {self._keyspace!r}")
+            raise final_error(self.nodes.denial() or self._unreachable(), uncertain=False)
+        if self.routes.keyspace is None or self._missing:
+            raise NotFound(self._missing or f"there is no keyspace {self._keyspace!r}")
         return list(self.routes)
 
     def refresh(self) -> None:
@@ -431,14 +450,24 @@ class Dispatcher:
         if not answer.whole:
             self._merge_routes(answer)
             return True
-        if not answer.keyspaces or (not answer.routes and self._keyspace in answer.keyspaces):
+        if not (answer.keyspaces or answer.filtered) or (not answer.routes and self._keyspace in answer.keyspaces):
             return False  # the node has not learned the routes yet
         number = answer.keyspaces.get(self._keyspace)
         if number is None and not answer.all_known:
             return False
-        unrouted, self._unrouted = self._unrouted, []
+        self._missing = None
         if number is None:
-            error = NotFound(f"there is no keyspace {self._keyspace!r}")
+            self._missing = f"there is no keyspace {self._keyspace!r}"
+        elif self.routes.keyspace is not None and number != self.routes.keyspace:
+            if number < self.routes.keyspace:
+                return False  # the node has missed a deletion
+            # A client never switches keyspaces: its retries, scans and revisions belong to the old one.
+            self._missing = f"keyspace {self._keyspace!r} was deleted and created again: create a new client"
+        unrouted, self._unrouted = self._unrouted, []
+        if self._missing:
+            error: KVError = NotFound(self._missing)
+            if answer.filtered and number is None:
+                error = Forbidden(f"the caller has no grant for keyspace {self._keyspace!r}, or it does not exist")
             for pending in unrouted:
                 self.fail(pending, error)
             return True
@@ -541,7 +570,7 @@ class Dispatcher:
                 self.settle(pending)
 
     def _too_late(self, pending: Pending) -> KVError:
-        error = pending.error
+        error = self.nodes.denial() or pending.error
         if self._foreign is not None and not any(link.is_open for link in self.nodes):
             return self._foreign
         if error is not None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import random
 from enum import Enum
 
-from kvstore.base.errors import CODES, ERRORS, Code, KVError, Retry, Timeout, Unavailable
+from kvstore.base.errors import CODES, Code, KVError, Retry, Timeout, Unavailable, error_type
 
 BACKOFF_SECONDS_MIN = 0.02
 BACKOFF_SECONDS_MAX = 1.0
@@ -46,8 +46,10 @@ def judge(code: int, *, uncertain: bool, crowd: bool, applied: bool) -> Verdict:
         # The operation was already validated, so its timestamp must be ahead of the shard's clock. If an earlier
         # attempt may be in flight, keep the timestamp and wait for the shard to catch up.
         return Verdict.BACKOFF if uncertain else Verdict.RESTAMP
-    if known in (Code.INVALID, Code.TOO_LARGE) and crowd:
+    if known in (Code.INVALID, Code.TOO_LARGE, Code.FORBIDDEN) and crowd:
         return Verdict.DIVIDE
+    if known is Code.UNAUTHENTICATED and not applied:
+        return Verdict.BACKOFF  # the link reconnects with the current token; if that is denied too, the call fails
     match info.retry:
         case Retry.NEVER:
             return Verdict.RAISE
@@ -57,11 +59,11 @@ def judge(code: int, *, uncertain: bool, crowd: bool, applied: bool) -> Verdict:
             return Verdict.BACKOFF
 
 
-def error_of(code: int, message: str, *, definite: bool, retry_after_ms: int = 0) -> KVError:
+def error_of(code: int, message: str, *, definite: bool, retry_after_ms: int = 0, reason: str = "") -> KVError:
     """The exception for a code from the wire."""
     known = _KNOWN.get(code)
     if known is not None:
-        return ERRORS[known](message, definite=definite, retry_after_ms=retry_after_ms)
+        return error_type(known, reason)(message, definite=definite, retry_after_ms=retry_after_ms)
     return Unavailable(f"unknown code {code}: {message}", definite=definite, retry_after_ms=retry_after_ms)
 
 

@@ -10,7 +10,7 @@ Invariant: the table, the queue and each item are bounded, and remote input neve
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 
 from msgspec import Raw
 
@@ -49,6 +49,7 @@ class LeaderHints:
         self._led: dict[int, Hint] = {}  # by shard, as last announced
         self.on_change: Callable[[Sequence[Hint]], None] = lambda _: None
         """Called with newly accepted hints, which supersede any that they overlap."""
+        self._deleted: Container[int] = ()
         self.malformed = 0
         self.refused = 0  # because the table is full
 
@@ -78,6 +79,15 @@ class LeaderHints:
             "malformed": self.malformed,
             "refused": self.refused,
         }
+
+    def exclude(self, keyspaces: Container[int]) -> None:
+        """Set the deleted keyspaces: drop their hints and accept no more."""
+        self._deleted = keyspaces
+        for hint in self.table():
+            if hint.keyspace in keyspaces:
+                self._table.drop(hint.id)
+                self._digests.remove(hint.id)
+                self._queue.drop(hint.id)
 
     # -- local leaderships
 
@@ -143,6 +153,8 @@ class LeaderHints:
 
     def _merge(self, hint: Hint) -> bool:
         """Merge the hint and return whether it was accepted."""
+        if hint.keyspace in self._deleted:
+            return False
         if len(self._table) >= self._hints_max and self._table.get(hint.id) is None:
             self.refused += 1
             return False

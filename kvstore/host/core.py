@@ -29,6 +29,7 @@ from kvstore.base.limits import APPLIED_PER_ITERATION_MAX, APPLY_SECONDS_MAX
 from kvstore.host.campaign_limiter import CampaignLimiter
 from kvstore.host.campaign_scheduler import Campaign, Reason
 from kvstore.host.commit_piggyback import CommitPiggyback
+from kvstore.host.fair_turns import FairTurns
 from kvstore.host.hibernation import Hibernation
 from kvstore.host.liveness import Liveness, PeerEvent
 from kvstore.host.outbox import Outbox, add_to
@@ -83,6 +84,7 @@ class HostCore:
 
     def __init__(self, environment: Environment) -> None:
         self.environment = environment
+        self._turns = FairTurns()
         self.replicas: dict[int, Replica] = {}
         self.tombstones: dict[int, int] = {}  # group -> highest replica id that was removed here
         self.dirty: dict[int, Replica] = {}  # in the order in which they were marked
@@ -412,14 +414,21 @@ class HostCore:
             self._settle(replica, now_ms)
 
     def _catch_up(self, effects: Effects) -> None:
-        """Resume groups that ran out of budget, round-robin. There may be hundreds, so those that this iteration cannot
+        """Resume groups that ran out of budget, fairly. There may be hundreds, so those that this iteration cannot
         reach are not touched."""
         environment = self.environment
-        for group in list(environment.behind):
+        if not environment.behind:
+            return
+        waiting = [(group, self._keyspace_of(group)) for group in environment.behind]
+        for group in self._turns.order(waiting, lambda: environment.apply_left):
             if not environment.may_apply():
                 break
             environment.behind.pop(group, None)
             self._resume_apply(effects, group)
+
+    def _keyspace_of(self, group: int) -> int:
+        replica = self.replicas.get(group)
+        return 0 if replica is None or replica.state is None else replica.state.descriptor.keyspace
 
     def _resume_apply(self, effects: Effects, group: int) -> None:
         """Continue applying entries that were committed in an earlier iteration."""

@@ -17,9 +17,10 @@ import logging
 import random
 import socket
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
-from typing import Protocol
+from pathlib import Path
+from typing import TYPE_CHECKING, Protocol
 
 import msgspec
 from aiohttp import web
@@ -27,19 +28,24 @@ from aiohttp import web
 from kvstore import __version__
 from kvstore.admin.node_admin import NodeAdmin
 from kvstore.admin.peer_api import PeerClient
+from kvstore.admin.shard_recount import ShardRecount
 from kvstore.base.clock import Clock, SystemClock
-from kvstore.base.config import NodeConfig
+from kvstore.base.cluster_secrets import effective_secrets
+from kvstore.base.config import NodeConfig, split_address
 from kvstore.base.errors import StartRefused, StorageFault
 from kvstore.base.ids import random_id
 from kvstore.base.limits import FORMAT_VERSION
 from kvstore.base.metrics import Metrics
+from kvstore.base.security import security_warnings
 from kvstore.base.switch_interval import short_switch_interval
 from kvstore.base.versions import ClusterVersion
 from kvstore.gossip.endpoint import Endpoint, UdpEndpoint, bind_datagrams
+from kvstore.gossip.push_pull import PushPull
 from kvstore.host.defrag import Defragmenter
 from kvstore.host.driver import HostDriver
 from kvstore.host.gauges import add_host_gauges
 from kvstore.meta.bootstrap import Founding, founding_shards
+from kvstore.meta.policy_cache import PolicyCache
 from kvstore.node.gauges import add_byte_gauges
 from kvstore.node.gossip import NodeGossip
 from kvstore.node.http import NodeHttp, bind
@@ -49,7 +55,11 @@ from kvstore.replica.environment import Environment, NodeAddress
 from kvstore.router.forward import Forwarder
 from kvstore.router.router import ShardRouter
 from kvstore.router.shard_map import ShardMap
+from kvstore.service.authenticator import Authenticator, derive_secrets
+from kvstore.service.authorizer import Authorizer
+from kvstore.service.gate import Gate
 from kvstore.service.service import Service
+from kvstore.service.tenants import Tenants
 from kvstore.storage.directory import DataDirectory, DiskWatch
 from kvstore.storage.disk_watch import disk_space
 from kvstore.storage.errors import DirectoryLost
@@ -60,9 +70,13 @@ from kvstore.storage.protocol import NodeIdentity
 from kvstore.storage.state.store import EnvStateStore, LmdbStateStore
 from kvstore.transport.connection import LinkStats
 from kvstore.transport.hello import Identity
+from kvstore.transport.peer_dialer import PLAINTEXT, PeerDialer
 from kvstore.transport.peer_link import WebSocketTransport
 from kvstore.transport.protocol import PeerTransport
 from kvstore.transport.settings import TransportSettings
+
+if TYPE_CHECKING:
+    from kvstore.transport.tls import NodeTls
 
 logger = logging.getLogger(__name__)
 
@@ -78,6 +92,7 @@ class NodeStores:
     space: Callable[[], tuple[int, int]]  # (free, total) bytes of the disk
     is_full: Callable[[], bool]
     make_defragmenter: Callable[[HostDriver], Defragmenter] | None = None  # simulated stores have no files
+    policy_file: Path | None = None
 
 
 class NodeTransport(PeerTransport, Protocol):
@@ -104,6 +119,7 @@ class NodeServer(Protocol):
         *,
         cluster: str,
         fatal: Callable[[BaseException], None],
+        authenticator: Authenticator | None = None,
     ) -> None: ...
     async def drain(self) -> None: ...
     async def close(self) -> None: ...
@@ -122,6 +138,11 @@ class Node:
         rng: random.Random | None = None,
     ) -> None:
         """`listener` and `datagrams` are sockets already bound to config.listen. The node takes ownership of them."""
+        self._root_tokens = config.root_tokens
+        self._derives_secrets = bool(config.root_tokens) and not config.cluster_secrets
+        if self._derives_secrets:  # open peer routes would bypass authentication
+            config = replace(config, cluster_secrets=derive_secrets(config.root_tokens))
+        self._authenticator: Authenticator | None = None
         self.config = config
         self._listener = listener
         self._datagrams = datagrams
@@ -135,9 +156,13 @@ class Node:
         self._admin: NodeAdmin | None = None
         self._host: HostDriver | None = None
         self._gossip: NodeGossip | None = None
-        self._secrets = config.cluster_secrets
+        self._version = ClusterVersion()
+        self._configured_secrets = config.cluster_secrets
+        self._secrets = effective_secrets(self._configured_secrets, config.secret_mode, self._version)
         self._on_secrets: list[Callable[[Sequence[bytes]], None]] = []  # components that sign or verify
         self._stopping = False
+        self.tls: NodeTls | None = None
+        self._dialer = PLAINTEXT
 
     @property
     def name(self) -> str:
@@ -178,6 +203,8 @@ class Node:
                 raise StartRefused(limit) from error
             raise
         logger.info("node %s serves at %s", self.name, self.address)
+        for warning in security_warnings(self.config):
+            logger.warning(warning)
 
     async def _start_or_reset(self, started_ms: int) -> None:
         """A directory that lost its votes cannot keep its ids safely, so the node starts as a new member."""
@@ -194,6 +221,7 @@ class Node:
 
     async def _start(self, started_ms: int) -> None:
         self.exits.enter_context(short_switch_interval())
+        self._start_tls()
         stores = self.open_stores()
         self._identity = identity = self._load_identity(stores)
         environment = self._make_environment(stores, identity)
@@ -231,7 +259,7 @@ class Node:
         host.on_routes_change = shard_map.touch
         shard_map.attach(gossip.hints, gossip.alive)
         gossip.on_members = shard_map.on_members
-        router = self._make_router(environment, host, shard_map, peers, started_ms)
+        router = self._make_router(environment, host, shard_map, peers, stores, started_ms)
         placement_service = self._make_placement_service(environment, host, transport, stores)
         coordinator = self._make_coordinator(environment, host, transport, placement_service)
         host.on_peers_change = gossip.on_address = coordinator.connect
@@ -240,11 +268,15 @@ class Node:
         self.exits.push_async_callback(host.close)
         await transport.start(host)
         self.exits.push_async_callback(transport.close)
+        await self.admin.keyspaces.deletion.catch_up()
         self._on_secrets.append(gossip.set_secrets)
         gossip.set_secrets(self._secrets)
         routes = [*transport.routes(), *gossip.routes()]
-        service = Service(router, self.config.limits)
-        await server.serve(service, self.admin, routes, cluster=identity.cluster, fatal=self.on_fatal)
+        service = Service(router, self.config.limits, self._make_gate(router))
+        auth = self._authenticator
+        await server.serve(
+            service, self.admin, routes, cluster=identity.cluster, fatal=self.on_fatal, authenticator=auth
+        )
         gossip.start()
         self.exits.push_async_callback(gossip.close)
         host.on_leader_change = partial(_call_each, (host.on_leader_change, placement_service.wake))
@@ -255,6 +287,21 @@ class Node:
         self._start_cluster_tasks(coordinator, placement_service)
         self._start_disk_tasks(environment, stores)
 
+    def _start_tls(self) -> None:
+        config = self.config
+        if config.tls_cert and config.tls_key and config.tls_ca:
+            from kvstore.transport.tls import NodeTls
+
+            host, _ = split_address(self.address)
+            self.tls = NodeTls(config.tls_cert, config.tls_key, config.tls_ca, host=host, mode=config.tls_mode)
+            self._dialer = PeerDialer(self.tls)
+            self._spawn(self.tls.watch(), "tls-reload")
+        self.metrics.add_gauge("kvstore_tls_expiry_seconds", self._tls_expiry)
+
+    def _tls_expiry(self) -> dict[str, float]:
+        expiry = {"node": float("inf")} if self.tls is None else self.tls.contexts.expiry
+        return {kind: at - self.clock.wall_ms() / 1_000 for kind, at in expiry.items()}
+
     def _start_cluster_tasks(self, coordinator: Coordinator, placement_service: PlacementService) -> None:
         self.metrics.add_gauge("kvstore_members", self.admin.member_counts)
         self.exits.push_async_callback(placement_service.close)
@@ -262,8 +309,12 @@ class Node:
         self.exits.push_async_callback(self.admin.merges.close)
         self._spawn(placement_service.report(), "reports")
         self._spawn(self.admin.observation.run(), "event-log")
+        self._spawn(self.admin.policy.run(), "policy")
         self._spawn(self.admin.consistency.run(), "consistency-check")
+        self._spawn(self.admin.keyspaces.deletion.run(), "keyspace-deletion")
         self._spawn(self.admin.placement.large_groups.run(), "large-groups")
+        self._spawn(self.admin.tenants.reports.run(), "tenant-reports")
+        self._spawn(ShardRecount(self.host, self.admin.tenants.reports.quotas).run(), "shard-recount")
         self.metrics.add_gauge("kvstore_operators", placement_service.counts)
         self.metrics.add_gauge("kvstore_placement_shards", placement_service.shard_counts)
 
@@ -302,6 +353,7 @@ class Node:
             partial(disk_space, directory.path),
             lambda: watch.poll(state.sizes()["reclaimable_bytes"]),
             partial(Defragmenter, log=log, state=state, watch=watch),
+            directory.path / "policy",
         )
 
     def set_aside(self, why: str) -> object:
@@ -309,18 +361,27 @@ class Node:
         return DataDirectory.set_aside(self.config.data, why)
 
     def make_peers(self) -> PeerClient:
-        return PeerClient(secrets=self._secrets, clock=self.clock)
+        return PeerClient(secrets=self._secrets, clock=self.clock, dialer=self._dialer)
 
     def make_transport(self) -> NodeTransport:
         return WebSocketTransport(
             secrets=self._secrets,
             rng=self.seeded(),
             settings=TransportSettings.for_elections(self.config.election_ms),
+            dialer=self._dialer,
         )
 
     def make_server(self) -> NodeServer:
         listener = self._listener or bind(self.config)
-        return NodeHttp(self.config, listener, self.clock, self.metrics, founding_state=self.founding_state)
+        return NodeHttp(
+            self.config,
+            listener,
+            self.clock,
+            self.metrics,
+            founding_state=self.founding_state,
+            tls=self.tls,
+            dialer=self._dialer,
+        )
 
     def make_endpoint(self) -> Endpoint:
         return UdpEndpoint(self._datagrams or bind_datagrams(self.config.listen))
@@ -333,10 +394,11 @@ class Node:
         transport: NodeTransport,
         endpoint: Endpoint,
     ) -> NodeGossip:
-        return NodeGossip(identity, environment, host, transport, endpoint, self.seeded())
+        push_pull = partial(PushPull, dialer=self._dialer)
+        return NodeGossip(identity, environment, host, transport, endpoint, self.seeded(), push_pull)
 
     def make_forwarder(self) -> Forwarder:
-        return Forwarder()
+        return Forwarder(dialer=self._dialer)
 
     # -- wiring
 
@@ -353,6 +415,8 @@ class Node:
         )
         environment.addresses[identity.node] = NodeAddress(self.name, self.address)
         environment.cluster_version = ClusterVersion(persist=partial(self._persist_cluster_version, stores))
+        self._version = environment.cluster_version
+        self._version.on_change = lambda: self.set_secrets(self._configured_secrets)
         return environment
 
     def _persist_cluster_version(self, stores: NodeStores, version: str) -> None:
@@ -363,7 +427,13 @@ class Node:
             stores.log.set_node_identity(self._identity)
 
     def _make_router(
-        self, environment: Environment, host: HostDriver, shard_map: ShardMap, peers: PeerClient, started_ms: int
+        self,
+        environment: Environment,
+        host: HostDriver,
+        shard_map: ShardMap,
+        peers: PeerClient,
+        stores: NodeStores,
+        started_ms: int,
     ) -> ShardRouter:
         """Build the router and the administration on top of it."""
         assert self._identity is not None
@@ -379,8 +449,24 @@ class Node:
             founders=self._identity.founders,
             gossip=self.gossip.driver,
             started_ms=started_ms,
+            policy=PolicyCache(stores.policy_file, self._identity.cluster),
         )
+        self._authenticator = authenticator = Authenticator(
+            self.config, self.admin.policy.cache, self.clock, self.metrics
+        )
+        authenticator.set_root_tokens(self._root_tokens)  # either may have been reloaded during bootstrap
+        authenticator.set_secrets(self._secrets)
+        self._on_secrets.append(authenticator.set_secrets)
+        forwarder.sign = authenticator.peer_signature
         return router
+
+    def _make_gate(self, router: ShardRouter) -> Gate:
+        tenants = Tenants(self.admin.policy.cache, self.admin.tenants.reports.meters, self.clock.boot_ms)
+        return Gate(tenants, authorizer=self._make_authorizer(router))
+
+    def _make_authorizer(self, router: ShardRouter) -> Authorizer | None:
+        assert self._authenticator is not None
+        return Authorizer(self._authenticator, router.keyspaces.numbers) if self._authenticator.enabled else None
 
     def _make_placement_service(
         self, environment: Environment, host: HostDriver, transport: NodeTransport, stores: NodeStores
@@ -468,9 +554,22 @@ class Node:
         A node that started without a secret needs a restart to get one.
         """
         assert bool(secrets) == bool(self._secrets)
-        self._secrets = tuple(secrets)
+        self._secrets = effective_secrets(secrets, self.config.secret_mode, self._version)
+        self._configured_secrets = tuple(secrets)
         for set_them in self._on_secrets:
-            set_them(secrets)
+            set_them(self._secrets)
+
+    def set_root_tokens(self, tokens: Sequence[str]) -> None:
+        """Replace the root tokens, and the cluster secrets if they are derived from them. Raises ValueError."""
+        if isinstance(tokens, str) or not all(tokens):
+            raise ValueError("root tokens must be a sequence of non-empty strings")
+        if not tokens or not self._root_tokens:
+            raise ValueError("turning authentication on or off needs a restart")
+        self._root_tokens = tuple(tokens)
+        if self._authenticator is not None:
+            self._authenticator.set_root_tokens(tokens)
+        if self._derives_secrets:
+            self.set_secrets(derive_secrets(tokens))
 
     def seeded(self) -> random.Random:
         return random.Random(self.rng.getrandbits(64))

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from typing import Any
 
 import aiohttp
@@ -19,9 +19,12 @@ from kvstore.base.errors import Invalid, Overloaded, Timeout, Unavailable
 from kvstore.base.limits import CLIENT_FRAMES_MAX, STREAM_PROTOCOL, STREAM_REPLY_BYTES_MAX
 from kvstore.base.stream import Hello, Mutate, Read, Refused, Results
 from kvstore.transport.dial import PEER_HEADER, set_socket_options
+from kvstore.transport.peer_dialer import PLAINTEXT, PeerDialer
 
 logger = logging.getLogger(__name__)
 
+SIGNATURE_HEADER = "Kv-Peer-Signature"  # proves that a node is forwarding, so the principals that it names count
+UNSIGNED = "unsigned"  # its value on a node without a cluster secret
 CONNECT_SECONDS = 1.0
 ANSWER_SECONDS = 0.5  # grace after the deadline, since the leader's response may be definite
 CLOSE_SECONDS = 0.5  # how long a closing side waits for the other one, which may hang
@@ -64,13 +67,15 @@ class Link:
 class Forwarder:
     """Links to other nodes by HOST:PORT, opened when needed."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, dialer: PeerDialer = PLAINTEXT) -> None:
+        self._dialer = dialer
         self._session: aiohttp.ClientSession | None = None
         self._links: dict[str, Link] = {}
         self._opening: dict[str, asyncio.Lock] = {}
         self._failures: dict[str, tuple[float, str]] = {}  # the last one of each address: loop time, and why
         self._tasks: dict[asyncio.Task[None], None] = {}  # ordered, so that simulations are repeatable
         self._closed = False
+        self.sign: Callable[[str], str] = lambda path: UNSIGNED  # the value of SIGNATURE_HEADER
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
         """Run `work` in the background; `close` cancels it."""
@@ -121,7 +126,8 @@ class Forwarder:
                     link = await self._open(address)
             except (TimeoutError, OSError, aiohttp.ClientError, Invalid, TypeError) as error:
                 # TypeError: aiohttp's way to say that a close frame came instead of bytes
-                why = f"the leader at {address} can't be reached: {error!r}"
+                # Clients see this text. Never use repr: it shows the request's headers, and so this node's signature.
+                why = f"the leader at {address} can't be reached: {str(error) or type(error).__name__}"
                 self._failures[address] = loop.time(), why
                 raise Unavailable(why) from None
             if self._closed:  # `close` ran while connecting
@@ -134,8 +140,9 @@ class Forwarder:
         if self._session is None:
             self._session = aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0))  # one per node
         socket = await self._session.ws_connect(
-            f"http://{address}/v1/stream",
-            headers={PEER_HEADER: "1"},
+            self._dialer.url(address, "/v1/stream"),
+            ssl=self._dialer.ssl,
+            headers={PEER_HEADER: "1", SIGNATURE_HEADER: self.sign("/v1/stream")},
             max_msg_size=STREAM_REPLY_BYTES_MAX,
             compress=0,
             timeout=aiohttp.ClientWSTimeout(ws_close=CLOSE_SECONDS),

@@ -129,6 +129,8 @@ class ShardRouter:
         """Refuse with the current routes of the frame's keys. The shard that it names may have been merged away."""
         named = self._map.get(frame.shard)
         keyspace = frame.keyspace if named is None else named.keyspace
+        if keyspace in self.keyspaces.deleted:
+            return refusal(frame.id, Code.NOT_FOUND, "the keyspace was deleted")
         routes: tuple[Route, ...] = ()
         if keyspace != SYSTEM_KEYSPACE:
             routes = self._find_routes(keyspace, list(map(ops.first_key, operations)))
@@ -150,6 +152,7 @@ class ShardRouter:
         *,
         timeout_ms: int,
         max_staleness_ms: int = -1,
+        principal: str = "",
     ) -> tuple[list[Result], int, int]:
         """Read from one shard: at its leader, or here if stale data is allowed. Raises KVError."""
         frame = Read(
@@ -159,6 +162,7 @@ class ShardRouter:
             timeout_ms=timeout_ms,
             max_staleness_ms=max_staleness_ms,
             operations=msgspec.Raw(ops.encode(list(operations))),
+            principal=principal,
         )
         answer = await self.send(await self.keyspace_number(keyspace), operations[0], frame)
         return answer.results, answer.applied, answer.age_ms
@@ -248,6 +252,8 @@ class ShardRouter:
     async def _attempt(self, keyspace: int, key: bytes, frame: Mutate | Read, *, timeout_ms: int) -> Results | Refused:
         route = self._map.find(keyspace, key)
         if route is None:
+            if keyspace in self.keyspaces.deleted:
+                raise NotFound("the keyspace was deleted")
             raise Unavailable("this node has no route for the key yet")
         if frame.version not in (0, route.version):
             raise StaleRoute

@@ -10,8 +10,11 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol
 
 from kvstore.base.operations import Delete, Get, Mutation, Put, ReadOperation, Result
+from kvstore.base.policy_document import NewCredential, PolicyDocument
 from kvstore.base.shards import Route, ShardDescriptor
 from kvstore.base.stream import Mutate, Read, Refused, Results, Routes
+from kvstore.meta.policy import Access
+from kvstore.service.authenticator import Caller
 from kvstore.storage.protocol import ShardImage
 
 ReplyTo = Callable[[Results | Refused], None]
@@ -39,6 +42,16 @@ class LeaderHere(Protocol):
 
 
 class DataService(Protocol):
+    # -- access control
+    def acting_for(self, caller: Caller) -> DataService:
+        """The same service with the caller's permissions. Without this, reads and writes are anonymous."""
+
+    def check_range(self, keyspace: str, access: Access, start: bytes, end: bytes) -> None:
+        """Authorize a whole range before its first page is read or deleted. Raises KVError."""
+
+    def may_back_up(self, shard: int) -> bool:
+        """Raises KVError."""
+
     # -- frames that name their shard
     def mutate(self, frame: Mutate, reply: ReplyTo) -> None:
         """Stage at the local leader, or refuse (NOT_LEADER, STALE_ROUTE, OVERLOADED, ...)."""
@@ -80,6 +93,9 @@ class DataService(Protocol):
         """(results, applied index, age in ms) ; the last two are 0 for linearizable reads."""
 
     # -- the fast path, which needs no task
+    def throttled(self, keyspace: str) -> Refused | None:
+        """The refusal if the keyspace is over its rate limit. Lets any node refuse without a task."""
+
     def leader_here(self, keyspace: str, key: bytes) -> LeaderHere | None:
         """The key's shard if this node leads it. Valid until the caller's next await."""
 
@@ -101,7 +117,10 @@ class DataService(Protocol):
         """(version, keyspace names to numbers, routes of all shards in key order)."""
 
     def routing(self, since: int = 0) -> Routes:
-        """The routes and nodes as a frame, or only the changes since a version that this node issued."""
+        """The routes and nodes as a frame, or only the changes since a version that this node issued.
+
+        After `acting_for`, it omits keyspaces that the caller may not see, and can raise KVError.
+        """
 
     def watch_routes(self, version: int, wake: Callable[[], None], *, seconds: float) -> Callable[[], None]:
         """Call `wake` once: on a change, after `seconds` or at shutdown. Returns a canceller. Raises Overloaded."""
@@ -171,6 +190,17 @@ class Backups(Protocol):
         """A view of the local replica with every acknowledged write. An empty `end` means the shard's end."""
 
 
+class Credentials(Protocol):
+    """Implemented by `admin.credentials`. The OpenAPI document describes the results."""
+
+    async def all(self) -> list[dict[str, Any]]: ...
+    async def create(self, new: NewCredential) -> dict[str, Any]: ...
+    async def revoke(self, name: str) -> dict[str, Any]: ...
+    async def rotate(self, name: str, grace_seconds: int) -> dict[str, Any]: ...
+    async def export_policy(self) -> PolicyDocument: ...
+    async def import_policy(self, document: PolicyDocument, *, dry_run: bool) -> dict[str, Any]: ...
+
+
 class KeyspaceActions(Protocol):
     """Implemented by `admin.keyspaces`."""
 
@@ -180,14 +210,32 @@ class KeyspaceActions(Protocol):
     async def create(self, name: str, factor: int | None) -> dict[str, Any]:
         """Returns name, number, replication_factor, created. Raises Conflict if it exists with another factor."""
 
+    async def delete(self, name: str) -> dict[str, Any]:
+        """Returns name and number. Raises NotFound, or Invalid for the default keyspace."""
+
+
+class TenantActions(Protocol):
+    """Implemented by `admin.tenants`."""
+
+    def describe(self, number: int) -> dict[str, Any]:
+        """A keyspace's limits and cluster-wide usage."""
+
+    async def update(self, name: str, changes: dict[str, int]) -> dict[str, Any]:
+        """Set any of quota_bytes, rate_limit and suspended. Returns those, name and number. Raises NotFound."""
+
 
 class Admin(Protocol):
     """What the administrative endpoints ask of the node. Each raises KVError; results are JSON-ready."""
 
     @property
     def placement(self) -> Placement: ...
+
+    @property
+    def tenants(self) -> TenantActions: ...
     @property
     def keyspaces(self) -> KeyspaceActions: ...
+    @property
+    def credentials(self) -> Credentials: ...
     @property
     def observation(self) -> Observation: ...
     @property

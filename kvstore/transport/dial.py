@@ -1,4 +1,4 @@
-"""Opens a peer connection: TCP, WebSocket upgrade and handshake.
+"""Opens a peer connection: TCP, TLS if configured, WebSocket upgrade and handshake.
 
 Invariant: leaving the `async with` block releases the connection, even if the peer is unresponsive.
 """
@@ -15,6 +15,7 @@ import aiohttp
 
 from kvstore.transport.frames import WEBSOCKET_BYTES_MAX
 from kvstore.transport.hello import HelloError, Identity, Purpose, greet_as_dialer, refuse
+from kvstore.transport.peer_dialer import PLAINTEXT, PeerDialer
 from kvstore.transport.protocol import PeerHello
 from kvstore.transport.settings import TransportSettings
 
@@ -25,7 +26,11 @@ PATHS = {
 }
 PEER_HEADER = "Kv-Peer"
 """Marks a forwarding stream, so that a node at its client connection limit still accepts it."""
-_UNACKNOWLEDGED_MS_MAX = 10_000  # then the kernel gives up what is still to be sent; a close would linger for minutes
+_UNACKNOWLEDGED_MS_MAX = 10_000  # then the kernel drops unsent data; otherwise a close lingers for minutes
+
+
+class TlsFailed(ConnectionError):
+    """The peer does not serve TLS, or its certificate was rejected."""
 
 
 @dataclass(slots=True)
@@ -49,6 +54,7 @@ async def dial(
     secrets: Sequence[bytes],
     settings: TransportSettings,
     heartbeat: float | None = None,
+    dialer: PeerDialer = PLAINTEXT,
 ) -> AsyncIterator[Dialed]:
     """An authenticated connection to `node` at HOST:PORT. Raises HelloError, ConnectionError; the latter also when
     it takes longer than settings.hello_seconds_max."""
@@ -68,7 +74,8 @@ async def dial(
         try:
             async with asyncio.timeout(settings.hello_seconds_max):
                 websocket = await session.ws_connect(
-                    f"http://{address}{PATHS[purpose]}",
+                    dialer.url(address, PATHS[purpose]),
+                    ssl=dialer.ssl,
                     max_msg_size=WEBSOCKET_BYTES_MAX,
                     timeout=aiohttp.ClientWSTimeout(ws_close=settings.farewell_seconds_max),
                     heartbeat=heartbeat,
@@ -84,6 +91,8 @@ async def dial(
             raise ConnectionError(
                 f"the handshake with {address} timed out after {settings.hello_seconds_max} s"
             ) from None
+        except aiohttp.ClientSSLError as error:
+            raise TlsFailed(f"TLS with {address} failed: {error.__cause__ or error}") from error
         except (aiohttp.ClientError, ValueError, OSError) as error:
             raise ConnectionError(f"{address}: {error}") from error
         yield Dialed(websocket, hello, sockets)
@@ -91,14 +100,14 @@ async def dial(
         _shut(sockets)
         try:
             if websocket is not None:
-                await websocket.close()  # without a socket it only lets go of the connection
+                await websocket.close()  # without a socket, this only releases the connection
                 let_go(websocket)
-        finally:  # also for who is cancelled a second time
+        finally:  # also runs on a second cancellation
             await session.close()
 
 
 def set_socket_options(websocket: aiohttp.ClientWebSocketResponse | aiohttp.web.WebSocketResponse) -> None:
-    """TCP_NODELAY, since a message must not wait for the answer to the last one; bounded lingering."""
+    """Set TCP_NODELAY, so that messages do not wait for earlier ACKs, and bound lingering."""
     raw = websocket.get_extra_info("socket")
     if raw is None or raw.family not in (socket.AF_INET, socket.AF_INET6):
         return
@@ -107,12 +116,14 @@ def set_socket_options(websocket: aiohttp.ClientWebSocketResponse | aiohttp.web.
         if hasattr(socket, "TCP_USER_TIMEOUT"):
             raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _UNACKNOWLEDGED_MS_MAX)
     except OSError:
-        pass  # closed already; the next use says so
+        pass  # already closed; the next use reports it
 
 
 def let_go(websocket: aiohttp.ClientWebSocketResponse | aiohttp.web.WebSocketResponse) -> None:
-    """When it has ended. aiohttp keeps the error that it ended with, whose traceback leads back to the WebSocket: a
-    circle of fifty objects, which would wait for Python's collector."""
+    """Break the reference cycle of a closed WebSocket.
+
+    aiohttp keeps the final error, whose traceback refers to the WebSocket, leaving about 50 objects for the GC.
+    """
     error = websocket.exception()
     while error is not None:
         error.__traceback__ = None
@@ -120,7 +131,7 @@ def let_go(websocket: aiohttp.ClientWebSocketResponse | aiohttp.web.WebSocketRes
 
 
 def _shut(sockets: list[socket.socket]) -> None:
-    """The raw sockets, as neither loop nor WebSocket offers a way to drop what is queued."""
+    """Shut down the raw sockets, since neither the loop nor the WebSocket can discard queued data."""
     for one in sockets:
         try:
             one.shutdown(socket.SHUT_RDWR)

@@ -47,6 +47,7 @@ from kvstore.storage.keys import DATA
 from kvstore.storage.protocol import Record, ShardImage
 from kvstore.storage.records import encode_data
 from kvstore.storage.state.chunks import encode_chunk
+from tests.api.fake_credentials import credentials_in_memory
 
 STAMP_MS = 1_700_000_000_000
 NO_OPERATIONS = msgspec.Raw(b"\x90")
@@ -276,6 +277,11 @@ class FakeRouter:
 
     def begin_reads(self) -> None: ...
 
+    def acting_for(self, caller: object) -> FakeRouter:
+        return self
+
+    def check_range(self, keyspace: str, access: str, start: bytes, end: bytes) -> None: ...
+
     def after_iteration(self, callback: Callable[[], None]) -> None:
         asyncio.get_running_loop().call_soon(callback)
 
@@ -321,6 +327,9 @@ class FakeRouter:
         self._call(keyspace, operations, timeout_ms=timeout_ms, max_staleness_ms=max_staleness_ms)
         results = self._moved([self.state.read(one) for one in operations])
         return (results, 0, 0) if max_staleness_ms < 0 else (results, 42, self.age_ms)
+
+    def throttled(self, keyspace: str) -> None:
+        return None
 
     def leader_here(self, keyspace: str, key: bytes) -> FakeLeader | None:
         return FakeLeader(self) if self.leads and self.fail is None and keyspace == "default" else None
@@ -564,6 +573,24 @@ class FakeKeyspaces:
         self._admin.calls.append(("create_keyspace", name, factor))
         return {"name": name, "number": 2, "replication_factor": factor or 3, "created": name != "default"}
 
+    async def delete(self, name: str) -> dict[str, Any]:
+        self._admin.calls.append(("delete_keyspace", name))
+        return {"name": name, "number": 2}
+
+
+class FakeTenants:
+    """Implements `service.protocol.TenantActions`."""
+
+    def __init__(self) -> None:
+        self._limits = {"quota_bytes": 0, "rate_limit": 0, "suspended": False}
+
+    def describe(self, number: int) -> dict[str, Any]:
+        return {**self._limits, "used_bytes": 2_048, "operations_per_second": 12.0, "refused_per_second": 0.0}
+
+    async def update(self, name: str, changes: dict[str, int]) -> dict[str, Any]:
+        self._limits.update(changes)
+        return {"name": name, "number": 1, **self._limits}
+
 
 class FakeAdmin:
     """Fulfils `service.protocol.Admin`; remembers what it was asked for."""
@@ -571,8 +598,10 @@ class FakeAdmin:
     def __init__(self) -> None:
         self.placement = FakePlacement(self)
         self.keyspaces = FakeKeyspaces(self)
+        self.tenants = FakeTenants()
         self.observation = FakeObservation()
         self.backups = FakeBackups()
+        self.credentials = credentials_in_memory(self.keyspaces)
         self.is_ready = True
         self.calls: list[tuple[Any, ...]] = []
         self.known_members = {"n1", "n2"}

@@ -20,6 +20,7 @@ JSON_ROUTES = (
     ("POST", "/v1/shards/2/split"),
     ("POST", "/v1/shards/scatter"),
     ("PUT", "/v1/keyspaces/other"),
+    ("PATCH", "/v1/keyspaces/other"),
     ("PATCH", "/v1/settings"),
 )
 

@@ -240,6 +240,17 @@ async def test_a_restore_brings_back_exactly_what_was_there(tmp_path: Path, node
         assert await client.get(b"new") == b"1"
 
 
+async def test_a_resumed_backup_omits_a_deleted_keyspace(tmp_path: Path) -> None:
+    async with LocalCluster(1) as cluster, cluster.client(keyspace="orders") as orders:
+        await cluster.nodes["n1"].admin.keyspaces.create("orders", None)
+        await orders.put(b"a", b"1")
+        assert (await kvctl(cluster.endpoints, "backup", str(tmp_path)))["records"] == 1
+        (tmp_path / "manifest.json").unlink()
+        await cluster.nodes["n1"].admin.keyspaces.delete("orders")
+        summary = await kvctl(cluster.endpoints, "backup", str(tmp_path))
+        assert (summary["records"], [row["name"] for row in summary["keyspaces"]]) == (0, ["default"])
+
+
 async def test_keyspaces_are_made_again(tmp_path: Path) -> None:
     folder = str(tmp_path / "backup")
     async with LocalCluster(3) as cluster, cluster.client() as client, cluster.client(keyspace="orders") as orders:

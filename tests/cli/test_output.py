@@ -31,7 +31,7 @@ def test_export_keeps_links_modes_and_unrelated_files(ctl: Kvctl, tmp_path: Path
     link.symlink_to("file")
     other.write_text("mine")
     ctl("export", str(link))
-    assert file.stat().st_mode == other.stat().st_mode
+    assert stat.S_IMODE(file.stat().st_mode) == 0o600
     file.write_text("old")
     file.chmod(0o640)
     ctl("export", str(link))
@@ -62,7 +62,7 @@ def test_unusable_standard_streams(ctl: Kvctl, command: str, code: int) -> None:
 
 
 def test_bad_arguments(ctl: Kvctl, tmp_path: Path) -> None:
-    assert "use http://" in Kvctl(ctl.endpoints.replace("http:", "https:")).error("get", "a", exit_code=2)
+    assert "use http://" in Kvctl(ctl.endpoints.replace("http:", "https:")).error("get", "a", exit_code=1)
     assert "not valid text" in ctl.error("keyspaces", "create", "\udcff", exit_code=2)
     assert "bad argument" in ctl.error("shards", "scatter", "9" * 30, exit_code=2)
     assert "not base64" in ctl("get", "@base64:é", exit_code=2).stderr

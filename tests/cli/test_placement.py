@@ -159,7 +159,7 @@ def test_keyspaces_are_created_and_listed() -> None:
             "kvctl: CONFLICT: "
         )
         assert ctl.json("keyspaces", "create", "default")["number"] == 1
-        lines = [line.split() for line in ctl("keyspaces").stdout.splitlines()[2:]]
+        lines = [line.split()[:3] for line in ctl("keyspaces").stdout.splitlines()[2:]]
         assert lines == [["default", "1", "3"], ["orders", "2", "2"]]
         ctl("--keyspace", "orders", "put", "k", "v")
         assert ctl("--keyspace", "orders", "get", "k").stdout == "v\n"
@@ -169,3 +169,5 @@ def test_keyspaces_are_created_and_listed() -> None:
         assert [len(row["replicas"]) for row in rows] == [2, 2]
         ctl("settings", "set", "replication_factor/orders=default")
         assert ctl.error("keyspaces", "create", "x/y", exit_code=1).startswith("kvctl: INVALID: ")
+        assert ctl("keyspaces", "delete", "orders", "--yes").stdout == "keyspace orders deleted\n"
+        assert [row["name"] for row in ctl.json("keyspaces")] == ["default"]

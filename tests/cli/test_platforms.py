@@ -51,10 +51,15 @@ ctypes.CDLL = Library
 
 def test_kvctl_without_uvloop_and_posix(tmp_path: Path) -> None:
     succeeding = [
+        "whoami",
         *("--help", "put a 1", "get a", "cas a 2 --expect 1", "scan", "explain a", "export a.gz", "export ./a.gz"),
         *("delete a", "import a.gz", "backup folder", "backup b.tar", "backup verify b.tar"),
+        *("keyspaces create scratch", "keyspaces delete scratch --yes"),
         *("delete-range --all --yes", "restore b.tar", "top --once", "status", "members", "keyspaces", "shards"),
+        "keyspaces set default --quota 1GiB",
         *("routes", "operators", "settings get", "node undrain n1", "check", "defrag"),
+        *("certs ca", "certs node n1", "certs client app"),
+        "tokens list",
         "bench --duration 0.1 --warmup 0 --keys 10 --clients 1",
     ]
     others = ["doctor", "replicas add 2 n9", "recover plan missing --out plan", "recover survey ."]
@@ -71,7 +76,7 @@ def test_kvctl_without_uvloop_and_posix(tmp_path: Path) -> None:
     codes = json.loads(result.stdout.splitlines()[-1])
     assert [command for command in succeeding if codes[command]] == [], result.stderr
     assert result.stderr.count("UNSUPPORTED") == 1, "only a node's data directory needs POSIX"
-    assert sorted(path.name for path in tmp_path.iterdir()) == ["a.gz", "b.tar", "folder"]
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["a.gz", "b.tar", "certs", "folder"]
 
 
 def test_backups_exclude_each_other_without_flock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -22,6 +22,7 @@ import pytest
 import pytest_asyncio
 
 import kvstore.node
+from kvstore.base.certificates import make_ca, make_node
 from kvstore.base.clock import SystemClock
 from kvstore.base.errors import KVError
 from kvstore.base.operations import Found
@@ -30,6 +31,7 @@ from kvstore.client import Client
 from kvstore.placement import large_groups
 from kvstore.storage.disk_watch import DiskWatch
 from kvstore.testing import LocalCluster
+from kvstore.transport.tls import NodeTls
 from tests.deploy.prometheus import Prometheus, prometheus_missing, until
 from tests.deploy.test_files import ALERT_NAMES, ALERTS, DASHBOARDS, DEPLOY, promtool
 
@@ -177,6 +179,15 @@ async def test_a_clock_is_off(cluster: LocalCluster, prometheus: Prometheus) -> 
     await prometheus.wait_quiet("KvstoreClockOff")
 
 
+async def test_a_certificate_nears_expiry(cluster: LocalCluster, prometheus: Prometheus, tmp_path: Path) -> None:
+    ca = make_ca()
+    cert, key = make_node(ca, "n2", ["127.0.0.1"], days=3).write(tmp_path, "n2")
+    with pytest.MonkeyPatch.context() as patch, expect("KvstoreCertificateExpiring"):
+        patch.setattr(cluster.nodes["n2"], "tls", NodeTls(cert, key, ca.write(tmp_path, "ca")[0], host="127.0.0.1"))
+        await prometheus.wait_firing("KvstoreCertificateExpiring", "n2")
+    await prometheus.wait_quiet("KvstoreCertificateExpiring")
+
+
 async def test_a_disk_fills(cluster: LocalCluster, prometheus: Prometheus, dials: Dials) -> None:
     with expect("KvstoreDiskNearlyFull", "KvstoreDiskFull"):
         dials.free["n2"] = 0.1
@@ -267,7 +278,14 @@ async def test_a_key_group_outgrows_a_shard(cluster: LocalCluster, prometheus: P
     with pytest.MonkeyPatch.context() as patch, expect("KvstoreKeyGroupLarge"):
         patch.setattr(large_groups, "KEY_GROUP_REPORTED_BYTES", 10_000)
         async with cluster.client() as client:
+            states = [node.host.core.replicas[2].state for node in cluster.nodes.values()]
+            before = min(state.data_bytes for state in states)
+
+            async def flushed() -> bool:  # a split can only estimate where unflushed bytes belong
+                return all(state.data_bytes >= before + 200 * len(keys) for state in states)
+
             await client.put_many([(key, b"v" * 200) for key in keys])
+            await cluster.until(flushed)
             group = (await admin.split(2, b"{orders}"))["child"]
             rest = (await admin.split(group, b"{orders~"))["child"]
             await prometheus.wait_firing("KvstoreKeyGroupLarge")

@@ -83,6 +83,7 @@ class Place:
             state=SimpleNamespace(
                 descriptor=descriptor(shard, keyspace),
                 revision=1,
+                get=lambda key: None,
                 scan=lambda _: SimpleNamespace(items=self.records, cursor=None),
             ),
             leader_node=None if leader is None else node_id(leader),

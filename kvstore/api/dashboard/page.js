@@ -5,6 +5,7 @@ const view = { name: "overview" };
 function openView() {
   const [, name = "overview", query = ""] = /^#\/(\w+)(?:\?(.*))?$/.exec(location.hash) ?? [];
   view.name = Object.hasOwn(VIEWS, name) ? name : "overview";
+  if (!mayMonitor()) view.name = "keys";
   const fields = new URLSearchParams(query);
   if (view.name === "shards") openShards(fields);
   if (view.name === "keys") openKeys(fields);
@@ -41,6 +42,18 @@ function showLost() {
   ]);
 }
 
+/* One line per warning, with the nodes that report it. */
+function showSecurity() {
+  const names = new Map();
+  for (const node of cluster.nodes) {
+    for (const warning of node.security_warnings ?? []) names.set(warning, [...(names.get(warning) ?? []), node.name]);
+  }
+  const banner = byId("security");
+  banner.hidden = !names.size;
+  fill(banner, JSON.stringify([...names]), () => [...names].map(([warning, nodes]) =>
+    el("p", {}, el("b", {}, nodes.length > 5 ? `${nodes.length} nodes` : nodes.join(", ")), `: ${warning}.`)));
+}
+
 function setTheme(theme) {
   document.documentElement.dataset.theme = theme;
   readColours();
@@ -67,7 +80,7 @@ const KEYS = {
   Escape: () => { picked.shard = picked.node = null; showTip(""); changed(); },
 };
 addEventListener("keydown", (event) => {
-  if (event.ctrlKey || event.metaKey || event.altKey || byId("help").open) return;
+  if (event.ctrlKey || event.metaKey || event.altKey || login.needed || byId("help").open) return;
   if (event.target.closest?.("input, textarea, select")) {
     if (event.key === "Escape") event.target.blur();
     return;
@@ -86,7 +99,9 @@ const dark = matchMedia("(prefers-color-scheme: dark)");
 let stored = null;
 try { stored = localStorage.getItem("kvstore-theme"); } catch { /* as above */ }
 dark.addEventListener("change", () => { if (!stored) setTheme(dark.matches ? "dark" : "light"); });
+onChange(showSecurity);
 onChange(showLink);
 setTheme(stored ?? (dark.matches ? "dark" : "light"));
 openView();
-connect();
+if (login.token) refreshIdentity();
+else connect();

@@ -21,10 +21,12 @@ STYLES = ("theme.css", "page.css")
 SCRIPTS = (
     "dom.js",
     "feed.js",
+    "login.js",
     "chart.js",
     "ribbon.js",
     "nodes.js",
     "shards.js",
+    "tenants.js",
     "activity.js",
     "browser.js",
     "page.js",

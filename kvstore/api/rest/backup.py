@@ -16,6 +16,7 @@ import time
 import msgspec
 from aiohttp import web
 
+from kvstore.api.identity import caller_of
 from kvstore.api.rest.admin import shard_of
 from kvstore.api.rest.arguments import decode_name, query_of, segment_of, timeout_of
 from kvstore.api.rest.backup_relay import FORWARD_HEADER, BackupRelay
@@ -30,6 +31,7 @@ from kvstore.base.operations import Item, Restore, Restored, check_restore
 from kvstore.service.protocol import Backups, BackupSource, DataService
 from kvstore.storage.errors import SnapshotLost
 from kvstore.storage.state.chunks import decode_chunk
+from kvstore.transport.peer_dialer import PLAINTEXT, PeerDialer
 from kvstore.transport.rate_limit import TokenBucket
 
 logger = logging.getLogger(__name__)
@@ -58,6 +60,7 @@ class BackupEndpoint:
         bodies: BodyReader,
         node_name: str,
         cluster_id: str,
+        dialer: PeerDialer = PLAINTEXT,
     ) -> None:
         self._service = service
         self._backups = backups
@@ -66,7 +69,7 @@ class BackupEndpoint:
         self._node_name = node_name
         self._cluster_id = cluster_id
         self._stopping = False
-        self._relay = BackupRelay()
+        self._relay = BackupRelay(dialer=dialer)
         self._bucket = TokenBucket(rate=BYTES_PER_SECOND_MAX, burst=SNAPSHOT_CHUNK_BYTES)
 
     async def backup(self, request: web.Request) -> web.StreamResponse:
@@ -146,6 +149,7 @@ class BackupEndpoint:
         given = decode_body(_bodies.decode, body, "restore")
         operation = Restore(0, given.key, given.revision, given.records)
         check_restore(operation, self._limits)
-        result = single(await self._service.execute(keyspace, [operation], timeout_ms=timeout_ms))
+        service = self._service.acting_for(caller_of(request))
+        result = single(await service.execute(keyspace, [operation], timeout_ms=timeout_ms))
         assert type(result) is Restored, f"a restore was answered by {type(result).__name__}"
         return document(request, {"revision": result.revision, **bytes_field("end", result.end)})

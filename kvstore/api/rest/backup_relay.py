@@ -9,15 +9,17 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
-from urllib.parse import quote_from_bytes
+from urllib.parse import quote, quote_from_bytes
 
 import aiohttp
 from aiohttp import web
 
+from kvstore.api.identity import AUTHENTICATOR, PRINCIPAL_HEADER, caller_of
 from kvstore.api.rest.openapi_schemas import BACKUP
 from kvstore.base.errors import Overloaded, Unavailable
 from kvstore.base.limits import SNAPSHOT_SECONDS_MAX
-from kvstore.router.forward import CONNECT_SECONDS
+from kvstore.router.forward import CONNECT_SECONDS, SIGNATURE_HEADER
+from kvstore.transport.peer_dialer import PLAINTEXT, PeerDialer
 
 FORWARD_HEADER = "Kvstore-Forward"  # not a query parameter, because 0.2 nodes refuse unknown ones
 STREAMS_MAX = 4
@@ -25,7 +27,8 @@ READ_SECONDS = 40.0  # a replica may wait for a flush before it answers
 
 
 class BackupRelay:
-    def __init__(self) -> None:
+    def __init__(self, *, dialer: PeerDialer = PLAINTEXT) -> None:
+        self._dialer = dialer
         self._sessions: set[aiohttp.ClientSession] = set()
         self._turn = 0
 
@@ -46,8 +49,11 @@ class BackupRelay:
                 for address in (*addresses[first:], *addresses[:first]):
                     if session.closed:
                         raise Unavailable("the node is stopping")
+                    session.headers.update(_caller_headers(request, path))
                     try:
-                        source = await session.get(f"http://{address}{path}", allow_redirects=False)
+                        source = await session.get(
+                            self._dialer.url(address, path), ssl=self._dialer.ssl, allow_redirects=False
+                        )
                     except (aiohttp.ClientError, OSError) as error:
                         problems.append(f"{address}: {error}")
                         continue
@@ -62,6 +68,15 @@ class BackupRelay:
     async def close(self) -> None:
         for session in list(self._sessions):
             await session.close()
+
+
+def _caller_headers(request: web.Request, path: str) -> dict[str, str]:
+    """Name the caller under this node's signature. Its own credentials are never passed on."""
+    if AUTHENTICATOR not in request.app:
+        return {}
+    name = caller_of(request).name
+    signature = request.app[AUTHENTICATOR].peer_signature(path.partition("?")[0], name)
+    return {SIGNATURE_HEADER: signature, PRINCIPAL_HEADER: quote(name)}
 
 
 async def _copy(source: aiohttp.ClientResponse, request: web.Request) -> web.StreamResponse:

@@ -6,7 +6,7 @@ Invariant: it describes every route of app.py and no other, every status and eve
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from kvstore import __version__
@@ -50,7 +50,9 @@ def openapi_document(limits: Limits) -> Json:
         },
         "servers": [{"url": "/"}],
         "paths": _paths(limits),
+        "security": [{}, {"token": []}],
         "components": {
+            "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
             "schemas": schemas(limits),
             "parameters": _parameters(limits),
             "responses": _responses(),
@@ -77,6 +79,7 @@ def _path_parameters() -> Json:
         "shard": _path("id", {**_POSITIVE, "maximum": _REVISION_MAX}, "Shard id."),
         "operator": _path("id", {**_POSITIVE, "maximum": _REVISION_MAX}, "Operator id."),
         "keyspaceName": _path("name", {"type": "string", "pattern": NAME_PATTERN}, "The keyspace's name."),
+        "credential": _path("name", {"type": "string", "pattern": NAME_PATTERN}, "A credential's name."),
         "member": _path("name", {"type": "string", "pattern": NAME_PATTERN}, "A node's name."),
         "node": _path("node", {"type": "string", "pattern": NAME_PATTERN}, "A node's name."),
     }
@@ -99,6 +102,7 @@ def _query_parameters(limits: Limits) -> Json:
             {"type": "integer", "minimum": 0, "maximum": STALENESS_MS_MAX, "default": STALENESS_MS_DEFAULT},
             "Maximum acceptable age of the data. Requires consistency=stale.",
         ),
+        "dryRun": _query("dry_run", {"type": "string", "enum": ["true", "false"]}, "Only check the request."),
         "expect": _query("expect", {"type": "string"}, "Write only if this is the current value."),
         "expectBase64": _query(
             "expect_base64",
@@ -238,7 +242,7 @@ def _operation(
         "tags": [tag],
         "summary": summary,
         "parameters": [{"$ref": f"#/components/parameters/{name}"} for name in parameters],
-        "responses": {**success, **_problems(codes)},
+        "responses": {**success, **_problems(dict.fromkeys((*codes, Code.UNAUTHENTICATED, Code.FORBIDDEN)))},
     }
     if body is not None:
         operation["requestBody"] = {"required": body_required, "content": body}
@@ -260,6 +264,7 @@ def _paths(limits: Limits) -> Json:
         },
         **_backup_operations(),
         **_shard_operations(),
+        **_credential_operations(),
         **_admin_operations(),
         **_node_operations(),
     }  # fmt: skip
@@ -345,6 +350,33 @@ def _backup_operations() -> Json:
     }  # fmt: skip
 
 
+def _credential_operations() -> Json:
+    def operation(identifier: str, summary: str, result: str, *parameters: str, body: str = "") -> Json:
+        return _operation(
+            identifier, "credentials", summary, parameters=parameters, codes=_ADMIN_CODES,
+            body={JSON: {"schema": reference(body)}} if body else None, body_required=body != "Rotation",
+            success={"200": _document("The request succeeded.", result)},
+        )  # fmt: skip
+
+    return {
+        "/v1/tokens": {
+            "get": operation("listTokens", "List credentials, without tokens or hashes.", "Credentials"),
+            "post": operation("createToken", "Create a credential.", "IssuedToken", body="NewCredential"),
+        },
+        "/v1/tokens/{name}": {"delete": operation("revokeToken", "Delete a credential.", "Revoked", "credential")},
+        "/v1/tokens/{name}/rotate": {
+            "post": operation("rotateToken", "Replace a token.", "IssuedToken", "credential", body="Rotation")
+        },
+        "/v1/policy": {
+            "get": operation("exportPolicy", "Export hashed credentials and tenant limits.", "PolicyDocument"),
+            "put": operation(
+                "importPolicy", "Add credentials, skipping names in use, and set the listed tenants' limits.",
+                "PolicyImported", "dryRun", body="PolicyDocument",
+            ),
+        },
+    }  # fmt: skip
+
+
 def _shard_operations() -> Json:
     return {
         "/v1/shards/{id}/split": {
@@ -368,6 +400,23 @@ def _shard_operations() -> Json:
                 parameters=("shard",), body={JSON: {"schema": reference("MergeBody")}},
                 success={"200": _document("The shards were merged.", "Merge")},
                 codes=(*_ADMIN_CODES, Code.CONFLICT),
+            )
+        },
+    }  # fmt: skip
+
+
+def _keyspace_operations(placement: Callable[..., Json]) -> Json:
+    return {
+        "/v1/keyspaces": {"get": placement("listKeyspaces", "List keyspaces.", "Keyspaces")},
+        "/v1/keyspaces/{name}": {
+            "delete": placement("deleteKeyspace", "Delete a keyspace and its data.", "KeyspaceDeleted", "keyspaceName"),
+            "patch": placement(
+                "updateKeyspace", "Set a keyspace's quota or rate limit, or suspend it.", "KeyspaceLimits",
+                "keyspaceName", body={JSON: {"schema": reference("LimitsBody")}},
+            ),
+            "put": placement(
+                "createKeyspace", "Create a keyspace if it does not exist. It cannot be removed.", "KeyspaceDone",
+                "keyspaceName", body={JSON: {"schema": reference("KeyspaceBody")}}, body_required=False,
             )
         },
     }  # fmt: skip
@@ -404,13 +453,7 @@ def _admin_operations() -> Json:
             "listRoutes", "List each shard's key range and leader.", "Routes", "routesKeyspace",
             "routesVersion", "routesWait", codes=(*_LIST_CODES, Code.NOT_FOUND, Code.OVERLOADED),
         ),
-        "/v1/keyspaces": {"get": placement("listKeyspaces", "List keyspaces.", "Keyspaces")},
-        "/v1/keyspaces/{name}": {
-            "put": placement(
-                "createKeyspace", "Create a keyspace if it does not exist. It cannot be removed.", "KeyspaceDone",
-                "keyspaceName", body={JSON: {"schema": reference("KeyspaceBody")}}, body_required=False,
-            )
-        },
+        **_keyspace_operations(placement),
         "/v1/members": {
             **listing("listMembers", "List members and their states.", "Members", codes=_LIST_CODES),
             "post": change("joinMember", "Add a node to the cluster.", body={JSON: {"schema": reference("Join")}}),
@@ -462,6 +505,9 @@ def _node_operations() -> Json:
         "/v1/members/{name}/defrag": {"post": defrag},
         "/v1/status": plain("status", "Get this node's status.", _document("The status.", "Object"), _LIST_CODES),
         "/v1/limits": plain("limits", "Get request limits.", _document("The limits.", "Limits"), (Code.INVALID,)),
+        "/v1/whoami": plain(
+            "whoami", "Get the caller's name, role and grants.", _document("The caller.", "Object"), _LIST_CODES
+        ),
         "/v1/stream": {"get": stream},
         "/v1/events": plain(
             "events",

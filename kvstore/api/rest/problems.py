@@ -56,13 +56,15 @@ def problem(
     )
     if wait_ms:
         response.headers["Retry-After"] = str(-(-wait_ms // 1000))  # whole seconds, rounded up
+    if info.code == Code.UNAUTHENTICATED:
+        response.headers["WWW-Authenticate"] = 'Bearer realm="kvstore"'
     response.code = info.code
     return response
 
 
 def problem_of(error: KVError) -> ProblemResponse:
     """The response for a KVError, including the current value or routes if it has them."""
-    extra: dict[str, Any] = {}
+    extra: dict[str, Any] = {"reason": error.reason} if error.reason else {}
     headers: dict[str, str] = {}
     detail = error.detail
     if isinstance(error, Conflict):
