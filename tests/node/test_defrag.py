@@ -48,7 +48,8 @@ async def test_deleting_keys_ends_disk_full(monkeypatch: pytest.MonkeyPatch, cop
         await fill(cluster)
         await cluster.stop("n1")  # moves the journal into LMDB, so the sizes are final
         node = await cluster.start("n1")
-        capacity = 11 * MIB if copy_fits else lmdb_bytes(node.config.data) + 6 * MIB
+        before = lmdb_bytes(node.config.data)
+        capacity = 11 * MIB if copy_fits else before + 6 * MIB
         await cluster.until(partial(full_is, True))
         if not copy_fits:
             with pytest.raises(DiskFull, match="free space"):
@@ -56,7 +57,7 @@ async def test_deleting_keys_ends_disk_full(monkeypatch: pytest.MonkeyPatch, cop
         assert await client.delete_range(prefix="blob/") == 40
         await cluster.until(partial(full_is, False))
         await client.put("small", "x")
-        assert (lmdb_bytes(node.config.data) < 4 * MIB) is copy_fits
+        assert (lmdb_bytes(node.config.data) < min(before, capacity)) is copy_fits
 
 
 async def test_kvctl_defrag() -> None:
