@@ -15,6 +15,7 @@ from msgspec.structs import replace as changed
 from benchmarks.placement import PaperCluster, measure, uniform_cluster
 from kvstore.base.limits import MIB
 from kvstore.meta.settings import Thresholds
+from kvstore.placement.execution.controller import OperatorController
 from kvstore.placement.model.observed import ShardView
 from kvstore.placement.model.operators import StepKind
 from kvstore.placement.model.safety import danger
@@ -148,3 +149,15 @@ def replace_rules(cluster: PaperCluster, **changes: float) -> Thresholds:
     rules = changed(cluster.view.thresholds, **changes)
     cluster.view.set_rules(rules, {})
     return rules
+
+
+def test_a_merge_ends_at_once_when_its_target_splits() -> None:
+    view = neighbours(picture("abc", rules=RULES), "abc", "bca")
+    controller = OperatorController(view)
+    operator = controller.begin(next(merge(view)))
+    controller.observe()
+    assert controller.running
+    one(view, 2, version=2, end=view.shards[2].start + b"m")
+    controller.observe()
+    assert "no longer the left neighbour" in operator.error
+    assert not controller.running and not view.merge_targets

@@ -119,6 +119,9 @@ class OperatorController:
         assert step is not None
         if step.kind in NEEDS_TARGET and not self.view.in_service(step.node):
             return f"{self.view.name(step.node)} is no longer in service"
+        target = self.view.shards.get(operator.plan.target)
+        if target is not None and target.end < self.view.shards[shard].start:
+            return f"shard {target.id} has split and is no longer the left neighbour"
         if costs_quorum(self.view, self.view.shards[shard], step):
             return "the shard would lose its quorum, because other replicas are now down"
         if operator.is_overtaken(self.view.shards[shard]):
