@@ -33,7 +33,7 @@ async def test_the_programs_of_the_guide_run() -> None:
             )
             _, errors = await program.communicate()
             assert program.returncode == 0, errors.decode()
-            assert errors == b""
+            assert re.sub(rb"Executing <.* took [\d.]+ seconds\n", b"", errors) == b""  # only means a busy machine
 
 
 async def test_counters_over_the_death_of_a_leader() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import re
 import signal
 import subprocess
 import sys
@@ -219,6 +220,7 @@ def test_ctrl_c_ends_a_program_cleanly() -> None:
             assert program.stdout.readline() == "ready\n"
             program.send_signal(signal.SIGINT)
             _, errors = program.communicate(timeout=20)
+    errors = re.sub(r"Executing <.* took [\d.]+ seconds\n", "", errors)  # only means a busy machine
     assert errors.rstrip().endswith("KeyboardInterrupt")
     for complaint in ("Task", "never retrieved", "ResourceWarning", "Unclosed", "never awaited"):
         assert complaint not in errors.replace("TaskGroup", ""), errors
