@@ -1,6 +1,6 @@
 # Adds TLS and authentication to docker-compose.yml. See "Docker Compose" in docs/security.md.
 #
-#   make credentials
+#   make credentials && docker compose build n1
 #   docker compose -f docker-compose.yml -f deploy/compose.secure.yml up -d
 
 x-secure: &secure

@@ -101,6 +101,7 @@ def make_credentials(compose, hosts):
 def test_the_override_with_tls_and_authentication(compose):
     secrets = make_credentials(compose, f"n1,n2,n3,{compose.address}")
     compose.environment["COMPOSE_FILE"] = "docker-compose.yml:deploy/compose.secure.yml"
+    compose("build", "n1", seconds=BUILD_SECONDS_MAX)
     compose("up", "-d", seconds=BUILD_SECONDS_MAX)
     compose.wait_healthy(FOUNDERS)
     token = compose("exec", "-T", "n1", "kvctl", "tokens", "create", "app", "--grant", "default:write").strip()
