@@ -8,12 +8,12 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import logging
-import os
 from collections.abc import Callable
 from pathlib import Path
 
 import msgspec
 
+from kvstore.base.private_files import create_private
 from kvstore.meta.policy import Policy
 from kvstore.storage.syscalls import sync_file, sync_path
 
@@ -55,7 +55,7 @@ class PolicyCache:
             return
         data, temporary = msgspec.msgpack.encode(policy), self._path.with_suffix(".new")
         try:
-            with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
+            with create_private(temporary) as file:
                 file.write(self._checksum(data) + data)
                 file.flush()
                 sync_file(file.fileno())
