@@ -108,6 +108,17 @@ class Prometheus:
         ]
         return found
 
+    async def wait_samples(self, expression: str, *, seconds: float = 30.0) -> None:
+        """Wait until the query returns samples. One scrape that times out makes all of a node's series stale."""
+
+        async def has_samples() -> bool:
+            return bool(await self.query(expression))
+
+        try:
+            await until(has_samples, seconds=seconds)
+        except TimeoutError:
+            raise AssertionError(f"no samples for {expression}") from None
+
     async def instances(self) -> set[str]:
         """The label `instance` of whatever is scraped, or tried."""
         return {one["labels"]["instance"] for one in (await self._get("/api/v1/targets"))["activeTargets"]}

@@ -116,7 +116,6 @@ def expect(*alerts: str) -> Iterator[None]:
 
 
 async def test_every_query_of_the_dashboards_has_an_answer(cluster: LocalCluster, prometheus: Prometheus) -> None:
-    await asyncio.sleep(4)  # of scrapes: rates need some
     queries = []
     for dashboard in DASHBOARDS:
         page: dict[str, Any] = json.loads(dashboard.read_text())
@@ -124,13 +123,10 @@ async def test_every_query_of_the_dashboards_has_an_answer(cluster: LocalCluster
         for annotation in page["annotations"]["list"]:
             await prometheus.query(annotation["expr"])  # may have nothing to show, but must be PromQL
     assert len(queries) > 60
-    empty = []
     for query in queries:
         asked = query.replace("$__rate_interval", "4s").replace("$instance", ".+")
         assert "$" not in asked
-        if not await prometheus.query(asked):
-            empty.append(query)
-    assert not empty
+        await prometheus.wait_samples(asked)
 
 
 async def test_promtool_finds_nothing_in_a_real_scrape(cluster: LocalCluster) -> None:
@@ -160,7 +156,7 @@ async def test_nothing_fires_while_all_is_well(cluster: LocalCluster, prometheus
     assert len(rules) == len(ALERT_NAMES)
     for rule in rules:
         compared = re.sub(r" (>|<|==) [\d.]+\s*$", "", " ".join(rule.split()))
-        assert await prometheus.query(compared), compared
+        await prometheus.wait_samples(compared)
 
 
 # -- faults ------------------------------------------------------------------------------------------------------------
