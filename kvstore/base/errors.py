@@ -31,6 +31,7 @@ class Code(IntEnum):
     DUPLICATE_NAME = 12
     UNAUTHENTICATED = 13
     FORBIDDEN = 14
+    COMPACTED = 15
 
 
 class Retry(StrEnum):
@@ -95,6 +96,8 @@ _ROWS = (
          "Send a valid token or client certificate. Between nodes, check the cluster secret."),
     _row(Code.FORBIDDEN, 403, True, Retry.NEVER, 0, "This operation is not permitted.",
          "GET /v1/whoami lists your grants. Web pages must be listed in --allowed-origins."),
+    _row(Code.COMPACTED, 410, True, Retry.NEVER, 0, "The requested history has been compacted.",
+         "Read the current state and continue from there. `kvctl keyspaces set NAME --history TIME` retains more."),
 )  # fmt: skip
 
 CODES: Mapping[Code, CodeInfo] = {row.code: row for row in _ROWS}
@@ -115,6 +118,11 @@ REASONS: Mapping[str, CodeInfo] = {
         CODES[Code.FORBIDDEN],
         meaning="The keyspace is suspended.",
         hint="An administrator can run `kvctl keyspaces set NAME --resume`.",
+    ),
+    "invalid_resume_token": replace(
+        CODES[Code.INVALID],
+        meaning="The resume token is malformed, or belongs to another cluster, keyspace or key range.",
+        hint="Pass a token from the same watch unchanged, or start a new watch with an initial listing.",
     ),
 }
 
@@ -212,6 +220,14 @@ class Forbidden(KVError):
     code = Code.FORBIDDEN
 
 
+class Compacted(KVError):
+    code = Code.COMPACTED
+
+
+class InvalidResumeToken(Invalid):
+    reason = "invalid_resume_token"
+
+
 class RateLimited(Overloaded):
     reason = "rate_limited"
 
@@ -228,11 +244,13 @@ ERRORS: Mapping[Code, type[KVError]] = {
     kind.code: kind
     for kind in (
         NotFound, Conflict, Invalid, TooLarge, NotLeader, StaleRoute, Unavailable, Timeout, Overloaded, DiskFull,
-        SessionExpired, DuplicateName, Unauthenticated, Forbidden,
+        SessionExpired, DuplicateName, Unauthenticated, Forbidden, Compacted,
     )
 }  # fmt: skip
 assert set(ERRORS) == set(Code)
-_BY_REASON = {(kind.code, kind.reason): kind for kind in (RateLimited, QuotaExceeded, KeyspaceSuspended)}
+_BY_REASON = {
+    (kind.code, kind.reason): kind for kind in (RateLimited, QuotaExceeded, KeyspaceSuspended, InvalidResumeToken)
+}
 
 
 def error_type(code: Code, reason: str = "") -> type[KVError]:

@@ -13,7 +13,9 @@ GIB = 1024 * MIB
 
 # HARD: changing one breaks existing data or clients.
 KEY_BYTES_MAX = 480  # LMDB allows 511 bytes, less the keyspace number, a prefix and 26 spare bytes
+LONG_KEY_BYTES_MAX = 4 * KIB  # in a keyspace created with long keys; split keys stay within KEY_BYTES_MAX
 KEYSPACE_PREFIX_BYTES = 4
+TTL_MS_MAX = 10 * 365 * 86_400_000
 SESSION_BYTES = 16
 FORMAT_VERSION = 3  # on disk while running: the journal or an interrupted flush may hold the only copy of some data
 FORMAT_VERSION_AT_REST = 1  # after a clean shutdown, when older releases can open the directory
@@ -32,6 +34,9 @@ SCAN_BYTES_MAX = 1 * MIB
 DELETE_RANGE_KEYS_MAX = 1_000
 KEY_GROUP_REPORTED_BYTES = 64 * MIB  # key groups cannot be split, so they are reported from this size
 RESTORE_RECORDS_MAX = 1_000  # per Restore command
+HISTORY_SECONDS_DEFAULT = 600
+HISTORY_BYTES_DEFAULT = 128 * MIB  # per shard
+POSITION_PIECES_MAX = 16_384  # key ranges in one position or resume token
 
 ENTRY_BYTES_MAX = 1 * MIB  # staged commands are packed into entries of about this size
 ENTRY_OPERATIONS_MAX = 1_024  # an entry is applied in one step, at 2 to 50 us per operation

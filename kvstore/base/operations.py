@@ -23,6 +23,7 @@ from kvstore.base.limits import (
     SCAN_KEYS_MAX,
     Limits,
 )
+from kvstore.base.position import Piece
 
 
 class Put(msgspec.Struct, array_like=True, tag=1, gc=False):
@@ -57,11 +58,29 @@ class Get(msgspec.Struct, array_like=True, tag=4, gc=False):
     key: bytes
 
 
+class TimedPut(Put, tag=9, gc=False):
+    """A Put whose key expires. It has its own tag because older nodes would ignore an extra field.
+
+    A Put or Cas without a TTL removes the key's TTL.
+    """
+
+    ttl_ms: int
+
+
+class TimedCas(Cas, tag=10, gc=False):
+    """A Cas whose key expires. `value` and `ttl_ms` are required."""
+
+    ttl_ms: int = 0
+
+
+BatchOperation = Put | Delete | Cas | Get | TimedPut | TimedCas
+
+
 class Batch(msgspec.Struct, array_like=True, tag=5, gc=False):
     """Applies operations atomically at one revision. If any Cas fails, nothing is applied."""
 
     seq: int
-    operations: list[Put | Delete | Cas | Get]
+    operations: list[BatchOperation]
 
 
 class DeleteRange(msgspec.Struct, array_like=True, tag=6, gc=False):
@@ -115,8 +134,83 @@ class Restore(msgspec.Struct, array_like=True, tag=8, gc=False):
     records: list[Item]
 
 
-Mutation = Put | Delete | Cas | Batch | DeleteRange | Restore
-ReadOperation = Get | Scan
+class TimedRestore(Restore, tag=11, gc=False):
+    """A Restore whose records may expire."""
+
+    ttls_ms: list[int]  # one per record; 0 = none
+
+
+class Incr(msgspec.Struct, array_like=True, tag=12, gc=False):
+    """Adds to a decimal 64-bit integer, and keeps the key's TTL. A missing key counts as 0.
+
+    Returns the new Found, or Mismatch if the value is not such an integer or the sum would overflow.
+    """
+
+    seq: int
+    key: bytes
+    delta: int
+    ttl_ms: int = 0  # applies only if this creates the key
+
+
+class SetTtl(msgspec.Struct, array_like=True, tag=13, gc=False):
+    """Restarts a key's TTL, or removes it with 0. Returns the key's unchanged mod revision, or 0 if it is missing."""
+
+    seq: int
+    key: bytes
+    ttl_ms: int
+
+
+class GetTtl(msgspec.Struct, array_like=True, tag=14, gc=False):
+    """Returns the milliseconds left (at least 1), 0 if the key has no TTL, or None if it is missing."""
+
+    seq: int
+    key: bytes
+
+
+class GetAt(msgspec.Struct, array_like=True, tag=15, gc=False):
+    """Reads a key as of a past revision.
+
+    Returns Found, None, or a later revision at which the key was still the same: the caller repeats the read there.
+    """
+
+    seq: int
+    key: bytes
+    revision: int
+
+
+class KeyHistory(msgspec.Struct, array_like=True, tag=16, gc=False):
+    """Returns a HistoryPage of a key's retained changes, newest first."""
+
+    seq: int
+    key: bytes
+    before: int = 0  # only changes below this revision; 0 = all
+    limit: int = SCAN_KEYS_MAX
+
+
+class ReadChanges(msgspec.Struct, array_like=True, tag=17, gc=False):
+    """Returns a ChangePage of one shard's changes after a position, which may extend beyond the shard."""
+
+    seq: int
+    key: bytes  # selects the shard
+    pieces: list[Piece]  # with `end`, a Position; pieces with a negative revision are skipped
+    end: bytes
+    previous: bool = False  # include previous records
+
+
+class ScanKeys(Scan, tag=18, gc=False):
+    """A Scan whose items have empty values."""
+
+
+class Count(Scan, tag=19, gc=False):
+    """Counts the keys of one page, and returns Counted."""
+
+
+class ScanTtls(Scan, tag=20, gc=False):
+    """A Scan that returns a TimedPage."""
+
+
+Mutation = Put | Delete | Cas | Batch | DeleteRange | Restore | TimedPut | TimedCas | TimedRestore | Incr | SetTtl
+ReadOperation = Get | Scan | GetTtl | GetAt | KeyHistory | ReadChanges | ScanKeys | Count | ScanTtls
 
 
 class Page(msgspec.Struct, array_like=True, tag=2, gc=False, frozen=True):
@@ -162,7 +256,68 @@ class Restored(msgspec.Struct, array_like=True, tag=7, gc=False, frozen=True):
     end: bytes
 
 
-Result = int | None | Found | Page | Mismatch | BatchDone | RangeDeleted | Failure | Restored
+class TimedPage(Page, tag=8, gc=False, frozen=True):
+    ttls_ms: list[int]  # the time left for each item; 0 = it has no TTL
+
+
+class Counted(msgspec.Struct, array_like=True, tag=9, gc=False, frozen=True):
+    count: int
+    cursor: bytes | None  # as in Page
+    revision: int
+
+
+class Change(msgspec.Struct, array_like=True, gc=False, frozen=True):
+    """What one revision did to one key."""
+
+    key: bytes
+    revision: int
+    record: Found | None  # None = deleted
+    previous: Found | None  # None = created, or not requested
+
+
+class HistoryPage(msgspec.Struct, array_like=True, tag=10, gc=False, frozen=True):
+    changes: list[Change]  # may be empty although more follow
+    cursor: int | None  # the next `before`; None = finished
+    compacted: int  # the key's changes up to this revision are no longer retained
+
+
+class Delta(msgspec.Struct, array_like=True, gc=False, frozen=True):
+    """All changes of [start, end) with a revision in (after, upto], ordered by revision and key.
+
+    This stays true whichever replica reported it, and whenever. A reader takes the changes with
+    `after <= position.at(key) < revision`, and then calls `position.advance(start, end, upto, after=after)`.
+    """
+
+    start: bytes
+    end: bytes
+    after: int
+    upto: int
+    changes: list[Change]
+
+
+class ChangePage(msgspec.Struct, array_like=True, tag=11, gc=False, frozen=True):
+    deltas: list[Delta]  # to be taken in order
+    more: bool  # False: the position has now reached `revision` throughout the shard
+    start: bytes  # of the shard, like the next two
+    end: bytes
+    revision: int
+
+
+Result = (
+    int
+    | None
+    | Found
+    | Page
+    | Mismatch
+    | BatchDone
+    | RangeDeleted
+    | Failure
+    | Restored
+    | TimedPage
+    | Counted
+    | HistoryPage
+    | ChangePage
+)
 """int = the revision of the change (0 = nothing to change); None = a Get that found nothing."""
 
 

@@ -34,6 +34,7 @@ class Feature(StrEnum):
     SECRET_COMMENTS = "ignoring a leading comment in the secret file"
     REQUEST_FINGERPRINT = "detecting a reused idempotency key"
     POLICY = "managing credentials and tenants"
+    HISTORY = "using history, watches, TTLs, counters or long keys"
 
 
 SINCE: Mapping[Feature, str] = {
@@ -45,6 +46,7 @@ SINCE: Mapping[Feature, str] = {
     Feature.SECRET_COMMENTS: "0.3.0",
     Feature.REQUEST_FINGERPRINT: "0.3.0",
     Feature.POLICY: "0.3.0",
+    Feature.HISTORY: "0.3.0",
 }
 assert set(SINCE) == set(Feature)
 

@@ -16,7 +16,7 @@ from typing import Literal
 import msgspec
 
 from kvstore.base.errors import TooLarge
-from kvstore.base.limits import BATCH_OPERATIONS_MAX, MIB
+from kvstore.base.limits import BATCH_OPERATIONS_MAX, HISTORY_BYTES_DEFAULT, HISTORY_SECONDS_DEFAULT, MIB
 from kvstore.base.operations import Batch, Cas, Delete, Get, Put
 from kvstore.meta.members import all_items
 from kvstore.state.shard import ShardState
@@ -51,12 +51,15 @@ class Credential(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Tenant(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The limits of one keyspace. 0 means unlimited."""
+    """The settings of one keyspace. A quota or rate limit of 0 means unlimited."""
 
     quota_bytes: int = 0
     rate_limit: int = 0  # operations per second, over the whole cluster
     suspended: bool = False
     deleted: bool = False  # permanent: keyspace numbers are never reused
+    history_seconds: int = HISTORY_SECONDS_DEFAULT  # 0 turns history off
+    history_bytes: int = HISTORY_BYTES_DEFAULT  # per shard
+    long_keys: bool = False  # fixed at creation
 
 
 class Policy(msgspec.Struct, frozen=True):

@@ -16,6 +16,7 @@ from typing import Any, Protocol, final
 import msgspec
 
 from kvstore.base.operations import Found
+from kvstore.storage.planes import BlockRange
 from raft.storage import LogReader
 from raft.types import ConfState, Entry, HardState, SnapshotMeta
 
@@ -171,6 +172,7 @@ class ShardImage(msgspec.Struct, frozen=True, array_like=True):
     conf_state: tuple[tuple[int, ...], tuple[int, ...], tuple[int, ...], tuple[int, ...], bool]
     meta: bytes  # descriptor, revision, stamp, floor, ... (kvstore/state/shard_meta)
     data_bytes: int | None = None  # size of all flushed keys and values; None = stored in `meta`
+    history: tuple[BlockRange, ...] = ()  # the history blocks that the shard needs
 
 
 @dataclass(slots=True)

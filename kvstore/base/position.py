@@ -1,0 +1,77 @@
+"""A position in the stream of a keyspace's changes.
+
+Revisions are per shard, but a key's revision only rises, through splits and merges too. A position is therefore a map
+from key ranges to revisions, and names no shard. All keys here are user keys.
+
+Invariant: a key changes at most once per revision, and a revision's changes are ordered by key. The position after any
+           change is therefore such a map too: its revision up to that key, and the one before for the rest.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator
+
+Piece = tuple[bytes, int]
+"""A start key and a revision, which applies up to the next piece's start key."""
+
+
+def overlap(start: bytes, end: bytes, other_start: bytes, other_end: bytes) -> tuple[bytes, bytes] | None:
+    """The intersection of two ranges, or None if it is empty. An empty end is unbounded."""
+    start = max(start, other_start)
+    end = min(end, other_end) if end and other_end else end or other_end
+    return (start, end) if not end or start < end else None
+
+
+class Position:
+    """A revision for every key of [start, end). Adjacent pieces always have different revisions."""
+
+    __slots__ = ("_revisions", "_starts", "end")
+
+    def __init__(self, pieces: Iterable[Piece], end: bytes) -> None:
+        """There must be at least one piece. Their start keys must ascend and be below `end`."""
+        self.end = end
+        self._starts: list[bytes] = []
+        self._revisions: list[int] = []
+        for start, revision in pieces:
+            if self._revisions[-1:] != [revision]:
+                self._starts.append(start)
+                self._revisions.append(revision)
+
+    @property
+    def start(self) -> bytes:
+        return self._starts[0]
+
+    def pieces(self) -> list[Piece]:
+        return list(zip(self._starts, self._revisions, strict=True))
+
+    def at(self, key: bytes) -> int:
+        """The revision of a key within the range."""
+        return self._revisions[bisect_right(self._starts, key) - 1]
+
+    def within(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes, int]]:
+        """(start, end, revision) of each piece, clipped to the given range."""
+        bounds = overlap(start, end, self.start, self.end)
+        if bounds is not None:
+            start, end = bounds
+            first, stop = self._indexes(start, end)
+            for at in range(first, stop):
+                yield max(start, self._starts[at]), self._starts[at + 1] if at + 1 < stop else end, self._revisions[at]
+
+    def advance(self, start: bytes, end: bytes, revision: int, *, after: int = -1) -> None:
+        """Raise to `revision` those keys of the range that have reached `after`. Nothing is ever lowered."""
+        for low, high, current in list(self.within(start, end)):
+            if after <= current < revision:
+                self._set(low, high, revision)
+
+    def _indexes(self, start: bytes, end: bytes) -> tuple[int, int]:
+        return bisect_right(self._starts, start) - 1, bisect_left(self._starts, end) if end else len(self._starts)
+
+    def _set(self, start: bytes, end: bytes, revision: int) -> None:
+        first = bisect_left(self._starts, start)
+        stop = bisect_right(self._starts, end) if end else len(self._starts)
+        new = [] if first and self._revisions[first - 1] == revision else [(start, revision)]
+        if end != self.end and self._revisions[stop - 1] != revision:
+            new.append((end, self._revisions[stop - 1]))
+        self._starts[first:stop] = [key for key, _ in new]
+        self._revisions[first:stop] = [number for _, number in new]
