@@ -2,6 +2,7 @@
 
 Invariant: once creation is acknowledged, a majority of the founders has durably stored the first shard.
 Invariant: creation is idempotent: a retry returns the same keyspace.
+Invariant: initial settings are committed with the keyspace, and a founder learns them before it bootstraps.
 Called by: admin/node_admin, placement/driver (found), the router (find).
 """
 
@@ -13,6 +14,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from kvstore.admin.access import META_SECONDS_MAX, NodeAccess
 from kvstore.admin.keyspace_deletion import KeyspaceDeletion
@@ -20,7 +22,7 @@ from kvstore.admin.peer_api import PeerClient
 from kvstore.admin.policy import PolicyAdmin
 from kvstore.base.errors import Conflict, Invalid, KVError, NotFound, Unavailable
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME, META_SHARD
-from kvstore.base.operations import Batch, Cas, Delete, Get, Put
+from kvstore.base.operations import Batch, Cas
 from kvstore.base.versions import Feature
 from kvstore.host.driver import HostDriver
 from kvstore.meta.desired_state import FACTOR_PREFIX, checked_setting, encode_setting, setting_key
@@ -34,6 +36,8 @@ from kvstore.meta.keyspaces import (
     read_keyspaces,
     take_next_number,
 )
+from kvstore.meta.policy import Tenant, read_policy
+from kvstore.meta.policy_edits import settings_of, with_settings
 from kvstore.meta.shard_ids import take_next
 from kvstore.placement.driver import WARMING_UP
 from kvstore.placement.model.founders import choose_founders
@@ -65,6 +69,7 @@ class KeyspaceAdmin:
         self._node = node
         self._keyspaces = router.keyspaces
         self._peers = peers
+        self._policy = policy
         self._placement_service = placement_service
         self._founding = LateFounding(host)
         self._next_lookup = 0.0
@@ -86,9 +91,15 @@ class KeyspaceAdmin:
         self._keyspaces.learn({row["name"]: row["number"] for row in rows}, certain=True)
         return rows
 
-    async def create(self, name: str, factor: int | None) -> dict[str, Any]:
-        """Return name, number, replication_factor and created (False if the keyspace already existed)."""
-        arguments = {"name": name, "factor": factor}
+    async def create(self, name: str, factor: int | None, settings: Mapping[str, int] | None = None) -> dict[str, Any]:
+        """Return name, number, replication_factor, `settings`, and created (False if the keyspace already existed).
+
+        `settings` may have history_seconds, history_bytes and long_keys.
+        """
+        arguments: dict[str, Any] = {"name": name, "factor": factor}
+        if settings:  # an older meta leader does not know the argument
+            self._require(Feature.HISTORY)
+            arguments["settings"] = dict(settings)
         answer = await self._node.at_leader(META_SHARD, "create_keyspace", arguments, seconds=2 * META_SECONDS_MAX)
         self._keyspaces.learn({name: answer["number"]})
         return answer
@@ -115,6 +126,11 @@ class KeyspaceAdmin:
             raise NotFound(f"there is no keyspace {name!r}")
         return number
 
+    def _require(self, feature: Feature) -> None:
+        version = self._host.environment.cluster_version
+        if not version.allows(feature):
+            raise Unavailable(version.refusal(feature))
+
     # -- on the meta leader ------------------------------------------------------------------------------------------
 
     def _meta(self) -> ShardState:
@@ -132,7 +148,11 @@ class KeyspaceAdmin:
         ]
         return {"keyspaces": rows}
 
-    async def _create_here(self, *, name: str, factor: int | None) -> dict[str, Any]:
+    async def _create_here(
+        self, *, name: str, factor: int | None, settings: dict[str, int] | None = None
+    ) -> dict[str, Any]:
+        settings = settings or {}
+        tenant = with_settings(name, Tenant(), settings)
         await self._node.bind_founders()
         state = self._meta()
         records = read_keyspaces(state)
@@ -141,21 +161,24 @@ class KeyspaceAdmin:
         if created:
             if len(records) >= KEYSPACES_MAX:
                 raise Invalid(f"the limit of {KEYSPACES_MAX} keyspaces has been reached")
-            version = self._host.environment.cluster_version
-            if not version.allows(Feature.KEYSPACES):
-                raise Unavailable(version.refusal(Feature.KEYSPACES))
-            known = await self._write(state, name, factor)
+            self._require(Feature.KEYSPACES)
+            known = await self._write(state, name, factor, tenant)
         (row,) = [row for row in (await self._list_here())["keyspaces"] if row["name"] == name]
         if factor not in (None, row["replication_factor"]):
             text = f"to change it, run kvctl settings set {FACTOR_PREFIX}{name}={factor}"
             raise Conflict(f"keyspace {name} already has a replication factor of {row['replication_factor']}; {text}")
+        stored = settings_of(read_policy(self._meta()).tenants.get(row["number"], Tenant()))
+        for field, value in settings.items():
+            if stored.get(field) != value:
+                text = "it is fixed at creation" if field == "long_keys" else "to change it, run kvctl keyspaces set"
+                raise Conflict(f"keyspace {name} already exists with another value of {field}; {text}")
         if known is not None:
             await self._ensure_bootstrapped(known)
             await self._broadcast_name(known)
-        done: dict[str, Any] = {**row, "created": created}
+        done: dict[str, Any] = {**row, **settings, "created": created}
         return done
 
-    async def _write(self, state: ShardState, name: str, factor: int | None) -> KeyspaceRecord:
+    async def _write(self, state: ShardState, name: str, factor: int | None, tenant: Tenant) -> KeyspaceRecord:
         placement_service = self._placement_service()
         if not placement_service.driver.ready:
             raise Unavailable(WARMING_UP)
@@ -166,7 +189,7 @@ class KeyspaceAdmin:
         if len(record.founders) < wanted and placement_service.driver.discovering:
             raise Unavailable(WARMING_UP)
         leftover = state.get(keyspace_key(name))  # of a deleted keyspace, after offline recovery
-        writes: list[Put | Delete | Cas | Get] = [
+        writes = [
             next_number,
             next_shard,
             Cas(0, keyspace_key(name), encode_keyspace(record), 0 if leftover is None else leftover.mod_revision),
@@ -174,7 +197,10 @@ class KeyspaceAdmin:
         if factor is not None:
             setting = f"{FACTOR_PREFIX}{number}"
             writes.append(Cas(0, setting_key(setting), encode_setting(checked_setting(setting, factor)), 0))
-        await self._node.write_meta(Batch(0, writes))
+        if tenant == Tenant():
+            await self._node.write_meta(Batch(0, [*writes]))
+        else:
+            await self._policy.change(lambda old: replace(old, tenants={**old.tenants, number: tenant}), writes)
         logger.info("created keyspace %s (number %d) with shard %d", name, number, shard)
         return record
 
@@ -199,8 +225,11 @@ class KeyspaceAdmin:
         return done + await self._bootstrap_on(first, record)
 
     async def _bootstrap_on(self, node: str, record: KeyspaceRecord) -> bool:
-        arguments = {"record": encode_keyspace(record).hex()}
+        arguments: dict[str, Any] = {"record": encode_keyspace(record).hex()}
         try:
+            policy = read_policy(self._meta())
+            if record.number in policy.tenants:  # never true while the cluster has nodes that lack the argument
+                arguments["policy"] = policy.version
             if node == self._host.environment.node:
                 await self._found_here(**arguments)
                 return True
@@ -233,11 +262,13 @@ class KeyspaceAdmin:
 
     # -- on a founder ------------------------------------------------------------------------------------------------
 
-    async def _found_here(self, *, record: str) -> dict[str, Any]:
+    async def _found_here(self, *, record: str, policy: int = 0) -> dict[str, Any]:
         try:
             known = msgspec.msgpack.decode(bytes.fromhex(record), type=KeyspaceRecord)
         except (ValueError, msgspec.MsgspecError) as error:
             raise Invalid(f"malformed keyspace record: {error}") from None
+        if policy:
+            await self._policy.catch_up(policy)
         self._keyspaces.learn({known.name: known.number})
         await self._founding.found(known)
         self._founding.campaign(known)

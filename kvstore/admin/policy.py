@@ -58,6 +58,12 @@ class PolicyAdmin:
         self._require_version()
         return await self._fetch(seconds)
 
+    async def catch_up(self, version: int) -> None:
+        """Make sure that this node has at least that version of the policy. Raises KVError."""
+        cached = self.cache.current
+        if (cached is None or cached.version < version) and (await self._fetch(REQUEST_SECONDS)).version < version:
+            raise Unavailable("the meta leader returned an outdated policy")
+
     async def change(self, edit: Callable[[Policy], Policy], also: Sequence[Put | Delete | Cas] = ()) -> Policy:
         """On the meta leader: commit `edit(policy)`, atomically with `also`. Raises KVError, which `edit` may too."""
         self._require_version()

@@ -1,4 +1,4 @@
-"""Sets a keyspace's limits, and describes its limits and usage for the API and the metrics."""
+"""Changes a keyspace's settings, and describes its settings and usage for the API and the metrics."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Any
 
-import msgspec
 from msgspec.structs import replace
 
 from kvstore.admin.access import NodeAccess
@@ -18,9 +17,9 @@ from kvstore.base.ids import META_SHARD
 from kvstore.base.versions import Feature
 from kvstore.meta.keyspaces import numbers_of, read_keyspaces
 from kvstore.meta.policy import Policy, Tenant
+from kvstore.meta.policy_edits import settings_of, with_settings
 from kvstore.replica.environment import Environment
 
-_SETTABLE = ("quota_bytes", "rate_limit", "suspended")
 _METRICS: Mapping[str, Callable[[Tenant, Meter], float]] = {
     "kvstore_keyspace_used_bytes": lambda _, meter: meter.usage.used_bytes,
     "kvstore_keyspace_quota_bytes": lambda tenant, _: tenant.quota_bytes,
@@ -56,7 +55,7 @@ class TenantAdmin:
     def describe(self, number: int) -> dict[str, Any]:
         tenant, meter = self._lookup(number)
         return {
-            **_limits(tenant),
+            **settings_of(tenant),
             "used_bytes": meter.usage.used_bytes,
             "operations_per_second": round(meter.usage.admitted_rate, 1),
             "refused_per_second": round(meter.usage.refused_rate, 1),
@@ -64,14 +63,17 @@ class TenantAdmin:
 
     async def update(self, name: str, changes: Mapping[str, int]) -> dict[str, Any]:
         version = self._environment.cluster_version
-        if not version.allows(Feature.POLICY):  # an older meta leader does not know the operation
-            raise Unavailable(version.refusal(Feature.POLICY))
+        feature = Feature.HISTORY if changes.keys() & {"history_seconds", "history_bytes"} else Feature.POLICY
+        if not version.allows(feature):  # an older meta leader does not know the operation
+            raise Unavailable(version.refusal(feature))
         try:
             return await self._node.at_leader(META_SHARD, "set_tenant", {"name": name, "changes": dict(changes)})
         except Unavailable as error:  # also stands for a lost response
             raise Timeout(f"{error.message}; the change may have been applied") from None
 
     async def _update_here(self, *, name: str, changes: dict[str, int]) -> dict[str, Any]:
+        if "long_keys" in changes:
+            raise Invalid("long_keys is fixed when a keyspace is created")
         number = 0
 
         def edit(policy: Policy) -> Policy:
@@ -82,29 +84,14 @@ class TenantAdmin:
             old = policy.tenants.get(number, Tenant())
             if not number or old.deleted:
                 raise NotFound(f"there is no keyspace {name!r}")
-            tenants = {**policy.tenants, number: _changed(old, changes)}
+            tenants = {**policy.tenants, number: with_settings(name, old, changes)}
             return replace(policy, tenants={key: one for key, one in tenants.items() if one != Tenant()})
 
         policy = await self._policy.change(edit)
-        return {"name": name, "number": number, **_limits(policy.tenants.get(number, Tenant()))}
+        return {"name": name, "number": number, **settings_of(policy.tenants.get(number, Tenant()))}
 
     def _lookup(self, number: int) -> tuple[Tenant, Meter]:
         return self.reports.tenants().get(number, Tenant()), self.reports.meters[number]
 
     def _by_keyspace(self, value: Callable[[Tenant, Meter], float]) -> dict[str, float]:
         return {name: value(*self._lookup(number)) for name, number in self._numbers().items()}
-
-
-def _limits(tenant: Tenant) -> dict[str, Any]:
-    return {field: getattr(tenant, field) for field in _SETTABLE}
-
-
-def _changed(old: Tenant, changes: dict[str, int]) -> Tenant:
-    """Validates what a peer sent: one undecodable record would make the whole policy unreadable."""
-    try:
-        new = msgspec.convert({**_limits(old), **changes}, Tenant)
-    except msgspec.ValidationError as error:
-        raise Invalid(f"malformed limits: {error}") from None
-    if new.deleted or min(new.quota_bytes, new.rate_limit) < 0:
-        raise Invalid(f"only {', '.join(_SETTABLE)} can be set, and not below 0")
-    return new

@@ -12,7 +12,7 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
-from kvstore.base.limits import KEY_BYTES_MAX
+from kvstore.base.limits import HISTORY_BYTES_DEFAULT, HISTORY_SECONDS_DEFAULT, KEY_BYTES_MAX
 
 GRANTS_MAX = 64  # per credential
 DURATION_SECONDS_MAX = 3_650 * 86_400
@@ -102,12 +102,15 @@ class CredentialEntry(_Principal, frozen=True):
 
 
 class TenantEntry(_Document, frozen=True):
-    """The limits of a keyspace. It is identified by name, because numbers differ between clusters."""
+    """The settings of a keyspace. It is identified by name, because numbers differ between clusters."""
 
     keyspace: Name
     quota_bytes: Limit = 0
     rate_limit: Limit = 0
     suspended: bool = False
+    history_seconds: Annotated[int, Meta(ge=0, le=DURATION_SECONDS_MAX)] = HISTORY_SECONDS_DEFAULT  # 0 = off
+    history_bytes: Annotated[int, Meta(ge=1, le=(1 << 63) - 1)] = HISTORY_BYTES_DEFAULT
+    long_keys: bool = False  # fixed at creation, so an import only checks it
 
     def __post_init__(self) -> None:
         check_name(self.keyspace, "keyspace")

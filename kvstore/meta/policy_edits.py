@@ -1,4 +1,4 @@
-"""Pure changes to the policy's credentials, and conversion to and from their JSON form.
+"""Pure changes to the policy's credentials and tenants, and conversion to and from their JSON form.
 
 Invariant: repeating a change has no further effect and raises no error, so a lost response can be retried.
 Invariant: a token hash belongs to at most one credential.
@@ -7,7 +7,9 @@ Invariant: a token hash belongs to at most one credential.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from typing import Any
 
+import msgspec
 from msgspec.structs import asdict, replace
 
 from kvstore.base.errors import Conflict, Invalid, NotFound
@@ -66,20 +68,36 @@ def rotate(policy: Policy, name: str, old: bytes, new: bytes, grace_until_ms: in
     return replace(policy, credentials={**policy.credentials, name: rotated})
 
 
+def settings_of(tenant: Tenant | TenantEntry) -> dict[str, Any]:
+    return {field: getattr(tenant, field) for field in TenantEntry.__struct_fields__ if field != "keyspace"}
+
+
+def with_settings(name: str, old: Tenant, changes: Mapping[str, int]) -> Tenant:
+    """Validates what a peer sent: one undecodable record would make the whole policy unreadable."""
+    try:
+        entry = msgspec.convert({**settings_of(old), **changes, "keyspace": name}, TenantEntry)
+    except msgspec.ValidationError as error:
+        raise Invalid(f"malformed keyspace settings: {error}") from None
+    return replace(old, **settings_of(entry))
+
+
 def set_limits(policy: Policy, entries: Iterable[TenantEntry], numbers: Mapping[str, int]) -> Policy:
     tenants = dict(policy.tenants)
     for entry in entries:
         number = numbers.get(entry.keyspace)
         if number is None or tenants.get(number, Tenant()).deleted:
             raise NotFound(f"there is no keyspace {entry.keyspace!r}")
-        tenants[number] = Tenant(entry.quota_bytes, entry.rate_limit, entry.suspended)
+        long_keys = tenants.get(number, Tenant()).long_keys
+        if entry.long_keys and not long_keys:
+            raise Conflict(f"keyspace {entry.keyspace} needs long keys, but was created without them")
+        tenants[number] = replace(Tenant(**settings_of(entry)), long_keys=long_keys)
     return replace(policy, tenants=tenants)
 
 
 def limits_by_name(policy: Policy, numbers: Mapping[str, int]) -> tuple[TenantEntry, ...]:
-    """Omits deleted keyspaces and those without limits."""
+    """Omits deleted keyspaces and those with default settings."""
     return tuple(
-        TenantEntry(name, tenant.quota_bytes, tenant.rate_limit, tenant.suspended)
+        TenantEntry(name, **settings_of(tenant))
         for name, number in sorted(numbers.items())
         if (tenant := policy.tenants.get(number, Tenant())) != Tenant() and not tenant.deleted
     )

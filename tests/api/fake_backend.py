@@ -569,7 +569,7 @@ class FakeKeyspaces:
     async def all(self) -> list[dict[str, Any]]:
         return [{"name": "default", "number": 1, "replication_factor": 3}]
 
-    async def create(self, name: str, factor: int | None) -> dict[str, Any]:
+    async def create(self, name: str, factor: int | None, settings: object = None) -> dict[str, Any]:
         self._admin.calls.append(("create_keyspace", name, factor))
         return {"name": name, "number": 2, "replication_factor": factor or 3, "created": name != "default"}
 

@@ -1,4 +1,4 @@
-"""Endpoints that list and create keyspaces, and set their limits."""
+"""Endpoints that list and create keyspaces, and change their settings."""
 
 from __future__ import annotations
 
@@ -11,20 +11,34 @@ from kvstore.api.rest.body import BodyReader, decode_json
 from kvstore.api.rest.encoding import document
 from kvstore.base.errors import Invalid, NotFound
 from kvstore.base.limits import KIB
+from kvstore.base.policy_document import DURATION_SECONDS_MAX
 from kvstore.service.protocol import KeyspaceActions, TenantActions
 
 _BODY_BYTES_MAX = 4 * KIB
 FACTOR_MAX = 7  # as the setting replication_factor
 LIMIT_MAX = 2**53 - 1  # exact in every JSON parser
+INTEGER_BOUNDS = {
+    "replication_factor": (1, FACTOR_MAX),
+    "quota_bytes": (0, LIMIT_MAX),
+    "rate_limit": (0, LIMIT_MAX),
+    "history_seconds": (0, DURATION_SECONDS_MAX),
+    "history_bytes": (1, LIMIT_MAX),
+}
 
 
-class KeyspaceBody(msgspec.Struct, forbid_unknown_fields=True):
+class _Body(msgspec.Struct, forbid_unknown_fields=True):
+    history_seconds: int | float | msgspec.UnsetType = msgspec.UNSET  # 3.0 is an integer in JSON
+    history_bytes: int | float | msgspec.UnsetType = msgspec.UNSET
+
+
+class KeyspaceBody(_Body):
     """With None, the keyspace follows the cluster's replication_factor setting."""
 
-    replication_factor: int | float | None = None  # 3.0 is an integer in JSON
+    replication_factor: int | float | None = None
+    long_keys: bool | msgspec.UnsetType = msgspec.UNSET
 
 
-class LimitsBody(msgspec.Struct, forbid_unknown_fields=True):
+class LimitsBody(_Body):
     """An absent field stays as it is, and 0 removes a limit."""
 
     quota_bytes: int | float | msgspec.UnsetType = msgspec.UNSET
@@ -52,11 +66,7 @@ class KeyspaceEndpoint:
         query_of(request, frozenset())
         name = decode_name(segment_of(request, 3), "keyspace")
         data = await self._bodies.read(request, _BODY_BYTES_MAX, "body")
-        changes = msgspec.to_builtins(decode_json(_decode_limits, data, "body"))
-        for field in sorted(changes.keys() - {"suspended"}):
-            if not 0 <= changes[field] <= LIMIT_MAX or changes[field] % 1:
-                raise Invalid(f"malformed body: {field} must be an integer from 0 to {LIMIT_MAX}")
-            changes[field] = int(changes[field])
+        changes = _given(decode_json(_decode_limits, data, "body"))
         return document(request, await self._tenants.update(name, changes))
 
     async def delete(self, request: web.Request) -> web.Response:
@@ -70,7 +80,17 @@ class KeyspaceEndpoint:
         except NotFound:
             raise Invalid("a keyspace name must be a letter or digit, then up to 62 letters, digits or . _ -") from None
         data = await self._bodies.read(request, _BODY_BYTES_MAX, "body")
-        factor = decode_json(_decode, data or b"{}", "body").replication_factor
-        if factor is not None and (factor != int(factor) or not 1 <= factor <= FACTOR_MAX):
-            raise Invalid(f"malformed body: replication_factor must be an integer from 1 to {FACTOR_MAX}")
-        return document(request, await self._keyspaces.create(name, None if factor is None else int(factor)))
+        settings = _given(decode_json(_decode, data or b"{}", "body"))
+        factor = settings.pop("replication_factor", None)
+        return document(request, await self._keyspaces.create(name, factor, settings))
+
+
+def _given(body: _Body) -> dict[str, int]:
+    """The fields that have a value. Raises Invalid."""
+    fields = {field: value for field, value in msgspec.to_builtins(body).items() if value is not None}
+    for field, (low, high) in INTEGER_BOUNDS.items():
+        if field in fields:
+            if not low <= fields[field] <= high or fields[field] % 1:
+                raise Invalid(f"malformed body: {field} must be an integer from {low} to {high}")
+            fields[field] = int(fields[field])
+    return fields
