@@ -12,6 +12,11 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
 
+from kvstore.base.limits import LONG_KEY_BYTES_MAX
+
+UNLISTED = -1
+"""The revision of keys that a watch's initial listing has not reached yet."""
+
 Piece = tuple[bytes, int]
 """A start key and a revision, which applies up to the next piece's start key."""
 
@@ -21,6 +26,14 @@ def overlap(start: bytes, end: bytes, other_start: bytes, other_end: bytes) -> t
     start = max(start, other_start)
     end = min(end, other_end) if end and other_end else end or other_end
     return (start, end) if not end or start < end else None
+
+
+def key_after(key: bytes) -> bytes:
+    """The end of the range that contains only this key. It is no longer than the longest key."""
+    if len(key) < LONG_KEY_BYTES_MAX:
+        return key + b"\x00"
+    stem = key.rstrip(b"\xff")
+    return stem and stem[:-1] + bytes((stem[-1] + 1,))
 
 
 class Position:
@@ -41,6 +54,14 @@ class Position:
     @property
     def start(self) -> bytes:
         return self._starts[0]
+
+    def __len__(self) -> int:
+        return len(self._starts)
+
+    def copy(self) -> Position:
+        other = Position((), self.end)
+        other._starts, other._revisions = self._starts.copy(), self._revisions.copy()
+        return other
 
     def pieces(self) -> list[Piece]:
         return list(zip(self._starts, self._revisions, strict=True))
@@ -63,6 +84,17 @@ class Position:
         for low, high, current in list(self.within(start, end)):
             if after <= current < revision:
                 self._set(low, high, revision)
+
+    def step(self, start: bytes, end: bytes, after: int, revision: int) -> bool:
+        """A faster `advance` for a range that is exactly one piece, at `after`. Otherwise it only returns False."""
+        starts, revisions = self._starts, self._revisions
+        at = bisect_right(starts, start) - 1
+        if starts[at] != start or not revisions[at] == after <= revision or (at and revisions[at - 1] == revision):
+            return False
+        if end != self.end if at + 1 == len(starts) else (end != starts[at + 1] or revisions[at + 1] == revision):
+            return False
+        revisions[at] = revision
+        return True
 
     def _indexes(self, start: bytes, end: bytes) -> tuple[int, int]:
         return bisect_right(self._starts, start) - 1, bisect_left(self._starts, end) if end else len(self._starts)

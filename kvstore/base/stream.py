@@ -13,8 +13,8 @@ from typing import Annotated
 import msgspec
 
 from kvstore.base.errors import Invalid
-from kvstore.base.limits import SESSION_BYTES
-from kvstore.base.operations import Result
+from kvstore.base.limits import DEADLINE_MS_DEFAULT, KIB, SESSION_BYTES
+from kvstore.base.operations import Delta, Result
 from kvstore.base.shards import Route
 
 LINEARIZABLE = -1
@@ -22,6 +22,9 @@ LINEARIZABLE = -1
 
 FRAME_ENVELOPE_BYTES = 128
 """Upper bound on what a Mutate or Read adds to its operations: 11 numbers of 9 bytes, the session and a flag."""
+
+WATCH_CREDIT_BYTES = 1_024 * KIB
+"""The default window of a watch."""
 
 KeyspaceNumber = Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)]
 """0 = unspecified."""
@@ -78,7 +81,35 @@ class Ping(msgspec.Struct, array_like=True, tag=5, gc=False):
     id: int
 
 
-Request = Hello | Mutate | Read | GetRoutes | Ping
+class Watch(msgspec.Struct, array_like=True, tag=6, gc=False):
+    """Opens a watch of [start, end) on any node. Watching and any number of Changes follow, until a Refused."""
+
+    id: int
+    keyspace: str
+    start: bytes
+    end: bytes  # b"" = unbounded
+    resume: str | None = None
+    initial: bool = False  # ignored with `resume`, which records how far the listing got
+    previous: bool = False
+    progress: bool = False  # report progress more often
+    credit: Annotated[int, msgspec.Meta(ge=0)] = WATCH_CREDIT_BYTES
+    timeout_ms: int = DEADLINE_MS_DEFAULT  # for opening
+
+
+class Credit(msgspec.Struct, array_like=True, tag=7, gc=False):
+    """Adds to a watch's credit. The node sends Changes only while that is positive. There is no reply."""
+
+    id: int
+    amount: Annotated[int, msgspec.Meta(ge=0)]
+
+
+class Cancel(msgspec.Struct, array_like=True, tag=8, gc=False):
+    """Closes a watch. There is no reply, but frames that are already on their way still arrive."""
+
+    id: int
+
+
+Request = Hello | Mutate | Read | GetRoutes | Ping | Watch | Credit | Cancel
 
 
 class Welcome(msgspec.Struct, array_like=True, tag=1):
@@ -90,6 +121,7 @@ class Welcome(msgspec.Struct, array_like=True, tag=1):
     stamp: int  # the store's time in ms, the base for issued_at
     limits: dict[str, int]
     forwards: bool = False  # the node honours `forward` in Mutate and Read
+    history: bool = False  # the node decodes watch frames, and the operations with tags 9 to 20
 
 
 class Results(msgspec.Struct, array_like=True, tag=2):
@@ -131,10 +163,26 @@ class Pong(msgspec.Struct, array_like=True, tag=5):
     stamp: int
 
 
-Reply = Welcome | Results | Refused | Routes | Pong
+class Watching(msgspec.Struct, array_like=True, tag=6, gc=False):
+    """The watch is active, and its Changes continue from this resume token."""
+
+    id: int
+    token: str
+
+
+class Changes(msgspec.Struct, array_like=True, tag=7, gc=False):
+    """The next Deltas of a watch. The frame uses up `len(deltas)` bytes of credit."""
+
+    id: int
+    deltas: msgspec.Raw  # for `decode_deltas`; encoded once for all watches of a range
+    progress: bool = False  # a progress event follows the deltas; never set before the initial listing is complete
+
+
+Reply = Welcome | Results | Refused | Routes | Pong | Watching | Changes
 
 _requests = msgspec.msgpack.Decoder(list[Request])
 _replies = msgspec.msgpack.Decoder(list[Reply])
+_deltas = msgspec.msgpack.Decoder(list[Delta])
 encode = msgspec.msgpack.Encoder().encode
 
 
@@ -156,3 +204,11 @@ def decode_replies(data: bytes) -> list[Reply]:
         return _replies.decode(data)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise Invalid(f"malformed message: {error}") from None
+
+
+def decode_deltas(data: bytes | msgspec.Raw) -> list[Delta]:
+    """The contents of a Changes frame. Raises Invalid."""
+    try:
+        return _deltas.decode(data)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise Invalid(f"malformed changes: {error}") from None

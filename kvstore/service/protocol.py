@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol
 
+from kvstore.base.events import Event
+from kvstore.base.limits import DEADLINE_MS_DEFAULT
 from kvstore.base.operations import Delete, Get, Mutation, Put, ReadOperation, Result
 from kvstore.base.policy_document import NewCredential, PolicyDocument
 from kvstore.base.shards import Route, ShardDescriptor
@@ -39,6 +41,19 @@ class LeaderHere(Protocol):
 
     def stamp_ms(self) -> int:
         """The shard's current time, for a write whose caller gave no `issued_at`."""
+
+
+class EventSource(Protocol):
+    """An open watch. Its buffer is bounded, so a slow reader only falls behind."""
+
+    @property
+    def token(self) -> str:
+        """Resumes after everything that `next` has returned."""
+
+    async def next(self) -> list[Event]:
+        """Wait for one or more events, including progress events. Safe to cancel. Raises KVError at the end."""
+
+    def close(self) -> None: ...
 
 
 class DataService(Protocol):
@@ -91,6 +106,21 @@ class DataService(Protocol):
         max_staleness_ms: int = -1,
     ) -> tuple[list[Result], int, int]:
         """(results, applied index, age in ms) ; the last two are 0 for linearizable reads."""
+
+    # -- watches
+    async def watch(
+        self,
+        keyspace: str,
+        start: bytes,
+        end: bytes,
+        *,
+        resume: str | None = None,
+        initial: bool = False,
+        previous: bool = False,
+        progress: bool = False,
+        timeout_ms: int = DEADLINE_MS_DEFAULT,
+    ) -> EventSource:
+        """Open a watch, which the caller must close. The arguments are those of `stream.Watch`. Raises KVError."""
 
     # -- the fast path, which needs no task
     def throttled(self, keyspace: str) -> Refused | None:

@@ -284,7 +284,7 @@ class StreamSession:
             self._greeted = True
             self.client = frame.client[:128]
             stamp, limits = self._service.stamp_ms(), asdict(self._limits)
-            self._push(Welcome(STREAM_PROTOCOL, self._node, self._cluster, stamp, limits, forwards=True))
+            self._push(Welcome(STREAM_PROTOCOL, self._node, self._cluster, stamp, limits, forwards=True, history=True))
 
     def _on_control(self, frame: Request) -> None:
         """Handle a frame that needs no shard."""
