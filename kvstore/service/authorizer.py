@@ -11,10 +11,11 @@ import msgspec
 
 from kvstore.base.errors import Forbidden, KeyspaceSuspended, KVError, NotFound, Unavailable
 from kvstore.base.ids import SYSTEM_KEYSPACE
-from kvstore.base.operations import Mutation, ReadOperation, Restore
+from kvstore.base.operations import Mutation, ReadOperation
 from kvstore.base.stream import Routes
 from kvstore.meta.policy import Access, Tenant
 from kvstore.service.authenticator import NO_GRANT, Authenticator, Caller
+from kvstore.service.principal import has_restore
 
 
 class Authorizer:
@@ -63,7 +64,7 @@ class Authorizer:
         return allowed
 
     def audit_restore(self, caller: Caller, keyspace: int, operations: Sequence[Mutation | ReadOperation]) -> None:
-        if Restore in map(type, operations):
+        if has_restore(operations):
             action = f"restore {self._name(keyspace) or keyspace}"
             self._authenticator.audit.record("restore", principal=caller.name, address=caller.address, action=action)
 

@@ -16,6 +16,8 @@ from kvstore.base.operations import (
     Cas,
     DeleteRange,
     Failure,
+    Found,
+    Incr,
     Mismatch,
     Mutation,
     RangeDeleted,
@@ -38,11 +40,13 @@ def checked_result(operation: Mutation, result: Result) -> Result:
         case Failure():
             fits = True
         case Mismatch():
-            fits = isinstance(operation, Cas | Batch)
+            fits = isinstance(operation, Cas | Batch | Incr)
+        case Found():
+            fits = isinstance(operation, Incr)
         case BatchDone():
             fits = isinstance(operation, Batch) and len(result.results) == len(operation.operations)
         case RangeDeleted():
             fits = isinstance(operation, DeleteRange)
         case _:
-            fits = isinstance(result, int) and not isinstance(operation, Batch | DeleteRange)
+            fits = isinstance(result, int) and not isinstance(operation, Batch | DeleteRange | Incr)
     return result if fits else KEY_REUSED

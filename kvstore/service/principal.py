@@ -5,10 +5,35 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import get_args
 
-from kvstore.base.operations import Batch, Cas, Delete, DeleteRange, Get, Mutation, Put, ReadOperation, Restore, Scan
+from kvstore.base.operations import (
+    Batch,
+    Cas,
+    Delete,
+    DeleteRange,
+    Get,
+    GetAt,
+    GetTtl,
+    Incr,
+    KeyHistory,
+    Mutation,
+    Put,
+    ReadChanges,
+    ReadOperation,
+    Restore,
+    Scan,
+    SetTtl,
+    TimedRestore,
+)
 from kvstore.meta.policy import Access, Grant, Role
 
 _LEVELS: tuple[Access, ...] = get_args(Access)
+_RESTORES = frozenset({Restore, TimedRestore})
+_KEY_READS = (Get, GetTtl, GetAt, KeyHistory)
+_KEY_WRITES = (Put, Delete, Cas, Incr, SetTtl)
+
+
+def has_restore(operations: Sequence[Mutation | ReadOperation]) -> bool:
+    return not _RESTORES.isdisjoint(map(type, operations))
 
 
 class Principal:
@@ -43,7 +68,7 @@ class Principal:
 
     def allows(self, keyspace: str, operations: Sequence[Mutation | ReadOperation], *, write: bool) -> bool:
         """With a grant on the whole keyspace, no key is examined."""
-        if write and Restore in map(type, operations):  # it sets the revision of a whole shard
+        if write and has_restore(operations):  # it sets the revision of a whole shard
             return self.covers(keyspace, "admin")
         return self.covers(keyspace, "write" if write else "read") or self._allows_each(keyspace, operations)
 
@@ -51,11 +76,13 @@ class Principal:
         readable = self._prefixes.get((keyspace, "read"), ())
         writable = self._prefixes.get((keyspace, "write"), ())
         for operation in operations:
-            if type(operation) is Get:
+            if isinstance(operation, _KEY_READS):
                 allowed = operation.key.startswith(readable)
-            elif type(operation) is Put or type(operation) is Delete or type(operation) is Cas:
+            elif isinstance(operation, _KEY_WRITES):
                 allowed = operation.key.startswith(writable)
-            elif type(operation) is Scan:
+            elif type(operation) is ReadChanges:  # its key only selects a shard
+                allowed = self.covers(keyspace, "read", min(operation.pieces, default=(b"", 0))[0], operation.end)
+            elif isinstance(operation, Scan):
                 allowed = self.covers(keyspace, "read", operation.start, operation.end)
             elif type(operation) is DeleteRange:
                 allowed = self.covers(keyspace, "write", operation.start, operation.end)

@@ -11,13 +11,13 @@ from collections.abc import Callable, Sequence
 
 from kvstore.admin.tenant_usage import Meter, Meters
 from kvstore.base.errors import KeyspaceSuspended, KVError, NotFound, QuotaExceeded, RateLimited, TooLarge
-from kvstore.base.operations import Batch, Cas, Mutation, Put, ReadOperation, Restore
+from kvstore.base.operations import Batch, Cas, Incr, Mutation, Put, ReadOperation, Restore, TimedRestore
 from kvstore.meta.policy import Tenant
 from kvstore.meta.policy_cache import PolicyCache
 
 BURST_SECONDS = 1.0
 RETRY_STEP_MS = 50  # few distinct delays, so that REST can reuse rendered refusals
-_COMPOUND = frozenset({Batch, Restore})
+_COMPOUND = frozenset({Batch, Restore, TimedRestore})
 
 
 class Bucket:
@@ -102,7 +102,7 @@ def _cost(operations: Sequence[Mutation | ReadOperation]) -> int:
     if _COMPOUND.isdisjoint(map(type, operations)):
         return len(operations)
     return sum(
-        max(1, len(one.operations) if type(one) is Batch else len(one.records) if type(one) is Restore else 1)
+        max(1, len(one.operations) if type(one) is Batch else len(one.records) if isinstance(one, Restore) else 1)
         for one in operations
     )
 
@@ -110,7 +110,7 @@ def _cost(operations: Sequence[Mutation | ReadOperation]) -> int:
 def _stores_data(operation: Mutation | ReadOperation) -> bool:
     if isinstance(operation, Batch):
         return any(map(_stores_data, operation.operations))
-    return isinstance(operation, Put | Restore) or (isinstance(operation, Cas) and operation.value is not None)
+    return isinstance(operation, Put | Restore | Incr) or (isinstance(operation, Cas) and operation.value is not None)
 
 
 def _require_deletes(operations: Sequence[Mutation | ReadOperation], tenant: Tenant) -> None:
