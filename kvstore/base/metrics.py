@@ -91,6 +91,9 @@ _COUNTERS: tuple[tuple[str, str, str], ...] = (
     ("splits", "kvstore_shard_splits", "Splits applied, counted by every replica."),
     ("merges", "kvstore_shard_merges", "Merges applied, counted by every replica."),
     ("sessions_expired", "kvstore_sessions_expired", "Mutations rejected with SESSION_EXPIRED."),
+    ("keys_expired", "kvstore_keys_expired", "Keys deleted by their TTL, counted by the leader."),
+    ("watch_events", "kvstore_watch_events", "Events sent to watchers."),
+    ("watch_catchups", "kvstore_watch_catchups", "Times a watch read history to catch up."),
     ("clock_jumps", "kvstore_clock_jumps",
      "Wall clock jumps detected. Entry timestamps smooth them out."),
     ("consistency_checks", "kvstore_consistency_checks",
@@ -162,6 +165,9 @@ _GAUGES: Mapping[str, tuple[str, str]] = {
     "kvstore_keyspace_rate_limit": ("keyspace", "Cluster-wide limit in operations per second; 0 = none."),
     "kvstore_keyspace_refused_operations": ("keyspace", "Operations refused for a rate limit, quota or suspension."),
     "kvstore_keyspace_used_bytes": ("keyspace", "Cluster-wide size of keys and values, without replication."),
+    "kvstore_watches": ("", "Open watches."),
+    "kvstore_ttl_keys": ("", "Keys with a TTL in local replicas."),
+    "kvstore_history_bytes": ("", "History retained by local replicas."),
     "kvstore_members": ("state", "Cluster members: alive, suspect, dead, left."),
     "kvstore_operators": ("state", "Running and recent operators. Placement driver only."),
     "kvstore_placement_shards": (
@@ -229,6 +235,9 @@ class Metrics:
         self.splits = 0
         self.merges = 0
         self.sessions_expired = 0
+        self.keys_expired = 0
+        self.watch_events = 0
+        self.watch_catchups = 0
         self.clock_jumps = 0
         self.consistency_checks = 0
         self.consistency_checks_incomplete = 0
