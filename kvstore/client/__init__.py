@@ -12,10 +12,12 @@ After changing retries, run tests/client/test_exactly_once.py. Measure the fast 
 """
 
 from kvstore.base.errors import (
+    Compacted,
     Conflict,
     DiskFull,
     Forbidden,
     Invalid,
+    InvalidResumeToken,
     KeyspaceSuspended,
     KVError,
     NotFound,
@@ -28,7 +30,7 @@ from kvstore.base.errors import (
     Unauthenticated,
     Unavailable,
 )
-from kvstore.base.operations import BatchDone, Cas, Delete, Found, Get, Item, Page, Put
+from kvstore.base.operations import BatchDone, Cas, Change, Delete, Found, Get, Item, Page, Put, TimedPage
 from kvstore.base.shards import Route
 from kvstore.client.answers import StaleRead
 from kvstore.client.batch import BatchBuilder, BatchConflict
@@ -42,7 +44,9 @@ __all__ = [
     "BatchConflict",
     "BatchDone",
     "Cas",
+    "Change",
     "Client",
+    "Compacted",
     "Conflict",
     "Connection",
     "ConnectionLost",
@@ -55,6 +59,7 @@ __all__ = [
     "Invalid",
     "InvalidCredentials",
     "InvalidEndpoint",
+    "InvalidResumeToken",
     "Item",
     "KVError",
     "KeyspaceSuspended",
@@ -70,6 +75,7 @@ __all__ = [
     "StaleRead",
     "SyncClient",
     "TLSError",
+    "TimedPage",
     "Timeout",
     "TooLarge",
     "Unauthenticated",

@@ -28,9 +28,13 @@ async def outcome_of(future: asyncio.Future[Any]) -> Any:
         return error
 
 
+def unwrap(result: Any) -> Any:
+    """The result of a read in any mode."""
+    return result.result if type(result) is StaleAnswer else result
+
+
 def value_of(result: Any) -> bytes | KVError | None:
-    if type(result) is StaleAnswer:
-        result = result.result
+    result = unwrap(result)
     if type(result) is Found:
         return result.value
     return result if result is None or isinstance(result, KVError) else unexpected(result)

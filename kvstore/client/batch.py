@@ -8,8 +8,9 @@ from operator import index
 from typing import Any, Protocol, Self
 
 from kvstore.base.errors import Conflict, Invalid, TooLarge
-from kvstore.base.operations import Batch, BatchDone, Cas, Delete, Found, Get, Put, check_key
+from kvstore.base.operations import Batch, BatchDone, Cas, Delete, Found, Get, Put, TimedCas, TimedPut, check_key
 from kvstore.client.keys import Key, Value, to_bytes
+from kvstore.client.quantities import ttl_ms
 
 BatchOperation = Put | Delete | Cas | Get
 
@@ -32,8 +33,9 @@ class BatchOperations:
     def __init__(self) -> None:
         self.operations: list[BatchOperation] = []
 
-    def put(self, key: Key, value: Value) -> Self:
-        self.operations.append(Put(0, to_bytes(key), to_bytes(value)))
+    def put(self, key: Key, value: Value, *, ttl: float | None = None) -> Self:
+        key, value = to_bytes(key), to_bytes(value)
+        self.operations.append(Put(0, key, value) if ttl is None else TimedPut(0, key, value, ttl_ms(ttl)))
         return self
 
     def delete(self, key: Key) -> Self:
@@ -52,9 +54,10 @@ class BatchOperations:
         revision: int | None = None,
         expected: Value | None = None,
         absent: bool = False,
+        ttl: float | None = None,
     ) -> Self:
         """As `Client.cas`."""
-        self.operations.append(make_cas(key, value, revision=revision, expected=expected, absent=absent))
+        self.operations.append(make_cas(key, value, revision=revision, expected=expected, absent=absent, ttl=ttl))
         return self
 
 
@@ -76,17 +79,30 @@ class BatchBuilder(BatchOperations):
         return await self._commit(self.operations, timeout=timeout)
 
 
-def make_cas(key: Key, value: Value | None, *, revision: int | None, expected: Value | None, absent: bool) -> Cas:
+def make_cas(
+    key: Key,
+    value: Value | None,
+    *,
+    revision: int | None,
+    expected: Value | None,
+    absent: bool,
+    ttl: float | None = None,
+) -> Cas:
     """Raises Invalid unless exactly one condition is given."""
     if (revision is not None) + (expected is not None) + absent != 1:
         raise Invalid("a compare-and-set needs exactly one of revision=, expected= and absent=True")
-    return Cas(
+    cas = Cas(
         0,
         to_bytes(key),
         None if value is None else to_bytes(value),
         0 if absent else None if revision is None else index(revision),
         None if expected is None else to_bytes(expected),
     )
+    if ttl is None:
+        return cas
+    if value is None:
+        raise Invalid("a compare-and-set that deletes the key cannot have a TTL")
+    return TimedCas(0, cas.key, cas.value, cas.revision, cas.expected, ttl_ms(ttl))
 
 
 def make_batch(operations: Iterable[BatchOperation], *, operations_max: int, value_bytes_max: int) -> Batch:

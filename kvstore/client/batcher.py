@@ -11,6 +11,7 @@ Invariant: frames respect the node's operation and byte limits.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from typing import Protocol
 
 import msgspec
@@ -22,7 +23,7 @@ from kvstore.base.stream import FRAME_ENVELOPE_BYTES, LINEARIZABLE, Mutate, Read
 from kvstore.client.held import key_of
 from kvstore.client.link import Flight, Link, timeout_ms
 from kvstore.client.nodes import needs_forwarding
-from kvstore.client.pending import MUTATION, UNSTAMPED, Pending
+from kvstore.client.pending import MUTATION, UNSTAMPED, Pending, is_extended
 from kvstore.client.routes import RouteTable
 from kvstore.client.session import SeqBlock, Session
 
@@ -56,6 +57,7 @@ class Batcher:
         self.others: list[Pending] = []
         self._released: dict[int, list[tuple[Route, list[Pending]]]] = {MUTATION: [], LINEARIZABLE: []}
         self.scheduled = False
+        self.before_flush: Callable[[], None] | None = None
         self._submitted: dict[Link, None] = {}  # links to push at the end of this flush
         self._loop = loop
         self._routes = routes
@@ -85,6 +87,8 @@ class Batcher:
 
     def flush(self) -> None:
         self.scheduled = False
+        if self.before_flush is not None:
+            self.before_flush()
         now = self._loop.time()
         if self.mutations or self._released[MUTATION]:
             mutations, self.mutations = self.mutations, []
@@ -139,7 +143,7 @@ class Batcher:
 
     def _sort(self, pendings: list[Pending], now: float) -> None:
         """The general path: group operations of any shape and mode, including retries."""
-        groups: dict[tuple[int, int, int, int], tuple[Route, list[Pending]]] = {}
+        groups: dict[tuple[int, int, int, object], tuple[Route, list[Pending]]] = {}
         unrouted: list[Pending] = []
         for pending in pendings:
             if pending.future.done():
@@ -160,7 +164,8 @@ class Batcher:
                     self._placer.fail(pending, error)
                     continue
             # Retries stay apart: their frame may have to be smaller, and a stale read falls back to the leader.
-            apart = pending.crowd_max if pending.attempts else -1
+            # During an upgrade, an extended operation may be the reason why its whole frame was refused.
+            apart = (pending.crowd_max, is_extended(pending.operation)) if pending.attempts else None
             group_key = (route.id, pending.mode, pending.issued_at, apart)
             if (group := groups.get(group_key)) is not None:
                 group[1].append(pending)

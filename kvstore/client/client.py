@@ -18,34 +18,38 @@ from __future__ import annotations
 import asyncio
 import random
 import sys
-from collections import deque
 from collections.abc import AsyncIterator, Coroutine, Iterable, Iterator, Sequence
 from operator import index
 from types import TracebackType
-from typing import Any, Literal, Self, overload
+from typing import Any, Literal, Self, Unpack, overload
 
-from kvstore.base.errors import Conflict, Invalid, KVError, Unavailable
+from kvstore.base.errors import Conflict, Invalid, KVError, NotFound
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
-from kvstore.base.limits import DELETE_RANGE_KEYS_MAX, KEY_BYTES_MAX, MIB, SCAN_BYTES_MAX, SCAN_KEYS_MAX
+from kvstore.base.limits import KEY_BYTES_MAX, SCAN_BYTES_MAX, SCAN_KEYS_MAX
 from kvstore.base.operations import (
     BatchDone,
+    Change,
     Delete,
-    DeleteRange,
     Found,
     Get,
+    GetTtl,
+    Incr,
     Item,
     Mismatch,
-    Mutation,
     Page,
     Put,
-    RangeDeleted,
-    ReadOperation,
     Scan,
+    ScanKeys,
+    ScanTtls,
+    SetTtl,
+    TimedPage,
+    TimedPut,
     check_key,
 )
 from kvstore.base.shards import Route
 from kvstore.base.stream import LINEARIZABLE
-from kvstore.client.answers import StaleRead, conflict_text, half_done, outcome_of, unexpected, value_of
+from kvstore.client import ranges
+from kvstore.client.answers import StaleRead, conflict_text, unexpected, value_of
 from kvstore.client.batch import (
     BatchBuilder,
     BatchConflict,
@@ -57,17 +61,18 @@ from kvstore.client.batch import (
 )
 from kvstore.client.connection import Connector, WebSocketConnector, parse_endpoints, split_endpoints
 from kvstore.client.credentials import Credentials, File
-from kvstore.client.dispatcher import Dispatcher, StaleAnswer
-from kvstore.client.keys import Key, Pairs, Value, keys_of, pairs_of, range_of, range_to_delete, to_bytes
-from kvstore.client.pending import MUTATION, DeleteSpan, KeySet, Pending, ScanSpan, Shape
+from kvstore.client.dispatcher import Dispatcher
+from kvstore.client.history import HistoryReader, read_at
+from kvstore.client.keys import Key, Pairs, Value, checked_key, keys_of, pairs_of, range_of, range_to_delete, to_bytes
+from kvstore.client.pending import MUTATION, KeySet
+from kvstore.client.quantities import int64, ttl_ms
+from kvstore.client.ranges import PageOptions
 from kvstore.client.runtime import NOT_OPEN, Runtime
+from kvstore.client.submitter import Submitter, staleness_ms
 
 TIMEOUT_SECONDS = 5.0
 WAITING_MAX = 100_000  # pending operations per client; further calls raise Overloaded
-MANY_WINDOW = 8_192  # operations in flight per get_many or put_many
-MANY_BYTES = 32 * MIB
 STALENESS_SECONDS = 10.0  # default for stale reads
-STALENESS_MS_MAX = 1 << 62  # fits in a frame, and is effectively unlimited
 
 ReadMode = Literal["linearizable", "stale"]
 
@@ -121,18 +126,18 @@ class Client:
             raise ValueError("a custom connector decides whether to use TLS: write the endpoints as HOST:PORT")
         self._keyspace = keyspace
         self._timeout = timeout
-        self._read_mode_ms = LINEARIZABLE if read_mode == "linearizable" else _staleness_ms(max_staleness)
+        self._read_mode_ms = LINEARIZABLE if read_mode == "linearizable" else staleness_ms(max_staleness)
         self._waiting_max = waiting_max
         self._connector = connector
         self._rng = rng
         self._runtime: Runtime | None = None
+        self._submitter: Submitter | None = None
 
     # -- lifecycle
     async def open(self) -> Self:
         """Start connecting in the background, as `async with` does. The first call waits for the connection."""
         if self._runtime is not None:
             raise RuntimeError("the client was already opened")
-        self._loop = asyncio.get_running_loop()
         self._runtime = Runtime(
             self._endpoints,
             keyspace=self._keyspace,
@@ -140,6 +145,7 @@ class Client:
             rng=self._rng,
             waiting_max=self._waiting_max,
         )
+        self._submitter = Submitter(self._runtime, timeout=self._timeout, read_mode_ms=self._read_mode_ms)
         return self
 
     async def close(self) -> None:
@@ -156,7 +162,7 @@ class Client:
         """A pickle or deep copy holds the settings, never the session: the result is a client that is not open."""
         if self._connector is not None:
             raise TypeError("a client with a custom connector cannot be pickled or copied")
-        return {**self.__dict__, "_runtime": None, "_loop": None, "_rng": None}
+        return {**self.__dict__, "_runtime": None, "_submitter": None, "_rng": None}
 
     def __copy__(self) -> Self:
         """A shallow copy of an open client is that client."""
@@ -175,32 +181,41 @@ class Client:
         await self.close()
 
     # -- one key
-    async def put(self, key: Key, value: Value, *, timeout: float | None = None) -> int:
-        """Store the value and return the revision of the write."""
+    async def put(self, key: Key, value: Value, *, ttl: float | None = None, timeout: float | None = None) -> int:
+        """Store the value and return the revision of the write.
+
+        The key expires after `ttl` seconds. Without `ttl`, any previous TTL is removed.
+        """
         if type(key) is not bytes:
             key = to_bytes(key)
         if type(value) is not bytes:
             value = to_bytes(value)
         if not 0 < len(key) <= KEY_BYTES_MAX:
             check_key(key)
-        dispatcher = self._running()
-        if len(value) > dispatcher.value_bytes_max:
-            check_size(value, dispatcher.value_bytes_max)
-        result = await self._change(dispatcher, Put(0, key, value), key, timeout)
+        submitter = self._submitter or self._opened()
+        if len(value) > submitter.dispatcher.value_bytes_max:
+            check_size(value, submitter.dispatcher.value_bytes_max)
+        operation = Put(0, key, value) if ttl is None else TimedPut(0, key, value, ttl_ms(ttl))
+        result = await submitter.change(operation, key, timeout)
         if type(result) is int:
             return result
         raise unexpected(result)
 
-    async def get(self, key: Key, *, max_staleness: float | None = None, timeout: float | None = None) -> bytes | None:
-        """Return the value, or None. `max_staleness` allows any replica's data up to that many seconds old."""
+    async def get(
+        self, key: Key, *, revision: int | None = None, max_staleness: float | None = None, timeout: float | None = None
+    ) -> bytes | None:
+        """Return the value, or None. `max_staleness` allows any replica's data up to that many seconds old.
+
+        `revision` reads the key as of a past revision of its shard, and raises Compacted if that is no longer retained.
+        """
         if type(key) is not bytes:
             key = to_bytes(key)
-        if max_staleness is None and self._read_mode_ms == LINEARIZABLE:
+        if revision is None and max_staleness is None and self._read_mode_ms == LINEARIZABLE:
             if not 0 < len(key) <= KEY_BYTES_MAX:
                 check_key(key)
-            result = await self._get(self._running(), key, timeout)
+            result = await (self._submitter or self._opened()).get(key, timeout)
         else:
-            result = (await self._read_stale(key, max_staleness, timeout)).record
+            result = await self.get_record(key, revision=revision, max_staleness=max_staleness, timeout=timeout)
         if result is None:
             return None
         if type(result) is Found:
@@ -208,14 +223,15 @@ class Client:
         raise unexpected(result)
 
     async def get_record(
-        self, key: Key, *, max_staleness: float | None = None, timeout: float | None = None
+        self, key: Key, *, revision: int | None = None, max_staleness: float | None = None, timeout: float | None = None
     ) -> Found | None:
-        """Return the value with its revisions and version, or None."""
-        key = to_bytes(key)
+        """As `get`, but return the value with its revisions and version."""
+        key = checked_key(key)
+        if revision is not None:
+            return await read_at(self._opened(), key, revision, max_staleness, timeout)
         if max_staleness is not None or self._read_mode_ms != LINEARIZABLE:
-            return (await self._read_stale(key, max_staleness, timeout)).record
-        check_key(key)
-        result = await self._get(self._running(), key, timeout)
+            return (await self._opened().read_stale(key, max_staleness, timeout)).record
+        result = await self._opened().get(key, timeout)
         if result is None or type(result) is Found:
             return result
         raise unexpected(result)
@@ -224,13 +240,12 @@ class Client:
         self, key: Key, *, max_staleness: float = STALENESS_SECONDS, timeout: float | None = None
     ) -> StaleRead:
         """Read from any replica, and return the record with the replica's applied index and the data's age."""
-        return await self._read_stale(to_bytes(key), max_staleness, timeout)
+        return await self._opened().read_stale(checked_key(key), max_staleness, timeout)
 
     async def delete(self, key: Key, *, timeout: float | None = None) -> bool:
         """Delete the key and return whether it existed."""
-        key = to_bytes(key)
-        check_key(key)
-        result = await self._change(self._running(), Delete(0, key), key, timeout)
+        key = checked_key(key)
+        result = await self._opened().change(Delete(0, key), key, timeout)
         if type(result) is int:
             return result > 0
         raise unexpected(result)
@@ -243,23 +258,68 @@ class Client:
         revision: int | None = None,
         expected: Value | None = None,
         absent: bool = False,
+        ttl: float | None = None,
         timeout: float | None = None,
     ) -> int:
         """Compare and set: store the value (None deletes the key) and return the revision of the write.
 
         Give exactly one condition: the key's mod `revision`, its `expected` value, or `absent=True`. If it fails,
-        raises Conflict with the current Found (or None) as `detail`.
+        raises Conflict with the current Found (or None) as `detail`. `ttl` is as in `put`.
         """
-        operation = make_cas(key, value, revision=revision, expected=expected, absent=absent)
+        operation = make_cas(key, value, revision=revision, expected=expected, absent=absent, ttl=ttl)
         check_key(operation.key)
-        dispatcher = self._running()
-        check_cas(operation, dispatcher.value_bytes_max)
-        result = await self._change(dispatcher, operation, operation.key, timeout)
+        submitter = self._opened()
+        check_cas(operation, submitter.dispatcher.value_bytes_max)
+        result = await submitter.change(operation, operation.key, timeout)
         if type(result) is int:
             return result
         if type(result) is Mismatch:
             raise Conflict(conflict_text(result), detail=result.current)
         raise unexpected(result)
+
+    async def incr(self, key: Key, delta: int = 1, ttl: float | None = None, *, timeout: float | None = None) -> int:
+        """Atomically add to a decimal 64-bit integer, and return the sum. A missing key counts as 0.
+
+        `ttl` applies only if this call creates the key. Raises Conflict, with the current Found as `detail`, if the
+        value is not such an integer or the sum would overflow.
+        """
+        operation = Incr(0, checked_key(key), int64("delta", delta), 0 if ttl is None else ttl_ms(ttl))
+        result = await self._opened().change(operation, operation.key, timeout)
+        if type(result) is Found:
+            return int(result.value)
+        if type(result) is Mismatch:
+            raise Conflict("the value is not a decimal 64-bit integer, or the sum overflows", detail=result.current)
+        raise unexpected(result)
+
+    async def ttl(self, key: Key, *, timeout: float | None = None) -> float | None:
+        """Return the seconds until the key expires, or None if it has no TTL. Raises NotFound if it is missing."""
+        key = checked_key(key)
+        result = await self._opened().submit(GetTtl(0, key), key, LINEARIZABLE, None, timeout)
+        if result is None:
+            raise NotFound(f"there is no key {key!r}")
+        if type(result) is int:
+            return result / 1000 or None
+        raise unexpected(result)
+
+    async def set_ttl(self, key: Key, seconds: float | None, *, timeout: float | None = None) -> bool:
+        """Restart the key's TTL, or remove it with None, and return whether the key exists.
+
+        The key's revision stays the same, and watches see no event.
+        """
+        operation = SetTtl(0, checked_key(key), 0 if seconds is None else ttl_ms(seconds))
+        result = await self._opened().change(operation, operation.key, timeout)
+        if type(result) is int:
+            return result > 0
+        raise unexpected(result)
+
+    async def history(
+        self, key: Key, limit: int | None = None, *, timeout: float | None = None
+    ) -> AsyncIterator[Change]:
+        """Iterate over the key's retained changes, newest first. `timeout` applies to each page."""
+        reader = HistoryReader(key, limit, timeout)
+        while reader.more:
+            for change in await reader.read(self._opened()):
+                yield change
 
     # -- several keys
     @overload
@@ -280,14 +340,14 @@ class Client:
         return self._commit(operations, timeout)
 
     async def _commit(self, operations: Iterable[BatchOperation], timeout: float | None) -> BatchDone:
-        dispatcher = self._running()
+        dispatcher = self._opened().dispatcher
         batch = make_batch(
             operations,
             operations_max=dispatcher.batch_operations_max,
             value_bytes_max=dispatcher.value_bytes_max,
         )
         keys = [operation.key for operation in batch.operations]
-        result = await self._submit(batch, keys[0], MUTATION, KeySet(keys), timeout)
+        result = await self._opened().submit(batch, keys[0], MUTATION, KeySet(keys), timeout)
         if type(result) is BatchDone:
             return result
         if type(result) is Mismatch:
@@ -298,26 +358,32 @@ class Client:
         self, keys: Iterable[Key], *, max_staleness: float | None = None, timeout: float | None = None
     ) -> list[bytes | KVError | None]:
         """Return a value, None or an error for each key, in order. The reads are not one snapshot."""
-        mode = self._mode(max_staleness)
+        submitter = self._opened()
+        mode = submitter.mode(max_staleness)
 
         def submit() -> Iterator[tuple[asyncio.Future[Any], int]]:
             for data in keys_of(keys):
-                yield self._submit_checked(Get(0, data), data, mode, timeout), 64
+                yield submitter.submit_checked(Get(0, data), data, mode, timeout), 64
 
-        results = await self._many(submit())
+        results = await submitter.many(submit())
         return [value_of(result) for result in results]
 
-    async def put_many(self, items: Pairs, *, timeout: float | None = None) -> list[int | KVError]:
+    async def put_many(
+        self, items: Pairs, *, ttl: float | None = None, timeout: float | None = None
+    ) -> list[int | KVError]:
         """Store items independently, and return a revision or an error for each, in order.
 
-        `timeout` applies to each put. The iterable is consumed lazily.
+        `ttl` and `timeout` apply to each put. The iterable is consumed lazily.
         """
+        submitter = self._opened()
+        ms = 0 if ttl is None else ttl_ms(ttl)
 
         def submit() -> Iterator[tuple[asyncio.Future[Any], int]]:
             for data, stored in pairs_of(items):
-                yield self._submit_checked(Put(0, data, stored), data, MUTATION, timeout), len(stored)
+                operation = TimedPut(0, data, stored, ms) if ms else Put(0, data, stored)
+                yield submitter.submit_checked(operation, data, MUTATION, timeout), len(stored)
 
-        results = await self._many(submit())
+        results = await submitter.many(submit())
         return [result if isinstance(result, (int, KVError)) else unexpected(result) for result in results]
 
     # -- ranges
@@ -329,6 +395,7 @@ class Client:
         end: Key | None = None,
         limit: int | None = None,
         reverse: bool = False,
+        keys_only: bool = False,
         page_keys: int = SCAN_KEYS_MAX,
         page_bytes: int = SCAN_BYTES_MAX,
         max_staleness: float | None = None,
@@ -336,7 +403,8 @@ class Client:
     ) -> AsyncIterator[Item]:
         """Iterate in key order over [start, end) or a prefix, across shards.
 
-        Each page is consistent, but the scan is not a snapshot. `timeout` applies to each page.
+        Each page is consistent, but the scan is not a snapshot. `timeout` applies to each page. With `keys_only=True`
+        the items have empty values.
         """
         first, last = range_of(prefix, start, end)
         left = limit
@@ -347,6 +415,7 @@ class Client:
                 limit=page_keys if left is None else min(page_keys, left),
                 bytes_max=page_bytes,
                 reverse=reverse,
+                keys_only=keys_only,
                 max_staleness=max_staleness,
                 timeout=timeout,
             )
@@ -361,6 +430,10 @@ class Client:
             else:
                 first = page.cursor
 
+    @overload
+    async def scan_page(self, *, ttls: Literal[True], **options: Unpack[PageOptions]) -> TimedPage: ...
+    @overload
+    async def scan_page(self, *, ttls: bool = False, **options: Unpack[PageOptions]) -> Page: ...
     async def scan_page(
         self,
         *,
@@ -370,25 +443,31 @@ class Client:
         limit: int = SCAN_KEYS_MAX,
         bytes_max: int = SCAN_BYTES_MAX,
         reverse: bool = False,
+        keys_only: bool = False,
+        ttls: bool = False,
         max_staleness: float | None = None,
         timeout: float | None = None,
     ) -> Page:
         """One page, from one shard; it may be empty. `cursor` is the next `start` (in reverse: the next `end`), or
-        None when the whole range has been read."""
+        None when the whole range has been read. With `ttls=True` the page is a TimedPage."""
         first, last = range_of(prefix, start, end)
-        if not 0 < limit <= SCAN_KEYS_MAX or not 0 < bytes_max <= SCAN_BYTES_MAX:
-            raise Invalid(f"a page must have 1 to {SCAN_KEYS_MAX} keys and 1 to {SCAN_BYTES_MAX} bytes")
-        span = ScanSpan(first, last, reverse=reverse)
-        operation = Scan(0, first, last, index(limit), index(bytes_max), bool(reverse))
-        result = await self._submit(operation, first, self._mode(max_staleness), span, timeout)
-        page = result.result if type(result) is StaleAnswer else result
-        if type(page) is not Page:
-            raise unexpected(page)
-        rest = span.rest(page.cursor)
-        cursor = None if rest is None else rest[1] if reverse else rest[0]
-        if cursor is not None and cursor == (last if reverse else first):
-            raise Unavailable("the scan cursor did not advance")
-        return Page(page.items, cursor, page.revision)
+        if keys_only and ttls:
+            raise Invalid("keys_only=True cannot be combined with ttls=True")
+        kind = ScanKeys if keys_only else ScanTtls if ttls else Scan
+        operation = kind(0, first, last, index(limit), index(bytes_max), bool(reverse))
+        return await ranges.read_page(self._opened(), operation, max_staleness, timeout)
+
+    async def count(
+        self,
+        *,
+        prefix: Key | None = None,
+        start: Key | None = None,
+        end: Key | None = None,
+        max_staleness: float | None = None,
+        timeout: float | None = None,
+    ) -> int:
+        """Count the keys in [start, end) or with the prefix. Like `scan`, it reads pages and is not a snapshot."""
+        return await ranges.count(self._opened(), *range_of(prefix, start, end), max_staleness, timeout)
 
     async def delete_range(
         self,
@@ -405,146 +484,19 @@ class Client:
         error's outcome is unknown and its `detail` is the confirmed count. `all=True` deletes every key of the
         keyspace; so does an empty prefix, with a warning.
         """
-        rest: tuple[bytes, bytes] | None = range_to_delete(prefix, start, end, everything=all)
-        deleted = 0
-        while rest is not None:
-            span = DeleteSpan(*rest)
-            operation = DeleteRange(0, *rest, DELETE_RANGE_KEYS_MAX)
-            try:
-                result = await self._submit(operation, rest[0], MUTATION, span, timeout)
-                if type(result) is not RangeDeleted:
-                    raise unexpected(result)
-            except KVError as error:
-                if deleted == 0:
-                    raise
-                raise half_done(error, deleted) from error
-            if span.only_asks and result.deleted == 0:
-                continue  # repeat the range as a new mutation (see DeleteSpan)
-            deleted += result.deleted
-            before, rest = rest, span.rest(result.cursor)
-            if rest is not None and rest[0] <= before[0]:
-                raise half_done(Unavailable("the delete-range cursor did not advance"), deleted)
-        return deleted
+        first, last = range_to_delete(prefix, start, end, everything=all)
+        return await ranges.delete(self._opened(), first, last, timeout)
 
     async def routes(self, *, timeout: float | None = None) -> list[Route]:
         """Fetch the keyspace's shards and their leaders from a node, in key order."""
-        return await self._running().fresh_routes(self._timeout if timeout is None else _time_left(timeout))
+        submitter = self._opened()
+        return await submitter.runtime.checked().fresh_routes(submitter.seconds(timeout))
 
-    # -- submitting
     @property
     def _dispatcher(self) -> Dispatcher | None:
         return None if self._runtime is None else self._runtime.dispatcher
 
-    def _running(self) -> Dispatcher:
-        if self._runtime is None:
+    def _opened(self) -> Submitter:
+        if self._submitter is None:
             raise RuntimeError(NOT_OPEN)
-        return self._runtime.checked()
-
-    def _change(
-        self, dispatcher: Dispatcher, operation: Mutation, key: bytes, timeout: float | None
-    ) -> asyncio.Future[Any]:
-        """The fast path of a mutation on one key, checked already."""
-        loop = self._loop
-        deadline = loop.time() + (self._timeout if timeout is None else _time_left(timeout))
-        dispatcher.admit()
-        future: asyncio.Future[Any] = loop.create_future()
-        batcher = dispatcher.batcher
-        batcher.mutations.append(Pending(future, operation, key, deadline, MUTATION))
-        if not batcher.scheduled:
-            batcher.schedule()
-        return future
-
-    def _get(self, dispatcher: Dispatcher, key: bytes, timeout: float | None) -> asyncio.Future[Any]:
-        """The fast path of a linearizable read of one key, checked already."""
-        loop = self._loop
-        deadline = loop.time() + (self._timeout if timeout is None else _time_left(timeout))
-        dispatcher.admit()
-        future: asyncio.Future[Any] = loop.create_future()
-        batcher = dispatcher.batcher
-        batcher.gets.append(Pending(future, Get(0, key), key, deadline, LINEARIZABLE))
-        if not batcher.scheduled:
-            batcher.schedule()
-        return future
-
-    def _submit(
-        self,
-        operation: Mutation | ReadOperation,
-        key: bytes,
-        mode: int,
-        shape: Shape | None,
-        timeout: float | None,
-    ) -> asyncio.Future[Any]:
-        """The general path, for any operation."""
-        dispatcher = self._running()
-        deadline = self._loop.time() + (self._timeout if timeout is None else _time_left(timeout))
-        dispatcher.admit()
-        future: asyncio.Future[Any] = self._loop.create_future()
-        dispatcher.batcher.others.append(Pending(future, operation, key, deadline, mode, shape))
-        if not dispatcher.batcher.scheduled:
-            dispatcher.batcher.schedule()
-        return future
-
-    def _submit_checked(
-        self, operation: Put | Get, key: bytes, mode: int, timeout: float | None
-    ) -> asyncio.Future[Any]:
-        """For the *_many calls: a validation error becomes this operation's result."""
-        dispatcher = self._running()
-        try:
-            check_key(key)
-            if type(operation) is Put:
-                check_size(operation.value, dispatcher.value_bytes_max)
-                return self._change(dispatcher, operation, key, timeout)
-            if mode == LINEARIZABLE:
-                return self._get(dispatcher, key, timeout)
-            return self._submit(operation, key, mode, None, timeout)
-        except KVError as error:
-            future: asyncio.Future[Any] = self._loop.create_future()
-            future.set_exception(error)
-            return future
-
-    async def _many(self, submitting: Iterator[tuple[asyncio.Future[Any], int]]) -> list[Any]:
-        """Collect results and errors in order, with a bounded window of operations in flight."""
-        in_flight: deque[tuple[asyncio.Future[Any], int]] = deque()
-        results: list[Any] = []
-        size = 0
-        window = max(1, min(MANY_WINDOW, self._waiting_max // 2))
-        try:
-            for future, size_one in submitting:
-                in_flight.append((future, size_one))
-                size += size_one
-                while len(in_flight) >= window or size > MANY_BYTES:
-                    size -= in_flight[0][1]
-                    results.append(await outcome_of(in_flight[0][0]))
-                    in_flight.popleft()
-            while in_flight:
-                results.append(await outcome_of(in_flight[0][0]))
-                in_flight.popleft()
-        finally:
-            for future, _ in in_flight:
-                future.cancel()
-        return results
-
-    async def _read_stale(self, key: bytes, max_staleness: float | None, timeout: float | None) -> StaleRead:
-        check_key(key)
-        answer = await self._submit(Get(0, key), key, self._mode(max_staleness), None, timeout)
-        if type(answer) is not StaleAnswer or not (answer.result is None or type(answer.result) is Found):
-            raise unexpected(answer)
-        return StaleRead(record=answer.result, applied_index=answer.applied, age_seconds=answer.age_ms / 1000)
-
-    def _mode(self, max_staleness: float | None) -> int:
-        if max_staleness is None:
-            return self._read_mode_ms
-        if not max_staleness >= 0:
-            raise Invalid("max_staleness must not be negative")
-        return _staleness_ms(max_staleness)
-
-
-def _time_left(timeout: float) -> float:
-    """Raise Unavailable if the timeout has expired: nothing may be sent after the caller's deadline."""
-    if timeout > 0:
-        return timeout
-    raise Unavailable(f"not sent: the timeout has already expired (timeout={timeout})", definite=True)
-
-
-def _staleness_ms(seconds: float) -> int:
-    return int(min(seconds * 1000, STALENESS_MS_MAX))
+        return self._submitter

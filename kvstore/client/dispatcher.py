@@ -24,7 +24,7 @@ from kvstore.client.connection import ConnectionLost, Connector
 from kvstore.client.held import Key, key_of
 from kvstore.client.link import Flight, Link
 from kvstore.client.nodes import Nodes
-from kvstore.client.pending import MUTATION, UNSTAMPED, Pending
+from kvstore.client.pending import MUTATION, UNSTAMPED, Pending, is_extended
 from kvstore.client.retry import Pace, Verdict, backoff_seconds, error_of, final_error, judge
 from kvstore.client.route_keeper import RouteKeeper
 from kvstore.client.routes import RouteTable
@@ -32,6 +32,7 @@ from kvstore.client.session import Session
 
 SWEEP_SECONDS_MIN = 0.005
 REDIAL_MISSES = 20  # about one second of looking for a leader
+UNKNOWN_OPERATION = "malformed operations: Invalid value"  # how version 0.2 refuses a tag that it does not know
 DIVISOR = 8  # isolates one bad operation out of 4,096 in four rounds
 
 
@@ -73,7 +74,7 @@ class Dispatcher:
         self.waiting = 0
         self.value_bytes_max = REQUEST_BYTES_MAX  # until a node reports its limits
         self.batch_operations_max = BATCH_OPERATIONS_MAX
-        self._waiting_max = waiting_max
+        self.waiting_max = waiting_max
         self._keyspace = keyspace
         self._missing: str | None = None  # why the keyspace was absent from the last routes
         self._rng = rng
@@ -100,7 +101,7 @@ class Dispatcher:
     # -- in and out
     def admit(self) -> None:
         """Count one more operation. Raises Overloaded when too many wait."""
-        if self.waiting >= self._waiting_max:
+        if self.waiting >= self.waiting_max:
             raise Overloaded(f"this client already has {self.waiting} pending operations (waiting_max)", definite=True)
         self.waiting += 1
 
@@ -316,14 +317,12 @@ class Dispatcher:
         for pending in flight.pendings:
             if id(pending) not in refused:
                 self.settle(pending)
-        groups: dict[tuple[int, bool], list[Pending]] = {}
-        messages: dict[tuple[int, bool], str] = {}
+        groups: dict[Failure, list[Pending]] = {}
         for pending, failure in failures:
-            groups.setdefault((failure.code, failure.definite), []).append(pending)
-            messages.setdefault((failure.code, failure.definite), failure.message)
-        for (code, definite), pendings in groups.items():
-            error = error_of(code, messages[code, definite], definite=definite)
-            if code in (Code.NOT_LEADER, Code.STALE_ROUTE):
+            groups.setdefault(failure, []).append(pending)
+        for failure, pendings in groups.items():
+            error = error_of(failure.code, failure.message, definite=failure.definite)
+            if failure.code in (Code.NOT_LEADER, Code.STALE_ROUTE):
                 self.refresh()  # a single operation's refusal carries no routes
             self._on_refusal(flight, pendings, error, news=False, crowd=0)
 
@@ -333,6 +332,8 @@ class Dispatcher:
         error = error_of(
             reply.code, reply.message, definite=reply.definite, retry_after_ms=reply.retry_after_ms, reason=reply.reason
         )
+        if reply.message.startswith(UNKNOWN_OPERATION) and all(is_extended(one.operation) for one in flight.pendings):
+            error.message = f"this operation needs version 0.3 on every node ({reply.message})"
         after = self.routes.get(before.id)
         same = after is not None and after.version <= before.version
         if same and reply.code in (Code.NOT_LEADER, Code.STALE_ROUTE):

@@ -6,7 +6,8 @@ import warnings
 from collections.abc import Iterable, Iterator, Mapping, Set
 
 from kvstore.base.errors import Invalid, TooLarge
-from kvstore.base.limits import KEY_BYTES_MAX
+from kvstore.base.limits import LONG_KEY_BYTES_MAX
+from kvstore.base.operations import check_key
 
 Key = bytes | str
 Value = bytes | str
@@ -25,6 +26,13 @@ def to_bytes(text: bytes | str | bytearray | memoryview) -> bytes:
     if isinstance(text, (bytes, bytearray, memoryview)):  # a subclass of bytes could not be encoded
         return bytes(text)
     raise TypeError(f"a key or value must be bytes or str, not {type(text).__name__}")
+
+
+def checked_key(key: Key) -> bytes:
+    """Raises Invalid or TooLarge for a key that no keyspace accepts. The shard enforces its own, lower limit."""
+    key = to_bytes(key)
+    check_key(key)
+    return key
 
 
 def keys_of(keys: Iterable[Key]) -> Iterator[bytes]:
@@ -75,8 +83,8 @@ def range_of(prefix: Key | None, start: Key | None, end: Key | None) -> tuple[by
         first, last = prefix_range(to_bytes(prefix))
     else:
         first, last = b"" if start is None else to_bytes(start), b"" if end is None else to_bytes(end)
-    if max(len(first), len(last)) > KEY_BYTES_MAX:
-        raise TooLarge(f"a bound of the range has more than {KEY_BYTES_MAX} bytes")
+    if max(len(first), len(last)) > LONG_KEY_BYTES_MAX:
+        raise TooLarge(f"a bound of the range has more than {LONG_KEY_BYTES_MAX} bytes")
     if last and first > last:
         raise Invalid("the range's start is greater than its end")
     return first, last

@@ -15,7 +15,8 @@ from typing import Any, Protocol
 import msgspec
 
 from kvstore.base.errors import Invalid, KVError
-from kvstore.base.operations import DeleteRange, Mutation, ReadOperation, Scan
+from kvstore.base.limits import KEY_BYTES_MAX
+from kvstore.base.operations import Batch, Cas, Delete, DeleteRange, Get, Mutation, Put, ReadOperation, Scan
 from kvstore.base.shards import Route
 from kvstore.client.routes import RouteTable
 from kvstore.client.session import SeqBlock
@@ -50,6 +51,16 @@ class Pending(msgspec.Struct, eq=False):
     crowd_max: int = 0  # frame size limit after a shared frame was rejected; 0 = none
     rechecked: bool = False  # routes were refreshed once because it did not fit its shard
     error: KVError | None = None  # the latest error
+
+
+def is_extended(operation: Any) -> bool:
+    """Whether the operation needs version 0.3 on every node."""
+    kind = type(operation)
+    if kind is Batch:
+        return any(map(is_extended, operation.operations))
+    if kind in (Scan, DeleteRange):
+        return max(len(operation.start), len(operation.end)) > KEY_BYTES_MAX
+    return kind not in (Put, Get, Delete, Cas) or len(operation.key) > KEY_BYTES_MAX
 
 
 class ScanSpan:

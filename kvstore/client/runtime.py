@@ -11,6 +11,7 @@ import os
 import random
 from collections.abc import Coroutine
 from contextlib import suppress
+from threading import get_ident
 from typing import Any
 
 from kvstore.base.errors import Unavailable
@@ -40,6 +41,7 @@ class Runtime:
         self._loop = asyncio.get_running_loop()
         self._pid: int | None = os.getpid()
         self._thread_id = thread_id()
+        self._verified: int | None = None  # the thread that has passed `checked` since the last flush
         self._connector = connector
         self._tasks: set[asyncio.Task[None]] = set()
         rng = rng or random.SystemRandom()
@@ -59,14 +61,28 @@ class Runtime:
         self.dispatcher.refresh()
 
     def checked(self) -> Dispatcher:
-        """The dispatcher, if the caller may use it. Raises RuntimeError."""
+        """The dispatcher, if the caller may use it. Raises RuntimeError.
+
+        The full check costs two system calls, so calls that join a scheduled flush share it.
+        """
+        if self._verified == get_ident() and self._loop.is_running() and not self.dispatcher.closed:
+            return self.dispatcher
         if self._pid != os.getpid():  # servers written in C may fork without running Python's hooks
             raise RuntimeError(FORKED)
         if self.dispatcher.closed:
             raise RuntimeError(NOT_OPEN)
         if asyncio.get_running_loop() is not self._loop:
             raise RuntimeError(OTHER_LOOP)
+        if self.dispatcher.batcher.scheduled:
+            self._verified = get_ident()
+            self.dispatcher.batcher.before_flush = self._recheck
         return self.dispatcher
+
+    def _recheck(self) -> None:
+        """Calls that shared a check are sent only if the process is still the same."""
+        self._verified = self.dispatcher.batcher.before_flush = None
+        if self._pid != os.getpid():
+            self.on_fork()
 
     async def close(self) -> None:
         if self._pid != os.getpid():
@@ -108,7 +124,7 @@ class Runtime:
 
     def on_fork(self) -> None:
         """If the child can run the inherited loop, end the calls in flight there: the parent completes them."""
-        self._pid = None
+        self._pid = self._verified = None
         thread_is_gone = self._loop.is_running() and self._thread_id != thread_id()
         if thread_is_gone or self._loop.is_closed() or self.dispatcher.closed:
             return

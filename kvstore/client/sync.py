@@ -14,29 +14,24 @@ import sys
 import weakref
 from collections.abc import Coroutine, Iterable, Iterator, Sequence
 from types import TracebackType
-from typing import Any, Self, TypeVar, overload
+from typing import Any, Literal, Self, TypeVar, Unpack, overload
 
 from kvstore.base.errors import KVError
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
 from kvstore.base.limits import SCAN_BYTES_MAX, SCAN_KEYS_MAX
-from kvstore.base.operations import BatchDone, Found, Item, Page
+from kvstore.base.operations import BatchDone, Change, Found, Item, Page, TimedPage
 from kvstore.base.shards import Route
 from kvstore.client.answers import StaleRead
 from kvstore.client.batch import BatchOperation, BatchOperations
-from kvstore.client.client import (
-    MANY_BYTES,
-    MANY_WINDOW,
-    STALENESS_SECONDS,
-    TIMEOUT_SECONDS,
-    WAITING_MAX,
-    Client,
-    ReadMode,
-)
+from kvstore.client.client import STALENESS_SECONDS, TIMEOUT_SECONDS, WAITING_MAX, Client, ReadMode
 from kvstore.client.connection import Connector
 from kvstore.client.credentials import File
 from kvstore.client.forks import process_key
+from kvstore.client.history import HistoryReader
 from kvstore.client.keys import Key, Pairs, Value, keys_of, pairs_of, range_of, range_to_delete
 from kvstore.client.loop_thread import SHUTTING_DOWN, LoopThread
+from kvstore.client.ranges import PageOptions
+from kvstore.client.submitter import MANY_BYTES, MANY_WINDOW
 
 T = TypeVar("T")
 
@@ -115,14 +110,18 @@ class SyncClient:
         self.close()
 
     # -- one key
-    def put(self, key: Key, value: Value, *, timeout: float | None = None) -> int:
-        return self._wait(self._client.put(key, value, timeout=timeout))
+    def put(self, key: Key, value: Value, *, ttl: float | None = None, timeout: float | None = None) -> int:
+        return self._wait(self._client.put(key, value, ttl=ttl, timeout=timeout))
 
-    def get(self, key: Key, *, max_staleness: float | None = None, timeout: float | None = None) -> bytes | None:
-        return self._wait(self._client.get(key, max_staleness=max_staleness, timeout=timeout))
+    def get(
+        self, key: Key, *, revision: int | None = None, max_staleness: float | None = None, timeout: float | None = None
+    ) -> bytes | None:
+        return self._wait(self._client.get(key, revision=revision, max_staleness=max_staleness, timeout=timeout))
 
-    def get_record(self, key: Key, *, max_staleness: float | None = None, timeout: float | None = None) -> Found | None:
-        return self._wait(self._client.get_record(key, max_staleness=max_staleness, timeout=timeout))
+    def get_record(
+        self, key: Key, *, revision: int | None = None, max_staleness: float | None = None, timeout: float | None = None
+    ) -> Found | None:
+        return self._wait(self._client.get_record(key, revision=revision, max_staleness=max_staleness, timeout=timeout))
 
     def get_stale(
         self, key: Key, *, max_staleness: float = STALENESS_SECONDS, timeout: float | None = None
@@ -140,11 +139,26 @@ class SyncClient:
         revision: int | None = None,
         expected: Value | None = None,
         absent: bool = False,
+        ttl: float | None = None,
         timeout: float | None = None,
     ) -> int:
         return self._wait(
-            self._client.cas(key, value, revision=revision, expected=expected, absent=absent, timeout=timeout)
+            self._client.cas(key, value, revision=revision, expected=expected, absent=absent, ttl=ttl, timeout=timeout)
         )
+
+    def incr(self, key: Key, delta: int = 1, ttl: float | None = None, *, timeout: float | None = None) -> int:
+        return self._wait(self._client.incr(key, delta, ttl, timeout=timeout))
+
+    def ttl(self, key: Key, *, timeout: float | None = None) -> float | None:
+        return self._wait(self._client.ttl(key, timeout=timeout))
+
+    def set_ttl(self, key: Key, seconds: float | None, *, timeout: float | None = None) -> bool:
+        return self._wait(self._client.set_ttl(key, seconds, timeout=timeout))
+
+    def history(self, key: Key, limit: int | None = None, *, timeout: float | None = None) -> Iterator[Change]:
+        reader = HistoryReader(key, limit, timeout)
+        while reader.more:
+            yield from self._wait(reader.read(self._client._opened()))
 
     # -- several keys
     @overload
@@ -163,7 +177,7 @@ class SyncClient:
     ) -> list[bytes | KVError | None]:
         return self._wait(self._client.get_many(list(keys_of(keys)), max_staleness=max_staleness, timeout=timeout))
 
-    def put_many(self, items: Pairs, *, timeout: float | None = None) -> list[int | KVError]:
+    def put_many(self, items: Pairs, *, ttl: float | None = None, timeout: float | None = None) -> list[int | KVError]:
         """The iterable is read by the calling thread, so that it may use this client itself (to copy a scan)."""
         results: list[int | KVError] = []
         part: list[tuple[Key, Value]] = []
@@ -172,9 +186,9 @@ class SyncClient:
             part.append((key, value))
             size += len(value)
             if len(part) == MANY_WINDOW or size > MANY_BYTES:
-                results += self._wait(self._client.put_many(part, timeout=timeout))
+                results += self._wait(self._client.put_many(part, ttl=ttl, timeout=timeout))
                 part, size = [], 0
-        return results + self._wait(self._client.put_many(part, timeout=timeout))
+        return results + self._wait(self._client.put_many(part, ttl=ttl, timeout=timeout))
 
     # -- ranges
     def scan(
@@ -185,6 +199,7 @@ class SyncClient:
         end: Key | None = None,
         limit: int | None = None,
         reverse: bool = False,
+        keys_only: bool = False,
         page_keys: int = SCAN_KEYS_MAX,
         page_bytes: int = SCAN_BYTES_MAX,
         max_staleness: float | None = None,
@@ -199,6 +214,7 @@ class SyncClient:
                 limit=page_keys if left is None else min(page_keys, left),
                 bytes_max=page_bytes,
                 reverse=reverse,
+                keys_only=keys_only,
                 max_staleness=max_staleness,
                 timeout=timeout,
             )
@@ -212,6 +228,10 @@ class SyncClient:
             else:
                 first = page.cursor
 
+    @overload
+    def scan_page(self, *, ttls: Literal[True], **options: Unpack[PageOptions]) -> TimedPage: ...
+    @overload
+    def scan_page(self, *, ttls: bool = False, **options: Unpack[PageOptions]) -> Page: ...
     def scan_page(
         self,
         *,
@@ -221,6 +241,8 @@ class SyncClient:
         limit: int = SCAN_KEYS_MAX,
         bytes_max: int = SCAN_BYTES_MAX,
         reverse: bool = False,
+        keys_only: bool = False,
+        ttls: bool = False,
         max_staleness: float | None = None,
         timeout: float | None = None,
     ) -> Page:
@@ -232,9 +254,24 @@ class SyncClient:
                 limit=limit,
                 bytes_max=bytes_max,
                 reverse=reverse,
+                keys_only=keys_only,
+                ttls=ttls,
                 max_staleness=max_staleness,
                 timeout=timeout,
             )
+        )
+
+    def count(
+        self,
+        *,
+        prefix: Key | None = None,
+        start: Key | None = None,
+        end: Key | None = None,
+        max_staleness: float | None = None,
+        timeout: float | None = None,
+    ) -> int:
+        return self._wait(
+            self._client.count(prefix=prefix, start=start, end=end, max_staleness=max_staleness, timeout=timeout)
         )
 
     def delete_range(

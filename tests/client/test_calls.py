@@ -181,7 +181,7 @@ async def test_wrong_arguments_never_leave_the_client() -> None:
         wrong: list[tuple[type[Exception], Any]] = [
             (Invalid, lambda: kv.put("", "x")),
             (Invalid, lambda: kv.get("")),
-            (TooLarge, lambda: kv.get(b"k" * 481)),
+            (TooLarge, lambda: kv.get(b"k" * 4097)),
             (TooLarge, lambda: kv.put("k", b"x" * (1 << 20 | 1))),
             (TooLarge, lambda: kv.cas("k", b"x" * (1 << 20 | 1), absent=True)),
             (TypeError, lambda: kv.put(odd, "x")),
@@ -189,7 +189,7 @@ async def test_wrong_arguments_never_leave_the_client() -> None:
             (Invalid, lambda: kv.scan_page(limit=0)),
             (Invalid, lambda: kv.scan_page(start="b", end="a")),
             (Invalid, lambda: kv.scan_page(prefix="b", end="a")),
-            (TooLarge, lambda: kv.scan_page(start=b"k" * 481)),
+            (TooLarge, lambda: kv.scan_page(start=b"k" * 4097)),
             (Invalid, lambda: kv.delete_range()),
             (Invalid, lambda: kv.delete_range("a")),
             (TooLarge, lambda: kv.batch([Put(0, b"%d" % i, b"x" * (1 << 20)) for i in range(5)])),

@@ -49,7 +49,7 @@ async def test_a_denial_ends_calls_and_connection_attempts(guard: Guard, status:
                 await call()
             assert caught.value.outcome == "failed"
             assert TOKEN not in repr(caught.value)
-        assert kv._running()._keeper._task is None
+        assert kv._dispatcher._keeper._task is None
         guard.statuses = []
         assert await kv.put("a", "1") == 1
 

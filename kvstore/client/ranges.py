@@ -1,0 +1,85 @@
+"""Scans, counts and deletes of key ranges, which proceed one shard at a time."""
+
+from __future__ import annotations
+
+from typing import Any, TypedDict
+
+import msgspec
+
+from kvstore.base.errors import Invalid, KVError, Unavailable
+from kvstore.base.limits import DELETE_RANGE_KEYS_MAX, SCAN_BYTES_MAX, SCAN_KEYS_MAX
+from kvstore.base.operations import Count, Counted, DeleteRange, Page, RangeDeleted, Scan, ScanTtls, TimedPage
+from kvstore.client.answers import half_done, unexpected, unwrap
+from kvstore.client.keys import Key
+from kvstore.client.pending import MUTATION, DeleteSpan, ScanSpan
+from kvstore.client.submitter import Submitter
+
+_RESULT_TYPES: dict[type[Scan], type[Any]] = {Count: Counted, ScanTtls: TimedPage}
+
+
+class PageOptions(TypedDict, total=False):
+    """The arguments of `scan_page` that do not affect its return type."""
+
+    prefix: Key | None
+    start: Key | None
+    end: Key | None
+    limit: int
+    bytes_max: int
+    reverse: bool
+    keys_only: bool
+    max_staleness: float | None
+    timeout: float | None
+
+
+async def read_page(submitter: Submitter, scan: Scan, max_staleness: float | None, timeout: float | None) -> Page:
+    if not 0 < scan.limit <= SCAN_KEYS_MAX or not 0 < scan.bytes_max <= SCAN_BYTES_MAX:
+        raise Invalid(f"a page must have 1 to {SCAN_KEYS_MAX} keys and 1 to {SCAN_BYTES_MAX} bytes")
+    page: Page = await _step(submitter, scan, max_staleness, timeout)
+    return page
+
+
+async def count(
+    submitter: Submitter, start: bytes, end: bytes, max_staleness: float | None, timeout: float | None
+) -> int:
+    total = 0
+    while True:
+        page: Counted = await _step(submitter, Count(0, start, end), max_staleness, timeout)
+        total += page.count
+        if page.cursor is None:
+            return total
+        start = page.cursor
+
+
+async def _step(submitter: Submitter, scan: Scan, max_staleness: float | None, timeout: float | None) -> Any:
+    """One shard's result, with a cursor that continues into the next shard."""
+    span = ScanSpan(scan.start, scan.end, reverse=scan.reverse)
+    page = unwrap(await submitter.submit(scan, scan.start, submitter.mode(max_staleness), span, timeout))
+    if type(page) is not _RESULT_TYPES.get(type(scan), Page):
+        raise unexpected(page)
+    rest = span.rest(page.cursor)
+    if rest == (span.start, span.end):
+        raise Unavailable("the scan cursor did not advance")
+    return msgspec.structs.replace(page, cursor=None if rest is None else rest[1] if scan.reverse else rest[0])
+
+
+async def delete(submitter: Submitter, start: bytes, end: bytes, timeout: float | None) -> int:
+    rest: tuple[bytes, bytes] | None = (start, end)
+    deleted = 0
+    while rest is not None:
+        span = DeleteSpan(*rest)
+        operation = DeleteRange(0, *rest, DELETE_RANGE_KEYS_MAX)
+        try:
+            result = await submitter.submit(operation, rest[0], MUTATION, span, timeout)
+            if type(result) is not RangeDeleted:
+                raise unexpected(result)
+        except KVError as error:
+            if deleted == 0:
+                raise
+            raise half_done(error, deleted) from error
+        if span.only_asks and result.deleted == 0:
+            continue  # repeat the range as a new mutation (see DeleteSpan)
+        deleted += result.deleted
+        before, rest = rest, span.rest(result.cursor)
+        if rest is not None and rest[0] <= before[0]:
+            raise half_done(Unavailable("the delete-range cursor did not advance"), deleted)
+    return deleted

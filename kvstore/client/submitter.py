@@ -1,0 +1,140 @@
+"""Turns operations into futures of their raw results. Every feature of the client sends its operations through here.
+
+Invariant: nothing is queued unless the caller is in the process and on the event loop that opened the client.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Iterator
+from typing import Any
+
+from kvstore.base.errors import Invalid, KVError, Unavailable
+from kvstore.base.limits import MIB
+from kvstore.base.operations import Found, Get, Mutation, Put, ReadOperation, check_key
+from kvstore.base.stream import LINEARIZABLE
+from kvstore.client.answers import StaleRead, outcome_of, unexpected
+from kvstore.client.batch import check_size
+from kvstore.client.dispatcher import StaleAnswer
+from kvstore.client.pending import MUTATION, Pending, Shape
+from kvstore.client.runtime import Runtime
+
+MANY_WINDOW = 8_192  # operations in flight per get_many or put_many
+MANY_BYTES = 32 * MIB
+STALENESS_MS_MAX = 1 << 62  # fits in a frame, and is effectively unlimited
+
+
+class Submitter:
+    def __init__(self, runtime: Runtime, *, timeout: float, read_mode_ms: int) -> None:
+        self.runtime = runtime
+        self.dispatcher = runtime.dispatcher
+        self.loop = asyncio.get_running_loop()
+        self._timeout = timeout
+        self._read_mode_ms = read_mode_ms
+
+    def seconds(self, timeout: float | None) -> float:
+        """The time that a call may take."""
+        return self._timeout if timeout is None else _time_left(timeout)
+
+    def deadline(self, timeout: float | None) -> float:
+        return self.loop.time() + self.seconds(timeout)
+
+    def change(self, operation: Mutation, key: bytes, timeout: float | None) -> asyncio.Future[Any]:
+        """The fast path of a validated mutation on one key."""
+        dispatcher = self.runtime.checked()
+        loop = self.loop
+        deadline = loop.time() + (self._timeout if timeout is None else _time_left(timeout))
+        dispatcher.admit()
+        future: asyncio.Future[Any] = loop.create_future()
+        batcher = dispatcher.batcher
+        batcher.mutations.append(Pending(future, operation, key, deadline, MUTATION))
+        if not batcher.scheduled:
+            batcher.schedule()
+        return future
+
+    def get(self, key: bytes, timeout: float | None) -> asyncio.Future[Any]:
+        """The fast path of a linearizable read of one validated key."""
+        dispatcher = self.runtime.checked()
+        loop = self.loop
+        deadline = loop.time() + (self._timeout if timeout is None else _time_left(timeout))
+        dispatcher.admit()
+        future: asyncio.Future[Any] = loop.create_future()
+        batcher = dispatcher.batcher
+        batcher.gets.append(Pending(future, Get(0, key), key, deadline, LINEARIZABLE))
+        if not batcher.scheduled:
+            batcher.schedule()
+        return future
+
+    def submit(
+        self, operation: Mutation | ReadOperation, key: bytes, mode: int, shape: Shape | None, timeout: float | None
+    ) -> asyncio.Future[Any]:
+        """The general path, for any operation."""
+        dispatcher = self.runtime.checked()
+        deadline = self.deadline(timeout)
+        dispatcher.admit()
+        future: asyncio.Future[Any] = self.loop.create_future()
+        dispatcher.batcher.others.append(Pending(future, operation, key, deadline, mode, shape))
+        dispatcher.batcher.schedule()
+        return future
+
+    def submit_checked(self, operation: Put | Get, key: bytes, mode: int, timeout: float | None) -> asyncio.Future[Any]:
+        """For the *_many calls: a validation error becomes this operation's result."""
+        try:
+            check_key(key)
+            if isinstance(operation, Put):
+                check_size(operation.value, self.dispatcher.value_bytes_max)
+                return self.change(operation, key, timeout)
+            if mode == LINEARIZABLE:
+                return self.get(key, timeout)
+            return self.submit(operation, key, mode, None, timeout)
+        except KVError as error:
+            future: asyncio.Future[Any] = self.loop.create_future()
+            future.set_exception(error)
+            return future
+
+    async def many(self, submitting: Iterator[tuple[asyncio.Future[Any], int]]) -> list[Any]:
+        """Collect results and errors in order, with a bounded window of operations in flight."""
+        in_flight: deque[tuple[asyncio.Future[Any], int]] = deque()
+        results: list[Any] = []
+        size = 0
+        window = max(1, min(MANY_WINDOW, self.dispatcher.waiting_max // 2))
+        try:
+            for future, size_one in submitting:
+                in_flight.append((future, size_one))
+                size += size_one
+                while len(in_flight) >= window or size > MANY_BYTES:
+                    size -= in_flight[0][1]
+                    results.append(await outcome_of(in_flight[0][0]))
+                    in_flight.popleft()
+            while in_flight:
+                results.append(await outcome_of(in_flight[0][0]))
+                in_flight.popleft()
+        finally:
+            for future, _ in in_flight:
+                future.cancel()
+        return results
+
+    async def read_stale(self, key: bytes, max_staleness: float | None, timeout: float | None) -> StaleRead:
+        answer = await self.submit(Get(0, key), key, self.mode(max_staleness), None, timeout)
+        if type(answer) is not StaleAnswer or not (answer.result is None or type(answer.result) is Found):
+            raise unexpected(answer)
+        return StaleRead(record=answer.result, applied_index=answer.applied, age_seconds=answer.age_ms / 1000)
+
+    def mode(self, max_staleness: float | None) -> int:
+        if max_staleness is None:
+            return self._read_mode_ms
+        if not max_staleness >= 0:
+            raise Invalid("max_staleness must not be negative")
+        return staleness_ms(max_staleness)
+
+
+def _time_left(timeout: float) -> float:
+    """Raise Unavailable if the timeout has expired: nothing may be sent after the caller's deadline."""
+    if timeout > 0:
+        return timeout
+    raise Unavailable(f"not sent: the timeout has already expired (timeout={timeout})", definite=True)
+
+
+def staleness_ms(seconds: float) -> int:
+    return int(min(seconds * 1000, STALENESS_MS_MAX))
