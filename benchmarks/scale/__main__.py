@@ -8,33 +8,25 @@ python -m benchmarks.scale --axes shards   one axis only
 from __future__ import annotations
 
 import argparse
-import asyncio
 import contextlib
-import sys
-import tempfile
 import time
 from pathlib import Path
 
-import uvloop
-
-from benchmarks.compare.__main__ import machine
+from benchmarks.command import Command, machine, make_parser, tell
 from benchmarks.scale import page, plot, results
 from benchmarks.scale.points import SCALES, Axis, Scale
 from benchmarks.scale.results import Run
 from benchmarks.scale.subject import Others, Subject
 from kvstore.base.errors import KVError
 
-DOCS = Path(__file__).parents[2] / "docs"
-PUBLISHED = DOCS.parent / "benchmarks" / "published"
 WORKLOADS = ("put", "get")
 FAILURES = (OSError, KVError, AssertionError, TimeoutError, ExceptionGroup)
 
 
-def tell(line: str) -> None:
-    print(line, flush=True)
-
-
-async def measure(scale: Scale, axes: list[Axis], run: Run, *, folder: Path, save: Path) -> None:
+async def measure(arguments: argparse.Namespace, folder: Path, save: Path) -> Run:
+    run = Run(taken=time.strftime("%Y-%m-%d"), mode=arguments.scale, machine=machine(folder))
+    scale = SCALES[arguments.scale]
+    axes = [Axis(name) for name in arguments.axes.split(",")]
     for axis in axes:
         async with contextlib.AsyncExitStack() as stack:
             subjects: list[Subject] = []
@@ -52,6 +44,7 @@ async def measure(scale: Scale, axes: list[Axis], run: Run, *, folder: Path, sav
             for subject in subjects:
                 run.asked += await subject.asked()
         results.write(run, save)
+    return run
 
 
 async def take_turns(scale: Scale, subjects: list[Subject], run: Run, number: int) -> None:
@@ -78,51 +71,20 @@ def fail(run: Run, line: str) -> None:
     tell(f"FAILED: {line}")
 
 
-def publish(run: Run) -> None:
-    results.write(run, PUBLISHED / "scale.json")
-    run = results.read(PUBLISHED / "scale.json")  # render the rounded values, as they were saved
-    path = DOCS / "benchmarks.md"
-    path.write_text(page.renewed(path.read_text(), run))
-    plot.draw(run, DOCS / "scale.png")
-
-
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--quick", dest="scale", action="store_const", const="quick", default="usual")
+    parser = make_parser(__doc__, scale="usual")
+    parser.add_argument("--quick", dest="scale", action="store_const", const="quick")
     parser.add_argument("--full", dest="scale", action="store_const", const="full", help="include 10 million keys")
-    parser.add_argument(
-        "--smoke",
-        dest="scale",
-        action="store_const",
-        const="smoke",
-        help="minimal run that only checks the benchmark itself",
-    )
     parser.add_argument("--axes", default=",".join(Axis), help="of " + ", ".join(Axis))
-    parser.add_argument("--folder", help="data directory, on a real disk [default: a temporary directory]")
-    parser.add_argument("--out", type=Path, help="folder for scale.json and .png [bench-runs/DATE-TIME]")
-    parser.add_argument("--publish", action="store_true", help="update docs/benchmarks.md and benchmarks/published/")
-    parser.add_argument("--from", dest="source", type=Path, help="print a saved result instead of measuring")
-    arguments = parser.parse_args()
-    if arguments.source:
-        run = results.read(arguments.source)
-    else:
-        out = arguments.out or Path("bench-runs") / time.strftime("%Y%m%d-%H%M%S")
-        out.mkdir(parents=True, exist_ok=True)
-        axes = [Axis(name) for name in arguments.axes.split(",")]
-        with (
-            tempfile.TemporaryDirectory(prefix="kvstore-scale-", dir=arguments.folder) as folder,
-            asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner,
-        ):
-            run = Run(taken=time.strftime("%Y-%m-%d"), mode=arguments.scale, machine=machine(Path(folder)))
-            if run.machine["file_system"] == "tmpfs":
-                sys.exit(f"{folder} is on tmpfs, where fsync is free: pass --folder with a directory on a disk")
-            work = measure(SCALES[arguments.scale], axes, run, folder=Path(folder), save=out / "scale.json")
-            runner.run(work)
-        drawn = plot.draw(run, out / "scale.png")
-        tell(f"results are in {out}" + ("" if drawn else "; for a plot, run pip install 'kvstore[bench]'"))
-    tell(page.tables(run))
-    if arguments.publish:
-        publish(run)
+    Command(
+        name="scale",
+        measure=measure,
+        read=results.read,
+        write=results.write,
+        draw=plot.draw,
+        tables=page.tables,
+        update_page=page.renewed,
+    ).main(parser)
 
 
 if __name__ == "__main__":

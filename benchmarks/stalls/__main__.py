@@ -18,15 +18,13 @@ from pathlib import Path
 import aiohttp
 import uvloop
 
-from benchmarks.compare.__main__ import machine
+from benchmarks.command import DOCS, PUBLISHED, machine
 from benchmarks.stalls import node, report
 from benchmarks.stalls.report import Run
 from benchmarks.stalls.work import KEYS, Work, key_of
 from kvstore.client import Client
 from kvstore.testing.process_cluster import NodeProcess, ProcessCluster
 
-DOCS = Path(__file__).parents[2] / "docs"
-PUBLISHED = DOCS.parent / "benchmarks" / "published"
 LAST_LINES = 40
 MEMORY = Path("/dev/shm")
 KINDS = ("callers", "scans", "bulk", "large", "sessions", "hostile", "reshapes", "moves", "status")
