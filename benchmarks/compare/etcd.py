@@ -98,6 +98,9 @@ class Etcd:
     def pids(self) -> list[int]:
         return [member.pid for member in self._members if member.running]
 
+    async def leader_address(self) -> tuple[str, int]:
+        return "127.0.0.1", self._clients[await self._leader()]
+
     async def load(self, spec: Spec) -> Outcome:
         leader = await self._leader()
         await self._let_go_of_buffer(leader)
@@ -136,7 +139,7 @@ class Etcd:
             await asyncio.sleep(COMMIT_SECONDS)
 
     async def bulk(self, *, total: int, existing: int) -> Outcome:
-        address = [("127.0.0.1", self._clients[await self._leader()])]
+        address = [await self.leader_address()]
         wire = partial(EtcdWire, total)
         return await bulk_by_wire(total, address, wire, self.pids(), chunk=TXN_PUTS, generator="wire, txn of 128")
 

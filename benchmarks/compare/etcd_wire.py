@@ -61,6 +61,13 @@ def frame(kind: int, flags: int, stream: int, payload: bytes) -> bytes:
     return len(payload).to_bytes(3, "big") + bytes((kind, flags)) + stream.to_bytes(4, "big") + payload
 
 
+def handshake() -> bytes:
+    """Open a connection with the largest receive windows."""
+    settings = b"\0\x04" + WINDOW.to_bytes(4, "big")
+    window = (WINDOW - 65_535).to_bytes(4, "big")
+    return PREFACE + frame(SETTINGS, 0, 0, settings) + frame(WINDOW_UPDATE, 0, 0, window)
+
+
 def _text(content: bytes) -> bytes:
     assert len(content) < 0x7F
     return bytes((len(content),)) + content
@@ -97,8 +104,6 @@ class EtcdWire:
     def opening(self) -> bytes:
         """Calls each method once: a read, which is answered once there is a leader; a put without a key, which is
         refused before it gets anywhere, so that nothing is written; and an empty transaction."""
-        settings = b"\0\x04" + WINDOW.to_bytes(4, "big")
-        window = (WINDOW - 65_535).to_bytes(4, "big")
         calls = (
             (headers_to_index(RANGE, AUTHORITY, CONTENT_TYPE, TE), range_request(WARM_KEY), 1),
             (headers_to_index(PUT, *(bytes((0x80 | at,)) for at in (65, 64, 63))), put_request(b"", b""), 0),
@@ -106,8 +111,9 @@ class EtcdWire:
         )
         # The indices of the others count from the newest entry: after RANGE, authority, content-type, te have gone in,
         # authority is 64, and 65 once the path of the same block, which stands before it, has gone in as well.
-        out = PREFACE + frame(SETTINGS, 0, 0, settings) + frame(WINDOW_UPDATE, 0, 0, window)
-        return out + b"".join(self._call(_head(block), body, ticket=-1, least=least) for block, body, least in calls)
+        return handshake() + b"".join(
+            self._call(_head(block), body, ticket=-1, least=least) for block, body, least in calls
+        )
 
     def request(self, ticket: int, kind: int, key: bytes, number: int) -> bytes:
         if kind == Kind.READ:
@@ -143,7 +149,7 @@ class EtcdWire:
                 self._received += size
                 self._least[stream] -= size
             elif kind != HEADERS:
-                back += self._control(kind, flags, stream, buffer[at + 9 : at + 9 + size])
+                back += control_reply(kind, flags, buffer[at + 9 : at + 9 + size])
             if flags & END_STREAM and kind <= HEADERS:
                 self._ended(stream, done)
             at += 9 + size
@@ -165,14 +171,16 @@ class EtcdWire:
             self.refused.add(ticket)
         done.append(ticket)
 
-    def _control(self, kind: int, flags: int, stream: int, payload: bytes) -> bytes:
-        if kind in (RST_STREAM, GOAWAY):
-            raise WireError(f"etcd ended {'a call' if kind == RST_STREAM else 'the connection'}: {payload!r}")
-        if kind == SETTINGS and not flags & ACK:
-            return frame(SETTINGS, ACK, 0, b"")
-        if kind == PING and not flags & ACK:
-            return frame(PING, ACK, 0, payload)
-        return b""  # window updates: see the invariant
+
+def control_reply(kind: int, flags: int, payload: bytes) -> bytes:
+    """The reply to a frame other than DATA and HEADERS. Raises WireError."""
+    if kind in (RST_STREAM, GOAWAY):
+        raise WireError(f"etcd ended {'a call' if kind == RST_STREAM else 'the connection'}: {payload!r}")
+    if kind == SETTINGS and not flags & ACK:
+        return frame(SETTINGS, ACK, 0, b"")
+    if kind == PING and not flags & ACK:
+        return frame(PING, ACK, 0, payload)
+    return b""  # window updates: see the invariant
 
 
 def _head(block: bytes) -> tuple[bytes, bytes]:
