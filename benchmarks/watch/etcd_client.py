@@ -41,7 +41,7 @@ _MESSAGE = struct.Struct(">xI")
 
 
 class WatchDecoder:
-    """Counts the responses of one Watch stream. It never extends the receive window, so a stream carries up to 2 GiB."""
+    """Counts the responses of one Watch stream. It never extends the receive window, which is 2 GiB."""
 
     def __init__(self) -> None:
         self.created = 0
