@@ -29,12 +29,16 @@ from kvstore.api.rest.body import BodyReader, permission
 from kvstore.api.rest.consistency import ConsistencyEndpoint
 from kvstore.api.rest.defrag import DefragEndpoint
 from kvstore.api.rest.fast_path import DATA_PATH, DataPath
+from kvstore.api.rest.history import HistoryEndpoint
+from kvstore.api.rest.incr import IncrEndpoint
 from kvstore.api.rest.keyspaces import KeyspaceEndpoint
 from kvstore.api.rest.kv import KeyEndpoint
 from kvstore.api.rest.openapi import openapi_document
 from kvstore.api.rest.placement import PlacementEndpoint
 from kvstore.api.rest.ranges import RangeEndpoint
 from kvstore.api.rest.tokens import TokenEndpoint
+from kvstore.api.rest.ttl import TtlEndpoint
+from kvstore.api.rest.watch import WatchEndpoint
 from kvstore.api.rest.whoami import whoami
 from kvstore.api.stream.socket import REFUSALS, STREAMS, StreamEndpoint
 from kvstore.base.limits import Limits
@@ -43,8 +47,11 @@ from kvstore.service.authenticator import Authenticator
 from kvstore.service.protocol import Admin, DataService
 from kvstore.transport.peer_dialer import PLAINTEXT, PeerDialer
 
-WITHOUT_HEAD = ("/v1/stream", "/v1/events", "/v1/shards/{id}/backup")
+WITHOUT_HEAD = ("/v1/stream", "/v1/events", "/v1/watch/{keyspace}", "/v1/shards/{id}/backup")
 """Routes with a streaming response."""
+
+KEY_PATH = r"{keyspace:[^/]*}/{key:[\s\S]*}"
+"""A key may contain slashes and line breaks. arguments.address_of decodes it from the raw path."""
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
@@ -107,9 +114,8 @@ def build_app(
     app.on_shutdown.extend((events.close, backup.close))
 
     _add_keys(app, KeyEndpoint(service, limits=limits, bodies=bodies), limits)
+    _add_data_routes(app, service, limits, bodies)
     for endpoint in _endpoints(
-        RangeEndpoint(service, limits=limits),
-        BatchEndpoint(service, limits=limits, bodies=bodies),
         AdminEndpoint(
             service, admin, limits=limits, metrics=metrics, bodies=bodies, node_name=node_name, cluster_id=cluster_id
         ),
@@ -145,12 +151,32 @@ def _add_description(app: web.Application, limits: Limits) -> None:
 
 def _add_keys(app: web.Application, endpoint: KeyEndpoint, limits: Limits) -> None:
     """The routes of a single key."""
-    # A key may contain slashes and line breaks. arguments.address_of decodes it from the raw path.
-    keys = app.router.add_resource(r"/v1/kv/{keyspace:[^/]*}/{key:[\s\S]*}")
+    keys = app.router.add_resource(f"/v1/kv/{KEY_PATH}")
     keys.add_route("GET", endpoint.get)
     keys.add_route("HEAD", endpoint.get)
     keys.add_route("PUT", endpoint.put, expect_handler=permission(limits.value_bytes_max))
     keys.add_route("DELETE", endpoint.delete)
+
+
+def _add_data_routes(app: web.Application, service: DataService, limits: Limits, bodies: BodyReader) -> None:
+    ranges = RangeEndpoint(service, limits=limits)
+    batch = BatchEndpoint(service, limits=limits, bodies=bodies)
+    ttl = TtlEndpoint(service, limits=limits, bodies=bodies)
+    watch = WatchEndpoint(service, limits=limits, bodies=bodies)
+    app.on_shutdown.append(watch.close)
+    for endpoint in (
+        Endpoint("GET", "/v1/kv/{keyspace}", "scan", ranges.scan),
+        Endpoint("DELETE", "/v1/kv/{keyspace}", "deleteRange", ranges.delete),
+        Endpoint("POST", "/v1/batch/{keyspace}", "batch", batch.post),
+        Endpoint("GET", f"/v1/ttl/{KEY_PATH}", "getTtl", ttl.get),
+        Endpoint("PUT", f"/v1/ttl/{KEY_PATH}", "setTtl", ttl.put),
+        Endpoint("DELETE", f"/v1/ttl/{KEY_PATH}", "removeTtl", ttl.delete),
+        Endpoint("POST", f"/v1/incr/{KEY_PATH}", "incr", IncrEndpoint(service, limits=limits, bodies=bodies).post),
+        Endpoint("GET", f"/v1/history/{KEY_PATH}", "history", HistoryEndpoint(service, limits=limits).get),
+        Endpoint("GET", "/v1/watch/{keyspace}", "watch", watch.handle),
+        Endpoint("POST", "/v1/watch/{keyspace}", "resumeWatch", watch.handle),
+    ):
+        _add_endpoint(app, endpoint, limits)
 
 
 @cache
@@ -160,8 +186,6 @@ def _description(limits: Limits) -> bytes:
 
 
 def _endpoints(
-    ranges: RangeEndpoint,
-    batch: BatchEndpoint,
     admin: AdminEndpoint,
     placement: PlacementEndpoint,
     defrag: DefragEndpoint,
@@ -172,11 +196,8 @@ def _endpoints(
     streams: StreamEndpoint,
     events: EventsEndpoint,
 ) -> tuple[Endpoint, ...]:
-    """All routes except the single-key routes and /openapi.json."""
+    """All routes except the data routes and /openapi.json."""
     return (
-        Endpoint("GET", "/v1/kv/{keyspace}", "scan", ranges.scan),
-        Endpoint("DELETE", "/v1/kv/{keyspace}", "deleteRange", ranges.delete),
-        Endpoint("POST", "/v1/batch/{keyspace}", "batch", batch.post),
         Endpoint("GET", "/v1/routes", "listRoutes", admin.routes),
         Endpoint("GET", "/v1/keyspaces", "listKeyspaces", keyspaces.listing),
         Endpoint("PATCH", "/v1/keyspaces/{name}", "updateKeyspace", keyspaces.update),

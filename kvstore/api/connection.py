@@ -28,6 +28,7 @@ from kvstore.api.rest.problems import problem
 from kvstore.api.sockets import reset, waiting_bytes
 from kvstore.base.config import Phase
 from kvstore.base.errors import CODES, Code
+from kvstore.base.limits import KIB
 from kvstore.base.metrics import Metrics
 
 if TYPE_CHECKING:
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
+REQUEST_LINE_BYTES_MAX = 32 * KIB  # two percent-encoded long keys as bounds, and a cursor
 OVERLOADED_STATUS = CODES[Code.OVERLOADED].http_status
 _QUOTED_INPUT = re.compile(r"""(:|\bb['"]).*""", re.DOTALL)  # aiohttp quotes the bad line, which may hold a token
 _NEVER_SECONDS = 10 * 365 * 86_400.0
@@ -109,6 +111,7 @@ class Connection(asyncio.Protocol):
             access_log=None,  # type: ignore[arg-type]  # the documented way to turn it off
             keepalive_timeout=_NEVER_SECONDS,  # aiohttp does not see fast-path requests; see _check_idle
             lingering_time=state.linger_seconds,
+            max_line_size=REQUEST_LINE_BYTES_MAX,
             auto_decompress=False,
         )
         self._scanner = RequestScanner(WANTED_HEADERS)

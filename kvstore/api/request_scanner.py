@@ -15,7 +15,8 @@ from dataclasses import dataclass
 
 import httptools
 
-HEAD_BYTES_MAX = 8_000
+HEAD_BYTES_MAX = 8_000  # without the target
+TARGET_BYTES_MAX = 16_000  # holds a percent-encoded long key
 HEADERS_MAX = 100
 
 
@@ -88,7 +89,8 @@ class RequestScanner:
             return None
         method, fields = parser.get_method(), dict(pairs)
         if (
-            len(data) - len(body) > HEAD_BYTES_MAX
+            len(data) - len(body) - len(seen.target) > HEAD_BYTES_MAX
+            or len(seen.target) > TARGET_BYTES_MAX
             or not len(fields) == len(pairs) <= HEADERS_MAX
             or not data.startswith(b"%b %b HTTP/1.1\r\n" % (method, seen.target))
             or b"host" not in fields

@@ -18,12 +18,12 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Generic, TypeVar
 
-import msgspec
 from aiohttp import web
 
 from kvstore import __version__
 from kvstore.api.dashboard.snapshot import Json, MapMaker, RateMeter, heat, node_rows, totals
 from kvstore.api.rest.arguments import query_of
+from kvstore.api.rest.sse import RETRY, event_stream, message
 from kvstore.api.sockets import reset
 from kvstore.base.clock import SystemClock
 from kvstore.base.errors import KVError, Overloaded
@@ -38,15 +38,8 @@ MAP_SECONDS = 0.2  # minimum interval between maps; see _map_pause
 MAP_SHARDS_A_SECOND = 10_000
 GATHER_SECONDS_MAX = 0.6  # the cluster summary and node stats have shorter timeouts of their own
 SERIES_MAX = 300  # chart points sent to a new subscriber
-RETRY_MS = 1_000  # the browser's reconnect delay
 
 T = TypeVar("T")
-_encode = msgspec.json.Encoder().encode
-
-
-def message(event: str, body: Any) -> bytes:
-    """JSON has no line break in it, so one `data` line holds it."""
-    return b"event: %s\ndata: %s\n\n" % (event.encode(), _encode(body))
 
 
 class Source(Generic[T]):
@@ -139,7 +132,7 @@ class EventFeed:
             "series": list(self._series),
             "events": [event for event in self._admin.observation.events(0) if event.number <= self._last_event],
         }
-        first = [b"retry: %d\n\n" % RETRY_MS, message("hello", hello), *self._last]
+        first = [RETRY, message("hello", hello), *self._last]
         subscriber = Subscriber(first, on_slow)
         self._subscribers[subscriber] = None
         return subscriber
@@ -252,14 +245,7 @@ class EventsEndpoint:
         transport = request.transport
         subscriber = self.feed.subscribe(lambda: None if transport is None else reset(transport))
         try:
-            response = web.StreamResponse(
-                headers={
-                    "Content-Type": "text/event-stream",
-                    "Cache-Control": "no-store",
-                    "X-Accel-Buffering": "no",  # disable nginx buffering
-                }
-            )
-            response.force_close()
+            response = event_stream()
             with contextlib.suppress(ConnectionError):  # the normal end: the page was closed
                 await response.prepare(request)
                 while data := await subscriber.take():

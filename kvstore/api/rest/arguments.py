@@ -9,6 +9,7 @@ Invariant: unknown or repeated query parameters are rejected, so a misspelt cond
 
 from __future__ import annotations
 
+import math
 import re
 from base64 import b64decode
 from collections.abc import Mapping
@@ -19,7 +20,7 @@ from urllib.parse import unquote_to_bytes
 from aiohttp import web
 
 from kvstore.base.errors import Invalid, NotFound
-from kvstore.base.limits import DEADLINE_MS_DEFAULT, SESSION_BYTES, Limits
+from kvstore.base.limits import DEADLINE_MS_DEFAULT, SESSION_BYTES, TTL_MS_MAX, Limits
 from kvstore.base.operations import check_key
 from kvstore.base.stream import LINEARIZABLE
 
@@ -29,11 +30,13 @@ ISSUED_AT_HEADER = "Kv-Issued-At"
 IDEMPOTENCY_KEY_CHARS_MAX = 255
 STALENESS_MS_DEFAULT = 10_000  # of consistency=stale when max_staleness_ms is not given
 STALENESS_MS_MAX = 86_400_000
+INT64_MAX = (1 << 63) - 1
 
 _BAD_ESCAPE = re.compile(r"%(?![0-9A-Fa-f]{2})")
 NAME_PATTERN = "^[A-Za-z0-9][A-Za-z0-9._-]{0,62}$"  # of keyspaces and nodes
 _NAME = re.compile(NAME_PATTERN)
 _DIGITS = re.compile(r"[0-9]{1,19}")
+_DECIMAL = re.compile(rb"[0-9]*\.?[0-9]+([eE][-+]?[0-9]+)?")
 
 
 class HasHeaders(Protocol):
@@ -75,7 +78,7 @@ def decode_name(text: str, what: str) -> str:
 
 
 def address_of(request: web.Request) -> tuple[str, bytes]:
-    """(keyspace, key) of /v1/kv/{keyspace}/{key}. Slashes in the key may be written as they are."""
+    """(keyspace, key) of a path like /v1/kv/{keyspace}/{key}. Slashes in the key may be written as they are."""
     _, _, _, keyspace, key = request.rel_url.raw_path.split("/", 4)
     key_bytes = decode_percent(key, "key")
     check_key(key_bytes)
@@ -108,7 +111,7 @@ def query_of(request: web.Request, allowed: frozenset[str]) -> dict[str, bytes]:
 
 
 def integer(text: str, what: str, *, low: int, high: int) -> int:
-    if not _DIGITS.fullmatch(text) or not low <= int(text) <= high:
+    if not _DIGITS.fullmatch(text.removeprefix("-") if low < 0 else text) or not low <= int(text) <= high:
         raise Invalid(f"{what} must be an integer from {low} to {high}, not {text[:40]!r}")
     return int(text)
 
@@ -116,6 +119,21 @@ def integer(text: str, what: str, *, low: int, high: int) -> int:
 def integer_in(query: Mapping[str, bytes], name: str, default: int, *, low: int, high: int) -> int:
     value = query.get(name)
     return default if value is None else integer(value.decode("latin-1"), name, low=low, high=high)
+
+
+def ttl_ms_of(seconds: float) -> int:
+    """Rounds up, because a key must never expire early. Raises Invalid."""
+    if not 0 < seconds <= TTL_MS_MAX / 1_000:
+        raise Invalid(f"ttl must be a number of seconds above 0 and at most {TTL_MS_MAX // 1_000}")
+    return max(1, math.ceil(round(seconds * 1_000, 6)))
+
+
+def ttl_in(query: Mapping[str, bytes]) -> int:
+    """?ttl= in ms, or 0 without it."""
+    text = query.get("ttl")
+    if text is None:
+        return 0
+    return ttl_ms_of(float(text) if len(text) <= 40 and _DECIMAL.fullmatch(text) else math.nan)
 
 
 def flag_in(query: Mapping[str, bytes], name: str) -> bool:
@@ -173,5 +191,5 @@ def session_of(request: HasHeaders, keyspace: str) -> Session:
         id=blake2b(text, digest_size=SESSION_BYTES).digest(),
         seq=1,
         low=1,
-        issued_at=0 if issued is None else integer(issued, ISSUED_AT_HEADER, low=1, high=(1 << 63) - 1),
+        issued_at=0 if issued is None else integer(issued, ISSUED_AT_HEADER, low=1, high=INT64_MAX),
     )

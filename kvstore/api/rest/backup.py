@@ -21,8 +21,8 @@ from kvstore.api.rest.admin import shard_of
 from kvstore.api.rest.arguments import decode_name, query_of, segment_of, timeout_of
 from kvstore.api.rest.backup_relay import FORWARD_HEADER, BackupRelay
 from kvstore.api.rest.body import BodyReader, decode_body
+from kvstore.api.rest.call import single
 from kvstore.api.rest.encoding import bytes_field, document
-from kvstore.api.rest.kv import single
 from kvstore.api.rest.openapi_schemas import BACKUP
 from kvstore.backup.frames import Kind, PieceEnd, PieceHeader, encode_end, encode_frame, encode_header
 from kvstore.base.errors import DamagedRecord, Invalid, NotFound, TooLarge

@@ -11,17 +11,18 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
-from kvstore.api.identity import caller_of
-from kvstore.api.rest.arguments import decode_name, query_of, segment_of, session_of, timeout_of
+from kvstore.api.rest.arguments import decode_name, query_of, segment_of, session_of, timeout_of, ttl_ms_of
 from kvstore.api.rest.body import BodyReader, decode_body, decode_json
-from kvstore.api.rest.conditions import refuse_conditions
+from kvstore.api.rest.call import Call
+from kvstore.api.rest.conditions import refuse_conditions, with_ttl
 from kvstore.api.rest.encoding import Format, document, format_of, found_json, found_msgpack
-from kvstore.api.rest.kv import mismatch, single
+from kvstore.api.rest.kv import mismatch
 from kvstore.base.errors import Invalid, TooLarge
 from kvstore.base.limits import Limits
 from kvstore.base.operations import (
     Batch,
     BatchDone,
+    BatchOperation,
     Cas,
     Delete,
     Found,
@@ -36,8 +37,6 @@ from kvstore.service.protocol import DataService
 BATCH_PARAMETERS = frozenset({"timeout_ms"})
 _REVISION_MAX = (1 << 63) - 1
 
-Operation = Put | Delete | Cas | Get
-
 
 class JsonOperation(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
     """One operation in JSON. `_operation` checks which fields each `op` allows."""
@@ -51,6 +50,7 @@ class JsonOperation(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=Tr
     expected: str | None = None
     expected_base64: bytes | None = None
     absent: bool | None = None
+    ttl: float | None = None
 
 
 class PackedOperation(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
@@ -62,6 +62,7 @@ class PackedOperation(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=
     revision: int | None = None
     expected: bytes | None = None
     absent: bool | None = None
+    ttl: float | None = None
 
 
 class JsonBatch(msgspec.Struct, forbid_unknown_fields=True):
@@ -90,15 +91,7 @@ class BatchEndpoint:
         session = session_of(request, keyspace)
         body = await self._bodies.read(request, self._limits.request_bytes_max, "batch")
         operations = decode_batch(body, request.content_type, self._limits)
-        results = await self._service.acting_for(caller_of(request)).execute(
-            keyspace,
-            [Batch(session.seq, operations)],
-            timeout_ms=timeout_ms,
-            session=session.id,
-            low=session.low,
-            issued_at=session.issued_at,
-        )
-        result = single(results)
+        result = await Call(self._service, request, keyspace, timeout_ms).write(Batch(session.seq, operations), session)
         if type(result) is Mismatch:
             raise mismatch(result)
         assert type(result) is BatchDone, f"a batch was answered by {type(result).__name__}"
@@ -117,7 +110,7 @@ def _result(result: int | Found | None, shape: Any) -> dict[str, Any] | None:
     return None if result is None else shape(result)
 
 
-def decode_batch(body: bytes, content_type: str, limits: Limits) -> list[Operation]:
+def decode_batch(body: bytes, content_type: str, limits: Limits) -> list[BatchOperation]:
     """Decode and validate a batch. Raises only Invalid or TooLarge."""
     given: list[JsonOperation | PackedOperation]
     if content_type in ("application/msgpack", "application/x-msgpack", "application/vnd.msgpack"):
@@ -130,7 +123,7 @@ def decode_batch(body: bytes, content_type: str, limits: Limits) -> list[Operati
         raise Invalid("the batch is empty")
     if len(given) > limits.batch_operations_max:
         raise TooLarge(f"the batch has {len(given)} operations; at most {limits.batch_operations_max} are allowed")
-    operations: list[Operation] = []
+    operations: list[BatchOperation] = []
     for index, one in enumerate(given):
         try:
             operations.append(_operation(_packed(one), limits))
@@ -153,6 +146,7 @@ def _packed(one: JsonOperation | PackedOperation) -> PackedOperation:
         revision=one.revision,
         expected=_bytes("expected", one.expected, one.expected_base64),
         absent=one.absent,
+        ttl=one.ttl,
     )
 
 
@@ -167,7 +161,7 @@ def _bytes(name: str, text: str | None, decoded: bytes | None) -> bytes | None:
         raise Invalid(f"{name} is not Unicode text; use {name}_base64") from None
 
 
-def _operation(one: PackedOperation, limits: Limits) -> Operation:
+def _operation(one: PackedOperation, limits: Limits) -> BatchOperation:
     """Check one operation's fields against its `op`."""
     if one.op not in ("put", "delete", "cas", "get"):
         raise Invalid(f"unknown op {one.op[:16]!r}: expected put, delete, cas or get")
@@ -177,15 +171,18 @@ def _operation(one: PackedOperation, limits: Limits) -> Operation:
     for value in (one.value, one.expected):
         if value is not None:
             check_value(value, limits)
+    ttl_ms = 0 if one.ttl is None else ttl_ms_of(one.ttl)
+    if ttl_ms and one.value is None:
+        raise Invalid("ttl needs a put or cas with a value")
     conditions = (one.revision, one.expected, one.absent)
     if one.op == "cas":
-        return _cas(one, one.key)
+        return with_ttl(_cas(one, one.key), ttl_ms)
     if any(condition is not None for condition in conditions):
         raise Invalid(f"{one.op[:16]!r} takes no condition; use cas")
     if one.op == "put":
         if one.value is None:
             raise Invalid("put needs a value")
-        return Put(0, one.key, one.value)
+        return with_ttl(Put(0, one.key, one.value), ttl_ms)
     if one.value is not None:
         raise Invalid(f"{one.op[:16]!r} takes no value")
     return Delete(0, one.key) if one.op == "delete" else Get(0, one.key)

@@ -101,6 +101,13 @@ class BodyReader:
             return body
         return await self._read_slowly(request, bytes_max if declared is None else declared, bytes_max, what)
 
+    async def require_empty(self, request: web.Request) -> None:
+        """Raises Invalid for a body, whose arguments would otherwise be silently ignored."""
+        try:
+            await self.read(request, 0, "body")
+        except TooLarge:
+            raise Invalid("this request takes no body; put its arguments in the query") from None
+
     async def _read_slowly(self, request: web.Request, reserve: int, bytes_max: int, what: str) -> bytes:
         if self._reserved + reserve > self._bytes_total_max:
             raise Overloaded("too many large request bodies are being uploaded")

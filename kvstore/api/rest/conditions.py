@@ -12,7 +12,7 @@ from aiohttp import web
 
 from kvstore.api.rest.arguments import base64_in
 from kvstore.base.errors import Conflict, Invalid
-from kvstore.base.operations import Cas, Delete, Found, Put
+from kvstore.base.operations import Cas, Delete, Found, Put, TimedCas, TimedPut
 
 _ETAG = re.compile(r'(W/)?"([^"]*)"')
 _REVISION = re.compile(r"[1-9][0-9]{0,18}")
@@ -73,10 +73,10 @@ def expected_of(request: web.Request, query: Mapping[str, bytes]) -> tuple[int |
 
 
 def refuse_conditions(request: web.Request) -> None:
-    """Raise Invalid for conditional headers on a multi-key write, which has no single revision to compare."""
+    """Raise Invalid for conditional headers on a write that cannot enforce them."""
     for name in ("If-Match", "If-None-Match"):
         if name in request.headers:
-            raise Invalid(f"{name} applies only to single-key writes; in a batch, use a cas operation")
+            raise Invalid(f"{name} applies only to single-key writes under /v1/kv; in a batch, use a cas operation")
 
 
 def conditional_put(seq: int, key: bytes, value: bytes, expected: tuple[int | None, bytes | None]) -> Put | Cas:
@@ -84,6 +84,15 @@ def conditional_put(seq: int, key: bytes, value: bytes, expected: tuple[int | No
     if revision is None and old is None:
         return Put(seq, key, value)
     return Cas(seq, key, value, revision, old)
+
+
+def with_ttl(write: Put | Cas, ttl_ms: int) -> Put | Cas:
+    """Without a TTL the write keeps its type, which older nodes can decode."""
+    if not ttl_ms:
+        return write
+    if isinstance(write, Put):
+        return TimedPut(write.seq, write.key, write.value, ttl_ms)
+    return TimedCas(write.seq, write.key, write.value, write.revision, write.expected, ttl_ms)
 
 
 def conditional_delete(seq: int, key: bytes, expected: tuple[int | None, bytes | None]) -> Delete | Cas:

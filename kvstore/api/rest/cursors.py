@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from kvstore.base.errors import Invalid
-from kvstore.base.limits import KEY_BYTES_MAX
+from kvstore.base.limits import LONG_KEY_BYTES_MAX
 from kvstore.base.shards import Route
 
 _TOKEN_VERSION = 1
@@ -103,7 +103,7 @@ def resume(span: Span, token: bytes, *, reverse: bool) -> Span:
     except ValueError:
         data = b""
     position = data[2:]
-    if not position or len(position) > KEY_BYTES_MAX + 1 or data[:2] != bytes((_TOKEN_VERSION, reverse)):
+    if not position or len(position) > LONG_KEY_BYTES_MAX + 1 or data[:2] != bytes((_TOKEN_VERSION, reverse)):
         raise Invalid("invalid cursor; pass the cursor from the previous page unchanged")
     if position < span.start or (span.end and position > span.end):
         raise Invalid("the cursor is outside the range; repeat the same prefix, start, end and reverse")

@@ -34,8 +34,9 @@ from kvstore.api.rest.arguments import (
     session_of,
     timeout_of,
 )
+from kvstore.api.rest.call import single
 from kvstore.api.rest.conditions import UNSUPPORTED_ON_WRITES
-from kvstore.api.rest.kv import mismatch, single
+from kvstore.api.rest.kv import mismatch
 from kvstore.api.rest.rendered import (
     ABSENT,
     HeadEnd,

@@ -10,22 +10,26 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
-from kvstore.api.identity import caller_of
 from kvstore.api.rest.arguments import (
+    INT64_MAX,
     Session,
     address_of,
+    integer_in,
     query_of,
     session_of,
     staleness_of,
     timeout_of,
+    ttl_in,
 )
 from kvstore.api.rest.body import BodyReader
+from kvstore.api.rest.call import Call
 from kvstore.api.rest.conditions import (
     CONDITION_PARAMETERS,
     conditional_delete,
     conditional_put,
     expected_of,
     not_modified,
+    with_ttl,
 )
 from kvstore.api.rest.encoding import (
     VALUE_FORMATS,
@@ -37,15 +41,14 @@ from kvstore.api.rest.encoding import (
     found_json,
     found_msgpack,
 )
-from kvstore.api.rest.problems import raise_failure
 from kvstore.base.errors import Conflict, NotFound
 from kvstore.base.limits import Limits
-from kvstore.base.operations import Failure, Found, Get, Mismatch, Mutation, Result
-from kvstore.base.stream import LINEARIZABLE
+from kvstore.base.operations import Found, Get, GetAt, Mismatch, Mutation
 from kvstore.service.protocol import DataService
 
-READ_PARAMETERS = frozenset({"consistency", "max_staleness_ms", "timeout_ms"})
+READ_PARAMETERS = frozenset({"consistency", "max_staleness_ms", "revision", "timeout_ms"})
 WRITE_PARAMETERS = CONDITION_PARAMETERS | {"timeout_ms"}
+PUT_PARAMETERS = WRITE_PARAMETERS | {"ttl"}
 _encode_json = msgspec.json.Encoder().encode
 
 
@@ -61,15 +64,13 @@ class KeyEndpoint:
         keyspace, key = address_of(request)
         query = query_of(request, READ_PARAMETERS)
         staleness = staleness_of(query)
-        results, applied, age_ms = await self._service.acting_for(caller_of(request)).query(
-            keyspace,
-            [Get(0, key)],
-            timeout_ms=timeout_of(request, query, self._limits),
-            max_staleness_ms=staleness,
-        )
-        found = single(results)
+        revision = integer_in(query, "revision", 0, low=1, high=INT64_MAX)
+        call = Call(self._service, request, keyspace, timeout_of(request, query, self._limits))
+        found = await call.read(GetAt(0, key, revision) if revision else Get(0, key), staleness)
+        while type(found) is int:  # a shard searches only part of its history per read
+            found = await call.read(GetAt(0, key, found), staleness)
         if found is None:
-            raise NotFound("the key does not exist")
+            raise NotFound(f"the key did not exist at revision {revision}" if revision else "the key does not exist")
         assert type(found) is Found, f"a get was answered by {type(found).__name__}"
         headers = {
             "ETag": f'"{found.mod_revision}"',
@@ -77,22 +78,21 @@ class KeyEndpoint:
             "Kv-Create-Revision": str(found.create_revision),
             "Kv-Version": str(found.version),
             "Vary": "Accept",
+            **call.headers,
         }
-        if staleness != LINEARIZABLE:
-            headers["Kv-Applied-Index"] = str(applied)
-            headers["Kv-Age-Ms"] = str(age_ms)
         if not_modified(request, found):
             return web.Response(status=304, headers=headers)
         return _value_response(request, key, found, headers)
 
     async def put(self, request: web.Request) -> web.Response:
         keyspace, key = address_of(request)
-        query = query_of(request, WRITE_PARAMETERS)
+        query = query_of(request, PUT_PARAMETERS)
+        ttl_ms = ttl_in(query)
         expected = expected_of(request, query)
         session = session_of(request, keyspace)
         timeout_ms = timeout_of(request, query, self._limits)
         value = await self._bodies.read(request, self._limits.value_bytes_max, "value")
-        operation = conditional_put(session.seq, key, value, expected)
+        operation = with_ttl(conditional_put(session.seq, key, value, expected), ttl_ms)
         revision = await self._mutate(request, keyspace, operation, timeout_ms=timeout_ms, session=session)
         return document(request, {"revision": revision}, etag=revision)
 
@@ -110,28 +110,11 @@ class KeyEndpoint:
     async def _mutate(
         self, request: web.Request, keyspace: str, operation: Mutation, *, timeout_ms: int, session: Session
     ) -> int:
-        results = await self._service.acting_for(caller_of(request)).execute(
-            keyspace,
-            [operation],
-            timeout_ms=timeout_ms,
-            session=session.id,
-            low=session.low,
-            issued_at=session.issued_at,
-        )
-        result = single(results)
+        result = await Call(self._service, request, keyspace, timeout_ms).write(operation, session)
         if type(result) is Mismatch:
             raise mismatch(result)
         assert type(result) is int, f"a write was answered by {type(result).__name__}"
         return result
-
-
-def single(results: list[Result]) -> Result:
-    """The only result in `results`. Raises the matching KVError if it is a Failure."""
-    assert len(results) == 1, f"one operation, {len(results)} results"
-    result = results[0]
-    if type(result) is Failure:
-        raise_failure(result)
-    return result
 
 
 def mismatch(result: Mismatch) -> Conflict:

@@ -11,9 +11,9 @@ from typing import Any
 
 from kvstore import __version__
 from kvstore.api.rest.arguments import IDEMPOTENCY_KEY_CHARS_MAX, NAME_PATTERN, STALENESS_MS_DEFAULT, STALENESS_MS_MAX
-from kvstore.api.rest.openapi_schemas import BACKUP, JSON, MSGPACK, RAW, reference, schemas
+from kvstore.api.rest.openapi_schemas import BACKUP, JSON, MSGPACK, RAW, TTL, reference, schemas
 from kvstore.base.errors import CODES, Code
-from kvstore.base.limits import DEADLINE_MS_DEFAULT, KEY_BYTES_MAX, ROUTES_WAIT_MS_MAX, Limits
+from kvstore.base.limits import DEADLINE_MS_DEFAULT, KEY_BYTES_MAX, LONG_KEY_BYTES_MAX, ROUTES_WAIT_MS_MAX, Limits
 
 Json = dict[str, Any]
 
@@ -65,7 +65,7 @@ _POSITIVE: Json = {"type": "integer", "minimum": 1}
 
 
 def _parameters(limits: Limits) -> Json:
-    return {**_path_parameters(), **_query_parameters(limits), **_header_parameters(limits)}
+    return {**_path_parameters(), **_query_parameters(limits), **_data_parameters(limits), **_header_parameters(limits)}
 
 
 def _path_parameters() -> Json:
@@ -73,8 +73,9 @@ def _path_parameters() -> Json:
         "keyspace": _path("keyspace", {"type": "string", "pattern": NAME_PATTERN}, "Keyspace name, such as `default`."),
         "key": _path(
             "key",
-            {"type": "string", "minLength": 1, "maxLength": KEY_BYTES_MAX},
-            f"1 to {KEY_BYTES_MAX} arbitrary bytes, percent-encoded. Slashes need no encoding.",
+            {"type": "string", "minLength": 1, "maxLength": LONG_KEY_BYTES_MAX},
+            f"1 to {KEY_BYTES_MAX} arbitrary bytes ({LONG_KEY_BYTES_MAX} with long keys), percent-encoded. "
+            "Slashes need no encoding.",
         ),
         "shard": _path("id", {**_POSITIVE, "maximum": _REVISION_MAX}, "Shard id."),
         "operator": _path("id", {**_POSITIVE, "maximum": _REVISION_MAX}, "Operator id."),
@@ -109,9 +110,11 @@ def _query_parameters(limits: Limits) -> Json:
             {"type": "string", "contentEncoding": "base64", "pattern": "^([A-Za-z0-9+/]{4})*$"},
             "Like expect, but base64-encoded.",
         ),
-        "prefix": _query("prefix", {"type": "string", "maxLength": KEY_BYTES_MAX}, "Select keys with this prefix."),
-        "start": _query("start", {"type": "string", "maxLength": KEY_BYTES_MAX}, "Start of the range, inclusive."),
-        "end": _query("end", {"type": "string", "maxLength": KEY_BYTES_MAX}, "End of the range, exclusive."),
+        "prefix": _query(
+            "prefix", {"type": "string", "maxLength": LONG_KEY_BYTES_MAX}, "Select keys with this prefix."
+        ),
+        "start": _query("start", {"type": "string", "maxLength": LONG_KEY_BYTES_MAX}, "Start of the range, inclusive."),
+        "end": _query("end", {"type": "string", "maxLength": LONG_KEY_BYTES_MAX}, "End of the range, exclusive."),
         "cursor": _query(
             "cursor", {"type": "string"}, "The previous page's cursor. Keep the other parameters the same."
         ),
@@ -135,6 +138,31 @@ def _query_parameters(limits: Limits) -> Json:
             {"type": "integer", "minimum": 0, "maximum": ROUTES_WAIT_MS_MAX},
             "How long to wait for the routes to change from `version`.",
         ),
+    }
+
+
+def _data_parameters(limits: Limits) -> Json:
+    revision = {**_POSITIVE, "maximum": _REVISION_MAX}
+    flag = {"type": "boolean", "default": False}
+    return {
+        "ttl": _query("ttl", TTL, "Seconds until the key expires. Without it, the key's TTL is removed."),
+        "newTtl": {**_query("ttl", TTL, "Seconds from now until the key expires."), "required": True},
+        "incrTtl": _query("ttl", TTL, "Seconds until the key expires, if this request creates it."),
+        "delta": _query("delta", {**revision, "minimum": -_REVISION_MAX - 1, "default": 1}, "The amount to add."),
+        "revision": _query("revision", revision, "Read the key as of this revision."),
+        "keysOnly": _query("keys_only", flag, "Omit the values."),
+        "count": _query("count", flag, "Return the number of keys instead of a page."),
+        "historyLimit": _query("limit", {**_POSITIVE, "maximum": limits.scan_keys_max}, "Maximum changes per page."),
+        "historyCursor": _query("cursor", revision, "The previous page's cursor: list changes below this revision."),
+        "watchKey": _query(
+            "key", {"type": "string", "minLength": 1, "maxLength": LONG_KEY_BYTES_MAX}, "Watch only this key."
+        ),
+        "resume": _query("resume", {"type": "string"}, "Continue after the event that had this id."),
+        "lastEventId": _header("Last-Event-ID", "Like resume, which it overrides.", pattern="^[A-Za-z0-9_-]*$"),
+        "initial": _query("initial", flag, "List the current keys first."),
+        "previous": _query("previous", flag, "Include each key's previous value."),
+        "progress": _query("progress", flag, "Send progress events. The first one ends the initial listing."),
+        "allIds": _query("all_ids", flag, "Give every event an id, however long the resume token is."),
     }
 
 
@@ -262,6 +290,8 @@ def _paths(limits: Limits) -> Json:
                 codes=_WRITE_CODES,
             )
         },
+        **_ttl_and_counter_operations(),
+        **_history_operations(),
         **_backup_operations(),
         **_shard_operations(),
         **_credential_operations(),
@@ -278,24 +308,25 @@ def _key_operations(limits: Limits) -> Json:
         "headers": headers,
         "content": {RAW: {"schema": {}}, JSON: {"schema": reference("KeyValue")}, MSGPACK: {"schema": {}}},
     }
-    read = ("keyspace", "key", "consistency", "staleness", "timeout", "ifMatchRead", "ifNoneMatchRead")
+    read = ("keyspace", "key", "revision", "consistency", "staleness", "timeout", "ifMatchRead", "ifNoneMatchRead")
     write = ("keyspace", "key", "expect", "expectBase64", "timeout", "ifMatch", "ifNoneMatch", "idempotencyKey",
              "issuedAt")  # fmt: skip
     not_modified = {"description": "The key's ETag matches If-None-Match.", "headers": headers}
     return {
         "get": _operation(
             "get", "data", "Read a key.",
-            parameters=read, success={"200": found, "304": not_modified}, codes=(*_DATA_CODES, Code.CONFLICT),
+            parameters=read, success={"200": found, "304": not_modified},
+            codes=(*_DATA_CODES, Code.CONFLICT, Code.COMPACTED),
         ),
         "head": _operation(
             "head", "data", "Read a key's revision.",
             parameters=read,
             success={"200": {"description": "The key exists.", "headers": headers}, "304": not_modified},
-            codes=(*_DATA_CODES, Code.CONFLICT),
+            codes=(*_DATA_CODES, Code.CONFLICT, Code.COMPACTED),
         ),
         "put": _operation(
             "put", "data", f"Set a key; the body is the value, up to {limits.value_bytes_max} bytes.",
-            parameters=write,
+            parameters=(*write, "ttl"),
             body={RAW: {"schema": {"maxLength": limits.value_bytes_max}}},
             success={"200": _document("The write is durable on a majority of replicas.", "PutDone", "ETag")},
             codes=_WRITE_CODES,
@@ -314,8 +345,8 @@ def _range_operations() -> Json:
         "get": _operation(
             "scan", "data", "List one page of a range in key order. Each page is a separate snapshot.",
             parameters=("keyspace", "prefix", "start", "end", "scanLimit", "cursor", "reverse", "consistency",
-                        "staleness", "timeout"),
-            success={"200": _document("A page.", "Page", "Kv-Applied-Index", "Kv-Age-Ms")},
+                        "staleness", "keysOnly", "count", "timeout"),
+            success={"200": _document("A page, or a count.", "ScanResult", "Kv-Applied-Index", "Kv-Age-Ms")},
             codes=_DATA_CODES,
         ),
         "delete": _operation(
@@ -325,6 +356,59 @@ def _range_operations() -> Json:
             success={"200": _document("Done.", "RangeDeleted")},
             codes=_WRITE_CODES,
         ),
+    }  # fmt: skip
+
+
+def _ttl_and_counter_operations() -> Json:
+    def write(identifier: str, summary: str, success: Json, *parameters: str) -> Json:
+        parameters = ("keyspace", "key", *parameters, "timeout", "idempotencyKey", "issuedAt")
+        return _operation(
+            identifier, "data", summary, parameters=parameters, success={"200": success}, codes=_WRITE_CODES
+        )
+
+    changed = _document("The new TTL, and the key's unchanged revision.", "TtlDone")
+    return {
+        "/v1/ttl/{keyspace}/{key}": {
+            "get": _operation(
+                "getTtl", "data", "Read a key's remaining time to live.", parameters=("keyspace", "key", "timeout"),
+                success={"200": _document("The key exists.", "Ttl")}, codes=_DATA_CODES,
+            ),
+            "put": write("setTtl", "Set or restart a key's TTL.", changed, "newTtl"),
+            "delete": write("removeTtl", "Remove a key's TTL, so that it does not expire.", changed),
+        },
+        "/v1/incr/{keyspace}/{key}": {
+            "post": write(
+                "incr", "Atomically add to a decimal 64-bit integer. A missing key counts as 0.",
+                _document("The new value.", "IncrDone", "ETag"), "delta", "incrTtl",
+            )
+        },
+    }  # fmt: skip
+
+
+def _history_operations() -> Json:
+    def watch(identifier: str, summary: str, body: Json | None = None) -> Json:
+        stream = {"description": "Events: put, delete, progress and error.", "content": {"text/event-stream": {}}}
+        return _operation(
+            identifier, "data", summary,
+            parameters=("keyspace", "watchKey", "prefix", "start", "end", "resume", "initial", "previous", "progress",
+                        "allIds", "timeout", "lastEventId"),
+            body=body, body_required=False, success={"200": stream}, codes=(*_DATA_CODES, Code.COMPACTED),
+        )  # fmt: skip
+
+    return {
+        "/v1/history/{keyspace}/{key}": {
+            "get": _operation(
+                "history", "data", "List one page of a key's retained changes, newest first.",
+                parameters=("keyspace", "key", "historyLimit", "historyCursor", "timeout"),
+                success={"200": _document("A page.", "HistoryPage")}, codes=(*_DATA_CODES, Code.COMPACTED),
+            )
+        },
+        "/v1/watch/{keyspace}": {
+            "get": watch("watch", "Watch a key, prefix or range as server-sent events. See docs/http.md."),
+            "post": watch(
+                "resumeWatch", "Watch with the resume token in the body.", {JSON: {"schema": reference("WatchBody")}}
+            ),
+        },
     }  # fmt: skip
 
 
@@ -411,11 +495,11 @@ def _keyspace_operations(placement: Callable[..., Json]) -> Json:
         "/v1/keyspaces/{name}": {
             "delete": placement("deleteKeyspace", "Delete a keyspace and its data.", "KeyspaceDeleted", "keyspaceName"),
             "patch": placement(
-                "updateKeyspace", "Set a keyspace's quota or rate limit, or suspend it.", "KeyspaceLimits",
+                "updateKeyspace", "Set a keyspace's limits or history retention, or suspend it.", "KeyspaceLimits",
                 "keyspaceName", body={JSON: {"schema": reference("LimitsBody")}},
             ),
             "put": placement(
-                "createKeyspace", "Create a keyspace if it does not exist. It cannot be removed.", "KeyspaceDone",
+                "createKeyspace", "Create a keyspace if it does not exist.", "KeyspaceDone",
                 "keyspaceName", body={JSON: {"schema": reference("KeyspaceBody")}}, body_required=False,
             )
         },

@@ -8,9 +8,9 @@ from typing import Any
 import msgspec
 
 from kvstore.api.rest.arguments import NAME_PATTERN
-from kvstore.base.errors import Code, Retry
-from kvstore.base.limits import KEY_BYTES_MAX, Limits
-from kvstore.base.policy_document import NewCredential, PolicyDocument, Rotation
+from kvstore.base.errors import REASONS, Code, Retry
+from kvstore.base.limits import LONG_KEY_BYTES_MAX, TTL_MS_MAX, Limits
+from kvstore.base.policy_document import DURATION_SECONDS_MAX, NewCredential, PolicyDocument, Rotation
 from kvstore.meta.desired_state import FACTOR_PREFIX
 from kvstore.meta.settings import Thresholds
 
@@ -21,6 +21,7 @@ JSON = "application/json"
 MSGPACK = "application/msgpack"
 BACKUP = "application/vnd.kvstore.backup"
 
+TTL: Json = {"type": "number", "exclusiveMinimum": 0, "maximum": TTL_MS_MAX // 1_000}
 _COUNT: Json = {"type": "integer", "minimum": 0}
 _TEXT: Json = {"type": "string"}
 _NOT_REPORTING: Json = {
@@ -90,14 +91,30 @@ def _data_schemas() -> Json:
         "allOf": [_one_of("key", "key_base64"), _one_of("value", "value_base64")],
     }
     cursor = {"type": ["string", "null"], "description": "Pass it with the same query to continue. Null at the end."}
+    listed = {"oneOf": [reference("KeyValue"), reference("KeyOnly")]}
+    ttl = {"type": ["number", "null"], "description": "Seconds left, or null if the key does not expire."}
+    put = {**_object({"type": {"const": "put"}, **revisions}, value), **_one_of(*value)}
+    delete = _object({"type": {"const": "delete"}, "mod_revision": _COUNT})
     return {
         "Found": found,
         "KeyValue": item,
         "PutDone": _object({"revision": _COUNT}),
         "DeleteDone": _object({"deleted": {"type": "boolean"}, "revision": {**_COUNT, "description": "0 = absent"}}),
-        "Page": _object(
-            {"items": {"type": "array", "items": reference("KeyValue")}, "cursor": cursor, "revision": _COUNT}
+        "Page": _object({"items": {"type": "array", "items": listed}, "cursor": cursor, "revision": _COUNT}),
+        "KeyOnly": {**_object(revisions, key), **_one_of(*key)},
+        "Counted": _object({"count": _COUNT, "cursor": cursor}),
+        "ScanResult": {"oneOf": [reference("Page"), reference("Counted")]},
+        "Ttl": _object({"ttl": ttl}),
+        "TtlDone": _object({"ttl": ttl, "revision": _COUNT}),
+        "IncrDone": _object({"value": {"type": "integer"}, "revision": _COUNT}),
+        "HistoryPage": _object(
+            {
+                "changes": {"type": "array", "items": {"oneOf": [put, delete]}},
+                "cursor": {**cursor, "type": ["integer", "null"]},
+                "compacted": {**_COUNT, "description": "Changes up to this revision are no longer retained."},
+            }
         ),
+        "WatchBody": _object({}, {"resume": {"type": ["string", "null"]}}),
         "Restored": _object({"revision": _COUNT}, {"end": _TEXT, "end_base64": _BASE64}),
         "RangeDeleted": _object({"deleted": _COUNT, "revision": _COUNT, "cursor": cursor}),
     }
@@ -105,7 +122,7 @@ def _data_schemas() -> Json:
 
 def _batch_schemas(limits: Limits) -> Json:
     key = {
-        "key": {"type": "string", "minLength": 1, "maxLength": KEY_BYTES_MAX},
+        "key": {"type": "string", "minLength": 1, "maxLength": LONG_KEY_BYTES_MAX},
         "key_base64": {**_BASE64, "minLength": 4},
     }
     value = {"value": _TEXT, "value_base64": _BASE64}
@@ -132,11 +149,11 @@ def _batch_schemas(limits: Limits) -> Json:
                 }
             }
         ),
-        "PutOp": operation("put", {**key, **value}, one_key, _one_of("value", "value_base64")),
+        "PutOp": operation("put", {**key, **value, "ttl": TTL}, one_key, _one_of("value", "value_base64")),
         "DeleteOp": operation("delete", key, one_key),
         "GetOp": operation("get", key, one_key),
         "CasOp": {
-            **operation("cas", {**key, **value, **condition}, one_key, _one_of(*condition), set_or_delete),
+            **operation("cas", {**key, **value, **condition, "ttl": TTL}, one_key, _one_of(*condition), set_or_delete),
             "description": "If the condition holds, sets the value, or deletes the key when no value is given.",
         },
         "BatchDone": _object(
@@ -353,16 +370,21 @@ def _keyspace_schemas() -> Json:
     row = {"name": _TEXT, "number": _COUNT, "replication_factor": factor}
     created = {"type": "boolean", "description": "False if the keyspace already existed."}
     limit = {"type": "integer", "minimum": 0, "maximum": 2**53 - 1, "description": "0 means unlimited."}
-    limits: Json = {"quota_bytes": limit, "rate_limit": limit, "suspended": {"type": "boolean"}}
+    history = {
+        "history_seconds": {**_COUNT, "maximum": DURATION_SECONDS_MAX, "description": "0 turns history off."},
+        "history_bytes": {**limit, "minimum": 1, "description": "The most history that each shard retains."},
+    }
+    initial: Json = {**history, "long_keys": {"type": "boolean", "description": "Allows keys of up to 4 KiB."}}
+    limits: Json = {"quota_bytes": limit, "rate_limit": limit, "suspended": {"type": "boolean"}, **history}
     rate = {"type": "number", "minimum": 0}
     usage = {"used_bytes": _COUNT, "operations_per_second": rate, "refused_per_second": rate}
     return {
-        "Keyspaces": {"type": "array", "items": _object({**row, **limits, **usage})},
+        "Keyspaces": {"type": "array", "items": _object({**row, **limits, **initial, **usage})},
         "LimitsBody": _object({}, limits),
-        "KeyspaceLimits": _object({"name": _TEXT, "number": _COUNT, **limits}),
-        "KeyspaceBody": _object({}, {"replication_factor": {"type": ["integer", "null"], "minimum": 1, "maximum": 7}}),
+        "KeyspaceLimits": _object({"name": _TEXT, "number": _COUNT, **limits, **initial}),
+        "KeyspaceBody": _object({}, {"replication_factor": {**factor, "type": ["integer", "null"]}, **initial}),
         "KeyspaceDeleted": _object({"name": _TEXT, "number": _COUNT}),
-        "KeyspaceDone": _object({**row, "created": created}),
+        "KeyspaceDone": _object({**row, "created": created}, initial),
     }
 
 
@@ -399,7 +421,7 @@ def _problem_schema() -> Json:
             "hint": _TEXT,
         },
         {
-            "reason": {**_TEXT, "description": "rate_limited, quota_exceeded or keyspace_suspended."},
+            "reason": {**_TEXT, "description": f"One of {', '.join(REASONS)}."},
             "index": {**_COUNT, "description": "CONFLICT: the failed operation's position in the batch."},
             "current": {
                 "description": "CONFLICT: the current value, or null if the key does not exist.",

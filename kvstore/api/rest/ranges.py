@@ -6,8 +6,10 @@ Invariant: deleting takes an explicit range, prefix or all=true: a forgotten key
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 
 from aiohttp import web
 
@@ -23,24 +25,27 @@ from kvstore.api.rest.arguments import (
     staleness_of,
     timeout_of,
 )
+from kvstore.api.rest.call import single
 from kvstore.api.rest.conditions import refuse_conditions
 from kvstore.api.rest.cursors import Span, encode_cursor, piece_of, prefix_end, rest_of, resume
 from kvstore.api.rest.encoding import Format, document, format_of, item_json, item_msgpack
-from kvstore.api.rest.kv import single
-from kvstore.base.errors import Invalid, StaleRoute, TooLarge
-from kvstore.base.limits import KEY_BYTES_MAX, Limits
-from kvstore.base.operations import DeleteRange, Page, RangeDeleted, Scan
+from kvstore.base.errors import Invalid, Overloaded, StaleRoute, TooLarge
+from kvstore.base.limits import LONG_KEY_BYTES_MAX, Limits
+from kvstore.base.operations import Count, Counted, DeleteRange, Page, RangeDeleted, Scan, ScanKeys
 from kvstore.base.shards import Route
 from kvstore.base.stream import LINEARIZABLE
 from kvstore.service.protocol import DataService
 
 RANGE_PARAMETERS = frozenset({"prefix", "start", "end", "limit", "cursor", "timeout_ms"})
-SCAN_PARAMETERS = RANGE_PARAMETERS | {"reverse", "consistency", "max_staleness_ms"}
+SCAN_PARAMETERS = RANGE_PARAMETERS | {"reverse", "keys_only", "count", "consistency", "max_staleness_ms"}
 DELETE_PARAMETERS = RANGE_PARAMETERS | {"all"}
 
 FIRST_KEY = b"\0"  # the smallest key; unlike b"", it can be encoded in a cursor
 _REPLANS_MAX = 3  # retries of a page after a concurrent split or merge
 _REPLAN_SECONDS = 0.02  # time for the new routes to arrive
+
+_Read = tuple[Page | Counted, Span | None, int, int]
+"""(page, what is left, applied index, age in ms)."""
 
 
 class RangeEndpoint:
@@ -57,30 +62,35 @@ class RangeEndpoint:
         limit = integer_in(query, "limit", self._limits.scan_keys_max, low=1, high=self._limits.scan_keys_max)
         staleness = staleness_of(query)
         timeout_ms = timeout_of(request, query, self._limits)
+        keys_only, count = flag_in(query, "keys_only"), flag_in(query, "count")
+        if count and (keys_only or reverse or "limit" in query):
+            raise Invalid("count=true cannot be combined with keys_only, reverse or limit")
         span = span_of(query, reverse=reverse)
         service = self._service.acting_for(caller_of(request))
         service.check_range(keyspace, "read", span.start, span.end)
-        if span.empty:
-            page, rest, applied, age_ms = Page([], None, 0), None, 0, 0
-        else:
-            page, rest, applied, age_ms = await self._page(
-                service,
-                keyspace,
-                span,
-                limit=limit,
-                reverse=reverse,
-                staleness=staleness,
-                deadline=_deadline(timeout_ms),
-            )
-        shape = item_json if format_of(request) is Format.JSON else item_msgpack
-        response = document(
-            request,
-            {
-                "items": [shape(item) for item in page.items],
-                "cursor": encode_cursor(rest, reverse=reverse),
-                "revision": page.revision,
-            },
+        read = partial(
+            self._page,
+            service,
+            keyspace,
+            kind=Count if count else ScanKeys if keys_only else Scan,
+            limit=limit,
+            reverse=reverse,
+            staleness=staleness,
+            deadline=_deadline(timeout_ms),
         )
+        result: _Read = (Counted(0, None, 0) if count else Page([], None, 0), None, 0, 0)
+        if not span.empty:
+            result = await (_count(read, span, until=_deadline(timeout_ms // 2)) if count else read(span))
+        page, rest, applied, age_ms = result
+        cursor = encode_cursor(rest, reverse=reverse)
+        if isinstance(page, Counted):
+            response = document(request, {"count": page.count, "cursor": cursor})
+        else:
+            items = list(map(item_json if format_of(request) is Format.JSON else item_msgpack, page.items))
+            if keys_only:
+                for item in items:
+                    del item["value"]
+            response = document(request, {"items": items, "cursor": cursor, "revision": page.revision})
         if staleness != LINEARIZABLE:
             response.headers["Kv-Applied-Index"] = str(applied)
             response.headers["Kv-Age-Ms"] = str(age_ms)
@@ -122,15 +132,15 @@ class RangeEndpoint:
         keyspace: str,
         span: Span,
         *,
+        kind: type[Scan],
         limit: int,
         reverse: bool,
         staleness: int,
         deadline: float,
-    ) -> tuple[Page, Span | None, int, int]:
-        """(page, what is left, applied index, age in ms)."""
+    ) -> _Read:
         for attempt in itertools.count():
             piece = piece_of(span, self._routes(keyspace), reverse=reverse)
-            scan = Scan(0, piece.span.start, piece.span.end, limit, self._limits.scan_bytes_max, reverse)
+            scan = kind(0, piece.span.start, piece.span.end, limit, self._limits.scan_bytes_max, reverse)
             try:
                 results, applied, age_ms = await service.query(
                     keyspace, [scan], timeout_ms=_left_ms(deadline), max_staleness_ms=staleness
@@ -139,7 +149,7 @@ class RangeEndpoint:
             except StaleRoute as error:
                 await _replan(attempt, deadline, error)
                 continue
-            assert type(page) is Page, f"a scan was answered by {type(page).__name__}"
+            assert isinstance(page, Page | Counted), f"a scan was answered by {type(page).__name__}"
             if not piece.exact(piece_of(span, self._routes(keyspace), reverse=reverse)):
                 await _replan(attempt, deadline, StaleRoute())
                 continue
@@ -184,6 +194,20 @@ class RangeEndpoint:
         return [route for route in routes if route.keyspace == number]
 
 
+async def _count(read: Callable[[Span], Awaitable[_Read]], span: Span, *, until: float) -> _Read:
+    """Add up pages. When time is up or the rate limit is reached, the caller continues from the cursor."""
+    page, rest, applied, oldest_ms = await read(span)
+    assert isinstance(page, Counted)
+    total = page.count
+    with contextlib.suppress(Overloaded):
+        while rest is not None and _left_ms(until) > 1:
+            await asyncio.sleep(0)  # a local read may finish without yielding
+            page, rest, applied, age_ms = await read(rest)
+            assert isinstance(page, Counted)
+            total, oldest_ms = total + page.count, max(oldest_ms, age_ms)
+    return Counted(total, None, page.revision), rest, applied, oldest_ms
+
+
 def _deadline(timeout_ms: int) -> float:
     return asyncio.get_running_loop().time() + timeout_ms / 1000
 
@@ -208,8 +232,8 @@ def span_of(query: Mapping[str, bytes], *, reverse: bool) -> Span:
         if "start" in query or "end" in query:
             raise Invalid("give a prefix, or start and end, not both")
         start, end = prefix, prefix_end(prefix)
-    if len(start) > KEY_BYTES_MAX or len(end) > KEY_BYTES_MAX:
-        raise TooLarge(f"a range bound exceeds {KEY_BYTES_MAX} bytes")
+    if len(start) > LONG_KEY_BYTES_MAX or len(end) > LONG_KEY_BYTES_MAX:
+        raise TooLarge(f"a range bound exceeds {LONG_KEY_BYTES_MAX} bytes")
     if end and start > end:
         raise Invalid("the range start must not be greater than its end")
     span = Span(start=start, end=end)

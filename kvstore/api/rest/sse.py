@@ -1,0 +1,102 @@
+"""Server-sent events: the response, the message format, and the encoding of a watch.
+
+Invariant: users' bytes appear only inside JSON, which has no raw line break, so they cannot forge a message.
+Invariant: a message's `id` is the token that resumes the watch exactly after that message.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+import msgspec
+from aiohttp import web
+
+from kvstore.api.rest.encoding import bytes_field, found_json
+from kvstore.api.rest.problems import problem_of
+from kvstore.base.errors import KVError
+from kvstore.base.events import Event
+from kvstore.base.limits import KIB
+
+RETRY = b"retry: 1000\n\n"  # a browser's reconnect delay in ms
+KEEPALIVE = b":\n\n"
+SHORT_TOKEN_BYTES = 1 * KIB
+CHUNK_BYTES = 64 * KIB
+
+_encode = msgspec.json.Encoder().encode
+
+
+def event_stream() -> web.StreamResponse:
+    response = web.StreamResponse(
+        headers={
+            "Content-Type": "text/event-stream",
+            "Cache-Control": "no-store",
+            "X-Accel-Buffering": "no",  # disable nginx buffering
+        }
+    )
+    response.force_close()
+    return response
+
+
+def message(event: str, body: Any) -> bytes:
+    return b"event: %s\ndata: %s\n\n" % (event.encode(), _encode(body))
+
+
+class WatchEncoder:
+    """Encodes one watch. A long token goes with a change only after as many bytes of changes, unless `all_ids`."""
+
+    def __init__(self, token: str, *, previous: bool, progress: bool, all_ids: bool) -> None:
+        self._previous = previous
+        self._progress = progress
+        self._all_ids = all_ids
+        self._token = token  # the last one sent
+        self._bytes_since = 0
+        self._last: Event | None = None
+
+    def opening(self) -> bytes:
+        return self._id(self._token) + RETRY
+
+    def chunks(self, events: Iterable[Event]) -> Iterator[bytes]:
+        """Encodes lazily, because tokens and JSON escapes can be many times the size of the events."""
+        chunk = bytearray()
+        for event in events:
+            self._last = event
+            chunk += self._report(event.token) if event.type == "progress" else self._change(event)
+            if len(chunk) >= CHUNK_BYTES:
+                yield bytes(chunk)
+                chunk.clear()
+        if chunk:
+            yield bytes(chunk)
+
+    def closing(self, error: KVError) -> bytes:
+        body = problem_of(error).body
+        assert isinstance(body, bytes)
+        return self._id(self._token if self._last is None else self._last.token) + message("error", msgspec.Raw(body))
+
+    def _report(self, token: str) -> bytes:
+        if self._progress:
+            return self._id(token) + message("progress", {"type": "progress"})
+        # A message without data updates an EventSource's last event id, and dispatches nothing.
+        return KEEPALIVE if token == self._token else self._id(token) + b"\n"
+
+    def _change(self, event: Event) -> bytes:
+        body: dict[str, Any] = {
+            "type": event.type,
+            **bytes_field("key", event.key),
+            **({} if event.value is None else bytes_field("value", event.value)),
+            "mod_revision": event.mod_revision,
+            "create_revision": event.create_revision,
+            "version": event.version,
+            "initial": event.initial,
+        }
+        if self._previous:
+            body["previous"] = None if event.previous is None else found_json(event.previous)
+        data = message(event.type, body)
+        self._bytes_since += len(data)
+        if self._all_ids or len(self._token) <= max(SHORT_TOKEN_BYTES, self._bytes_since):
+            return self._id(event.token) + data
+        return data
+
+    def _id(self, token: str) -> bytes:
+        self._token, self._bytes_since = token, 0
+        return b"id: %s\n" % token.encode()

@@ -1,0 +1,143 @@
+"""GET and POST /v1/watch/{keyspace}: a watch as server-sent events.
+
+Invariant: the watch is active before the response headers are sent.
+Invariant: events are taken from the service only as fast as the client reads them.
+Invariant: shutdown ends every stream at once, even one whose client has stopped reading.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Mapping
+
+import msgspec
+from aiohttp import web
+
+from kvstore.api.identity import caller_of
+from kvstore.api.open_files import budget_for, open_files_limit
+from kvstore.api.rest.arguments import decode_name, flag_in, query_of, segment_of, timeout_of
+from kvstore.api.rest.body import BodyReader, decode_json
+from kvstore.api.rest.cursors import Span
+from kvstore.api.rest.ranges import span_of
+from kvstore.api.rest.sse import CHUNK_BYTES, KEEPALIVE, WatchEncoder, event_stream
+from kvstore.api.sockets import reset
+from kvstore.base.errors import Invalid, KVError, Overloaded, Unavailable
+from kvstore.base.limits import Limits
+from kvstore.base.operations import check_key
+from kvstore.base.position import key_after
+from kvstore.service.protocol import DataService, EventSource
+
+KEEPALIVE_SECONDS = 10.0  # only a write reveals that the client has left
+CONNECTIONS_SHARE = 0.8  # of the node's client connections; the rest stay free for requests
+
+_FLAGS = ("initial", "previous", "progress", "all_ids")
+_RANGE = ("prefix", "start", "end")
+_PARAMETERS = frozenset({"key", "resume", "timeout_ms", *_RANGE, *_FLAGS})
+_STOPPING = "this node is shutting down; resume the watch on another node"
+
+
+class WatchBody(msgspec.Struct, forbid_unknown_fields=True):
+    resume: str | None = None
+
+
+_decode = msgspec.json.Decoder(WatchBody).decode
+
+
+class WatchEndpoint:
+    def __init__(self, service: DataService, *, limits: Limits, bodies: BodyReader) -> None:
+        self._service = service
+        self._limits = limits
+        self._bodies = bodies
+        self._streams_max = int(budget_for(open_files_limit()).clients * CONNECTIONS_SHARE)
+        self._streams: dict[asyncio.Timeout, None] = {}
+        self._closed = False
+
+    async def handle(self, request: web.Request) -> web.StreamResponse:
+        keyspace = decode_name(segment_of(request, 3), "keyspace")
+        query = query_of(request, _PARAMETERS)
+        span = _watched(query)
+        initial, previous, progress, all_ids = (flag_in(query, name) for name in _FLAGS)
+        source = await self._service.acting_for(caller_of(request)).watch(
+            keyspace,
+            span.start,
+            span.end,
+            resume=await self._resume_token(request, query),
+            initial=initial,
+            previous=previous,
+            progress=progress,
+            timeout_ms=timeout_of(request, query, self._limits),
+        )
+        with contextlib.closing(source):
+            if self._closed:
+                raise Unavailable(_STOPPING)
+            if len(self._streams) >= self._streams_max:
+                raise Overloaded(f"this node serves at most {self._streams_max} REST watches", retry_after_ms=5_000)
+            encoder = WatchEncoder(source.token, previous=previous, progress=progress, all_ids=all_ids)
+            response = event_stream()
+            with contextlib.suppress(ConnectionError):  # the usual end of a watch
+                await self._until_shutdown(request, response, source, encoder)
+            return response
+
+    async def close(self, _: web.Application) -> None:
+        if not self._closed:
+            self._closed = True
+            for scope in self._streams:
+                scope.reschedule(0)
+
+    async def _resume_token(self, request: web.Request, query: Mapping[str, bytes]) -> str | None:
+        """Last-Event-ID takes precedence, because an EventSource reconnects with its original URL."""
+        data = await self._bodies.read(request, self._limits.request_bytes_max, "body")
+        token = decode_json(_decode, data or b"{}", "body").resume
+        if "resume" in query:
+            if token is not None:
+                raise Invalid("give resume in the query or in the body, not both")
+            token = query["resume"].decode("latin-1")
+        return request.headers.get("Last-Event-ID") or token
+
+    async def _until_shutdown(
+        self, request: web.Request, response: web.StreamResponse, source: EventSource, encoder: WatchEncoder
+    ) -> None:
+        scope = asyncio.timeout(None)
+        self._streams[scope] = None
+        try:
+            async with scope:
+                await response.prepare(request)
+                await _relay(response, source, encoder)
+        except TimeoutError:
+            transport = request.transport
+            if transport is not None and not transport.is_closing() and not transport.get_write_buffer_size():
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(0):  # only if it needs no waiting
+                        return await response.write_eof(encoder.closing(Unavailable(_STOPPING)))
+            if transport is not None:
+                reset(transport)
+        finally:
+            del self._streams[scope]
+        return None
+
+
+async def _relay(response: web.StreamResponse, source: EventSource, encoder: WatchEncoder) -> None:
+    await response.write(encoder.opening())
+    while True:
+        try:
+            async with asyncio.timeout(KEEPALIVE_SECONDS):
+                events = await source.next()
+        except KVError as error:
+            return await response.write_eof(encoder.closing(error))
+        except TimeoutError:
+            await response.write(KEEPALIVE)
+            continue
+        for chunk in encoder.chunks(events):
+            await response.write(chunk)
+            if len(chunk) >= CHUNK_BYTES:
+                await asyncio.sleep(0)  # writes to a fast reader never yield
+
+
+def _watched(query: Mapping[str, bytes]) -> Span:
+    if "key" not in query:
+        return span_of(query, reverse=False)
+    if not query.keys().isdisjoint(_RANGE):
+        raise Invalid("give a key, a prefix, or start and end, but only one of them")
+    check_key(query["key"])
+    return Span(start=query["key"], end=key_after(query["key"]))
