@@ -18,7 +18,7 @@ from functools import partial
 
 from kvstore.base.errors import DamagedRecord
 from kvstore.base.key_groups import group_of
-from kvstore.base.limits import KEY_GROUP_REPORTED_BYTES, KEYSPACE_PREFIX_BYTES
+from kvstore.base.limits import KEY_BYTES_MAX, KEY_GROUP_REPORTED_BYTES, KEYSPACE_PREFIX_BYTES
 from kvstore.base.shards import ShardDescriptor
 from kvstore.placement.execution.split_point import record_sizes
 from kvstore.replica.replica import Replica
@@ -33,7 +33,7 @@ WRITTEN_SECONDS = 3_600.0  # rescan after this long if there has been any write
 
 @dataclass(frozen=True, slots=True)
 class LargeGroup:
-    name: bytes  # the common prefix of its keys
+    name: bytes  # the common prefix of its keys, cut to KEY_BYTES_MAX
     data_bytes: int
 
 
@@ -73,7 +73,7 @@ class LargeGroups:
         except DamagedRecord:
             return None  # other readers handle the corruption
         if name is not None:
-            return LargeGroup(name, state.data_bytes)
+            return LargeGroup(name[:KEY_BYTES_MAX], state.data_bytes)
         scan = self._scans.get(replica.group)
         return scan.largest if scan is not None and scan.version == state.descriptor.version else None
 
@@ -134,4 +134,4 @@ async def _largest_group(store: StateStore, descriptor: ShardDescriptor) -> Larg
         name = group
         if name is not None and total > most:
             largest, most = name, total
-    return LargeGroup(largest, most) if largest else None
+    return LargeGroup(largest[:KEY_BYTES_MAX], most) if largest else None

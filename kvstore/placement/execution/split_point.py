@@ -17,7 +17,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
 
 from kvstore.base.errors import Invalid, Unavailable
-from kvstore.base.key_groups import group_end, group_of
+from kvstore.base.key_groups import group_of
 from kvstore.base.limits import KEY_BYTES_MAX, KEYSPACE_PREFIX_BYTES, KIB, MIB
 from kvstore.base.shards import ShardDescriptor, keyspace_prefix
 from kvstore.storage.protocol import StateStore
@@ -59,7 +59,10 @@ async def find_middle(store: StateStore, descriptor: ShardDescriptor, data_bytes
     if cut is None:  # `data_bytes` was an overestimate
         _, cut = await _walk(store, descriptor, total // 2, give_way)
     if cut is None:
-        raise Invalid("the shard cannot be split: it holds at most one key, or one key group")
+        raise Invalid(
+            "the shard cannot be split: it holds at most one key, or one key group, "
+            f"or only keys that share their first {KEY_BYTES_MAX} bytes"
+        )
     return cut
 
 
@@ -70,11 +73,7 @@ def find_balance(sample: Sequence[bytes], descriptor: ShardDescriptor) -> bytes:
     the whole sample but validated against its newer half. This rejects a moving hot spot, such as sequential writes,
     whose future load would all fall on one side.
     """
-    begins = [  # start of each indivisible unit: a group name or a single key
-        group_of(key) or key
-        for key in sample
-        if len(key) <= KEY_BYTES_MAX and descriptor.covers(keyspace_prefix(descriptor.keyspace) + key)
-    ]
+    begins = [_unit_of(key) for key in sample if descriptor.covers(keyspace_prefix(descriptor.keyspace) + key)]
     if len(begins) < SAMPLE_KEYS_MIN:
         raise Unavailable("too few requests have been sampled to split the shard by load")
     ordered = sorted(begins)
@@ -100,29 +99,24 @@ async def _walk(store: StateStore, descriptor: ShardDescriptor, half: int, give_
     """Return (bytes scanned, the legal cut nearest to `half` bytes), scanning no further than necessary."""
     total = 0
     below: Cut | None = None  # the last legal cut before `half`
-    group: bytes | None = None  # group of the previous key
+    previous = b""
     async for key, size in record_sizes(store, descriptor.start, descriptor.end, give_way):
-        own = group_of(key[KEYSPACE_PREFIX_BYTES:])
-        if total and (own is None or own != group):
-            cut = Cut(_begin(key, own, group), total)
+        unit = _unit_of(key[KEYSPACE_PREFIX_BYTES:])
+        if total and unit != previous:
+            cut = Cut(key[:KEYSPACE_PREFIX_BYTES] + unit, total)
             if total >= half:
                 nearer = below is not None and half - below.left_bytes < total - half
                 return total, below if nearer else cut
             below = cut
-        group = own
+        previous = unit
         total += size
     # The scan reached the end: the remainder is one group, or the size was overestimated.
     return total, below if total >= half else None
 
 
-def _begin(key: bytes, own: bytes | None, before: bytes | None) -> bytes:
-    """Return the split key that makes `key` the first of the right half: its group's name, if it has a group."""
-    prefix = key[:KEYSPACE_PREFIX_BYTES]
-    if own is None:
-        return key
-    # Groups do not overlap, so this name cannot fall inside the previous group.
-    assert before is None or own >= group_end(before)
-    return prefix + own
+def _unit_of(key: bytes) -> bytes:
+    """The last legal split key at or before a user key: its group's name or itself, cut to KEY_BYTES_MAX."""
+    return (group_of(key) or key)[:KEY_BYTES_MAX]
 
 
 async def record_sizes(
