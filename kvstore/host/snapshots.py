@@ -25,6 +25,7 @@ from kvstore.host import ranges
 from kvstore.host.core import HostCore
 from kvstore.host.flush import Flusher
 from kvstore.host.lifecycle import EVERY_REPLICA, Lifecycle
+from kvstore.host.version_evidence import learn_from_snapshot
 from kvstore.replica.environment import Environment
 from kvstore.replica.membership import image_conf_state
 from kvstore.replica.replica import Replica
@@ -57,6 +58,7 @@ class SnapshotOffer(msgspec.Struct, array_like=True, frozen=True):
     image: ShardImage
     start: bytes
     end: bytes
+    cluster_version: str = ""  # as the sender knows it; 0.2 neither sends nor reads it
 
     @property
     def header(self) -> SnapshotHeader:
@@ -183,6 +185,7 @@ class Snapshots:
             image=header.image,
             start=header.start,
             end=header.end,
+            cluster_version=self.environment.cluster_version.text,
         )
 
         async def read_chunk(number: int) -> bytes | None:
@@ -299,6 +302,7 @@ class Snapshots:
         clear_to = max([offer.end, *held])
         if self.lifecycle.is_flushed_first((replica, *superseded), offer.start, clear_to):
             raise SnapshotRefused("the receiver must flush the shard's pending changes first")
+        learn_from_snapshot(self.environment.cluster_version, offer.cluster_version)
         replica.node_of.setdefault(offer.from_id, node)
         replica.end_requests("the replica is being replaced by a snapshot")
         replica.installing = (offer.start, clear_to)

@@ -7,6 +7,7 @@
     reserve   space released when the disk is full (`disk_watch`)
 
 Invariant: at most one node has the directory open, even within one process.
+Invariant: once FORMAT says FORMAT_VERSION, it is never lowered.
 Invariant: if FORMAT exists, both environments must have its id. Otherwise the directory is lost, not new: its replicas
            may have voted, so it never serves under its old ids. `set_aside` keeps it for inspection.
 """
@@ -25,7 +26,7 @@ from pathlib import Path
 import lmdb
 
 from kvstore.base.errors import DamagedRecord, StartRefused
-from kvstore.base.limits import FORMAT_VERSION, FORMAT_VERSION_AT_REST, LMDB_MAP_BYTES
+from kvstore.base.limits import FORMAT_VERSION, FORMAT_VERSION_AT_REST, FORMAT_VERSION_RUNNING, LMDB_MAP_BYTES
 from kvstore.base.private_files import DIRECTORY_MODE, FILE_MODE, create_private, make_private_directory
 from kvstore.storage import records
 from kvstore.storage.disk_watch import RESERVE, DiskWatch
@@ -51,12 +52,13 @@ _STAMP_KEYS = {LOG: log_key(NODE, LogKind.STAMP), STATE: STAMP}
 class DataDirectory:
     """An open (locked, checked) directory."""
 
-    def __init__(self, path: Path, lock: int, stamp: str) -> None:
+    def __init__(self, path: Path, lock: int, version: int, stamp: str) -> None:
         self.path = path
         self.stamp = stamp
         self.log_path = path / LOG
         self.state_path = path / STATE
         self._lock = lock
+        self._version = version
         self._in_use: set[str] = set()  # LOG, STATE
 
     @classmethod
@@ -72,7 +74,7 @@ class DataDirectory:
         except OSError as error:
             raise StartRefused(f"can't use the directory {path}: {error}") from error
         try:
-            return cls(path, lock, _check(path, map_bytes))
+            return cls(path, lock, *_check(path, map_bytes))
         except (OSError, lmdb.Error) as error:
             os.close(lock)
             raise StartRefused(f"can't use the directory {path}: {error}") from error
@@ -102,14 +104,23 @@ class DataDirectory:
     def begins(self, part: str) -> None:
         """Mark LOG or STATE as in use: it may now hold data that a format 1 reader would miss."""
         if not self._in_use:
-            _write_format(self.path, FORMAT_VERSION, self.stamp)
+            self._set_format(FORMAT_VERSION_RUNNING)
         self._in_use.add(part)
 
     def is_at_rest(self, part: str) -> None:
         """Record that the store closed cleanly, with nothing left to replay."""
         self._in_use.discard(part)
         if not self._in_use:
-            _write_format(self.path, FORMAT_VERSION_AT_REST, self.stamp)
+            self._set_format(FORMAT_VERSION_AT_REST)
+
+    def upgrade(self) -> None:
+        """Durably and permanently exclude older releases. Raises OSError."""
+        self._set_format(FORMAT_VERSION)
+
+    def _set_format(self, version: int) -> None:
+        if self._version < FORMAT_VERSION:
+            _write_format(self.path, version, self.stamp)
+            self._version = version
 
     def close(self) -> None:
         """Release the lock. Close the stores first."""
@@ -136,15 +147,15 @@ def _lock(path: Path) -> int:
     return descriptor
 
 
-def _check(path: Path, map_bytes: int) -> str:
-    """Validate or initialize the directory and return its id."""
+def _check(path: Path, map_bytes: int) -> tuple[int, str]:
+    """Validate or initialize the directory and return its format and id."""
     names = {name for name in os.listdir(path) if not name.startswith(LOST_PREFIX)}
     names -= {LOCK, RESERVE, "lost+found"}
     if FORMAT in names:
-        stamp = _read_format(path / FORMAT)
+        version, stamp = _read_format(path / FORMAT)
         for part in (LOG, STATE):
             _check_stamp(path / part, stamp, part, map_bytes)
-        return stamp
+        return version, stamp
     foreign = names - {LOG, STATE, _FORMAT_NEW, "REASON"}
     if foreign:
         raise StartRefused(
@@ -152,10 +163,10 @@ def _check(path: Path, map_bytes: int) -> str:
         )
     for part in (LOG, STATE):
         _remove_unfinished(path / part, map_bytes)
-    return _create(path, map_bytes)
+    return FORMAT_VERSION_AT_REST, _create(path, map_bytes)
 
 
-def _read_format(path: Path) -> str:
+def _read_format(path: Path) -> tuple[int, str]:
     found = _FORMAT_TEXT.fullmatch(path.read_bytes().decode("ascii", "replace"))
     if found is None:
         raise StartRefused(
@@ -167,7 +178,7 @@ def _read_format(path: Path) -> str:
             f"{path.parent} has format {version}, but this version of kvstore uses format {FORMAT_VERSION}: "
             "start the node with the version that wrote it"
         )
-    return found[2]
+    return version, found[2]
 
 
 def _check_stamp(folder: Path, stamp: str, part: str, map_bytes: int) -> None:

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.base.errors import StartRefused
-from kvstore.base.limits import FORMAT_VERSION, FORMAT_VERSION_AT_REST, MIB
+from kvstore.base.limits import FORMAT_VERSION, FORMAT_VERSION_AT_REST, FORMAT_VERSION_RUNNING, MIB
 from kvstore.storage.directory import DataDirectory
 from kvstore.storage.errors import DirectoryLost
 from kvstore.storage.log.store import LmdbLogStore
@@ -73,9 +73,9 @@ async def test_an_older_program_is_refused_until_an_orderly_stop(tmp_path: Path)
     directory = open_directory(tmp_path)
     log = LmdbLogStore.open_in(directory, loop=asyncio.get_running_loop(), on_fatal=fail, map_bytes=MAP_BYTES)
     state = LmdbStateStore.open_in(directory, loop=asyncio.get_running_loop(), on_fatal=fail, map_bytes=MAP_BYTES)
-    assert f"format {FORMAT_VERSION}\n" in (tmp_path / "FORMAT").read_text()
+    assert f"format {FORMAT_VERSION_RUNNING}\n" in (tmp_path / "FORMAT").read_text()
     state.close()
-    assert f"format {FORMAT_VERSION}\n" in (tmp_path / "FORMAT").read_text()
+    assert f"format {FORMAT_VERSION_RUNNING}\n" in (tmp_path / "FORMAT").read_text()
     log.close()
     directory.close()
     assert f"format {FORMAT_VERSION_AT_REST}\n" in (tmp_path / "FORMAT").read_text()

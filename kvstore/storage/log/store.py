@@ -22,12 +22,13 @@ import msgspec
 
 from kvstore.base.errors import DamagedRecord
 from kvstore.base.limits import JOURNAL_STORE_BYTES, LMDB_MAP_BYTES, LOG_CACHE_BYTES
+from kvstore.base.versions import ClusterVersion, Feature
 from kvstore.storage import records
 from kvstore.storage.defrag import DefragJob
 from kvstore.storage.directory import LOG, DataDirectory
 from kvstore.storage.errors import DirectoryLost
 from kvstore.storage.keys import NODE, LogKind, log_key, parse_log_key
-from kvstore.storage.lmdb_env import load_failure, open_environment, sizes
+from kvstore.storage.lmdb_env import load_failure, open_environment, sizes, write_failure
 from kvstore.storage.log.group_log import GroupLogView
 from kvstore.storage.log.journal import SEGMENT_BYTES, JournalFiles
 from kvstore.storage.log.journal_files import FolderFiles
@@ -324,6 +325,15 @@ class LmdbLogStore(EnvLogStore):
         store = cls(directory.log_path, loop=loop, **options)
         store._directory = directory
         return store
+
+    def set_node_identity(self, identity: NodeIdentity) -> None:
+        """Raises StorageFault. The format rises first, since the cluster version enables data that 0.2 cannot read."""
+        if self._directory is not None and ClusterVersion(identity.cluster_version).allows(Feature.HISTORY):
+            try:
+                self._directory.upgrade()
+            except OSError as error:
+                raise write_failure(self._directory.path, error) from error
+        super().set_node_identity(identity)
 
     def close(self) -> None:
         super().close()
