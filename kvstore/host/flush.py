@@ -84,7 +84,7 @@ class Flusher:
         return is_recent and grown < changes // GROWTH_FRACTION
 
     def begin(self) -> bool:
-        """Start a flush. Return False if nothing has changed or a flush is in progress."""
+        """Start a flush. Return False if there is nothing to do or a flush is in progress."""
         environment = self.environment
         store = environment.state_store
         changed = [
@@ -92,7 +92,7 @@ class Flusher:
             for replica in self.core.replicas.values()
             if replica.state is not None and not replica.installing and replica.state.dirty
         ]
-        nothing = not changed and not self.merge_apply.to_drop()
+        nothing = not changed and not self.merge_apply.to_drop() and not store.has_garbage
         if self.in_flight or store.flushing or nothing:
             return False
         self.in_flight = True

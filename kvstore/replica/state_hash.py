@@ -1,8 +1,8 @@
 """The hash of one replica's state at one log index, computed in short steps.
 
 Invariant: the hash depends only on the applied log, not on flushes, restarts, snapshots or the storage format. It
-           covers the log position, range, epoch and revision, and every key with its value, revisions and version.
-           Size estimates are local to a replica, and client sessions expire, so both are left out.
+           covers the log position, range, epoch and revision, and every data and plane record with its revisions.
+           Size estimates are local to a replica, and client sessions and history expire, so they are left out.
 Invariant: any change to the hashed bytes needs a new SCHEME. Otherwise a rolling upgrade would rebuild sound replicas.
 """
 

@@ -4,6 +4,8 @@ A log key is group (8) | kind (1) | index (8), big-endian, so a group's entries 
 starts with one letter:
 
     d  full key (keyspace and user key)   data; has no shard id, so splits and merges move nothing
+    d  plane (1) | ...                    plane records and history blocks (`planes`)
+    k  hash (32) | 0x00 | rest            the rest of a long key (`state.long_keys`)
     i  shard (8)                          the shard's flushed image
     s  shard (8) | session                stored results of one session
     x  shard (8)                          marks a range whose install or destruction is unfinished
@@ -47,6 +49,7 @@ def parse_log_key(key: bytes | memoryview) -> tuple[int, int, int]:
 
 
 DATA = b"d"
+LONG = b"k"
 IMAGE = b"i"
 SESSION = b"s"
 INCOMPLETE = b"x"

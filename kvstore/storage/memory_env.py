@@ -8,10 +8,12 @@ Invariant: at most one write transaction is open. It sees its own writes, and ab
 
 from __future__ import annotations
 
-from bisect import bisect_left, insort
+from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterator
 from types import TracebackType
 from typing import Any
+
+_KEY_BYTES_MAX = 511  # as in LMDB
 
 
 class PowerCut(Exception):
@@ -92,6 +94,7 @@ class MemoryTransaction:
 
     def put(self, key: bytes, value: bytes) -> bool:
         assert self._write and self._open
+        assert len(key) <= _KEY_BYTES_MAX
         data = self.version.data
         old = data.get(key)
         self._undo.append((key, old))
@@ -195,10 +198,16 @@ class MemoryCursor:
 
     def iternext(self) -> Iterator[tuple[Any, Any]]:
         version = self._txn.version
-        for key in version.keys[self._position() :] if self._key else ():
+        position = self._position() if self._key else len(version.keys)
+        while position < len(version.keys):
+            key = version.keys[position]
             yield self._shown(key), self._shown(version.data[key])
+            position = bisect_right(version.keys, key)
 
     def iterprev(self) -> Iterator[tuple[Any, Any]]:
         version = self._txn.version
-        for key in reversed(version.keys[: self._position() + 1] if self._key else ()):
+        position = self._position() if self._key else -1
+        while position >= 0:
+            key = version.keys[position]
             yield self._shown(key), self._shown(version.data[key])
+            position = bisect_left(version.keys, key) - 1

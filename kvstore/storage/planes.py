@@ -6,21 +6,26 @@ followed by the full key. They follow their key range through flushes, snapshots
 A *history block* holds the changes of consecutive revisions of one shard. Blocks are immutable, and both halves of a
 split share them. A shard's image lists the blocks that it needs, and the store deletes those that no image lists.
 
-Invariant: no keyspace number begins with one of these bytes.
+Invariant: no keyspace number begins with one of these bytes. Data sorts before planes, and planes before blocks.
 """
 
 from __future__ import annotations
 
 import struct
+from bisect import bisect_right
+from collections.abc import Iterable, Sequence
+from operator import itemgetter
 
 TIMERS = b"\xf0"
 PLANES = (TIMERS,)
 HISTORY = b"\xfe"
+HISTORY_END = b"\xff"
 
 BlockRange = tuple[int, int, int]
 """(origin, after, upto): the blocks that shard `origin` wrote, with a last revision in (after, upto]."""
 
 _BLOCK = struct.Struct(">cQQ")
+_START = itemgetter(0)
 
 
 def block_key(origin: int, last_revision: int) -> bytes:
@@ -30,3 +35,30 @@ def block_key(origin: int, last_revision: int) -> bytes:
 def block_bounds(origin: int, after: int, upto: int) -> tuple[bytes, bytes]:
     """[start, end) of the keys of a BlockRange."""
     return block_key(origin, after + 1), block_key(origin, upto + 1)
+
+
+def plane_ranges(start: bytes, end: bytes) -> list[tuple[bytes, bytes]]:
+    """The range [start, end) of full keys, followed by the same range in each plane, in key order."""
+    return [(plane + start, plane + end) for plane in (b"", *sorted(PLANES))]
+
+
+def block_ranges(history: Iterable[BlockRange]) -> list[tuple[bytes, bytes]]:
+    """The keys of these blocks as sorted, disjoint ranges."""
+    merged: list[BlockRange] = []
+    for origin, after, upto in sorted(set(history)):
+        if merged and merged[-1][0] == origin and after <= merged[-1][2]:
+            merged[-1] = (origin, merged[-1][1], max(upto, merged[-1][2]))
+        elif after < upto:
+            merged.append((origin, after, upto))
+    return [block_bounds(*blocks) for blocks in merged]
+
+
+def without_plane(key: bytes) -> bytes:
+    """The full key that a plane record belongs to. Other keys are returned unchanged."""
+    return key[1:] if key[:1] in PLANES else key
+
+
+def in_ranges(key: bytes, ranges: Sequence[tuple[bytes, bytes]]) -> bool:
+    """Whether one of the sorted, disjoint ranges contains `key`."""
+    position = bisect_right(ranges, key, key=_START)
+    return position > 0 and key < ranges[position - 1][1]

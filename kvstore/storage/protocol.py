@@ -209,11 +209,14 @@ class SnapshotReader(Protocol):
         Chunks can be read again until `close`, to resume an interrupted transfer.
         """
 
+    def records(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, Record]]:
+        """Read [start, end), which may lie in a plane, in the same transaction. Raises DamagedRecord, SnapshotLost."""
+
     def close(self) -> None: ...
 
 
 class RangeView(Protocol):
-    """A key range at one moment, flushed or not."""
+    """A key range and its planes at one moment, flushed or not."""
 
     def __iter__(self) -> Iterator[tuple[bytes, Record | None]]:
         """One pass in key order. A recently deleted key yields None, which bounds the work per item.
@@ -287,6 +290,10 @@ class StateStore(Protocol):
         """Whether further changes would probably share pages with pending ones, so that a later flush saves I/O."""
 
     @property
+    def has_garbage(self) -> bool:
+        """Whether a flush may free history blocks even if no shard has changed."""
+
+    @property
     def flushing(self) -> bool: ...
     def freeze(self) -> None:
         """Make the active table the frozen one, at once, for all shards. Not while flushing."""
@@ -303,18 +310,20 @@ class StateStore(Protocol):
         The caller freezes and collects `changes` in one step, then calls this after a log barrier. The store takes
         ownership of `changes` and skips shards whose install or destruction began after the freeze. `drop` lists merge
         sources whose images and sessions are deleted.
+
+        `changes` must hold every shard that has changed: history blocks that no image lists are dropped.
         """
 
     # -- snapshots
     def open_snapshot(self, group: int, start: bytes, end: bytes, *, sessions: bool = True) -> SnapshotReader | None:
         """Open the shard as last flushed. Returns None if it has no image or a flush is completing; retry later.
 
-        `start` and `end` are the range of the *flushed* image (`shards()`). A backup may pass a subrange and omit
-        sessions.
+        `start` and `end` are the range of the *flushed* image (`shards()`). A backup may pass a subrange and
+        `sessions=False`, which limits the chunks to users' records: no sessions, planes or history.
         """
 
     def open_view(self, header: SnapshotHeader) -> RangeView:
-        """The records of the header's range as they are now."""
+        """The records of the header's range, then those of its planes, as they are now."""
 
     def may_forget(self, start: bytes, end: bytes) -> bool:
         """Whether the range has few enough unflushed changes for an install or destruction to drop in one step."""

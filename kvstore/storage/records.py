@@ -20,6 +20,7 @@ from zlib import crc32
 import msgspec
 
 from kvstore.base.errors import DamagedRecord
+from kvstore.storage.planes import without_plane
 from kvstore.storage.protocol import Record, ReplicaIdentity, ShardImage
 from raft.types import Entry, EntryKind, HardState
 
@@ -93,7 +94,7 @@ def decode_data(key: bytes, raw: bytes) -> Record:
     """`key` is the stored key. Raises DamagedRecord."""
     if crc32(raw, crc32(key)) != _RESIDUE or len(raw) < _DATA_BYTES_MIN:
         text = f"the data record {key!r} ({len(raw)} bytes) does not match its checksum"
-        raise DamagedRecord(text, data_key=key[1:])
+        raise DamagedRecord(text, data_key=without_plane(key[1:]))
     mod, create, version = _unpack_data(raw)
     return Record(raw[_DATA_HEAD_BYTES:-CRC_BYTES], mod, create, version)
 

@@ -23,10 +23,10 @@ import msgspec
 from aiohttp import WSMsgType
 
 from kvstore.base.limits import MIB
-from kvstore.transport.frames import PART_BYTES_MAX, Assembler, FrameError, cut
+from kvstore.transport.frames import Assembler, FrameError, cut
 from kvstore.transport.hello import WebSocket, fault_of
 
-HEADER_BYTES_MAX = PART_BYTES_MAX
+HEADER_BYTES_MAX = 2 * MIB  # a shard image; the history of many merged ranges can take 500 KiB
 MESSAGE_BYTES_MAX = 64 * MIB
 """A chunk holds whole records, and one client's stored results are one record.
 

@@ -4,7 +4,7 @@ A chunk is MessagePack `[group, number, last, [key, record, key, record, ...]]` 
 keep their stored form, so each record's checksum stays valid on the receiver.
 
 Invariant: an install can finish only after every chunk, from 0 to the last, was accepted.
-Invariant: a chunk holds only keys of its shard's range and sessions.
+Invariant: a chunk holds only keys of its shard's range, planes, history and sessions.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import msgspec
 from kvstore.base.errors import DamagedRecord
 from kvstore.base.limits import SNAPSHOT_CHUNK_BYTES
 from kvstore.storage.keys import DATA, session_end, session_prefix
+from kvstore.storage.planes import BlockRange, block_ranges, in_ranges, plane_ranges
 
 CRC_BYTES = 4
 RECORDS_MAX = 1_024
@@ -57,9 +58,10 @@ def decode_chunk(data: bytes) -> Chunk:
     return chunk
 
 
-def stored_ranges(group: int, start: bytes, end: bytes) -> tuple[Pair, Pair]:
-    """The stored keys that belong to a shard, in order: [low, high) of its data, of its sessions."""
-    return (DATA + start, DATA + end), (session_prefix(group), session_end(group))
+def stored_ranges(group: int, start: bytes, end: bytes, history: Iterable[BlockRange] = ()) -> list[Pair]:
+    """The stored keys of a shard, in order: [low, high) of its data, planes, history blocks and sessions."""
+    ranges = [(DATA + low, DATA + high) for low, high in plane_ranges(start, end) + block_ranges(history)]
+    return [*ranges, (session_prefix(group), session_end(group))]
 
 
 class Cut:
@@ -83,9 +85,9 @@ class Cut:
 class InstallProgress:
     """Tracks an incoming snapshot and validates each chunk before it is written."""
 
-    def __init__(self, group: int, start: bytes, end: bytes) -> None:
+    def __init__(self, group: int, start: bytes, end: bytes, history: Iterable[BlockRange]) -> None:
         self._group = group
-        self._ranges = stored_ranges(group, start, end)
+        self._ranges = stored_ranges(group, start, end, history)
         self._next = 0
         self._last_seen = False
 
@@ -108,9 +110,9 @@ class InstallProgress:
         return pairs
 
     def _check_keys(self, keys: list[bytes]) -> None:
-        (data_low, data_high), (session_low, session_high) = self._ranges
+        data_low, data_high = self._ranges[0]
         for key in keys:
-            if not (data_low <= key < data_high or session_low <= key < session_high):
+            if not (data_low <= key < data_high or in_ranges(key, self._ranges)):
                 raise DamagedRecord(f"a snapshot chunk of shard {self._group} contains the out-of-range key {key!r}")
 
     def assert_complete(self) -> None:

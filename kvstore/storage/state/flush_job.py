@@ -4,7 +4,8 @@
     settle    bounded transactions move the run's records to their own keys
 
 Scattered keys dirty about one 4 KiB page each. In a single transaction, LMDB would hold all those pages in memory and
-never release it. The run makes the flush atomic and durable without that cost. Small flushes skip the run.
+never release it. The run makes the flush atomic and durable without that cost. Small flushes skip the run, and so do
+history blocks, whose keys are sequential.
 
 Invariant: while a run exists, LMDB alone is inconsistent: reads overlay the frozen table, and no snapshot starts.
 Invariant: a run is settled before any other write; after a crash, at the next startup.
@@ -20,7 +21,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import islice
+from functools import partial
+from itertools import chain, islice
 
 import lmdb
 import msgspec
@@ -29,8 +31,11 @@ from kvstore.base.errors import DamagedRecord
 from kvstore.base.limits import KIB
 from kvstore.storage import records
 from kvstore.storage.keys import DATA, RUN, run_key, session_prefix
-from kvstore.storage.protocol import BlindPut, ShardChange, ShardImage
+from kvstore.storage.planes import HISTORY, HISTORY_END, BlockRange, block_ranges, in_ranges, without_plane
+from kvstore.storage.protocol import BlindPut, Record, ShardChange, ShardImage
+from kvstore.storage.state import long_keys
 from kvstore.storage.state.jobs import LARGE_VALUE_BYTES, STEP_KEYS, StateWork, drop_shard, put_image
+from kvstore.storage.state.long_keys import HEAD_BYTES, locate
 from kvstore.storage.state.memtable import MemTable
 
 SETTLED_AT_ONCE = 4_096
@@ -55,13 +60,14 @@ class FlushJob:
     changes: Mapping[int, ShardChange]
     drop: Sequence[int]
     settled_at_once: int = SETTLED_AT_ONCE
+    history: Sequence[Sequence[BlockRange]] = ()  # the blocks to write; the others are already compacted
     images: dict[int, ShardImage] = field(default_factory=dict)  # as they were written
     damaged: list[bytes] = field(default_factory=list)  # full keys, see `StateStore.take_damaged`
     _is_durable: bool = False
     _grown: Counter[int] = field(default_factory=Counter)  # by shard: bytes of keys and values
 
     def run(self, work: StateWork) -> None:
-        by_run = len(self.table.data) > self.settled_at_once
+        by_run = self.table.scattered_keys > self.settled_at_once
         if not self._is_durable:  # otherwise this is a retry after the map filled during settling
             self._write(work, by_run=by_run)
             self._is_durable = True
@@ -82,6 +88,7 @@ class FlushJob:
                 _write_sessions(txn, group, change.sessions, checkpoint)
 
     def _write_changes(self, txn: lmdb.Transaction[bytes], checkpoint: Callable[[], None], *, by_run: bool) -> None:
+        self._write_blocks(txn, checkpoint)
         if by_run:
             self._write_run(txn, checkpoint)
             return
@@ -89,24 +96,35 @@ class FlushJob:
             _put_all(txn, some)
             checkpoint()
 
+    def _write_blocks(self, txn: lmdb.Transaction[bytes], checkpoint: Callable[[], None]) -> None:
+        needed = block_ranges(chain.from_iterable(self.history))
+        for keys in self.table.ordered_chunks(STEP_KEYS * 8, HISTORY, HISTORY_END):
+            for key in keys:
+                block = self.table.data.get(key)
+                if type(block) is Record and in_ranges(key, needed):
+                    stored = DATA + key
+                    txn.put(stored, records.encode_data(stored, block))
+                checkpoint()
+
     def _changed(self, txn: lmdb.Transaction[bytes]) -> Iterator[list[Stored]]:
-        """Yield the changes in key order, in small batches, and count each shard's growth."""
+        """Yield data and plane changes in key order, in small batches, and count the growth of each shard's data."""
         data, grown = self.table.data, self._grown
         ranges = iter(sorted((one.start, one.end, group) for group, one in self.changes.items() if one.start < one.end))
         start, end, group = next(ranges, (_AFTER_ALL_KEYS, _AFTER_ALL_KEYS, 0))
         some: list[Stored] = []
-        for keys in self.table.ordered_chunks(STEP_KEYS * 8):
+        chunks = partial(self.table.ordered_chunks, STEP_KEYS * 8)
+        for keys in chain(chunks(end=HISTORY), chunks(start=HISTORY_END)):
             for key in keys:
                 if key not in data:
                     continue  # undone
                 while key >= end:
                     start, end, group = next(ranges, (_AFTER_ALL_KEYS, _AFTER_ALL_KEYS, 0))
                 stored = DATA + key
-                old = txn.get(stored)
+                old = txn.get(stored if len(stored) <= HEAD_BYTES else locate(stored))
                 try:
                     raw = self._settled(key, stored, old)
                 except DamagedRecord:
-                    self.damaged.append(key)
+                    self.damaged.append(without_plane(key))
                     continue
                 if key >= start:
                     grown[group] += records.data_bytes(key, raw) - records.data_bytes(key, old)
@@ -129,7 +147,7 @@ class FlushJob:
         for some in self._changed(txn):
             for stored, raw in some:
                 if raw is not None and len(raw) >= IN_PLACE_BYTES:
-                    txn.put(stored, raw)
+                    long_keys.put(txn, stored, raw)
                     continue
                 part.append((stored, raw))
                 size += len(stored) + len(raw or b"")
@@ -179,7 +197,7 @@ def _settle_some(txn: lmdb.Transaction[bytes], count: int, checkpoint: Callable[
             _put_all(txn, part[at : at + STEP_KEYS])
             checkpoint()
         txn.delete(key)
-        count -= len(part)
+        count -= max(len(part), sum([len(stored) for stored, _ in part]) // HEAD_BYTES)  # a page per trie level
     return has_run(txn)
 
 
@@ -193,12 +211,14 @@ def _first_part(txn: lmdb.Transaction[bytes]) -> tuple[bytes, bytes] | None:
 
 
 def _put_all(txn: lmdb.Transaction[bytes], changes: Sequence[Stored]) -> None:
-    put, delete = txn.put, txn.delete
+    put = txn.put
     for stored, raw in changes:
         if raw is None:
-            delete(stored)
-        else:
+            long_keys.delete(txn, stored)
+        elif len(stored) <= HEAD_BYTES:
             put(stored, raw)
+        else:
+            long_keys.put(txn, stored, raw)
 
 
 def _write_sessions(

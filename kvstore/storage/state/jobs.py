@@ -6,6 +6,8 @@ Invariant: a range's incomplete marker is durable before its first key changes.
 
 from __future__ import annotations
 
+import sys
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -18,6 +20,7 @@ from kvstore.storage import records
 from kvstore.storage.keys import image_key, incomplete_key, session_end, session_prefix
 from kvstore.storage.pace import Pace
 from kvstore.storage.protocol import ShardImage
+from kvstore.storage.state import long_keys
 from kvstore.storage.state.chunks import Pair, stored_ranges
 
 STEP_KEYS = 32  # keys between pacer checkpoints
@@ -49,37 +52,19 @@ class StateWork:
 
     def clear(self, ranges: Sequence[Pair]) -> None:
         """Delete the stored keys of the ranges, in transactions of bounded size."""
-        for low, high in ranges:
-            more = True
-            while more:
-                with self.transaction(paced=True) as txn:
-                    more = delete_some(txn, low, high, count=CLEAR_KEYS_PER_COMMIT, checkpoint=self.pacer.checkpoint)
+        remaining = deque(ranges)
+        while remaining:
+            budget = CLEAR_KEYS_PER_COMMIT
+            with self.transaction(paced=True) as txn:
+                while remaining and (
+                    budget := long_keys.delete_range(txn, *remaining[0], budget, self.pacer.checkpoint)
+                ):
+                    remaining.popleft()
+                    self.pacer.checkpoint()
 
 
 class StateJob(Protocol):
     def run(self, work: StateWork) -> None: ...
-
-
-def delete_some(
-    txn: lmdb.Transaction[bytes], low: bytes, high: bytes, *, count: int, checkpoint: Callable[[], None]
-) -> bool:
-    """Delete up to `count` keys of [low, high); whether more are left."""
-    cursor = txn.cursor()
-    if not cursor.set_range(low):
-        return False
-    for number in range(count):
-        key = cursor.key()
-        if not key or key >= high:  # an empty key means that the cursor is past the end
-            return False
-        cursor.delete()
-        if number % STEP_KEYS == 0:
-            checkpoint()
-    return bool(cursor.key()) and cursor.key() < high
-
-
-def _delete_all(txn: lmdb.Transaction[bytes], low: bytes, high: bytes, checkpoint: Callable[[], None]) -> None:
-    while delete_some(txn, low, high, count=CLEAR_KEYS_PER_COMMIT, checkpoint=checkpoint):
-        pass
 
 
 def put_image(txn: lmdb.Transaction[bytes], group: int, image: ShardImage) -> None:
@@ -89,7 +74,7 @@ def put_image(txn: lmdb.Transaction[bytes], group: int, image: ShardImage) -> No
 
 def drop_shard(txn: lmdb.Transaction[bytes], group: int, checkpoint: Callable[[], None]) -> None:
     txn.delete(image_key(group))
-    _delete_all(txn, session_prefix(group), session_end(group), checkpoint)
+    long_keys.delete_range(txn, session_prefix(group), session_end(group), sys.maxsize, checkpoint)
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,7 +98,7 @@ class InstallChunk:
     def run(self, work: StateWork) -> None:
         with work.transaction(paced=True) as txn:
             for number, (key, raw) in enumerate(self.pairs):
-                txn.put(key, raw)
+                long_keys.put(txn, key, raw)
                 if number % STEP_KEYS == 0 or len(raw) >= LARGE_VALUE_BYTES:
                     work.pacer.checkpoint()
 

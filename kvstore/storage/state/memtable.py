@@ -15,6 +15,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 
+from kvstore.storage.planes import HISTORY, HISTORY_END
 from kvstore.storage.protocol import ABSENT, BlindPut, Held, Record, dismantled
 
 TAIL_KEYS_MAX = 512
@@ -115,6 +116,11 @@ class MemTable:
         """The number of keys in [start, end); may slightly overestimate."""
         return sum([bisect_left(run, end) - bisect_left(run, start) for run in self.ordered_runs()])
 
+    @property
+    def scattered_keys(self) -> int:
+        """The number of keys that may each dirty a page of their own: all but history blocks."""
+        return len(self.data) - self.count(HISTORY, HISTORY_END)
+
     def forget_range(self, start: bytes, end: bytes) -> list[object]:
         """Drop all changes in [start, end), including tombstones, and return the objects for the caller to free.
 
@@ -138,27 +144,26 @@ class MemTable:
             forgotten += records
         return forgotten
 
-    def ordered_chunks(self, count: int) -> Iterator[list[bytes]]:
-        """All keys ascending in lists of about `count` (never more than count + number of runs); sealed tables only.
+    def ordered_chunks(self, count: int, start: bytes = b"", end: bytes | None = None) -> Iterator[list[bytes]]:
+        """The keys of [start, end), ascending, in lists of at most `count` plus one per run; sealed tables only.
 
         Each step merges a slice of every run up to a pivot, so no step holds the GIL for the whole table.
         """
         assert not self._tail
-        runs = [run for run in self.runs if run]
-        places = [0] * len(runs)
-        while runs:
-            step = max(1, count // len(runs))
-            heads = [run[at + step - 1] for run, at in zip(runs, places, strict=True) if at + step <= len(run)]
-            pivot = min(heads) if heads else max(run[-1] for run in runs)
+        spans = [
+            (run, bisect_left(run, start), len(run) if end is None else bisect_left(run, end)) for run in self.runs
+        ]
+        while spans := [(run, low, high) for run, low, high in spans if low < high]:
+            step = max(1, count // len(spans))
+            heads = [run[low + step - 1] for run, low, high in spans if low + step <= high]
+            pivot = min(heads) if heads else max(run[high - 1] for run, _, high in spans)
             chunk: list[bytes] = []
-            for number, run in enumerate(runs):
-                upto = bisect_right(run, pivot, places[number])
-                chunk += run[places[number] : upto]
-                places[number] = upto
+            for number, (run, low, high) in enumerate(spans):
+                upto = bisect_right(run, pivot, low, high)
+                chunk += run[low:upto]
+                spans[number] = (run, upto, high)
             chunk.sort()
             yield list(dict.fromkeys(chunk)) if self._has_gaps else chunk
-            left = [number for number, run in enumerate(runs) if places[number] < len(run)]
-            runs, places = [runs[number] for number in left], [places[number] for number in left]
 
     def dismantle(self) -> Iterator[None]:
         """Free the table in small steps, since freeing it at once would stall the loop."""

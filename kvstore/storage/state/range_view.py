@@ -1,4 +1,4 @@
-"""A read-only view of a key range at one moment, including changes that are not flushed yet.
+"""A read-only view of a key range and its planes at one moment, including changes that are not flushed yet.
 
 The view is an LMDB read transaction plus copies of the in-memory tables, so writes and flushes continue while it is
 read. Values are shared with the tables, not copied.
@@ -12,12 +12,10 @@ from __future__ import annotations
 import heapq
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
-from itertools import count, groupby
+from itertools import chain, groupby
 
-from kvstore.storage.keys import DATA
+from kvstore.storage.planes import plane_ranges
 from kvstore.storage.protocol import ABSENT, BlindPut, Held, Record, SnapshotReader, dismantled
-from kvstore.storage.records import decode_data
-from kvstore.storage.state.chunks import decode_chunk
 from kvstore.storage.state.memtable import MemTable
 
 LOOKUP_COST = 8
@@ -33,13 +31,16 @@ class LayeredView:
         """`tables`: oldest first. `free`: see `StateStore.free`."""
         self._flushed = flushed
         self._free = free
+        self._ranges = plane_ranges(flushed.header.start, flushed.header.end)
         self._runs: list[Iterator[bytes]] = []
         self._layers = [self._copy(table) for table in tables]
 
     def _copy(self, table: MemTable) -> dict[bytes, Held]:
-        header, data = self._flushed.header, table.data
+        data = table.data
         runs = map(tuple, table.ordered_runs())  # copies only the tail, which is the one mutable run
-        spans = [(run, range(bisect_left(run, header.start), bisect_left(run, header.end))) for run in runs]
+        spans = [
+            (run, range(bisect_left(run, low), bisect_left(run, high))) for run in runs for low, high in self._ranges
+        ]
         self._runs += [map(run.__getitem__, span) for run, span in spans]
         if LOOKUP_COST * sum(len(span) for _, span in spans) > len(data):
             return data.copy()
@@ -48,7 +49,7 @@ class LayeredView:
     def __iter__(self) -> Iterator[tuple[bytes, Record | None]]:
         changed = (key for key, _ in groupby(heapq.merge(*self._runs)))
         pending = next(changed, None)
-        for key, record in self._flushed_records():
+        for key, record in chain.from_iterable(self._flushed.records(*bounds) for bounds in self._ranges):
             while pending is not None and pending < key:
                 yield pending, self._resolve(pending, None)
                 pending = next(changed, None)
@@ -60,14 +61,6 @@ class LayeredView:
         while pending is not None:
             yield pending, self._resolve(pending, None)
             pending = next(changed, None)
-
-    def _flushed_records(self) -> Iterator[tuple[bytes, Record]]:
-        for number in count():
-            chunk = self._flushed.chunk(number)
-            if chunk is None:
-                return
-            for stored, raw in decode_chunk(chunk).pairs():
-                yield stored[len(DATA) :], decode_data(stored, raw)
 
     def _resolve(self, key: bytes, record: Record | None) -> Record | None:
         for layer in self._layers:

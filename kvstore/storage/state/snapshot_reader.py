@@ -9,15 +9,20 @@ Methods may run on any thread, one at a time. The loop may call `close` between 
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 
 import lmdb
 
 from kvstore.base.errors import DamagedRecord
+from kvstore.base.limits import SNAPSHOT_CHUNK_BYTES
 from kvstore.storage import records
 from kvstore.storage.errors import SnapshotLost
-from kvstore.storage.protocol import SnapshotHeader
-from kvstore.storage.state.chunks import Cut, Pair, encode_chunk, stored_ranges
+from kvstore.storage.keys import DATA
+from kvstore.storage.protocol import Record, SnapshotHeader
+from kvstore.storage.state.chunks import RECORDS_MAX, Cut, encode_chunk, stored_ranges
+from kvstore.storage.state.long_keys import iterate
+from kvstore.storage.state.window import read_window
 
 
 class LmdbSnapshot:
@@ -36,25 +41,40 @@ class LmdbSnapshot:
         self._on_close = on_close
         self._closed = False
         self._lock = threading.Lock()
-        ranges = stored_ranges(header.group, header.start, header.end)
-        self._ranges: tuple[Pair, ...] = ranges if sessions else ranges[:1]
+        ranges = stored_ranges(header.group, header.start, header.end, header.image.history)
+        self._ranges = ranges if sessions else ranges[:1]
         self._starts: list[bytes | None] = [self._ranges[0][0]]  # first key of each chunk; None marks the end
 
-    def chunk(self, number: int) -> bytes | None:
-        """Raises DamagedRecord, or SnapshotLost once closed."""
+    @contextmanager
+    def _reading(self) -> Iterator[None]:
         with self._lock:
             if self._closed:
                 raise SnapshotLost(f"the snapshot of shard {self.header.group} is closed")
             try:
-                # Find the chunk's first key if the sender skipped earlier chunks.
-                while len(self._starts) <= number and (last := self._starts[-1]) is not None:
-                    self._starts.append(self._cut(last)[1])
-                start = self._starts[number] if number < len(self._starts) else None
-                if start is None:
-                    return None
-                cut, following = self._cut(start)
+                yield
             except lmdb.Error as error:
                 raise DamagedRecord(f"the data of shard {self.header.group} can't be read: {error}") from error
+
+    def records(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, Record]]:
+        low, high, complete = DATA + start, DATA + end, False
+        while not complete:
+            with self._reading():
+                pairs, complete = read_window(self._txn, low, high, RECORDS_MAX, SNAPSHOT_CHUNK_BYTES, False)
+            for stored, raw in pairs:
+                yield stored[len(DATA) :], records.decode_data(stored, raw)
+            if pairs:
+                low = pairs[-1][0] + b"\0"
+
+    def chunk(self, number: int) -> bytes | None:
+        """Raises DamagedRecord, or SnapshotLost once closed."""
+        with self._reading():
+            # Find the chunk's first key if the sender skipped earlier chunks.
+            while len(self._starts) <= number and (last := self._starts[-1]) is not None:
+                self._starts.append(self._cut(last)[1])
+            start = self._starts[number] if number < len(self._starts) else None
+            if start is None:
+                return None
+            cut, following = self._cut(start)
             if number + 1 == len(self._starts):
                 self._starts.append(following)
             return encode_chunk(self.header.group, number, cut.pairs, last=following is None)
@@ -62,13 +82,10 @@ class LmdbSnapshot:
     def _cut(self, start: bytes) -> tuple[Cut, bytes | None]:
         """One chunk's pairs from `start` on, and where the next one begins."""
         cut = Cut()
-        cursor = self._txn.cursor()
         for low, high in self._ranges:
-            if start >= high or not cursor.set_range(max(low, start)):
+            if start >= high:
                 continue
-            for key, raw in cursor.iternext():
-                if key >= high:
-                    break
+            for key, raw in iterate(self._txn, max(low, start), high):
                 if not cut.add(key, raw):
                     return cut, key
                 records.check(key, raw)

@@ -16,7 +16,6 @@ import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
-from itertools import islice
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any
@@ -31,6 +30,7 @@ from kvstore.storage.directory import STATE, DataDirectory
 from kvstore.storage.keys import DATA, IMAGE, INCOMPLETE, prefix_end, session_end, session_prefix, shard_of
 from kvstore.storage.lmdb_env import grow_map, load_failure, open_environment, sizes, write_failure
 from kvstore.storage.pace import FreePacer, Pace, Pacer
+from kvstore.storage.planes import HISTORY
 from kvstore.storage.protocol import (
     ABSENT,
     BlindPut,
@@ -44,6 +44,7 @@ from kvstore.storage.protocol import (
     dismantled,
     nobody_waits,
 )
+from kvstore.storage.state.block_gc import BlockCollector
 from kvstore.storage.state.chunks import InstallProgress
 from kvstore.storage.state.flush_job import SETTLED_AT_ONCE, FlushJob, has_run, settle
 from kvstore.storage.state.jobs import (
@@ -55,16 +56,17 @@ from kvstore.storage.state.jobs import (
     StateJob,
     StateWork,
 )
+from kvstore.storage.state.long_keys import HEAD_BYTES, has_prefix, locate
 from kvstore.storage.state.memtable import MemTable
 from kvstore.storage.state.range_view import LayeredView
 from kvstore.storage.state.record_cache import RecordCache
 from kvstore.storage.state.snapshot_reader import LmdbSnapshot
 from kvstore.storage.state.tables import Tables
+from kvstore.storage.state.window import read_window
 from kvstore.storage.writer import OnCommit, Writer, WriterThread
 
 SOME_SESSIONS_BYTES = MIB  # size limit of one `some_sessions` call
 PAGE_SHARED_BY = 4  # below this many leaf pages per changed key, changes are likely to share pages
-WINDOW_STEP = 16  # records fetched from LMDB per step; some may be past the requested range
 
 _Submitted = tuple[StateJob | DefragJob, list[int]]
 """A job, and a slot in which the thread stores the id of the job's last transaction."""
@@ -103,6 +105,7 @@ class EnvStateStore(ABC):
             raise load_failure(where, error) from error
         self._txn = self._env.begin()
         self._visible_txn_id = self._txn.id()  # the last transaction whose effects the loop knows of
+        self._blocks = BlockCollector(has_blocks=self._has_blocks())
         self._pacer = pacer
         self._work = StateWork(self._env, pacer)
         self._writer = make_writer(self._commit)
@@ -118,6 +121,9 @@ class EnvStateStore(ABC):
     def _has_run(self) -> bool:
         with self._env.begin() as txn:
             return has_run(txn)
+
+    def _has_blocks(self) -> bool:
+        return has_prefix(self._txn, DATA + HISTORY)
 
     def _load(self) -> tuple[dict[int, ShardImage], dict[int, tuple[bytes, bytes]]]:
         images: dict[int, ShardImage] = {}
@@ -148,7 +154,7 @@ class EnvStateStore(ABC):
         """Read the key from LMDB. Raises DamagedRecord."""
         stored = DATA + key
         try:
-            raw = self._txn.get(stored)
+            raw = self._txn.get(stored if len(stored) <= HEAD_BYTES else locate(stored))
         except lmdb.Error as error:
             raise DamagedRecord(f"the data record {key!r} can't be read: {error}") from error
         return None if raw is None else records.decode_data(stored, raw)
@@ -228,28 +234,7 @@ class EnvStateStore(ABC):
     def _window(
         self, start: bytes, end: bytes, count: int, bytes_max: int, reverse: bool
     ) -> tuple[list[tuple[bytes, bytes]], bool]:
-        """Stored pairs of [start, end), up to `count` and about bytes_max, at least one; and whether that is all."""
-        found: list[tuple[bytes, bytes]] = []
-        if start >= end:
-            return found, True
-        low, high = DATA + start, DATA + end
-        cursor = self._txn.cursor()
-        if reverse:
-            positioned = cursor.prev() if cursor.set_range(high) else cursor.last()
-            pairs = cursor.iterprev() if positioned else iter(())
-        else:
-            pairs = cursor.iternext() if cursor.set_range(low) else iter(())
-        size = step = 0
-        while len(found) < count and size <= bytes_max:
-            step = min(2 * step + 1, WINDOW_STEP, count - len(found))  # start small: records may be large
-            some = list(islice(pairs, step))
-            found += some
-            if len(some) < step or (some[-1][0] < low if reverse else some[-1][0] >= high):
-                while found and (found[-1][0] < low if reverse else found[-1][0] >= high):
-                    found.pop()
-                return found, True
-            size += sum([len(stored) + len(raw) for stored, raw in some])
-        return found, False
+        return read_window(self._txn, DATA + start, DATA + end, count, bytes_max, reverse)
 
     # -- shards
 
@@ -296,8 +281,12 @@ class EnvStateStore(ABC):
 
     @property
     def shares_pages(self) -> bool:
-        keys = len(self._tables.active.data)
+        keys = self._tables.active.scattered_keys
         return keys > self._settled_at_once and PAGE_SHARED_BY * keys > int(self._env.stat()["leaf_pages"])
+
+    @property
+    def has_garbage(self) -> bool:
+        return self._blocks.wants_flush
 
     @property
     def flushing(self) -> bool:
@@ -305,21 +294,27 @@ class EnvStateStore(ABC):
 
     def freeze(self) -> None:
         self._tables.freeze()
+        self._blocks.on_freeze()
 
     def write_frozen(self, changes: Mapping[int, ShardChange], done: Done, *, drop: Sequence[int] = ()) -> None:
         table, kept = self._tables.take_frozen(changes)
-        job = FlushJob(table, kept, tuple(drop), self._settled_at_once)
+        history = [change.image.history for change in changes.values()]
+        job = FlushJob(table, kept, tuple(drop), self._settled_at_once, history)
 
         def flushed() -> None:
             self._tables.drop_frozen()
             for group in drop:
                 self._images.pop(group, None)
-            for group in kept:
+            for group, change in changes.items():
                 # Skip a shard whose install or destruction began meanwhile; the next job deletes its image.
-                if group not in self._incomplete:
+                if group in kept and group not in self._incomplete:
                     self._images[group] = job.images[group]
+                else:
+                    self._blocks.release(change.image)
             self._damaged += job.damaged
             self.free(table.dismantle())
+            if self._has_blocks():
+                self._submit(self._blocks.job(self._images.values()), nobody_waits, nobody_waits)
 
         self._submit(job, flushed, done)
 
@@ -355,7 +350,8 @@ class EnvStateStore(ABC):
     def install_begin(self, header: SnapshotHeader, done: Done, *, clear_to: bytes = b"") -> None:
         group, start, end = header.group, header.start, max(header.end, clear_to)
         self._mark_incomplete(group, start, end)
-        self._installs[group] = InstallProgress(group, start, header.end)
+        self._installs[group] = InstallProgress(group, start, header.end, header.image.history)
+        self._blocks.begin_install(group, header.image)
         self._submit(InstallBegin(group, start, end), nobody_waits, done)
 
     def install_chunk(self, group: int, data: bytes, done: Done) -> None:
@@ -375,10 +371,11 @@ class EnvStateStore(ABC):
         def finished() -> None:
             self._clear_cache()
             for absorbed in drop:
-                self._images.pop(absorbed, None)
+                self._blocks.release(self._images.pop(absorbed, None))
             if self._incomplete.get(group) is mark:  # otherwise another install or destruction has begun
                 del self._incomplete[group]
                 self._images[group] = header.image
+                self._blocks.end_install(group)
 
         self._submit(InstallFinish(group, header.image, tuple(drop)), finished, done)
 
@@ -399,7 +396,8 @@ class EnvStateStore(ABC):
         if forgotten := self._tables.forget_shard(group, start, end):
             self.free(dismantled(forgotten))
         self._clear_cache()
-        self._images.pop(group, None)
+        self._blocks.release(self._images.pop(group, None))
+        self._blocks.end_install(group)
         self._incomplete[group] = mark = (start, end)
         return mark
 

@@ -11,6 +11,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Mapping
 
 from kvstore.storage.keys import DATA
+from kvstore.storage.planes import plane_ranges
 from kvstore.storage.protocol import ABSENT, BlindPut, Held, Record, ShardChange
 from kvstore.storage.records import decode_pairs
 from kvstore.storage.state.memtable import MemTable
@@ -81,14 +82,15 @@ class Tables:
 
     def count_unflushed(self, start: bytes, end: bytes) -> int:
         """The number of keys that `forget_shard` would drop; may slightly overestimate."""
-        return sum([table.count(start, end) for table in self._unflushed])
+        return sum([table.count(low, high) for table in self._unflushed for low, high in plane_ranges(start, end)])
 
     def forget_shard(self, group: int, start: bytes, end: bytes) -> list[object]:
-        """Drop the shard's unflushed changes and return them for the caller to free."""
+        """Drop the shard's unflushed changes and return them for the caller to free. Blocks may be shared, and stay."""
         self._forgotten.add(group)
         forgotten: list[object] = []
         for table in self._unflushed:
-            forgotten += table.forget_range(start, end)
+            for low, high in plane_ranges(start, end):
+                forgotten += table.forget_range(low, high)
         return forgotten
 
     def scan(
