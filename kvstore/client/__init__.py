@@ -1,7 +1,7 @@
 """The Python client: `Client` for asyncio, and `SyncClient` with the same methods for blocking code.
 
-Read first: client (public API), dispatcher (routing, retries, deadlines), batcher (framing), link (one connection). See
-docs/client.md for usage and docs/protocol.md for the wire format.
+Read first: client (public API), dispatcher (routing, retries, deadlines), batcher (framing), link (one connection),
+subscription (one watch). See docs/client.md for usage and docs/protocol.md for the wire format.
 
 Invariant: this package imports only kvstore.base from the rest of the store.
 Invariant: an operation costs one future and one `Pending`, never a task or a timer.
@@ -30,6 +30,7 @@ from kvstore.base.errors import (
     Unauthenticated,
     Unavailable,
 )
+from kvstore.base.events import Event
 from kvstore.base.operations import BatchDone, Cas, Change, Delete, Found, Get, Item, Page, Put, TimedPage
 from kvstore.base.shards import Route
 from kvstore.client.answers import StaleRead
@@ -37,7 +38,9 @@ from kvstore.client.batch import BatchBuilder, BatchConflict
 from kvstore.client.client import Client, ReadMode
 from kvstore.client.connection import Connection, ConnectionLost, Connector, InvalidEndpoint, WebSocketConnector
 from kvstore.client.credentials import InvalidCredentials, TLSError
+from kvstore.client.event_buffer import WatchClosed
 from kvstore.client.sync import SyncClient
+from kvstore.client.watch import SyncWatch, Watch
 
 __all__ = [
     "BatchBuilder",
@@ -53,6 +56,7 @@ __all__ = [
     "Connector",
     "Delete",
     "DiskFull",
+    "Event",
     "Forbidden",
     "Found",
     "Get",
@@ -74,11 +78,14 @@ __all__ = [
     "SessionExpired",
     "StaleRead",
     "SyncClient",
+    "SyncWatch",
     "TLSError",
     "TimedPage",
     "Timeout",
     "TooLarge",
     "Unauthenticated",
     "Unavailable",
+    "Watch",
+    "WatchClosed",
     "WebSocketConnector",
 ]

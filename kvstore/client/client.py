@@ -23,6 +23,7 @@ from operator import index
 from types import TracebackType
 from typing import Any, Literal, Self, Unpack, overload
 
+from kvstore.base import stream
 from kvstore.base.errors import Conflict, Invalid, KVError, NotFound
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
 from kvstore.base.limits import KEY_BYTES_MAX, SCAN_BYTES_MAX, SCAN_KEYS_MAX
@@ -69,6 +70,7 @@ from kvstore.client.quantities import int64, ttl_ms
 from kvstore.client.ranges import PageOptions
 from kvstore.client.runtime import NOT_OPEN, Runtime
 from kvstore.client.submitter import Submitter, staleness_ms
+from kvstore.client.watch import Watch, watched_range
 
 TIMEOUT_SECONDS = 5.0
 WAITING_MAX = 100_000  # pending operations per client; further calls raise Overloaded
@@ -491,6 +493,30 @@ class Client:
         """Fetch the keyspace's shards and their leaders from a node, in key order."""
         submitter = self._opened()
         return await submitter.runtime.checked().fresh_routes(submitter.seconds(timeout))
+
+    # -- changes
+    def watch(
+        self,
+        key: Key | None = None,
+        *,
+        prefix: Key | None = None,
+        start: Key | None = None,
+        end: Key | None = None,
+        resume: str | None = None,
+        initial: bool = False,
+        previous: bool = False,
+        progress: bool = False,
+        timeout: float | None = None,
+    ) -> Watch:
+        """Watch a key, a prefix, [start, end) or the whole keyspace. The watch is active once it is entered.
+
+        `resume` continues after a token of the same range. Otherwise, `initial=True` first lists the current keys.
+        `previous=True` adds each key's previous record, and `progress=True` adds progress events, of which the first
+        marks the end of the listing. `timeout` limits opening; afterwards the watch reconnects indefinitely.
+        """
+        first, last = watched_range(key, prefix, start, end)
+        request = stream.Watch(0, self._keyspace, first, last, resume, bool(initial), bool(previous), bool(progress))
+        return Watch(self, self._opened(), request, timeout)
 
     @property
     def _dispatcher(self) -> Dispatcher | None:

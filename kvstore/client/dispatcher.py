@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable, Coroutine
-from typing import Any
+from typing import Any, Protocol
 
 from kvstore.base.errors import Code, Forbidden, KVError, NotFound, Overloaded, Unavailable
 from kvstore.base.limits import BATCH_OPERATIONS_MAX, REQUEST_BYTES_MAX
@@ -57,6 +57,13 @@ class Parked:
         self.timer: asyncio.TimerHandle | None = None
 
 
+class Stream(Protocol):
+    """Long-lived work, such as a watch, that retries by itself."""
+
+    def end(self, error: KVError) -> None:
+        """The client was closed, or every node has denied it."""
+
+
 class Dispatcher:
     def __init__(
         self,
@@ -72,11 +79,13 @@ class Dispatcher:
     ) -> None:
         self.routes = RouteTable()
         self.waiting = 0
+        self.streams: dict[Stream, None] = {}  # ordered, for deterministic simulation
         self.value_bytes_max = REQUEST_BYTES_MAX  # until a node reports its limits
         self.batch_operations_max = BATCH_OPERATIONS_MAX
         self.waiting_max = waiting_max
         self._keyspace = keyspace
         self._missing: str | None = None  # why the keyspace was absent from the last routes
+        self._recreated = False  # the keyspace's name now belongs to another keyspace
         self._rng = rng
         self._loop = loop
         self._spawn = spawn
@@ -121,20 +130,20 @@ class Dispatcher:
 
     def close(self, error: KVError) -> None:
         """Ends every operation. The owner cancels the tasks."""
-        for pending in self._stop():
+        for pending in self._stop(error):
             self.fail(pending, error)
         assert self.waiting == 0
 
     def abandon(self, error: KVError, *, continued_elsewhere: bool = False) -> None:
         """As `close`, after a bug or a fork: the counters may be wrong, but no caller may be left waiting.
         `continued_elsewhere`: another process has the same operations, so even unsent mutations may take effect."""
-        for pending in self._stop():
+        for pending in self._stop(error):
             if not pending.future.done():
                 uncertain = pending.uncertain or (continued_elsewhere and pending.mode == MUTATION)
                 pending.future.set_exception(final_error(error, uncertain=uncertain))
 
-    def _stop(self) -> list[Pending]:
-        """Stop all connections and timers, and return every pending operation."""
+    def _stop(self, error: KVError) -> list[Pending]:
+        """Stop all connections, streams and timers, and return every pending operation."""
         self.closed = True
         self._keeper.close()
         if self._sweeper is not None:
@@ -147,7 +156,12 @@ class Dispatcher:
             for flight in list(link.flights.values()):
                 link.discard(flight)
                 doomed += self._doubt(flight)
+        self._end_streams(error)
         return doomed
+
+    def _end_streams(self, error: KVError) -> None:
+        for stream in list(self.streams):
+            stream.end(error)
 
     def _take_waiting(self) -> list[Pending]:
         """Remove and return the operations that wait for a route or a retry."""
@@ -169,7 +183,7 @@ class Dispatcher:
             link = self.nodes.to_read(route)
         else:
             link = self.nodes.to_lead(route, pace.misses if pace is not None else 0)
-        if link is not None and pace is not None and pace.misses >= REDIAL_MISSES and self._redial(link):
+        if link is not None and pace is not None and pace.misses >= REDIAL_MISSES and self.redial(link):
             pace.misses, link = 0, None
         if link is None:
             self._miss(route, pendings, now, news=False)
@@ -185,7 +199,7 @@ class Dispatcher:
         self._watch_deadlines(pendings)
         return None
 
-    def _redial(self, link: Link) -> bool:
+    def redial(self, link: Link) -> bool:
         """Drop the connection if it may go through a load balancer, which can pick a better node next time. Never with
         frames in flight: their outcome would become unknown."""
         if link.flights or link.address in self._members or not self.nodes.is_only_entry(link):
@@ -243,15 +257,21 @@ class Dispatcher:
         delay = pace.miss(now, news=news, rng=self._rng)
         for pending in pendings:
             if pending.error is None:
-                pending.error = self._unreachable()
+                pending.error = self.unreachable()
         if delay > 0:
             self._park(pendings, delay)
         else:
             self._again(pendings)
 
-    def _unreachable(self) -> KVError:
+    def unreachable(self) -> KVError:
         reasons = "; ".join(error.message for error in self.nodes.errors()[:3])
         return Unavailable(reasons or "no leader was found")
+
+    def replaced(self) -> KVError | None:
+        """The error to report if the client's cluster or keyspace was replaced by another one."""
+        if self._missing and self._recreated:
+            return NotFound(self._missing)
+        return None if any(link.usable for link in self.nodes) else self._foreign
 
     # -- answers (the links' LinkOwner)
     def on_open(self, link: Link) -> None:
@@ -425,6 +445,7 @@ class Dispatcher:
             link.dial_failed = False
         for pending in pendings + self._take_waiting():
             self.fail(pending, denial)
+        self._end_streams(denial)
 
     def _doubt(self, flight: Flight) -> list[Pending]:
         """Count a lost frame as an attempt, and mark its mutations uncertain."""
@@ -437,7 +458,7 @@ class Dispatcher:
     async def fresh_routes(self, seconds: float) -> list[Route]:
         """The routes as some node knows them now. Raises KVError."""
         if not await self._keeper.wait(seconds):
-            raise final_error(self.nodes.denial() or self._unreachable(), uncertain=False)
+            raise final_error(self.nodes.denial() or self.unreachable(), uncertain=False)
         if self.routes.keyspace is None or self._missing:
             raise NotFound(self._missing or f"there is no keyspace {self._keyspace!r}")
         return list(self.routes)
@@ -464,6 +485,7 @@ class Dispatcher:
                 return False  # the node has missed a deletion
             # A client never switches keyspaces: its retries, scans and revisions belong to the old one.
             self._missing = f"keyspace {self._keyspace!r} was deleted and created again: create a new client"
+            self._recreated = True
         unrouted, self._unrouted = self._unrouted, []
         if self._missing:
             error: KVError = NotFound(self._missing)
@@ -579,5 +601,5 @@ class Dispatcher:
         if pending.mode != MUTATION and pending.mode != LINEARIZABLE:
             return Unavailable("no replica answered within the deadline")
         if pending.block is None:
-            return self._unreachable()
+            return self.unreachable()
         return Unavailable("no answer within the deadline")

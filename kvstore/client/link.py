@@ -4,7 +4,7 @@ There is one link per address, and it outlives its connections. Retry decisions 
 
 Invariant: each submitted frame ends exactly once: in on_results, on_refused, on_lost or `discard`.
 Invariant: `submit` is called only while the link is open and has capacity; other operations wait in `queued`.
-Invariant: a connection with requests in flight is dropped if it stays silent for `_silence_max` despite a ping, so that
+Invariant: a connection with requests or watches is dropped if it is silent for `_silence_max` despite a ping, so that
            a paused or partitioned node cannot hold operations until their deadline.
 """
 
@@ -17,11 +17,25 @@ from collections.abc import Callable, Coroutine
 from enum import Enum
 from typing import Any, Protocol
 
+import msgspec
+
 from kvstore import __version__
 from kvstore.base.errors import Code, Invalid, KVError, Unauthenticated, Unavailable
-from kvstore.base.limits import DEADLINE_MS_MAX, FRAME_OPERATIONS_MAX, KIB, MIB, REQUEST_BYTES_MAX, STREAM_PROTOCOL
+from kvstore.base.limits import (
+    CLIENT_FRAMES_MAX,
+    DEADLINE_MS_MAX,
+    FRAME_OPERATIONS_MAX,
+    KIB,
+    MIB,
+    REQUEST_BYTES_MAX,
+    STREAM_PROTOCOL,
+)
+from kvstore.base.operations import Delta
 from kvstore.base.shards import Route
 from kvstore.base.stream import (
+    Cancel,
+    Changes,
+    Credit,
     GetRoutes,
     Hello,
     Mutate,
@@ -32,7 +46,10 @@ from kvstore.base.stream import (
     Reply,
     Results,
     Routes,
+    Watch,
+    Watching,
     Welcome,
+    decode_deltas,
     decode_replies,
     encode,
 )
@@ -110,6 +127,19 @@ class LinkOwner(Protocol):
         """The connection was lost or could not be established. The flights' outcomes are unknown."""
 
 
+class Subscriber(Protocol):
+    """Receives the replies to one Watch frame. Raising Invalid ends the connection."""
+
+    @property
+    def active(self) -> bool:
+        """Whether the node has accepted the watch."""
+
+    def on_watching(self, token: str) -> None: ...
+    def on_changes(self, deltas: list[Delta], size: int, progress: bool) -> None: ...
+    def on_interrupted(self, error: KVError) -> None:
+        """The node ended the watch, or the connection was lost. No more calls follow."""
+
+
 class Link:
     def __init__(
         self,
@@ -154,11 +184,13 @@ class Link:
         self._connection: Connection | None = None  # while it is open
         self._asks: dict[int, asyncio.Future[Routes]] = {}
         self._listens: dict[int, asyncio.Future[Routes]] = {}  # long polls, exempt from silence detection
+        self._subscribers: dict[int, Subscriber] = {}
+        self._decoded: tuple[msgspec.Raw, list[Delta]] | None = None  # watches of one range get identical changes
         self._opened: list[asyncio.Future[None]] = []  # of wait_open
         self._heard = 0.0  # loop time of the last message, or of the first frame after an idle period
         self._pinged = False  # since then
-        self._watch: asyncio.TimerHandle | None = None
-        self._watch_at = 0.0
+        self._check: asyncio.TimerHandle | None = None
+        self._check_at = 0.0
 
     # -- state
     @property
@@ -178,6 +210,10 @@ class Link:
     @property
     def has_room(self) -> bool:
         return len(self.flights) < FLIGHTS_MAX and self.flight_bytes < FLIGHT_BYTES_MAX
+
+    @property
+    def serves_watches(self) -> bool:
+        return any(subscriber.active for subscriber in self._subscribers.values())
 
     def wake(self) -> None:
         """Begin to connect unless it is connected, connecting, or paused after a failure."""
@@ -202,7 +238,7 @@ class Link:
     def close(self) -> None:
         """Stop reconnecting. The owner cancels the tasks and settles the pending operations."""
         self.state = State.CLOSED
-        self._stop_watch()
+        self._stop_check()
         self._release(Unavailable("the client is closed"))
 
     # -- requests
@@ -238,6 +274,7 @@ class Link:
             connection is not None
             and not self._wake_writer.is_set()
             and not self._writing
+            and len(outbox) <= CLIENT_FRAMES_MAX
             and sum([size for _, size in outbox]) <= self.request_bytes_max - 8
             and connection.send_at_once(_message([frame for frame, _ in outbox]))
         ):
@@ -272,6 +309,22 @@ class Link:
                 return await future
         finally:
             asks.pop(frame.id, None)
+
+    def subscribe(self, frame: Watch, subscriber: Subscriber) -> int:
+        """Send the frame, and return its id."""
+        assert self.state is State.OPEN
+        frame.id = self._next_id()
+        self._subscribers[frame.id] = subscriber
+        self._expect_answer()
+        self._post(encode(frame))
+        return frame.id
+
+    def grant(self, watch: int, amount: int) -> None:
+        self._post(encode(Credit(watch, amount)))
+
+    def unsubscribe(self, watch: int) -> None:
+        if self._subscribers.pop(watch, None) is not None and self.state is State.OPEN:
+            self._post(encode(Cancel(watch)))
 
     def _next_id(self) -> int:
         self._last_id += 1
@@ -354,7 +407,7 @@ class Link:
                 frames: list[bytes] = []
                 size = 0
                 for frame, frame_size in outbox:
-                    if frames and size + frame_size + 8 > self.request_bytes_max:
+                    if frames and (size + frame_size + 8 > self.request_bytes_max or len(frames) == CLIENT_FRAMES_MAX):
                         await connection.send(_message(frames))
                         frames, size = [], 0
                     frames.append(frame)
@@ -382,13 +435,16 @@ class Link:
         pause = min(RECONNECT_SECONDS_MIN * 2.0 ** min(self.failures, 10), RECONNECT_SECONDS_MAX)
         self.failures += 1
         self._retry_at = self._loop.time() + pause * self._rng.uniform(0.5, 1.0)
-        self._stop_watch()
+        self._stop_check()
         self._outbox.clear()
         flights = list(self.flights.values())
         self.flights.clear()
         self.flight_bytes = 0
         self.queued += self.held.reset()
         self._release(error)
+        subscribers, self._subscribers = self._subscribers, {}
+        for subscriber in subscribers.values():
+            subscriber.on_interrupted(error)
         self._owner.on_lost(self, flights, error)
 
     def _release(self, error: KVError) -> None:
@@ -413,9 +469,10 @@ class Link:
         reads = 0
         for reply in decode_replies(data):
             reads += self._on_reply(reply, now)
+        watched, self._decoded = self._decoded is not None, None
         if self._revoked and not self.flights:  # not earlier, or the outcome of those frames would be unknown
             raise Unauthenticated("the credentials have expired or were revoked")
-        if reads:
+        if reads and not watched:
             self.answer_bytes += (len(data) / reads - self.answer_bytes) * 0.25
         if self.queued and self.state is State.OPEN and self.has_room:
             self._owner.on_open(self)
@@ -439,7 +496,12 @@ class Link:
             self._owner.on_results(self, flight, reply)
             self.discard(flight)
             return len(reply.results) if flight.mode != MUTATION else 0
-        if type(reply) is Routes:
+        if type(reply) is Changes:
+            self._on_changes(reply)
+        elif type(reply) is Watching:
+            if (subscriber := self._subscribers.get(reply.id)) is not None:
+                subscriber.on_watching(reply.token)
+        elif type(reply) is Routes:
             self.failures = 0
             ask = self._ask_of(reply.id)
             if ask is not None:
@@ -450,14 +512,28 @@ class Link:
             raise Invalid("unexpected second Welcome frame")
         return 0
 
+    def _on_changes(self, reply: Changes) -> None:
+        if (subscriber := self._subscribers.get(reply.id)) is not None:
+            encoded = reply.deltas
+            if self._decoded is None or self._decoded[0] != encoded:
+                self._decoded = encoded, decode_deltas(encoded)
+            subscriber.on_changes(self._decoded[1], len(encoded), reply.progress)
+            self.failures = 0
+
     def _on_stray(self, reply: Results | Refused) -> int:
-        """An answer to a frame that nobody waits for, or the refusal of a request for routes."""
+        """An answer to a frame that nobody waits for, or the refusal of a watch or of a request for routes."""
         if type(reply) is Refused:
-            ask = self._ask_of(reply.id)
-            if ask is not None:
-                ask.set_exception(
-                    error_of(reply.code, reply.message, definite=reply.definite, retry_after_ms=reply.retry_after_ms)
-                )
+            error = error_of(
+                reply.code,
+                reply.message,
+                definite=reply.definite,
+                retry_after_ms=reply.retry_after_ms,
+                reason=reply.reason,
+            )
+            if (ask := self._ask_of(reply.id)) is not None:
+                ask.set_exception(error)
+            elif (subscriber := self._subscribers.pop(reply.id, None)) is not None:
+                subscriber.on_interrupted(error)
         return 0
 
     def _ask_of(self, request: int) -> asyncio.Future[Routes] | None:
@@ -471,20 +547,20 @@ class Link:
 
     # -- silence
     def _expect_answer(self) -> None:
-        if self._watch is None:
+        if self._check is None:
             self._heard = self._loop.time()
             self._pinged = False
-            self._arm_watch(self._heard)
+            self._arm_check(self._heard)
 
-    def _arm_watch(self, now: float) -> None:
-        self._watch_at = now + PING_SECONDS
-        self._watch = self._loop.call_at(self._watch_at, self._on_watch)
+    def _arm_check(self, now: float) -> None:
+        self._check_at = now + PING_SECONDS
+        self._check = self._loop.call_at(self._check_at, self._check_silence)
 
-    def _on_watch(self) -> None:
+    def _check_silence(self) -> None:
         now = self._loop.time()
-        late = now - self._watch_at
-        self._watch = None
-        if not self.flights and not self._asks:
+        late = now - self._check_at
+        self._check = None
+        if not self.flights and not self._asks and not self._subscribers:
             return
         silence = now - self._heard
         # If our own event loop stalled, responses may be waiting unread, so silence proves nothing.
@@ -494,7 +570,7 @@ class Link:
         if silence >= PING_SECONDS * 0.9:
             self._pinged = True
             self._post(encode(Ping(self._next_id())))
-        self._arm_watch(now)
+        self._arm_check(now)
 
     def _silence_max(self) -> float:
         """The silence limit in seconds. It grows with the bytes in flight, which delay pings, and with each failure, in
@@ -502,10 +578,10 @@ class Link:
         """
         return SILENCE_SECONDS * (1 + self.failures) + self.flight_bytes / SLOW_BYTES_PER_SECOND
 
-    def _stop_watch(self) -> None:
-        if self._watch is not None:
-            self._watch.cancel()
-            self._watch = None
+    def _stop_check(self) -> None:
+        if self._check is not None:
+            self._check.cancel()
+            self._check = None
 
 
 def _message(frames: list[bytes]) -> bytes:

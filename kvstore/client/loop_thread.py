@@ -46,7 +46,7 @@ class LoopThread:
 
     def call(self, work: Coroutine[Any, Any, T]) -> T:
         """Run `work` on the loop and wait for it. An interrupted wait cancels it."""
-        if reason := "the client is closed" if self._stopping else self._cannot_wait():
+        if reason := "the client is closed" if self._stopping else self.cannot_wait():
             work.close()
             raise RuntimeError(reason)
         done = Signal()
@@ -82,7 +82,7 @@ class LoopThread:
     def close(self) -> None:
         """Stop, and wait for the thread to end where that is possible."""
         self.stop()
-        if self._cannot_wait():
+        if self.cannot_wait():
             return
         ended = Signal()
         self._waiters[ended] = True
@@ -93,7 +93,8 @@ class LoopThread:
         if error is not None:
             raise error
 
-    def _cannot_wait(self) -> str | None:
+    def cannot_wait(self) -> str | None:
+        """Why the caller must not wait for this thread, or None if it may."""
         if sys.is_finalizing():
             return SHUTTING_DOWN
         if self._process != process_key():

@@ -90,6 +90,15 @@ class Nodes:
         opened = [self._open[node] for node, _, _ in route.replicas if node in self._open]
         return self._rng.choice(opened) if opened else self._in_turn(self._others(route, None), 0)
 
+    def to_watch(self, route: Route | None, tried: list[Link]) -> Link | None:
+        """Any node can serve a watch. The leader of its first shard sees changes first, then the other replicas."""
+        links = self.to_ask()
+        if route is not None:
+            leader = self.leader(route)
+            replicas = [self._open[node] for node, _, _ in route.replicas if node in self._open]
+            links = ([] if leader is None else [leader]) + replicas + links
+        return self._in_turn([link for link in links if link not in tried], 0)
+
     def is_only_entry(self, link: Link) -> bool:
         """Whether this is a connected endpoint and no other node can be used."""
         usable = [other for other in self._links.values() if other.usable]

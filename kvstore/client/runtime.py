@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 import random
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from threading import get_ident
 from typing import Any
@@ -38,13 +38,13 @@ class Runtime:
         rng: random.Random | None,
         waiting_max: int,
     ) -> None:
-        self._loop = asyncio.get_running_loop()
+        self.loop = asyncio.get_running_loop()
         self._pid: int | None = os.getpid()
         self._thread_id = thread_id()
         self._verified: int | None = None  # the thread that has passed `checked` since the last flush
         self._connector = connector
         self._tasks: set[asyncio.Task[None]] = set()
-        rng = rng or random.SystemRandom()
+        self.rng = rng = rng or random.SystemRandom()
         # Equal seeds must not give equal sessions on a real cluster.
         session = Session(random.SystemRandom() if isinstance(self._connector, WebSocketConnector) else rng)
         self.dispatcher = Dispatcher(
@@ -53,9 +53,9 @@ class Runtime:
             connector=self._connector,
             session=session,
             rng=rng,
-            loop=self._loop,
+            loop=self.loop,
             waiting_max=waiting_max,
-            spawn=self._spawn,
+            spawn=self.spawn,
         )
         forks.register(self)
         self.dispatcher.refresh()
@@ -65,13 +65,13 @@ class Runtime:
 
         The full check costs two system calls, so calls that join a scheduled flush share it.
         """
-        if self._verified == get_ident() and self._loop.is_running() and not self.dispatcher.closed:
+        if self._verified == get_ident() and self.loop.is_running() and not self.dispatcher.closed:
             return self.dispatcher
         if self._pid != os.getpid():  # servers written in C may fork without running Python's hooks
             raise RuntimeError(FORKED)
         if self.dispatcher.closed:
             raise RuntimeError(NOT_OPEN)
-        if asyncio.get_running_loop() is not self._loop:
+        if asyncio.get_running_loop() is not self.loop:
             raise RuntimeError(OTHER_LOOP)
         if self.dispatcher.batcher.scheduled:
             self._verified = get_ident()
@@ -87,15 +87,15 @@ class Runtime:
     async def close(self) -> None:
         if self._pid != os.getpid():
             return
-        if self._loop.is_closed():
+        if self.loop.is_closed():
             self.dispatcher.closed = True
             await self._connector.close()
-        elif asyncio.get_running_loop() is self._loop:
+        elif asyncio.get_running_loop() is self.loop:
             await self._close()
         elif self.dispatcher.closed:
             return
-        elif self._loop.is_running():
-            await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self._close(), self._loop))
+        elif self.loop.is_running():
+            await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self._close(), self.loop))
         else:
             raise RuntimeError(OTHER_LOOP)
 
@@ -114,26 +114,30 @@ class Runtime:
         """For a finalizer, which may run on any thread."""
 
         def begin() -> None:
-            task = self._loop.create_task(self.close())
+            task = self.loop.create_task(self.close())
             _closing.add(task)
             task.add_done_callback(_closing.discard)
 
+        self.post(begin)
+
+    def post(self, callback: Callable[[], None]) -> None:
+        """Run the callback on the loop, from any thread. Does nothing once the client is closed, or after a fork."""
         if not self.dispatcher.closed and self._pid == os.getpid():
             with suppress(RuntimeError):  # the loop is closed
-                self._loop.call_soon_threadsafe(begin)
+                self.loop.call_soon_threadsafe(callback)
 
     def on_fork(self) -> None:
         """If the child can run the inherited loop, end the calls in flight there: the parent completes them."""
         self._pid = self._verified = None
-        thread_is_gone = self._loop.is_running() and self._thread_id != thread_id()
-        if thread_is_gone or self._loop.is_closed() or self.dispatcher.closed:
+        thread_is_gone = self.loop.is_running() and self._thread_id != thread_id()
+        if thread_is_gone or self.loop.is_closed() or self.dispatcher.closed:
             return
         self.dispatcher.abandon(Unavailable(FORKED), continued_elsewhere=True)
         for task in self._tasks:
             task.cancel()
 
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        task = self._loop.create_task(work)
+    def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = self.loop.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._on_task_done)
         return task
@@ -143,6 +147,6 @@ class Runtime:
         self._tasks.discard(task)
         if task.cancelled() or (error := task.exception()) is None:
             return
-        self._loop.call_exception_handler({"message": "the client failed", "exception": error, "task": task})
+        self.loop.call_exception_handler({"message": "the client failed", "exception": error, "task": task})
         if not self.dispatcher.closed:
             self.dispatcher.abandon(Unavailable(f"the client failed: {error!r}"))

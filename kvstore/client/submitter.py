@@ -29,7 +29,7 @@ class Submitter:
     def __init__(self, runtime: Runtime, *, timeout: float, read_mode_ms: int) -> None:
         self.runtime = runtime
         self.dispatcher = runtime.dispatcher
-        self.loop = asyncio.get_running_loop()
+        self.loop = runtime.loop
         self._timeout = timeout
         self._read_mode_ms = read_mode_ms
 

@@ -32,6 +32,7 @@ from kvstore.client.keys import Key, Pairs, Value, keys_of, pairs_of, range_of, 
 from kvstore.client.loop_thread import SHUTTING_DOWN, LoopThread
 from kvstore.client.ranges import PageOptions
 from kvstore.client.submitter import MANY_BYTES, MANY_WINDOW
+from kvstore.client.watch import SyncWatch
 
 T = TypeVar("T")
 
@@ -288,6 +289,33 @@ class SyncClient:
 
     def routes(self, *, timeout: float | None = None) -> list[Route]:
         return self._wait(self._client.routes(timeout=timeout))
+
+    # -- changes
+    def watch(
+        self,
+        key: Key | None = None,
+        *,
+        prefix: Key | None = None,
+        start: Key | None = None,
+        end: Key | None = None,
+        resume: str | None = None,
+        initial: bool = False,
+        previous: bool = False,
+        progress: bool = False,
+        timeout: float | None = None,
+    ) -> SyncWatch:
+        watch = self._client.watch(
+            key,
+            prefix=prefix,
+            start=start,
+            end=end,
+            resume=resume,
+            initial=initial,
+            previous=previous,
+            progress=progress,
+            timeout=timeout,
+        )
+        return SyncWatch(self, watch, self._open()[1])
 
     # -- the thread
     @property
