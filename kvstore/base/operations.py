@@ -9,6 +9,8 @@ Invariant: `seq` is 0 inside a batch and when no session is used.
 
 from __future__ import annotations
 
+from itertools import pairwise
+
 import msgspec
 
 from kvstore.base.errors import Invalid, TooLarge
@@ -17,10 +19,13 @@ from kvstore.base.limits import (
     DELETE_RANGE_KEYS_MAX,
     FRAME_OPERATIONS_MAX,
     KEY_BYTES_MAX,
+    LONG_KEY_BYTES_MAX,
+    POSITION_PIECES_MAX,
     RESTORE_RECORDS_MAX,
     REVISION_RESTORED_MAX,
     SCAN_BYTES_MAX,
     SCAN_KEYS_MAX,
+    TTL_MS_MAX,
     Limits,
 )
 from kvstore.base.position import Piece
@@ -170,7 +175,7 @@ class GetTtl(msgspec.Struct, array_like=True, tag=14, gc=False):
 class GetAt(msgspec.Struct, array_like=True, tag=15, gc=False):
     """Reads a key as of a past revision.
 
-    Returns Found, None, or a later revision at which the key was still the same: the caller repeats the read there.
+    Returns Found, None, or a revision at which the key was still the same: the caller repeats the read there.
     """
 
     seq: int
@@ -348,7 +353,7 @@ def decode_mutations(data: bytes | msgspec.Raw, limits: Limits) -> list[Mutation
     value_bytes_max = limits.value_bytes_max
     for operation in operations:
         if type(operation) is Put:
-            if not 0 < len(operation.key) <= KEY_BYTES_MAX:
+            if not 0 < len(operation.key) <= LONG_KEY_BYTES_MAX:
                 check_key(operation.key)
             if len(operation.value) > value_bytes_max:
                 check_value(operation.value, limits)
@@ -367,12 +372,10 @@ def decode_reads(data: bytes | msgspec.Raw, limits: Limits) -> list[ReadOperatio
         raise Invalid(f"a frame must contain 1 to {FRAME_OPERATIONS_MAX} operations, not {len(operations)}")
     for operation in operations:
         if type(operation) is Get:
-            if not 0 < len(operation.key) <= KEY_BYTES_MAX:
+            if not 0 < len(operation.key) <= LONG_KEY_BYTES_MAX:
                 check_key(operation.key)
-        elif type(operation) is Scan:
-            _check_range(operation.start, operation.end)
-            _check_count("scan limit", operation.limit, SCAN_KEYS_MAX)
-            _check_count("scan bytes_max", operation.bytes_max, SCAN_BYTES_MAX)
+        else:
+            _check_read(operation)
     return operations
 
 
@@ -391,9 +394,12 @@ def array_length(data: bytes | msgspec.Raw) -> int:
 
 def check_key(key: bytes) -> None:
     if not key:
-        raise Invalid("the key is empty; a key must have 1 to 480 bytes")
-    if len(key) > KEY_BYTES_MAX:
-        raise TooLarge(f"the key has {len(key)} bytes; at most {KEY_BYTES_MAX} are allowed")
+        raise Invalid("the key is empty")
+    if len(key) > LONG_KEY_BYTES_MAX:
+        raise TooLarge(
+            f"the key has {len(key)} bytes; at most {KEY_BYTES_MAX} are allowed, "
+            f"or {LONG_KEY_BYTES_MAX} in a keyspace with long keys"
+        )
 
 
 def check_value(value: bytes, limits: Limits) -> None:
@@ -402,8 +408,8 @@ def check_value(value: bytes, limits: Limits) -> None:
 
 
 def _check_range(start: bytes, end: bytes) -> None:
-    if len(start) > KEY_BYTES_MAX or len(end) > KEY_BYTES_MAX:
-        raise TooLarge(f"a range bound exceeds {KEY_BYTES_MAX} bytes")
+    if len(start) > LONG_KEY_BYTES_MAX or len(end) > LONG_KEY_BYTES_MAX:
+        raise TooLarge(f"a range bound exceeds {LONG_KEY_BYTES_MAX} bytes")
     if end and start > end:
         raise Invalid("the range start must not be greater than its end")
 
@@ -418,11 +424,50 @@ def _check_seq(seq: int) -> None:
         raise Invalid("a sequence number must be 0 to 2^63 - 1")
 
 
+def _check_revision(revision: int) -> None:
+    if not 0 <= revision < 1 << 63:
+        raise Invalid("a revision must be 0 to 2^63 - 1")
+
+
+def _check_ttl(ttl_ms: int, *, least: int) -> None:
+    if not least <= ttl_ms <= TTL_MS_MAX:
+        raise Invalid("a TTL must be between 1 millisecond and 10 years")
+
+
+def check_position(pieces: list[Piece], end: bytes) -> None:
+    """Raises Invalid unless the arguments form a Position. A bound may be the longest key followed by a zero byte."""
+    _check_count("number of ranges in the position", len(pieces), POSITION_PIECES_MAX)
+    bounds = [start for start, _ in pieces] + ([end] if end else [])
+    if max(map(len, bounds)) > LONG_KEY_BYTES_MAX + 1 or any(low >= high for low, high in pairwise(bounds)):
+        raise Invalid("the ranges of a position must be in key order and within the key size limit")
+    if not all(-1 <= revision < 1 << 63 for _, revision in pieces):
+        raise Invalid("the revisions of a position must be -1 to 2^63 - 1")
+
+
+def _check_read(operation: ReadOperation) -> None:
+    match operation:
+        case Scan():
+            _check_range(operation.start, operation.end)
+            _check_count("scan limit", operation.limit, SCAN_KEYS_MAX)
+            _check_count("scan bytes_max", operation.bytes_max, SCAN_BYTES_MAX)
+        case ReadChanges():
+            check_position(operation.pieces, operation.end)
+        case GetAt():
+            check_key(operation.key)
+            _check_revision(operation.revision)
+        case KeyHistory():
+            check_key(operation.key)
+            _check_revision(operation.before)
+            _check_count("history limit", operation.limit, SCAN_KEYS_MAX)
+        case _:
+            check_key(operation.key)
+
+
 def _check_cas(operation: Cas, limits: Limits) -> None:
     if (operation.revision is None) == (operation.expected is None):
         raise Invalid("a compare-and-set needs exactly one of revision and expected value")
-    if operation.revision is not None and not 0 <= operation.revision < 1 << 63:
-        raise Invalid("a revision must be 0 to 2^63 - 1")
+    if operation.revision is not None:
+        _check_revision(operation.revision)
     if operation.value is not None:
         check_value(operation.value, limits)
     if operation.expected is not None:
@@ -431,12 +476,17 @@ def _check_cas(operation: Cas, limits: Limits) -> None:
 
 def check_restore(operation: Restore, limits: Limits) -> None:
     """Raises Invalid, TooLarge."""
-    if len(operation.key) > KEY_BYTES_MAX:
-        raise TooLarge(f"the key has {len(operation.key)} bytes; at most {KEY_BYTES_MAX} are allowed")
+    if len(operation.key) > LONG_KEY_BYTES_MAX:
+        raise TooLarge(f"the key has {len(operation.key)} bytes; at most {LONG_KEY_BYTES_MAX} are allowed")
     if not 0 <= operation.revision <= REVISION_RESTORED_MAX:
         raise Invalid(f"a restored revision must be 0 to {REVISION_RESTORED_MAX}")
     if len(operation.records) > RESTORE_RECORDS_MAX:
         raise Invalid(f"a restore may contain at most {RESTORE_RECORDS_MAX} records, not {len(operation.records)}")
+    if isinstance(operation, TimedRestore):
+        if len(operation.ttls_ms) != len(operation.records):
+            raise Invalid("a restore needs one TTL per record")
+        for ttl_ms in operation.ttls_ms:
+            _check_ttl(ttl_ms, least=0)
     for item in operation.records:
         check_key(item.key)
         check_value(item.value, limits)
@@ -451,6 +501,10 @@ def check_restore(operation: Restore, limits: Limits) -> None:
 
 def _check_mutation(operation: Mutation | Get, limits: Limits) -> None:
     _check_seq(operation.seq)
+    if isinstance(operation, TimedPut | TimedCas):
+        _check_ttl(operation.ttl_ms, least=1)
+        if operation.value is None:
+            raise Invalid("a delete cannot have a TTL")
     match operation:
         case Batch(operations=inner):
             if not 0 < len(inner) <= BATCH_OPERATIONS_MAX:
@@ -462,6 +516,11 @@ def _check_mutation(operation: Mutation | Get, limits: Limits) -> None:
         case DeleteRange():
             _check_range(operation.start, operation.end)
             _check_count("delete-range limit", operation.limit, DELETE_RANGE_KEYS_MAX)
+        case Incr() | SetTtl():
+            check_key(operation.key)
+            _check_ttl(operation.ttl_ms, least=0)
+            if isinstance(operation, Incr) and not -(1 << 63) <= operation.delta < 1 << 63:
+                raise Invalid("an increment must fit in a signed 64-bit integer")
         case Cas():
             check_key(operation.key)
             _check_cas(operation, limits)

@@ -13,31 +13,37 @@ Invariant: all writes are within the shard's range at that index, so replay cann
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from typing import Final
 
 from kvstore.base.errors import Code
-from kvstore.base.limits import KEYSPACE_PREFIX_BYTES
+from kvstore.base.limits import KEY_BYTES_MAX, KEYSPACE_PREFIX_BYTES, LONG_KEY_BYTES_MAX
 from kvstore.base.operations import (
     Batch,
     BatchDone,
     Cas,
+    Change,
     Delete,
     DeleteRange,
     Failure,
     Found,
     Get,
+    Incr,
     Mismatch,
     Mutation,
     Put,
     RangeDeleted,
+    ReadOperation,
     Restore,
     Restored,
     Result,
     Scan,
 )
 from kvstore.base.shards import ShardDescriptor, keyspace_prefix
+from kvstore.state.change_log import ChangeLog
 from kvstore.state.data import ShardData
+from kvstore.state.history import Settings
 from kvstore.state.reads import next_key
 from kvstore.state.shard_meta import StateLimits
 from kvstore.storage.protocol import ABSENT, BlindPut, Held, Record
@@ -50,6 +56,7 @@ _OF_ONE_KEY: Final = (Put, Delete, Cas, Get)  # an inline union would be rebuilt
 BATCH_TOO_LARGE: Final = Failure(
     int(Code.TOO_LARGE), "The values that this batch reads are too large for one response."
 )
+_INTEGER: Final = re.compile(rb"-?[0-9]{1,19}")
 
 
 class Executor:
@@ -65,8 +72,10 @@ class Executor:
         "changes",
         "end",
         "fresh_bytes",
+        "log",
         "prefix",
         "revision",
+        "settings",
         "start",
         "uncounted",
     )
@@ -81,7 +90,13 @@ class Executor:
         self.fresh_bytes = self._fresh_bytes_before = 0  # approximate size of records not yet handed to a flush
         self.budget = limits.result_bytes_max  # value bytes left for this entry's results
         self.changes = 0  # keys written or deleted by the last entry
+        self.log: ChangeLog | None = None  # None if nothing needs the changes, so that puts need not read
+        self.settings: Settings | None = None
         self.follow(descriptor)
+
+    @property
+    def key_bytes_max(self) -> int:
+        return LONG_KEY_BYTES_MAX if self.settings is not None and self.settings.long_keys else KEY_BYTES_MAX
 
     def follow(self, descriptor: ShardDescriptor) -> None:
         """Adopt the descriptor's key range."""
@@ -115,14 +130,14 @@ class Executor:
         self.revision = self._revision_before
         self.fresh_bytes = self._fresh_bytes_before
 
-    def covers_all(self, operations: Sequence[Mutation | Get | Scan]) -> bool:
+    def covers_all(self, operations: Sequence[Mutation | ReadOperation]) -> bool:
         """Whether `covers` holds for every operation."""
         keys = [operation.key for operation in operations if isinstance(operation, _OF_ONE_KEY)]
         if keys and len(keys) == len(operations):  # the common case; 7x faster
             return self.start <= self.prefix + min(keys) and self.prefix + max(keys) < self.end
         return all(map(self.covers, operations))
 
-    def covers(self, operation: Mutation | Get | Scan) -> bool:
+    def covers(self, operation: Mutation | ReadOperation) -> bool:
         """Every key and range of the operation lies in the shard."""
         match operation:
             case Batch():
@@ -156,12 +171,43 @@ class Executor:
                 return self._delete_range(operation)
             case Restore():
                 return self._restore(operation)
+            case Incr():
+                return self._incr(operation)
 
     def put(self, key: bytes, value: bytes) -> int:
         """Write a full key, which must be in the shard. This is the hot path."""
         self.revision = revision = self.revision + 1
-        self._note(key, value, self._store.put_blind(key, value, revision))
+        self._write(key, value, revision)
         return revision
+
+    def _write(self, key: bytes, value: bytes, revision: int) -> None:
+        store, log = self._store, self.log
+        if log is None:
+            held = store.put_blind(key, value, revision)
+        else:
+            old = store.get(key)
+            if old is None:
+                record = Record(value, revision, revision, 1)
+            else:
+                record = Record(value, revision, old.create_revision, old.version + 1)
+            held = store.put(key, record)
+            log.add(Change(key[KEYSPACE_PREFIX_BYTES:], revision, record, old))
+        self._undo.append((key, held))
+        if held is ABSENT:
+            self.fresh_bytes += len(key) + len(value)
+
+    def _replace(self, key: bytes, value: bytes, old: Record | None) -> Record:
+        """Write a key whose record was just read, at the next revision."""
+        self.revision = revision = self.revision + 1
+        record = BlindPut(value, revision, revision, 1).on(old)
+        self._note(key, value, self._store.put(key, record))
+        if self.log is not None:
+            self.log.add(Change(key[KEYSPACE_PREFIX_BYTES:], revision, record, old))
+        return record
+
+    def put_internal(self, key: bytes, record: Record) -> None:
+        """Write a record of storage/planes as part of the entry."""
+        self._undo.append((key, self._store.put(key, record)))
 
     def _note(self, key: bytes, value: bytes, held: Held) -> None:
         """Account for a put; `held` is the store's undo record."""
@@ -169,14 +215,28 @@ class Executor:
         if held is ABSENT:
             self.fresh_bytes += len(key) + len(value)
 
-    def _remove(self, key: bytes) -> None:
+    def _remove(self, key: bytes, old: Record) -> None:
+        """Delete a key at the next revision, which the caller then takes."""
         self._undo.append((key, self._store.delete(key)))
+        if self.log is not None:
+            self.log.add(Change(key[KEYSPACE_PREFIX_BYTES:], self.revision + 1, None, old))
+
+    def _incr(self, operation: Incr) -> Result:
+        if self.budget <= 0:
+            return ANSWERS_TOO_LARGE
+        key = self.prefix + operation.key
+        old = self._store.get(key)
+        value = b"0" if old is None else old.value
+        if _INTEGER.fullmatch(value) and -(1 << 63) <= (total := int(value) + operation.delta) < 1 << 63:
+            return self._replace(key, b"%d" % total, old)
+        self.budget -= len(value)
+        return Mismatch(0, old)
 
     def _delete(self, operation: Delete) -> int:
         key = self.prefix + operation.key
-        if self._store.get(key) is None:
+        if (old := self._store.get(key)) is None:
             return 0
-        self._remove(key)
+        self._remove(key, old)
         self.revision += 1
         return self.revision
 
@@ -189,13 +249,10 @@ class Executor:
             self.budget -= len(old.value) if old is not None else 0
             return Mismatch(0, old)
         if operation.value is not None:
-            self.revision = revision = self.revision + 1
-            record = BlindPut(operation.value, revision, revision, 1).on(old)
-            self._note(key, record.value, self._store.put(key, record))
-            return revision
+            return self._replace(key, operation.value, old).mod_revision
         if old is None:
             return 0
-        self._remove(key)
+        self._remove(key, old)
         self.revision += 1
         return self.revision
 
@@ -215,9 +272,9 @@ class Executor:
             key = self.prefix + inner.key
             value = None if isinstance(inner, Delete) else inner.value
             if value is not None:
-                self._note(key, value, self._store.put_blind(key, value, revision))
-            elif self._store.get(key) is not None:
-                self._remove(key)
+                self._write(key, value, revision)
+            elif (old := self._store.get(key)) is not None:
+                self._remove(key, old)
             else:
                 results.append(0)
                 continue
@@ -225,6 +282,8 @@ class Executor:
             results.append(revision)
         if changed:
             self.revision = revision
+            if self.log is not None:
+                self.log.combine(revision)
         return BatchDone(revision if changed else 0, results)
 
     def _batch_reads(self, operation: Batch) -> list[Found | None] | Mismatch | Failure:
@@ -265,14 +324,14 @@ class Executor:
             pairs, more = self._store.scan(start, end, limit=limit, bytes_max=bytes_max - bytes_read)
             assert pairs or not more
             for place, (key, record) in enumerate(pairs):
-                self._remove(key)
+                self._remove(key, record)
                 deleted += 1
                 bytes_read += len(key) + len(record.value)
                 if bytes_read >= bytes_max:
                     more = more or place + 1 < len(pairs)
                     break
             if pairs:
-                cursor = next_key(key[KEYSPACE_PREFIX_BYTES:])
+                cursor = next_key(key[KEYSPACE_PREFIX_BYTES:], self.key_bytes_max)
                 if cursor is None:
                     break
                 start = self.prefix + cursor
@@ -281,6 +340,7 @@ class Executor:
         return RangeDeleted(deleted, self.revision if deleted else 0, cursor if more else None)
 
     def _restore(self, operation: Restore) -> Restored:
+        written = len(self._undo)
         for item in operation.records:
             key = self.prefix + item.key
             old = self._store.get(key)
@@ -288,6 +348,11 @@ class Executor:
                 continue
             record = Record(item.value, item.mod_revision, item.create_revision, item.version)
             self._note(key, item.value, self._store.put(key, record))
+        if self.settings is not None and len(self._undo) > written:
+            # Records with old revisions cannot be events. A new revision without history ends every earlier position.
+            self.raise_revision(self.revision + 1)
+            if self.log is not None:
+                self.log.complete = False
         self.raise_revision(operation.revision)
         self.uncounted -= 1  # counts as one write, like a batch
         end = self.end[KEYSPACE_PREFIX_BYTES:] if self.end.startswith(self.prefix) else b""

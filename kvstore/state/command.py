@@ -16,9 +16,10 @@ from collections.abc import Sequence
 import msgspec
 
 from kvstore.base.errors import DamagedRecord
-from kvstore.base.limits import KEY_BYTES_MAX, SESSION_BYTES, Limits
+from kvstore.base.limits import LONG_KEY_BYTES_MAX, SESSION_BYTES, Limits
 from kvstore.base.operations import Batch, DeleteRange, Mutation, Put, Restore, decode_mutations
 from kvstore.base.shards import ShardDescriptor
+from kvstore.state.maintenance import Step
 
 FORMAT = 1
 PRINCIPAL_BYTES_MAX = 64
@@ -51,6 +52,21 @@ class OwnedWrite(FingerprintedWrite, tag=17):
     """
 
     alias: bytes
+
+
+class Maintain(Write, tag=18):
+    """A write by the leader itself. It has no session, and its operations are a list of `maintenance.Step`."""
+
+    @classmethod
+    def of(cls, version: int, steps: Sequence[Step]) -> Maintain:
+        return cls(version, b"", 0, 0, msgspec.Raw(_encode(steps)))
+
+    def steps(self) -> list[Step]:
+        """Raises DamagedRecord."""
+        try:
+            return _steps.decode(self.operations)
+        except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+            raise DamagedRecord(f"maintenance steps cannot be decoded: {error}") from None
 
 
 class Split(msgspec.Struct, array_like=True, tag=2, frozen=True, forbid_unknown_fields=True):
@@ -102,7 +118,7 @@ class BarMerge(msgspec.Struct, array_like=True, tag=6, frozen=True, forbid_unkno
 
 AdminCommand = Split | PrepareMerge | CommitMerge | RollbackMerge | BarMerge
 """Commands that change the shard itself rather than its data."""
-Command = Write | FingerprintedWrite | OwnedWrite | AdminCommand
+Command = Write | FingerprintedWrite | OwnedWrite | Maintain | AdminCommand
 
 
 class Payload(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=True):
@@ -123,6 +139,7 @@ class Payload(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=T
 
 _encode = msgspec.msgpack.Encoder().encode
 _payloads = msgspec.msgpack.Decoder(Payload)
+_steps = msgspec.msgpack.Decoder(list[Step])
 _mutations = msgspec.msgpack.Decoder(list[Mutation])
 
 
@@ -162,6 +179,8 @@ class DecodedWrite(msgspec.Struct, gc=False, eq=False, frozen=True):
     @classmethod
     def decode(cls, write: Write, limits: Limits | None = None) -> DecodedWrite:
         """With limits (a leader): raises Invalid or TooLarge. Without (a committed entry): raises DamagedRecord."""
+        if type(write) is Maintain:
+            return cls(write, [])
         if limits is not None:
             return cls(write, decode_mutations(write.operations, limits))
         try:
@@ -170,7 +189,7 @@ class DecodedWrite(msgspec.Struct, gc=False, eq=False, frozen=True):
             raise DamagedRecord(f"operations of an entry cannot be decoded: {error}") from None
         for operation in operations:
             # A key that LMDB cannot store would fail the flush and crash every node at once.
-            if type(operation) is Put and 0 < len(operation.key) <= KEY_BYTES_MAX:
+            if type(operation) is Put and 0 < len(operation.key) <= LONG_KEY_BYTES_MAX:
                 continue  # the hot path
             if isinstance(operation, Batch):
                 for inner in operation.operations:
@@ -179,13 +198,13 @@ class DecodedWrite(msgspec.Struct, gc=False, eq=False, frozen=True):
                 for item in operation.records:
                     _check_key(item.key)
             elif isinstance(operation, DeleteRange):
-                if len(operation.start) > KEY_BYTES_MAX or len(operation.end) > KEY_BYTES_MAX:
+                if len(operation.start) > LONG_KEY_BYTES_MAX or len(operation.end) > LONG_KEY_BYTES_MAX:
                     raise DamagedRecord("entry has a range with a bound that is too long")
-            elif not 0 < len(operation.key) <= KEY_BYTES_MAX:
+            elif not 0 < len(operation.key) <= LONG_KEY_BYTES_MAX:
                 _check_key(operation.key)
         return cls(write, operations)
 
 
 def _check_key(key: bytes) -> None:
-    if not 0 < len(key) <= KEY_BYTES_MAX:
+    if not 0 < len(key) <= LONG_KEY_BYTES_MAX:
         raise DamagedRecord(f"entry has an invalid key length: {len(key)} bytes")

@@ -9,29 +9,38 @@ Invariant: without concurrent writes, following the cursors visits every key of 
 from __future__ import annotations
 
 from kvstore.base.limits import KEY_BYTES_MAX, KEYSPACE_PREFIX_BYTES
-from kvstore.base.operations import Item, Page, Scan
+from kvstore.base.operations import Item, Page, Scan, ScanKeys
 from kvstore.state.data import ShardData
 
 
-def read_page(store: ShardData, operation: Scan, *, start: bytes, end: bytes, revision: int) -> Page:
+def read_page(
+    store: ShardData, operation: Scan, *, start: bytes, end: bytes, revision: int, key_bytes_max: int
+) -> Page:
     """start and end are full keys inside the shard; revision is the shard's."""
     pairs, bound = store.page(
         start, end, limit=operation.limit, bytes_max=operation.bytes_max, reverse=operation.reverse
     )
+    values = type(operation) is not ScanKeys
     items = [
-        Item(key[KEYSPACE_PREFIX_BYTES:], record.value, record.mod_revision, record.create_revision, record.version)
-        for key, record in pairs
+        Item(
+            key[KEYSPACE_PREFIX_BYTES:],
+            one.value if values else b"",
+            one.mod_revision,
+            one.create_revision,
+            one.version,
+        )
+        for key, one in pairs
     ]
     cursor = None
     if bound is not None:
         last = bound[KEYSPACE_PREFIX_BYTES:]
-        cursor = last if operation.reverse else next_key(last)
+        cursor = last if operation.reverse else next_key(last, key_bytes_max)
     return Page(items, cursor, revision)
 
 
-def next_key(key: bytes) -> bytes | None:
+def next_key(key: bytes, key_bytes_max: int = KEY_BYTES_MAX) -> bytes | None:
     """The smallest valid key after `key`, within the length limit, or None if there is none."""
-    if len(key) < KEY_BYTES_MAX:
+    if len(key) < key_bytes_max:
         return key + b"\0"
     # A maximum-length key cannot be extended, so increment the last byte that allows it.
     head = key.rstrip(b"\xff")

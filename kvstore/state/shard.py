@@ -9,20 +9,38 @@ Invariant: range and shard epoch are checked after the stored-result lookup and 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final, cast
 
 import msgspec
 
 from kvstore.base.errors import Code
-from kvstore.base.operations import Failure, Found, Get, Mutation, Page, Put, ReadOperation, Result, Scan
+from kvstore.base.operations import (
+    Count,
+    Counted,
+    Delta,
+    Failure,
+    Found,
+    Get,
+    GetAt,
+    KeyHistory,
+    Mutation,
+    Page,
+    Put,
+    ReadChanges,
+    ReadOperation,
+    Result,
+    Scan,
+)
 from kvstore.base.shards import ShardDescriptor
 from kvstore.state.apply import ANSWERS_TOO_LARGE, STALE_ROUTE, Executor
+from kvstore.state.change_log import BLOCK_OVERHEAD_BYTES, ChangeLog
 from kvstore.state.command import (
     BarMerge,
     CommitMerge,
     DecodedWrite,
     FingerprintedWrite,
+    Maintain,
     OwnedWrite,
     PrepareMerge,
     RollbackMerge,
@@ -30,6 +48,9 @@ from kvstore.state.command import (
     Write,
 )
 from kvstore.state.data import ShardData
+from kvstore.state.history import History, Settings
+from kvstore.state.history_reads import HistoryReader
+from kvstore.state.maintenance import Configure
 from kvstore.state.merge import FROZEN, MOVED, NOT_FROZEN, joined, merged, refuses_freeze
 from kvstore.state.reads import read_page
 from kvstore.state.session import Answer, Session
@@ -47,7 +68,8 @@ from kvstore.state.shard_meta import (
     encode_meta,
 )
 from kvstore.state.split import divide, first_members
-from kvstore.storage.protocol import ShardChange, ShardImage
+from kvstore.storage.planes import block_key
+from kvstore.storage.protocol import Record, ShardChange, ShardImage
 from raft.types import ConfState
 
 SESSION_EXPIRED: Final = Failure(
@@ -60,6 +82,9 @@ ISSUED_AHEAD: Final = Failure(
 )
 KEY_REUSED: Final = Failure(
     int(Code.INVALID), "This Idempotency-Key was already used for a different request. Use a new key for each request."
+)
+NOT_ACTIVATED: Final = Failure(
+    int(Code.UNAVAILABLE), "The shard has no history yet: that requires version 0.3.0 or later on every member."
 )
 ANSWER_HELD_BACK: Final = msgspec.structs.replace(ANSWERS_TOO_LARGE, definite=False)
 """Returned for a retry whose stored result is too large for this response."""
@@ -74,6 +99,7 @@ class ShardState:
         "_flushed_bytes",
         "_frozen_bytes",
         "_limits",
+        "_observed",
         "_sessions",
         "_store",
         "_taken_in_by",
@@ -84,7 +110,9 @@ class ShardState:
         "descriptor",
         "dirty",
         "group",
+        "history",
         "merging",
+        "observer",
         "stamp",
     )
 
@@ -107,6 +135,11 @@ class ShardState:
         self._cut_off: list[tuple[ShardState, float]] = []  # children since the freeze, with their data share
         self._taken_in_by: ShardState | None = None
         self._executor = Executor(store, meta.descriptor, meta.limits, meta.revision)
+        self._executor.settings = meta.settings
+        self.history = meta.history
+        self.observer: Callable[[Delta | None], None] | None = None
+        """Local to this replica. Gets each entry's changes once it is applied, or None if they were not recorded."""
+        self._observed: list[Delta | None] = []  # of the entry being applied
         self._sessions = Sessions(
             meta.limits, meta.floor, answers_over=meta.answers_over, answer_bytes_over=meta.answer_bytes_over
         )
@@ -148,6 +181,11 @@ class ShardState:
     @property
     def revision(self) -> int:
         return self._executor.revision
+
+    @property
+    def settings(self) -> Settings | None:
+        """None until the shard is activated."""
+        return self._executor.settings
 
     @property
     def writes(self) -> int:
@@ -207,24 +245,74 @@ class ShardState:
         if self.merging is not None:  # frozen: not even sessions may change
             self._advance(index, term)
             return [[STALE_ROUTE] * len(decoded.operations) for decoded in writes]
-        stamp_before = self.stamp
-        if stamp > stamp_before:
+        before = self.stamp, self.history, self._executor.settings
+        if stamp > self.stamp:
             self.stamp = stamp
         self._executor.begin_entry()
+        self._begin_changes()
         try:
             results = [
                 self._apply_once(decoded) if decoded.write.session else self._apply_plainly(decoded)
                 for decoded in writes
             ]
+            self._end_changes()
         except BaseException:
             self._executor.roll_back()
             self._sessions.roll_back()
-            self.stamp = stamp_before
+            self._observed.clear()
+            self.stamp, self.history, self._executor.settings = before
             raise
         self._executor.end_entry()
         self._advance(index, term)  # before the irreversible step, so that data and index always agree
         self._sessions.end_entry(self.stamp)
+        while self._observed:
+            delta = self._observed.pop(0)
+            if self.observer is not None:
+                self.observer(delta)
         return results
+
+    def _begin_changes(self) -> None:
+        executor = self._executor
+        settings = executor.settings
+        wanted = settings is not None and (self.observer is not None or settings.retains)
+        executor.log = ChangeLog(executor.revision) if wanted else None
+
+    def _end_changes(self) -> None:
+        """Store the changes since `_begin_changes`. The resulting state must not depend on `observer`."""
+        executor, history = self._executor, self.history
+        log, executor.log = executor.log, None
+        settings, revision = executor.settings, executor.revision
+        if settings is None or history is None:
+            return
+        blocks = [] if log is None else log.blocks()
+        if log is None or not log.complete or not settings.retains:
+            self.history = History.empty(self.descriptor, revision)
+        elif blocks:
+            size = 0
+            for last, data in blocks:
+                executor.put_internal(block_key(self.group, last), Record(data, last, 0, 0))
+                size += len(data) + BLOCK_OVERHEAD_BYTES
+            self.history = history.extended(
+                self.descriptor, settings, after=log.after, upto=revision, stamp=self.stamp, size=size
+            )
+        if log is not None and self.observer is not None and revision > log.after:
+            delta = Delta(history.floors[0][0], history.end, log.after, revision, log.changes)
+            self._observed.append(delta if log.complete else None)
+
+    def _maintain(self, command: Maintain) -> None:
+        executor = self._executor
+        for step in command.steps():
+            self._end_changes()  # earlier writes of the entry fall under the earlier settings
+            if isinstance(step, Configure) and (
+                self.settings is None or step.settings.version >= self.settings.version
+            ):
+                executor.settings = step.settings
+            if executor.settings is not None:
+                self.history = self._history_or_empty().compacted(executor.settings, self.stamp)
+            self._begin_changes()
+
+    def _history_or_empty(self) -> History:
+        return self.history or History.empty(self.descriptor, self.revision)
 
     def apply_empty(self, index: int, term: int) -> None:
         """Apply a new leader's no-op entry."""
@@ -256,6 +344,8 @@ class ShardState:
             self._limits,
             right_bytes,
             absorbed=self.absorbed,
+            settings=self.settings,
+            history=self.history and self.history.narrowed(right),
         )
         members = conf_to_tuple(first_members(right))
         image = ShardImage(FOUNDING_INDEX, FOUNDING_TERM, members, encode_meta(meta))
@@ -265,6 +355,7 @@ class ShardState:
         self._flushed_bytes -= right_bytes
         child._frozen_bytes, child._executor.fresh_bytes = self._take_away(right_part)
         self._cut_off.append((child, right_part))
+        self.history = self.history and self.history.narrowed(left)
         self._follow(left)
         return child
 
@@ -323,6 +414,10 @@ class ShardState:
         assert (merging.index, merging.target) == (commit.index, self.group)
         assert source.descriptor == commit.source
         executor = self._executor
+        executor.settings = max(filter(None, (self.settings, source.settings)), default=None)
+        if executor.settings is not None:
+            history = self._history_or_empty().joined(source._history_or_empty())
+            self.history = history.compacted(executor.settings, max(self.stamp, source.stamp))
         executor.raise_revision(source.revision)
         self._flushed_bytes += source._flushed_bytes
         self._frozen_bytes += source._frozen_bytes
@@ -374,6 +469,8 @@ class ShardState:
         """Apply a write without a session, and so without deduplication."""
         if decoded.write.version != self.descriptor.version:
             return [STALE_ROUTE] * len(decoded.operations)
+        if type(decoded.write) is Maintain:
+            self._maintain(decoded.write)
         executor = self._executor
         return [
             executor.execute(operation) if executor.covers(operation) else STALE_ROUTE
@@ -514,21 +611,43 @@ class ShardState:
         if len(keys) == len(operations):  # the hot path
             return cast(list[Result], found)
         gets = iter(found)
+        past: HistoryReader | None = None
         results: list[Result] = []
         for operation in operations:
             if type(operation) is Get:
                 results.append(next(gets))
-            elif type(operation) is Scan and executor.covers(operation):
-                results.append(self.scan(operation))
-            else:
+            elif not executor.covers(operation):
                 return None
+            elif isinstance(operation, Scan):
+                page = self.scan(operation)
+                results.append(
+                    Counted(len(page.items), page.cursor, page.revision) if type(operation) is Count else page
+                )
+            elif self.history is None:
+                results.append(NOT_ACTIVATED)
+            else:
+                past = past or HistoryReader(self._store, self.history, prefix, executor.revision)
+                if isinstance(operation, ReadChanges):
+                    results.append(past.changes(operation))
+                elif isinstance(operation, GetAt):
+                    results.append(past.get_at(operation))
+                else:
+                    assert isinstance(operation, KeyHistory)
+                    results.append(past.key_history(operation))
         return results
 
     def scan(self, operation: Scan) -> Page:
         """The caller has checked range and epoch in the same step (check_keys)."""
         assert self._executor.covers(operation)
         start, end = self._executor.bounds(operation.start, operation.end)
-        return read_page(self._store, operation, start=start, end=end, revision=self._executor.revision)
+        return read_page(
+            self._store,
+            operation,
+            start=start,
+            end=end,
+            revision=self.revision,
+            key_bytes_max=self._executor.key_bytes_max,
+        )
 
     # -- flush
 
@@ -545,9 +664,14 @@ class ShardState:
             self.absorbed,
             self._sessions.answers_over,
             self._sessions.answer_bytes_over,
+            self.settings,
+            self.history,
         )
         conf_state = conf_to_tuple(self.conf_state)
-        return ShardImage(self.applied_index, self.applied_term, conf_state, encode_meta(meta), self._flushed_bytes)
+        blocks = () if self.history is None else self.history.blocks()
+        return ShardImage(
+            self.applied_index, self.applied_term, conf_state, encode_meta(meta), self._flushed_bytes, blocks
+        )
 
     def change(self) -> ShardChange:
         """Return the changes to flush since the last call. Call in the same step as `store.freeze()`."""

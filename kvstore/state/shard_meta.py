@@ -14,6 +14,7 @@ import msgspec
 from kvstore.base.errors import DamagedRecord
 from kvstore.base.limits import MIB, SESSION_ANSWERS_MAX, SESSION_WINDOW_MS, STAMP_AHEAD_MS_MAX
 from kvstore.base.shards import ShardDescriptor
+from kvstore.state.history import History, Settings
 from raft.types import ConfState
 
 FOUNDING_INDEX = 1
@@ -83,6 +84,8 @@ class ShardMeta(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fie
     absorbed: tuple[Absorbed, ...] = ()  # sorted; the newest ABSORBED_MAX
     answers_over: int = 0  # temporary allowance above the limits after a merge
     answer_bytes_over: int = 0
+    settings: Settings | None = None  # None until the first Configure, like `history`
+    history: History | None = None
 
 
 _FIELDS_ALWAYS = ShardMeta.__struct_fields__.index("merging")

@@ -1,0 +1,88 @@
+"""Collects the changes of the entry being applied, and encodes them as history blocks.
+
+Invariant: changes are ordered by revision and key, with at most one per key and revision.
+Invariant: a block holds whole revisions, and fits in a response and in a snapshot chunk.
+Invariant: changes that exceed a bound are never dropped silently: `complete` turns false, which compacts the history.
+"""
+
+from __future__ import annotations
+
+from itertools import groupby
+from operator import attrgetter
+
+import msgspec
+
+from kvstore.base.errors import DamagedRecord
+from kvstore.base.limits import KIB, MIB
+from kvstore.base.operations import Change
+
+BLOCK_BYTES = 512 * KIB  # an entry with more is divided
+BLOCK_OVERHEAD_BYTES = 64  # a stored block's key and headers
+REVISION_BYTES_MAX = 12 * MIB  # the old and new values of one revision
+PREVIOUS_BYTES_MAX = 128 * MIB  # the old values of one entry; 1,024 deletes could otherwise hold a gigabyte
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(list[Change]).decode
+
+
+class ChangeLog:
+    __slots__ = ("after", "changes", "complete", "previous_bytes")
+
+    def __init__(self, after: int) -> None:
+        self.after = after  # the shard's revision before the first change
+        self.changes: list[Change] = []
+        self.complete = True
+        self.previous_bytes = 0
+
+    def add(self, change: Change) -> None:
+        if change.previous is not None:
+            self.previous_bytes += len(change.previous.value)
+            if self.previous_bytes > PREVIOUS_BYTES_MAX:
+                self.complete = False
+                return
+        self.changes.append(change)
+
+    def combine(self, revision: int) -> None:
+        """Reduce the writes of the latest revision to their net effect, in key order."""
+        changes = self.changes
+        net: dict[bytes, Change] = {}
+        while changes and changes[-1].revision == revision:
+            change = changes.pop()
+            later = net.get(change.key)
+            net[change.key] = change if later is None else Change(change.key, revision, later.record, change.previous)
+        changes += [net[key] for key in sorted(net) if net[key].record or net[key].previous]
+
+    def blocks(self) -> list[tuple[int, bytes]]:
+        """(last revision, data) of each block. Check `complete` afterwards."""
+        if not self.changes or not self.complete:
+            return []
+        if self.previous_bytes <= BLOCK_BYTES and len(data := _encode(self.changes)) <= BLOCK_BYTES:
+            return [(self.changes[-1].revision, data)]
+        parts: list[list[Change]] = []
+        room = 0
+        for _, group in groupby(self.changes, attrgetter("revision")):
+            changes = list(group)
+            size = sum(map(change_bytes, changes))
+            if size > REVISION_BYTES_MAX:
+                self.complete = False
+                return []
+            if size > room:
+                parts.append([])
+                room = BLOCK_BYTES
+            parts[-1] += changes
+            room -= size
+        return [(part[-1].revision, _encode(part)) for part in parts]
+
+
+def change_bytes(change: Change) -> int:
+    """An upper bound on the encoded size."""
+    record, previous = change.record, change.previous
+    return 84 + len(change.key) + (len(record.value) if record else 0) + (len(previous.value) if previous else 0)
+
+
+def decode_block(data: bytes) -> list[Change]:
+    """Raises DamagedRecord."""
+    try:
+        return _decode(data)
+    except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+        raise DamagedRecord(f"a history block cannot be decoded: {error}") from None

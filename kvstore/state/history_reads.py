@@ -1,0 +1,173 @@
+"""Reads a shard's history: the changes after a position, a key's changes, and a key at a past revision.
+
+History is ordered by revision, so a key is found by searching blocks. Each change holds the record that it replaced,
+which names the revision of the change before it.
+
+Invariant: a read that needs a change at or below a key's floor fails with COMPACTED. It never returns a gap.
+Invariant: one reader does a bounded amount of work. An unfinished read returns the point at which to continue.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from kvstore.base.errors import Code
+from kvstore.base.limits import MIB
+from kvstore.base.operations import (
+    Change,
+    ChangePage,
+    Delta,
+    Failure,
+    Found,
+    GetAt,
+    HistoryPage,
+    KeyHistory,
+    ReadChanges,
+)
+from kvstore.base.position import Position, overlap
+from kvstore.state.change_log import decode_block
+from kvstore.state.data import ShardData
+from kvstore.state.history import History, Span
+from kvstore.storage.planes import block_bounds
+
+READ_BYTES_MAX = MIB
+BLOCK_COST_BYTES = 512  # charged per block, since small ones cost more to fetch than to decode
+SEARCH_DISCOUNT = 4  # searching a block is this much cheaper than decoding it
+BLOCKS_PER_SCAN_MAX = 128
+
+
+def compacted(revision: int, floor: int) -> Failure:
+    return Failure(int(Code.COMPACTED), f"Revision {revision} has been compacted; history begins at revision {floor}.")
+
+
+class HistoryReader:
+    """Serves the reads of one frame, in one synchronous step. Its methods raise DamagedRecord."""
+
+    def __init__(self, store: ShardData, history: History, prefix: bytes, revision: int) -> None:
+        self._store = store
+        self._spans = history.spans
+        self._floor = history.floor()
+        self._prefix = prefix
+        self._revision = revision
+        self._budget = READ_BYTES_MAX
+
+    def changes(self, read: ReadChanges) -> ChangePage | Failure:
+        position, start, end = Position(read.pieces, read.end), self._floor.start, self._floor.end
+        for low, high, revision in position.within(start, end):
+            floor = max(floor for _, _, floor in self._floor.within(low, high))
+            if 0 <= revision < floor:
+                return compacted(revision, floor)
+        deltas: list[Delta] = []
+        for span in self._spans:
+            own = overlap(start, end, span.start, span.end)
+            assert own is not None
+            behind = [revision for _, _, revision in position.within(*own) if 0 <= revision < span.upto]
+            if behind:
+                deltas += _skip_to(position, *own, span.after)
+                delta = self._read_span(span, position, max(span.after, min(behind)), previous=read.previous)
+                position.advance(delta.start, delta.end, delta.upto, after=delta.after)
+                deltas.append(delta)
+                if delta.upto < span.upto:
+                    return ChangePage(deltas, True, start, end, self._revision)
+        return ChangePage(deltas + _skip_to(position, start, end, self._revision), False, start, end, self._revision)
+
+    def _read_span(self, span: Span, position: Position, after: int, *, previous: bool) -> Delta:
+        """Keys that a later split moved away are included, so that the changes of one revision stay together."""
+        bounds = overlap(span.start, span.end, position.start, position.end)
+        assert bounds is not None
+        start, end = bounds
+        changes: list[Change] = []
+        upto = after
+        for last, data in self._blocks(span, after):
+            self._budget -= len(data)
+            changes += [
+                change if previous else Change(change.key, change.revision, change.record, None)
+                for change in decode_block(data)
+                if change.revision > after and start <= change.key and (not end or change.key < end)
+            ]
+            upto = last
+        return Delta(start, end, after, span.upto if self._budget > 0 else upto, changes)
+
+    def get_at(self, read: GetAt) -> Found | int | Failure | None:
+        """The key's first change after the revision holds the answer."""
+        key, revision = read.key, read.revision
+        if revision > self._revision:
+            return Failure(
+                int(Code.INVALID), f"Revision {revision} is in the future; the shard is at {self._revision}."
+            )
+        if revision < self._floor.at(key):
+            return compacted(revision, self._floor.at(key))
+        current = self._store.get(self._prefix + key)
+        if current is not None and current.mod_revision <= revision:
+            return current
+        for span in self._spans_of(key):
+            for last, data in self._blocks(span, revision):
+                for change in self._search(data, key):
+                    if change.revision > revision:
+                        return change.previous
+                revision = last
+        return current if self._budget > 0 else revision
+
+    def key_history(self, read: KeyHistory) -> HistoryPage:
+        key, floor = read.key, self._floor.at(read.key)
+        current = self._store.get(self._prefix + key)
+        upto = self._revision if current is None else current.mod_revision  # no wanted change is newer
+        if read.before:
+            upto = min(upto, read.before - 1)
+        changes: list[Change] = []
+        while upto > floor and len(changes) < read.limit and self._budget > 0:
+            found, upto = self._latest(key, upto)
+            for change in found[: read.limit - len(changes)]:
+                if change.revision > floor:
+                    changes.append(change)
+                upto = change.revision - 1 if change.previous is None else change.previous.mod_revision
+        return HistoryPage(changes, upto + 1 if upto > floor else None, floor)
+
+    def _latest(self, key: bytes, upto: int) -> tuple[list[Change], int]:
+        """Some of the key's latest changes up to a revision, newest first; or none, and where to continue."""
+        for span in reversed(self._spans_of(key)):
+            if span.after >= upto:
+                continue
+            # The block that holds `upto` is stored under a revision at or above it.
+            low, high = block_bounds(span.origin, min(upto, span.upto) - 1, span.upto)
+            holder, _ = self._store.scan(low, high, limit=1, bytes_max=1)
+            top = min(upto, span.upto)
+            if holder and decode_block(holder[0][1].value)[0].revision <= upto:
+                top = holder[0][1].mod_revision
+            for _, data in self._blocks(span, span.after, down_from=top):
+                if found := [change for change in reversed(self._search(data, key)) if change.revision <= upto]:
+                    return found, upto
+                if self._budget <= 0:
+                    return [], decode_block(data)[0].revision - 1
+        return [], 0
+
+    def _spans_of(self, key: bytes) -> list[Span]:
+        return [span for span in self._spans if span.start <= key and (not span.end or key < span.end)]
+
+    def _search(self, data: bytes, key: bytes) -> list[Change]:
+        if key not in data:
+            self._budget -= len(data) // SEARCH_DISCOUNT
+            return []
+        self._budget -= len(data)
+        return [change for change in decode_block(data) if change.key == key]
+
+    def _blocks(self, span: Span, after: int, *, down_from: int = 0) -> Iterator[tuple[int, bytes]]:
+        """(last revision, data) of the span's blocks that end after a revision, while the budget lasts."""
+        after, upto, limit, more = max(after, span.after), down_from or span.upto, 1, True
+        while more and after < upto and self._budget > 0:
+            low, high = block_bounds(span.origin, after, upto)
+            pairs, more = self._store.scan(low, high, limit=limit, bytes_max=self._budget, reverse=bool(down_from))
+            for _, block in pairs:
+                if self._budget <= 0:
+                    return
+                self._budget -= BLOCK_COST_BYTES
+                yield block.mod_revision, block.value
+                after, upto = (after, block.mod_revision - 1) if down_from else (block.mod_revision, upto)
+            limit = min(4 * limit, BLOCKS_PER_SCAN_MAX)
+
+
+def _skip_to(position: Position, start: bytes, end: bytes, revision: int) -> list[Delta]:
+    """Advance a range that has no changes between its position and the revision."""
+    deltas = [Delta(low, high, at, revision, []) for low, high, at in position.within(start, end) if 0 <= at < revision]
+    position.advance(start, end, revision, after=0)
+    return deltas
