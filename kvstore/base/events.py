@@ -110,7 +110,9 @@ class Tracker:
                 self._trail = trail
             start, end, after, changes = delta.start, delta.end, delta.after, delta.changes
             trail.steps.append((start, end, after, delta.upto))
-            if not position.step(start, end, after, delta.upto):
+            reached = position.at(start)
+            all_new = after <= reached and (not changes or reached < changes[0].revision)
+            if not (all_new and position.step(start, end, reached, delta.upto)):
                 changes = [one for one in changes if after <= position.at(one.key) < one.revision]
                 position.advance(start, end, delta.upto, after=after)
             if changes:

@@ -83,7 +83,7 @@ class Position:
         """Raise to `revision` those keys of the range that have reached `after`. Nothing is ever lowered."""
         for low, high, current in list(self.within(start, end)):
             if after <= current < revision:
-                self._set(low, high, revision)
+                self.assign(low, high, revision)
 
     def step(self, start: bytes, end: bytes, after: int, revision: int) -> bool:
         """A faster `advance` for a range that is exactly one piece, at `after`. Otherwise it only returns False."""
@@ -99,7 +99,8 @@ class Position:
     def _indexes(self, start: bytes, end: bytes) -> tuple[int, int]:
         return bisect_right(self._starts, start) - 1, bisect_left(self._starts, end) if end else len(self._starts)
 
-    def _set(self, start: bytes, end: bytes, revision: int) -> None:
+    def assign(self, start: bytes, end: bytes, revision: int) -> None:
+        """Set the revision of a range that lies within the position's."""
         first = bisect_left(self._starts, start)
         stop = bisect_right(self._starts, end) if end else len(self._starts)
         new = [] if first and self._revisions[first - 1] == revision else [(start, revision)]

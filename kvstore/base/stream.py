@@ -109,7 +109,13 @@ class Cancel(msgspec.Struct, array_like=True, tag=8, gc=False):
     id: int
 
 
-Request = Hello | Mutate | Read | GetRoutes | Ping | Watch | Credit | Cancel
+class Poll(Read, tag=9, gc=False):
+    """A Read of one ReadChanges that waits for a change. Nodes use it to follow the shards that their clients watch."""
+
+    wait_ms: int = 0
+
+
+Request = Hello | Mutate | Read | GetRoutes | Ping | Watch | Credit | Cancel | Poll
 
 
 class Welcome(msgspec.Struct, array_like=True, tag=1):

@@ -60,6 +60,7 @@ from kvstore.service.authorizer import Authorizer
 from kvstore.service.gate import Gate
 from kvstore.service.service import Service
 from kvstore.service.tenants import Tenants
+from kvstore.service.watch.hub import WatchHub
 from kvstore.storage.directory import DataDirectory, DiskWatch
 from kvstore.storage.disk_watch import disk_space
 from kvstore.storage.errors import DirectoryLost
@@ -272,7 +273,7 @@ class Node:
         self._on_secrets.append(gossip.set_secrets)
         gossip.set_secrets(self._secrets)
         routes = [*transport.routes(), *gossip.routes()]
-        service = Service(router, self.config.limits, self._make_gate(router))
+        service = self._make_service(environment, host, router, identity.cluster)
         auth = self._authenticator
         await server.serve(
             service, self.admin, routes, cluster=identity.cluster, fatal=self.on_fatal, authenticator=auth
@@ -460,9 +461,12 @@ class Node:
         forwarder.sign = authenticator.peer_signature
         return router
 
-    def _make_gate(self, router: ShardRouter) -> Gate:
+    def _make_service(self, environment: Environment, host: HostDriver, router: ShardRouter, cluster: str) -> Service:
         tenants = Tenants(self.admin.policy.cache, self.admin.tenants.reports.meters, self.clock.boot_ms)
-        return Gate(tenants, authorizer=self._make_authorizer(router))
+        gate = Gate(tenants, authorizer=self._make_authorizer(router))
+        hub = WatchHub(host, environment, router, gate, cluster)
+        self.exits.push_async_callback(hub.close)
+        return Service(router, self.config.limits, gate, hub=hub)
 
     def _make_authorizer(self, router: ShardRouter) -> Authorizer | None:
         assert self._authenticator is not None

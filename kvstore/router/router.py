@@ -36,7 +36,8 @@ from kvstore.base.operations import (
     Scan,
 )
 from kvstore.base.shards import Route
-from kvstore.base.stream import Mutate, Read, Refused, Results, Routes
+from kvstore.base.stream import Mutate, Poll, Read, Refused, Results, Routes
+from kvstore.base.versions import Feature
 from kvstore.host.driver import HostDriver
 from kvstore.replica.environment import Environment
 from kvstore.replica.replica import Replica
@@ -191,7 +192,7 @@ class ShardRouter:
         this node's, and then the shard's if the shard rejects that.
         """
         key = ops.first_key(first)
-        is_range = isinstance(first, Scan | DeleteRange | Restore)
+        is_range = isinstance(first, Scan | DeleteRange | Restore) or isinstance(frame, Poll)
         if is_range and (route := self._map.find(number, key)) is not None:
             frame.version = route.version
         undated = False
@@ -260,7 +261,7 @@ class ShardRouter:
         frame = msgspec.structs.replace(
             frame, shard=route.id, version=route.version, timeout_ms=timeout_ms, keyspace=keyspace
         )
-        stale = isinstance(frame, Read) and frame.max_staleness_ms >= 0
+        stale = type(frame) is Read and frame.max_staleness_ms >= 0  # a Poll always goes to the leader
         usable = self._has_replica(route.id)
         if usable and (stale or self._host.leads(route.id)):
             return await self.ask_here(frame)
@@ -304,6 +305,15 @@ class ShardRouter:
     def route_of(self, shard: int) -> Route | None:
         """The route of any shard, including the meta group."""
         return self._map.get(shard)
+
+    def find(self, keyspace: int, key: bytes) -> Route | None:
+        return self._map.find(keyspace, key)
+
+    def require(self, feature: Feature) -> None:
+        """Raises Unavailable unless every member supports the feature."""
+        version = self._environment.cluster_version
+        if not version.allows(feature):
+            raise Unavailable(version.refusal(feature))
 
     async def known(self, look: Callable[[], Route | None], seconds: float) -> Route | None:
         """Wait up to `seconds` for `look` to find a route in gossip. A stopping node does not wait."""

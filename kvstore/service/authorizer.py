@@ -15,7 +15,7 @@ from kvstore.base.operations import Mutation, ReadOperation
 from kvstore.base.stream import Routes
 from kvstore.meta.policy import Access, Tenant
 from kvstore.service.authenticator import NO_GRANT, Authenticator, Caller
-from kvstore.service.principal import has_restore
+from kvstore.service.principal import Principal, has_restore
 
 
 class Authorizer:
@@ -48,6 +48,13 @@ class Authorizer:
         except KVError as error:
             self._authenticator.denied(caller, f"{access} {keyspace}", error)
             raise
+
+    def principal(self, caller: Caller) -> Principal | None:
+        """The same object until the policy changes, or None if the caller is not authenticated."""
+        try:
+            return self._authenticator.principal(caller)
+        except KVError:
+            return None
 
     def may_back_up(self, caller: Caller, keyspace: int | None) -> bool:
         """`keyspace` is None for an unknown shard. Only the admin role can back up a suspended keyspace."""

@@ -14,9 +14,10 @@ from kvstore.base.limits import DEADLINE_MS_DEFAULT
 from kvstore.base.operations import Delete, Get, Mutation, Put, ReadOperation, Result
 from kvstore.base.policy_document import NewCredential, PolicyDocument
 from kvstore.base.shards import Route, ShardDescriptor
-from kvstore.base.stream import Mutate, Read, Refused, Results, Routes
+from kvstore.base.stream import Mutate, Poll, Read, Refused, Results, Routes, Watch
 from kvstore.meta.policy import Access
 from kvstore.service.authenticator import Caller
+from kvstore.service.watch.watcher import Sink, Watcher
 from kvstore.storage.protocol import ShardImage
 
 ReplyTo = Callable[[Results | Refused], None]
@@ -122,6 +123,11 @@ class DataService(Protocol):
     ) -> EventSource:
         """Open a watch, which the caller must close. The arguments are those of `stream.Watch`. Raises KVError."""
 
+    def open_watch(self, request: Watch, sink: Sink) -> Watcher:
+        """The form of `watch` that pushes encoded deltas. Raises KVError, or calls the sink later."""
+
+    def poll(self, frame: Poll, reply: ReplyTo) -> None: ...
+
     # -- the fast path, which needs no task
     def throttled(self, keyspace: str) -> Refused | None:
         """The refusal if the keyspace is over its rate limit. Lets any node refuse without a task."""
@@ -159,7 +165,7 @@ class DataService(Protocol):
         """The awaitable form of `watch_routes`."""
 
     def end_watches(self) -> None:
-        """End all waits for route changes, because the node is stopping."""
+        """End all watches and waits for route changes, because the node is stopping."""
 
     def stamp_ms(self) -> int:
         """What a client should count `issued_at` from."""
@@ -212,6 +218,9 @@ class BackupSource(Protocol):
     def chunk(self, number: int) -> bytes | None:
         """Raises SnapshotLost, DamagedRecord."""
 
+    def ttls_ms(self, keys: Sequence[bytes]) -> list[int]:
+        """The time left for each stored key of a chunk; 0 = no TTL. Raises like `chunk`."""
+
     def close(self) -> None: ...
 
 
@@ -237,7 +246,7 @@ class KeyspaceActions(Protocol):
     async def all(self) -> list[dict[str, Any]]:
         """name, number, replication_factor."""
 
-    async def create(self, name: str, factor: int | None) -> dict[str, Any]:
+    async def create(self, name: str, factor: int | None, settings: Mapping[str, int] | None = None) -> dict[str, Any]:
         """Returns name, number, replication_factor, created. Raises Conflict if it exists with another factor."""
 
     async def delete(self, name: str) -> dict[str, Any]:

@@ -7,16 +7,19 @@ Invariant: a frame's `principal` is set here. Only a verified peer's claim is ke
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 
 import msgspec
 
 from kvstore.base import operations as ops
 from kvstore.base.errors import (
     Code,
+    Invalid,
     KVError,
     Timeout,
+    Unavailable,
 )
-from kvstore.base.limits import Limits
+from kvstore.base.limits import DEADLINE_MS_DEFAULT, Limits
 from kvstore.base.operations import (
     Delete,
     Get,
@@ -26,7 +29,7 @@ from kvstore.base.operations import (
     Result,
 )
 from kvstore.base.shards import Route
-from kvstore.base.stream import LINEARIZABLE, Mutate, Read, Refused, Results, Routes
+from kvstore.base.stream import LINEARIZABLE, Mutate, Poll, Read, Refused, Results, Routes, Watch
 from kvstore.meta.policy import Access
 from kvstore.replica.replica import Replica
 from kvstore.replica.requests import ReplyTo, refusal
@@ -35,6 +38,9 @@ from kvstore.router.router import ShardRouter
 from kvstore.service.authenticator import ANONYMOUS, Caller
 from kvstore.service.gate import Gate
 from kvstore.service.idempotency import checked_result, fingerprint_of
+from kvstore.service.watch.hub import WatchHub
+from kvstore.service.watch.subscription import CREDIT_BYTES, Subscription
+from kvstore.service.watch.watcher import Sink, Watcher
 
 NO_OPERATIONS = msgspec.Raw(b"\x90")  # for a read whose operations are passed beside its frame
 
@@ -43,17 +49,23 @@ class Service:
     """Implements `protocol.DataService`, which documents the methods."""
 
     def __init__(
-        self, router: ShardRouter, limits: Limits, gate: Gate | None = None, caller: Caller = ANONYMOUS
+        self,
+        router: ShardRouter,
+        limits: Limits,
+        gate: Gate | None = None,
+        caller: Caller = ANONYMOUS,
+        hub: WatchHub | None = None,
     ) -> None:
         self._router = router
         self._limits = limits
         self._gate = gate or Gate()
         self._caller = caller
+        self._hub = hub
 
     # -- access control --------------------------------------------------------------------------------------------
 
     def acting_for(self, caller: Caller) -> Service:
-        return self if caller is self._caller else Service(self._router, self._limits, self._gate, caller)
+        return self if caller is self._caller else Service(self._router, self._limits, self._gate, caller, self._hub)
 
     def check_range(self, keyspace: str, access: Access, start: bytes, end: bytes) -> None:
         if self._gate.authorizer is not None:
@@ -185,6 +197,46 @@ class Service:
             raise
         return await self._router.send(number, operation, frame, answered=answer)
 
+    # -- watches ---------------------------------------------------------------------------------------------------
+
+    async def watch(
+        self,
+        keyspace: str,
+        start: bytes,
+        end: bytes,
+        *,
+        resume: str | None = None,
+        initial: bool = False,
+        previous: bool = False,
+        progress: bool = False,
+        timeout_ms: int = DEADLINE_MS_DEFAULT,
+    ) -> Subscription:
+        request = Watch(0, keyspace, start, end, resume, initial, previous, progress, CREDIT_BYTES, timeout_ms)
+        subscription = Subscription(partial(self.open_watch, request))
+        await subscription.wait_open()
+        return subscription
+
+    def open_watch(self, request: Watch, sink: Sink) -> Watcher:
+        return self._require_hub().open(request, self._caller, sink)
+
+    def poll(self, frame: Poll, reply: ReplyTo) -> None:
+        try:
+            hub, keyspace = self._require_hub(), self._keyspace_of(frame)
+            if isinstance(keyspace, Refused):
+                return reply(keyspace)
+            operation, *others = ops.decode_reads(frame.operations, self._limits)
+            if others or frame.forward or not isinstance(operation, ops.ReadChanges):
+                raise Invalid("a Poll takes exactly one ReadChanges, and cannot be forwarded")
+            self._gate.admit(keyspace, [operation], write=False, caller=self._bind_caller(frame))
+        except KVError as error:
+            return reply(_refusal(frame, error))
+        return hub.poll(frame, operation, reply)
+
+    def _require_hub(self) -> WatchHub:
+        if self._hub is None:
+            raise Unavailable("this node does not serve watches")
+        return self._hub
+
     # -- the routing table -----------------------------------------------------------------------------------------
 
     def routes(self) -> tuple[int, dict[str, int], list[Route]]:
@@ -204,6 +256,8 @@ class Service:
 
     def end_watches(self) -> None:
         self._router.end_watches()
+        if self._hub is not None:
+            self._hub.stop()
 
     def stamp_ms(self) -> int:
         return self._router.stamp_ms()

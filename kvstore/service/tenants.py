@@ -77,6 +77,16 @@ class Tenants:
             raise
         meter.admitted += cost
 
+    def active(self, keyspace: int) -> Tenant:
+        """The keyspace's settings. Raises KVError if it is deleted or suspended."""
+        policy = self._policy.current
+        tenant = Tenant() if policy is None else policy.tenants.get(keyspace, Tenant())
+        if tenant.deleted:
+            raise NotFound("the keyspace was deleted")
+        if tenant.suspended:
+            raise KeyspaceSuspended("the keyspace is suspended")
+        return tenant
+
     def shed(self, keyspace: int) -> None:
         """Raise RateLimited if `admit` would for one operation, without charging anything."""
         policy = self._policy.current

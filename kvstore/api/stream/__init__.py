@@ -2,6 +2,6 @@
 
 Read first: session (the protocol, without I/O), then socket (its WebSocket driver).
 
-Invariant: each request gets exactly one reply unless the connection ends first.
+Invariant: each request, apart from watch frames, gets exactly one reply unless the connection ends first.
 Invariant: a slow client uses bounded memory and blocks no other client.
 """

@@ -4,7 +4,7 @@ A driver (stream/socket or a simulated network) passes messages to `receive` unl
 returns. The session calls `wake` when it has output, sets `closing` or is no longer paused. Replies accumulate between
 calls to `take`, so one loop iteration produces one message. The hot path creates no task, future or closure per frame.
 
-Invariant: each request gets exactly one reply unless the connection ends first.
+Invariant: each request, apart from watch frames, gets exactly one reply unless the connection ends first.
 Invariant: at most 2 * CLIENT_FRAMES_MAX requests are unanswered, and at most 2 * CLIENT_OUT_BYTES_MAX plus one reply is
            buffered. Input pauses at half of either limit. Above half the buffer reads are rejected, and a full buffer
            closes the connection.
@@ -19,7 +19,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import asdict
 from enum import IntEnum
 
-from kvstore.base.errors import CODES, Code, Invalid, KVError, Overloaded
+from kvstore.api.stream.watches import StreamWatches
+from kvstore.base.errors import CODES, ERRORS, Code, Invalid, KVError, Overloaded
 from kvstore.base.limits import (
     CLIENT_FRAMES_MAX,
     CLIENT_OUT_BYTES_MAX,
@@ -32,10 +33,13 @@ from kvstore.base.limits import (
 from kvstore.base.metrics import Metrics
 from kvstore.base.operations import Found, Page, Result, array_length
 from kvstore.base.stream import (
+    Cancel,
+    Credit,
     GetRoutes,
     Hello,
     Mutate,
     Ping,
+    Poll,
     Pong,
     Read,
     Refused,
@@ -43,6 +47,7 @@ from kvstore.base.stream import (
     Request,
     Results,
     Routes,
+    Watch,
     Welcome,
     decode_requests,
     encode,
@@ -54,6 +59,7 @@ STEP_MESSAGE_BYTES = 64 << 10  # smaller messages (up to about 10,000 operations
 STEP_OPERATIONS = 1_024  # per iteration for larger ones; validating a million operations takes half a second
 FRAME_WEIGHT = 16  # a frame's overhead, measured in operations
 _REPLY_BYTES_MAX = STREAM_REPLY_BYTES_MAX - 5  # less the array header around the replies
+_STOPPING = (Code.UNAVAILABLE, "the node is stopping; try another node")
 _CODE_NAMES = {int(code): code.name for code in Code}
 
 
@@ -88,6 +94,7 @@ class StreamSession:
         "_unanswered",
         "_wake",
         "_watch",
+        "_watches",
         "client",
         "closed",
         "closing",
@@ -117,6 +124,7 @@ class StreamSession:
         self._denial: tuple[Code, str] | None = None  # why it drains, unless the node is stopping
         self._unanswered = 0  # requests handed to the router
         self._watch: tuple[GetRoutes, Callable[[], None]] | None = None  # the waiting request and its canceller
+        self._watches: StreamWatches | None = None  # created by the first watch
         self._backlog: deque[Request] = deque()  # frames of the last message not yet dispatched
         self._out: list[bytes] = []  # encoded replies, not taken yet
         self._out_bytes = 0
@@ -230,6 +238,8 @@ class StreamSession:
         self._out_bytes -= size
         message = b"".join((array_header(len(out)), *out))
         self._metrics.stream_bytes_sent += len(message)
+        if self._watches is not None:
+            self._watches.on_sent()
         if self._out or (was_paused and not self.paused):
             self._wake()
         return message
@@ -237,6 +247,9 @@ class StreamSession:
     def drain(self) -> None:
         """Begin shutdown: reject new requests, finish those in flight, then close."""
         self._draining = True
+        if self._watches is not None:
+            code, message = self._denial or _STOPPING
+            self._watches.close(ERRORS[code](message))
         self._end_watch()
         self._close_if_idle()
 
@@ -248,6 +261,9 @@ class StreamSession:
     def lost(self) -> None:
         """Mark the connection as closed. Later replies are dropped."""
         self.closed = True
+        if self._watches is not None:
+            self._watches.close()
+            self._watches = None
         if self._watch is not None:
             self._watch[1]()
             self._watch = None
@@ -269,8 +285,8 @@ class StreamSession:
     def _on_handshake_or_drain(self, frame: Request) -> None:
         """Handle a frame before the handshake or during shutdown."""
         if self._greeted:
-            if type(frame) is Mutate or type(frame) is Read:
-                code, message = self._denial or (Code.UNAVAILABLE, "the node is stopping; try another node")
+            if isinstance(frame, Mutate | Read | Watch):
+                code, message = self._denial or _STOPPING
                 self._metrics.count_stream(_kind_of(frame), code.name)
                 self._refuse(frame.id, code, message)
             else:
@@ -287,11 +303,21 @@ class StreamSession:
             self._push(Welcome(STREAM_PROTOCOL, self._node, self._cluster, stamp, limits, forwards=True, history=True))
 
     def _on_control(self, frame: Request) -> None:
-        """Handle a frame that needs no shard."""
+        """Handle any frame but Mutate and Read."""
         if type(frame) is Ping:
             self._push(Pong(frame.id, self._service.stamp_ms()))
         elif type(frame) is GetRoutes:
             self._on_get_routes(frame)
+        elif type(frame) is Poll:
+            self._unanswered += 1
+            self._service.poll(frame, self._read_done)
+        elif isinstance(frame, Watch | Credit | Cancel):
+            if self._watches is None:
+                self._watches = StreamWatches(self._service, self._push_encoded, lambda: self._out_bytes)
+            if type(frame) is Watch and frame.id in self._watches:
+                self.fail(CloseCode.PROTOCOL_ERROR, "the id belongs to an open watch")
+            else:
+                self._watches.receive(frame)
         else:
             self.fail(CloseCode.PROTOCOL_ERROR, "Hello may be sent only once")
 
@@ -443,7 +469,7 @@ def _ignore(*_: object) -> None:
     """Replaces the callbacks once the connection is closed."""
 
 
-def _kind_of(frame: Mutate | Read) -> str:
+def _kind_of(frame: Mutate | Read | Watch) -> str:
     return "mutate" if type(frame) is Mutate else "read"
 
 
@@ -461,6 +487,6 @@ def result_bytes(results: list[Result], limits: Limits) -> int:
     if len(results) * (SCAN_BYTES_MAX + limits.value_bytes_max) <= _REPLY_BYTES_MAX:
         return 0
     total = sum([len(one.value) for one in results if type(one) is Found])
-    for page in [one for one in results if type(one) is Page]:
+    for page in [one for one in results if isinstance(one, Page)]:
         total += sum([len(item.key) + len(item.value) for item in page.items])
     return total

@@ -1,0 +1,210 @@
+"""All watches of a node: admits them, rechecks their access, and reports progress.
+
+Invariant: an open watch has no task or timer of its own, and a node without watches has none at all.
+Invariant: a watch ends within TICK_SECONDS after this node learns that its caller may no longer read the range.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from dataclasses import dataclass, field
+from functools import partial
+
+from kvstore.base.errors import Invalid, KVError, Overloaded, TooLarge, Unavailable
+from kvstore.base.limits import DEADLINE_MS_MAX, LONG_KEY_BYTES_MAX
+from kvstore.base.operations import Delta, ReadChanges, Scan
+from kvstore.base.resume_token import origin_of
+from kvstore.base.stream import Poll, Watch
+from kvstore.base.versions import Feature
+from kvstore.host.driver import HostDriver
+from kvstore.replica.environment import Environment
+from kvstore.replica.requests import ReplyTo
+from kvstore.router.router import ShardRouter
+from kvstore.service.authenticator import Caller
+from kvstore.service.gate import Gate
+from kvstore.service.principal import Principal
+from kvstore.service.watch.keyspace import KeyspaceWatches
+from kvstore.service.watch.source import Source
+from kvstore.service.watch.tail import Tail
+from kvstore.service.watch.tasks import Tasks
+from kvstore.service.watch.watcher import Sink, Watcher
+
+logger = logging.getLogger(__name__)
+
+NODE_WATCHES_MAX = 100_000
+KEYSPACE_WATCHES_MAX = 50_000  # on one node
+TICK_SECONDS = 0.5
+PROGRESS_SECONDS = 5.0
+REQUESTED_PROGRESS_SECONDS = 1.0
+STOPPING = "the node is stopping; try another node"
+
+
+@dataclass(slots=True)
+class _Access:
+    """One caller's watchers, and the grants that they were last checked against."""
+
+    principal: Principal | None = None
+    watchers: dict[Watcher, None] = field(default_factory=dict)
+
+
+class WatchHub:
+    def __init__(
+        self, host: HostDriver, environment: Environment, router: ShardRouter, gate: Gate, cluster: str
+    ) -> None:
+        self._environment = environment
+        self._router = router
+        self._gate = gate
+        self._cluster = cluster
+        self._tail = Tail(host, router, self._publish)
+        self._tasks = Tasks(self._on_crash)
+        self._keyspaces: dict[int, KeyspaceWatches] = {}
+        self._watchers: dict[Watcher, KeyspaceWatches | None] = {}  # None until the keyspace is known
+        self._opening: dict[Watcher, asyncio.Task[None]] = {}
+        self._callers: dict[Caller, _Access] = {}
+        self._weight = 0
+        self._ticker: asyncio.Task[None] | None = None
+        self._stopping = False
+        environment.metrics.add_gauge("kvstore_watches", lambda: len(self._watchers))
+
+    def open(self, request: Watch, caller: Caller, sink: Sink) -> Watcher:
+        """Begin to open a watch; the sink gets the outcome later. Raises KVError."""
+        if max(len(request.start), len(request.end)) > LONG_KEY_BYTES_MAX:
+            raise TooLarge(f"a range bound exceeds {LONG_KEY_BYTES_MAX} bytes")
+        if request.end and request.start >= request.end:
+            raise Invalid("the start of a watched range must be less than its end")
+        if self._stopping:
+            raise Unavailable(STOPPING)
+        watcher = Watcher(request, caller, sink, self._on_close)
+        self._authorize(watcher)  # before the lookup, which would reveal whether the keyspace exists
+        self._router.require(Feature.HISTORY)  # older nodes close the connection on a Poll
+        if self._weight + watcher.weight > NODE_WATCHES_MAX:
+            raise Overloaded(f"a node serves at most {NODE_WATCHES_MAX:,} watches", retry_after_ms=1_000)
+        self._weight += watcher.weight
+        self._watchers[watcher] = None
+        self._callers.setdefault(caller, _Access()).watchers[watcher] = None
+        self._opening[watcher] = self._tasks.spawn(self._open(watcher))
+        self._start_ticking()
+        return watcher
+
+    def poll(self, frame: Poll, operation: ReadChanges, reply: ReplyTo) -> None:
+        self._tail.poll(frame, operation, reply)
+        self._start_ticking()
+
+    def stop(self) -> None:
+        """End all watches with a fresh position and a retryable error, and refuse new ones."""
+        self._stopping = True
+        self._tail.end_polls()
+        for keyspace in self._keyspaces.values():
+            keyspace.feed.flush()
+            for group in keyspace.feed.groups.values():
+                keyspace.feed.report_progress(group)
+        self._end_all(Unavailable(STOPPING))
+
+    async def close(self) -> None:
+        self.stop()
+        await self._tasks.close()
+
+    async def _open(self, watcher: Watcher) -> None:
+        request = watcher.request
+        try:
+            number = await self._router.keyspace_number(request.keyspace)
+            self._gate.admit(number, [Scan(0, request.start, request.end)], write=False, caller=watcher.caller)
+            keyspace = self._keyspace(number)
+            if keyspace.weight + watcher.weight > KEYSPACE_WATCHES_MAX:
+                message = f"a node serves at most {KEYSPACE_WATCHES_MAX:,} watches of one keyspace"
+                raise Overloaded(message, retry_after_ms=1_000)
+            self._watchers[watcher] = keyspace
+            await keyspace.open(watcher, min(max(request.timeout_ms, 1), DEADLINE_MS_MAX) / 1_000)
+        except KVError as error:
+            watcher.close(error)
+        finally:
+            self._opening.pop(watcher, None)
+
+    def _keyspace(self, number: int) -> KeyspaceWatches:
+        if number not in self._keyspaces:
+            self._keyspaces[number] = KeyspaceWatches(
+                origin_of(self._cluster, number),
+                Source(number, self._router, self._tail),
+                self._tasks,
+                self._environment.metrics,
+                partial(self._gate.tenants.admit, number, [Scan(0, b"", b"")], write=False),
+            )
+        return self._keyspaces[number]
+
+    def _on_close(self, watcher: Watcher) -> None:
+        self._weight -= watcher.weight
+        if (task := self._opening.pop(watcher, None)) is not None:
+            task.cancel()
+        if (keyspace := self._watchers.pop(watcher)) is not None:
+            keyspace.remove(watcher)
+        del self._callers[watcher.caller].watchers[watcher]
+        if not self._callers[watcher.caller].watchers:
+            del self._callers[watcher.caller]
+
+    def _publish(self, keyspace: int, deltas: list[Delta]) -> None:
+        if keyspace in self._keyspaces:
+            self._keyspaces[keyspace].feed.publish(deltas)
+
+    def _on_crash(self, error: BaseException) -> None:
+        """A watch that depended on the task would stall silently, so all must resume."""
+        logger.error("a watch task failed", exc_info=error)
+        self._end_all(Unavailable("the watch failed on this node; resume it"))
+
+    def _end_all(self, error: KVError) -> None:
+        for watcher in list(self._watchers):
+            watcher.close(error)
+
+    # -- periodic work
+
+    def _start_ticking(self) -> None:
+        if (self._ticker is None or self._ticker.done()) and not self._stopping:
+            self._ticker = self._tasks.spawn(self._tick())
+
+    async def _tick(self) -> None:
+        tick = 0
+        while self._watchers or self._keyspaces or not self._tail.is_idle:
+            await asyncio.sleep(TICK_SECONDS)
+            tick += 1
+            self._check_callers()
+            for number, keyspace in list(self._keyspaces.items()):
+                keyspace.followers.tick()
+                self._tick_keyspace(number, keyspace, tick)
+                if not keyspace.weight and not keyspace.followers:
+                    del self._keyspaces[number]
+            if tick % 10 == 0:
+                self._tail.expire()
+
+    def _tick_keyspace(self, number: int, keyspace: KeyspaceWatches, tick: int) -> None:
+        feed = keyspace.feed
+        try:
+            retention = self._gate.tenants.active(number).history_seconds
+        except KVError as error:
+            for watcher in [one for group in feed.groups.values() for one in group.watchers]:
+                watcher.close(error)
+            return
+        usual, requested = (
+            max(1, int(min(seconds, retention / 4 or seconds) / TICK_SECONDS))
+            for seconds in (PROGRESS_SECONDS, REQUESTED_PROGRESS_SECONDS)
+        )
+        for group in feed.groups.values():
+            if (tick + group.number) % (requested if group.progress else usual) == 0:
+                feed.report_progress(group)
+
+    def _check_callers(self) -> None:
+        if self._gate.authorizer is None:
+            return
+        for caller, access in list(self._callers.items()):
+            principal = self._gate.authorizer.principal(caller)
+            if principal is None or principal is not access.principal:
+                access.principal = principal
+                for watcher in list(access.watchers):
+                    try:
+                        self._authorize(watcher)
+                    except KVError as error:
+                        watcher.close(error)
+
+    def _authorize(self, watcher: Watcher) -> None:
+        if self._gate.authorizer is not None:
+            request = watcher.request
+            self._gate.authorizer.check_range(watcher.caller, request.keyspace, "read", request.start, request.end)

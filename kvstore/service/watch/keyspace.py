@@ -1,0 +1,96 @@
+"""The watches of one keyspace on this node, and how each finds its starting position.
+
+Invariant: a new watch starts at revisions that were read linearizably after it was requested.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+
+from kvstore.base.errors import InvalidResumeToken
+from kvstore.base.metrics import Metrics
+from kvstore.base.position import UNLISTED, Position
+from kvstore.base.resume_token import encode_token, resumed_position
+from kvstore.base.shards import Route
+from kvstore.service.watch.catch_up import CatchUp
+from kvstore.service.watch.deltas import part_of
+from kvstore.service.watch.feed import Feed
+from kvstore.service.watch.follower import Followers
+from kvstore.service.watch.source import Source
+from kvstore.service.watch.tasks import Tasks, retrying
+from kvstore.service.watch.watcher import Watcher
+
+SHARDS_AT_ONCE = 16  # per opening watch
+OPENING_MAX = 64  # watches that read their revisions at the same time
+TOKEN_CHECKS_MAX = 16  # each may read a page of history
+
+
+class KeyspaceWatches:
+    def __init__(
+        self, origin: bytes, source: Source, tasks: Tasks, metrics: Metrics, charge: Callable[[], None]
+    ) -> None:
+        self.weight = 0  # of all its watchers
+        self.feed = Feed(metrics, self._on_behind)
+        self.followers = Followers(self.feed, source, tasks)
+        self._catch_up = CatchUp(self.feed, source, tasks, metrics, charge)
+        self._origin = origin
+        self._source = source
+        self._metrics = metrics
+        self._opening = asyncio.Semaphore(OPENING_MAX)
+        self._checking = asyncio.Semaphore(TOKEN_CHECKS_MAX)
+
+    def remove(self, watcher: Watcher) -> None:
+        self.weight -= watcher.weight
+        self.feed.remove(watcher)
+        self._catch_up.remove(watcher)
+
+    async def open(self, watcher: Watcher, seconds: float) -> None:
+        """Add the watcher and make it active. Raises KVError, after which the caller must still remove it."""
+        self.weight += watcher.weight
+        self.feed.add(watcher)
+        request = watcher.request
+        current = watcher.position.copy()
+        if request.resume is not None:
+            watcher.position = resumed_position(request.resume, self._origin, request.start, request.end)
+        await retrying(partial(self._read_revisions, watcher.position, current), seconds)
+        if request.resume is None and not request.initial:
+            watcher.position = current
+        watcher.sink.on_open(request.id, encode_token(self._origin, watcher.position))
+        if not self.feed.join(watcher):
+            self._on_behind(watcher)
+
+    def _on_behind(self, watcher: Watcher) -> None:
+        self._metrics.watch_catchups += 1
+        self._catch_up.add(watcher)
+
+    async def _read_revisions(self, resumed: Position, current: Position) -> None:
+        """Fill in the unlisted parts of `current`."""
+        async with self._opening:
+            while routes := self._next_routes(current):
+                reads = [self._read_revision(route, resumed, current) for route in routes]
+                for error in await asyncio.gather(*reads, return_exceptions=True):
+                    if error is not None:
+                        raise error
+
+    def _next_routes(self, current: Position) -> list[Route]:
+        for start, end, revision in current.within(b"", b""):
+            if revision == UNLISTED:
+                routes = [self._source.route(start)]
+                while len(routes) < SHARDS_AT_ONCE and (key := routes[-1].end) and (not end or key < end):
+                    routes.append(self._source.route(key))
+                return routes
+        return []
+
+    async def _read_revision(self, route: Route, resumed: Position, current: Position) -> None:
+        revision = await self._source.revision(route)
+        self.feed.begin(route.start, route.end, revision)
+        self.followers.follow(route.start, route.end)
+        reached = [one for _, _, one in resumed.within(route.start, route.end)]
+        if max(reached) > revision:
+            raise InvalidResumeToken("the resume token is ahead of the keyspace")
+        if any(UNLISTED < one < revision for one in reached):
+            async with self._checking:  # raise Compacted before the watch opens
+                await self._source.changes(route, part_of(resumed, route.start, route.end), previous=False)
+        current.advance(route.start, route.end, revision)

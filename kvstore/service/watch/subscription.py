@@ -1,0 +1,78 @@
+"""A watch for a front end that reads events in this process."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+
+import msgspec
+
+from kvstore.base.errors import KVError, Unavailable
+from kvstore.base.events import Event, Tracker
+from kvstore.base.limits import KIB
+from kvstore.base.stream import decode_deltas
+from kvstore.service.watch.watcher import Sink, Watcher
+
+CREDIT_BYTES = 256 * KIB
+FRAMES_MAX = 256
+
+
+class Subscription:
+    """Implements `protocol.EventSource` and `watcher.Sink`."""
+
+    _tracker: Tracker
+
+    def __init__(self, open_watch: Callable[[Sink], Watcher]) -> None:
+        self._frames: deque[tuple[msgspec.Raw, bool]] = deque()
+        self._changed = asyncio.Event()
+        self._error: KVError | None = None
+        self._watcher = open_watch(self)
+
+    async def wait_open(self) -> None:
+        try:
+            await self._changed.wait()
+        except asyncio.CancelledError:
+            self.close()
+            raise
+        if self._error is not None:
+            raise self._error
+
+    @property
+    def token(self) -> str:
+        return self._tracker.token
+
+    async def next(self) -> list[Event]:
+        events: list[Event] = []
+        while self._frames or not events:
+            if self._frames:
+                data, progress = self._frames.popleft()
+                events += self._tracker.take(decode_deltas(data))
+                if progress:
+                    events.append(self._tracker.progress())
+                self._watcher.grant(len(data))
+            elif self._error is not None:
+                raise self._error
+            else:
+                self._changed.clear()
+                await self._changed.wait()
+        return events
+
+    def close(self) -> None:
+        self._frames.clear()
+        self._watcher.close(Unavailable("the watch was closed"))
+
+    def has_room(self) -> bool:
+        return len(self._frames) < FRAMES_MAX
+
+    def on_open(self, watch: int, token: str) -> None:
+        self._tracker = Tracker(token)
+        self._changed.set()
+
+    def on_changes(self, watch: int, deltas: msgspec.Raw, progress: bool) -> None:
+        self._frames.append((deltas, progress))
+        self._changed.set()
+
+    def on_end(self, watch: int, error: KVError) -> None:
+        self._error = error
+        self._changed.set()

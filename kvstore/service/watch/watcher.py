@@ -1,0 +1,79 @@
+"""One watch, and the group of watches that receive the same frames."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Protocol
+
+import msgspec
+
+from kvstore.base.errors import KVError
+from kvstore.base.position import UNLISTED, Position
+from kvstore.base.stream import Watch
+from kvstore.service.authenticator import Caller
+
+WEIGHT_BYTES = 4_096  # a watch counts once more towards the limits for this much of bounds and token
+
+
+class Sink(Protocol):
+    """Receives the output of watches. Its methods must not call back into a watcher."""
+
+    def has_room(self) -> bool:
+        """After returning False, the sink calls `Watcher.grant` when it has room again."""
+
+    def on_open(self, watch: int, token: str) -> None: ...
+    def on_changes(self, watch: int, deltas: msgspec.Raw, progress: bool) -> None: ...
+    def on_end(self, watch: int, error: KVError) -> None: ...
+
+
+class Watcher:
+    __slots__ = (
+        "caller", "closed", "credit", "cursor", "on_close", "on_ready", "position", "request", "sink", "weight",
+    )  # fmt: skip
+
+    def __init__(self, request: Watch, caller: Caller, sink: Sink, on_close: Callable[[Watcher], None]) -> None:
+        self.request = request
+        self.caller = caller
+        self.sink = sink
+        self.credit = request.credit
+        self.weight = 1 + (len(request.start) + len(request.end) + len(request.resume or "")) // WEIGHT_BYTES
+        self.position = Position([(request.start, UNLISTED)], request.end)  # not updated while the watcher is live
+        self.cursor = b""  # where catching up continues, so that shards take turns
+        self.closed = False
+        self.on_close = on_close
+        self.on_ready: Callable[[Watcher], None] | None = None  # set while it is behind and waits for its reader
+
+    def is_ready(self) -> bool:
+        return self.credit > 0 and not self.closed and self.sink.has_room()
+
+    def send(self, deltas: msgspec.Raw, progress: bool = False) -> None:
+        self.credit -= len(deltas)
+        self.sink.on_changes(self.request.id, deltas, progress)
+
+    def grant(self, credit: int) -> None:
+        self.credit += credit
+        if self.on_ready is not None and self.is_ready():
+            on_ready, self.on_ready = self.on_ready, None
+            on_ready(self)
+
+    def close(self, error: KVError | None = None) -> None:
+        """End the watch, and pass the error, if any, to its sink."""
+        if not self.closed:
+            self.closed = True
+            self.on_close(self)
+            if error is not None:
+                self.sink.on_end(self.request.id, error)
+
+
+@dataclass(slots=True, eq=False)
+class Group:
+    """The watchers with the same range and options."""
+
+    start: bytes
+    end: bytes
+    previous: bool
+    progress: bool
+    number: int  # spreads progress reports over time
+    watchers: dict[Watcher, bool] = field(default_factory=dict)  # whether each is live
+    reported: tuple[tuple[bytes, bytes, int], ...] = ()  # the pieces at the last progress report
