@@ -39,6 +39,7 @@ from kvstore.client.client import Client, ReadMode
 from kvstore.client.connection import Connection, ConnectionLost, Connector, InvalidEndpoint, WebSocketConnector
 from kvstore.client.credentials import InvalidCredentials, TLSError
 from kvstore.client.event_buffer import WatchClosed
+from kvstore.client.retry import NodeTooOld
 from kvstore.client.sync import SyncClient
 from kvstore.client.watch import SyncWatch, Watch
 
@@ -67,6 +68,7 @@ __all__ = [
     "Item",
     "KVError",
     "KeyspaceSuspended",
+    "NodeTooOld",
     "NotFound",
     "Overloaded",
     "Page",

@@ -25,7 +25,7 @@ from kvstore.client.held import Key, key_of
 from kvstore.client.link import Flight, Link
 from kvstore.client.nodes import Nodes
 from kvstore.client.pending import MUTATION, UNSTAMPED, Pending, is_extended
-from kvstore.client.retry import Pace, Verdict, backoff_seconds, error_of, final_error, judge
+from kvstore.client.retry import NodeTooOld, Pace, Verdict, backoff_seconds, error_of, final_error, judge
 from kvstore.client.route_keeper import RouteKeeper
 from kvstore.client.routes import RouteTable
 from kvstore.client.session import Session
@@ -353,7 +353,7 @@ class Dispatcher:
             reply.code, reply.message, definite=reply.definite, retry_after_ms=reply.retry_after_ms, reason=reply.reason
         )
         if reply.message.startswith(UNKNOWN_OPERATION) and all(is_extended(one.operation) for one in flight.pendings):
-            error.message = f"this operation needs version 0.3 on every node ({reply.message})"
+            error = NodeTooOld("this operation needs version 0.3 on every node: see `kvctl members`")
         after = self.routes.get(before.id)
         same = after is not None and after.version <= before.version
         if same and reply.code in (Code.NOT_LEADER, Code.STALE_ROUTE):

@@ -59,7 +59,7 @@ class EventBuffer:
             self._reported = True
 
     def mark(self, position: Event, on_read: Callable[[], None] | None = None) -> None:
-        """Record the position after all events so far. The reader calls `on_read` when it gets there."""
+        """Record the position after all events so far. The reader calls `on_read` there, at least once."""
         if self._tail is not None and on_read is None:
             self._tail.position = position
             return
@@ -113,7 +113,11 @@ class EventBuffer:
             if isinstance(item, Event):
                 return item
             if item.on_read is not None:
-                item.on_read()
+                try:
+                    item.on_read()
+                except BaseException:  # after Ctrl-C, a lost call would stall the watch
+                    queue.appendleft(item)
+                    raise
         if error is not None:
             raise copy.copy(error)  # a stored traceback would keep the caller's objects alive
         if self._last is None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import random
 from enum import Enum
 
-from kvstore.base.errors import CODES, Code, KVError, Retry, Timeout, Unavailable, error_type
+from kvstore.base.errors import CODES, Code, Invalid, KVError, Retry, Timeout, Unavailable, error_type
 
 BACKOFF_SECONDS_MIN = 0.02
 BACKOFF_SECONDS_MAX = 1.0
@@ -18,6 +18,10 @@ HUNT_SECONDS_MIN = 0.01  # delay between attempts to find a leader
 HUNT_SECONDS_MAX = 0.1  # attempts are cheap, and a new leader should be found quickly
 
 _KNOWN = {int(code): code for code in Code}
+
+
+class NodeTooOld(Invalid):
+    """A node runs a version that does not have this operation."""
 
 
 class Verdict(Enum):

@@ -22,7 +22,7 @@ from kvstore.base.operations import Delta
 from kvstore.base.stream import Watch
 from kvstore.client.event_buffer import EventBuffer
 from kvstore.client.link import DIAL_PATIENCE_SECONDS, Link, timeout_ms
-from kvstore.client.retry import backoff_seconds, final_error
+from kvstore.client.retry import NodeTooOld, backoff_seconds, final_error
 from kvstore.client.runtime import Runtime
 
 WINDOW_BYTES = 256 * KIB  # of encoded changes
@@ -50,8 +50,9 @@ class Subscription:
         self._rounds = 0  # backoffs since the watch was last stable
         self._accepted_at = 0.0
         self._credit = 0  # the node's, counting frames on their way
-        self._unread = 0  # bytes
-        self._unmarked = 0  # the part of `_unread` that no mark in the buffer releases yet
+        self._received = 0  # total bytes of the frames that had events
+        self._marked = 0  # `_received` at the newest mark that returns credit
+        self._read = 0  # `_received` at the newest such mark that the reader has passed
 
     async def open(self, seconds: float) -> None:
         """Wait until the watch is active. Raises KVError."""
@@ -111,7 +112,7 @@ class Subscription:
         assert link.welcome is not None
         if not link.welcome.history:
             if self._tracker is None:
-                self.end(Invalid(f"a watch needs version 0.3 on every node, but {link.node} is older"))
+                self.end(NodeTooOld(f"a watch needs version 0.3 on every node, but {link.node} is older"))
             return
         seconds = min(ATTEMPT_SECONDS + self._rounds, ATTEMPT_SECONDS_MAX)
         self._credit = max(0, WINDOW_BYTES - self._unread)
@@ -164,11 +165,10 @@ class Subscription:
         self._credit -= size
         if events := tracker.take(deltas):
             self._buffer.add(events)
-            self._unread += size
-            self._unmarked += size
-            if self._unmarked >= CREDIT_STEP_BYTES:
-                release = partial(self._release, self._unmarked)
-                self._unmarked = 0
+            self._received += size
+            if self._received - self._marked >= CREDIT_STEP_BYTES:
+                self._marked = self._received
+                release = partial(self._release, self._received)
                 self._buffer.mark(tracker.progress(), partial(self._runtime.post, release))
             elif not deltas[-1].changes:
                 self._buffer.mark(tracker.progress())
@@ -190,8 +190,12 @@ class Subscription:
             self._search = self._runtime.spawn(self._find_node(link))
 
     # -- flow control
-    def _release(self, size: int) -> None:
-        self._unread -= size
+    @property
+    def _unread(self) -> int:
+        return self._received - self._read
+
+    def _release(self, read: int) -> None:
+        self._read = max(self._read, read)
         self._grant()
 
     def _grant(self) -> None:
