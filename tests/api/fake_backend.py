@@ -20,12 +20,20 @@ from kvstore.base.operations import (
     Batch,
     BatchDone,
     Cas,
+    Change,
+    Count,
+    Counted,
     Delete,
     DeleteRange,
     Failure,
     Found,
     Get,
+    GetAt,
+    GetTtl,
+    HistoryPage,
+    Incr,
     Item,
+    KeyHistory,
     Mismatch,
     Mutation,
     Page,
@@ -36,18 +44,23 @@ from kvstore.base.operations import (
     Restored,
     Result,
     Scan,
+    ScanKeys,
+    SetTtl,
     decode_mutations,
     decode_reads,
 )
 from kvstore.base.shards import Route, ShardDescriptor, keyspace_prefix
 from kvstore.base.stream import Mutate, Read, Refused, Results, Routes
 from kvstore.meta.desired_state import check_name, checked_setting
+from kvstore.meta.policy import Tenant
+from kvstore.meta.policy_edits import settings_of
 from kvstore.service.protocol import ReplyTo
 from kvstore.storage.keys import DATA
 from kvstore.storage.protocol import Record, ShardImage
 from kvstore.storage.records import encode_data
 from kvstore.storage.state.chunks import encode_chunk
 from tests.api.fake_credentials import credentials_in_memory
+from tests.api.fake_watch import FakeSource
 
 STAMP_MS = 1_700_000_000_000
 NO_OPERATIONS = msgspec.Raw(b"\x90")
@@ -55,7 +68,7 @@ STALE = Failure(int(Code.STALE_ROUTE), "the range has changed")
 
 
 class DictShards:
-    """The state: revisions as the store counts them, and answers remembered by (session, seq)."""
+    """The state: revisions as the store counts them, and results by (session, seq). No TTLs or past values."""
 
     def __init__(self, cuts: Sequence[bytes] = ()) -> None:
         self.data: dict[bytes, Found] = {}
@@ -95,6 +108,15 @@ class DictShards:
             return self._delete_range(operation)
         if isinstance(operation, Restore):
             return self._restore(operation)
+        current = self.data.get(operation.key)
+        if isinstance(operation, SetTtl):
+            return current.mod_revision if current else 0
+        if isinstance(operation, Incr):
+            if current and not current.value.isdigit():
+                return Mismatch(0, current)
+            total = int(current.value if current else 0) + operation.delta
+            self._change(Put(0, operation.key, b"%d" % total), self.revision + 1)
+            return self.data[operation.key]
         if not self._holds(operation):
             return Mismatch(0, self.data.get(operation.key))
         return self._change(operation, self.revision + 1)
@@ -160,11 +182,17 @@ class DictShards:
         return [key for key in sorted(self.data) if start <= key and (not stop or key < stop)]
 
     def read(self, operation: ReadOperation) -> Result:
-        if isinstance(operation, Get):
+        if isinstance(operation, Get | GetAt):
             return self.data.get(operation.key)
+        if isinstance(operation, GetTtl):
+            return 0 if operation.key in self.data else None
+        if isinstance(operation, KeyHistory):
+            found = self.data.get(operation.key)
+            return HistoryPage([Change(operation.key, found.mod_revision, found, None)] if found else [], None, 0)
         if not self.inside(operation.start, operation.end):
             return STALE
-        return self._scan(operation)
+        page = self._scan(operation)
+        return Counted(len(page.items), page.cursor, page.revision) if isinstance(operation, Count) else page
 
     def _scan(self, scan: Scan) -> Page:
         keys = self.keys(scan.start, scan.end)
@@ -177,7 +205,8 @@ class DictShards:
                 cursor = items[-1].key if scan.reverse else key
                 return Page(items, cursor, self.revision)
             found = self.data[key]
-            items.append(Item(key, found.value, found.mod_revision, found.create_revision, found.version))
+            value = b"" if isinstance(scan, ScanKeys) else found.value
+            items.append(Item(key, value, found.mod_revision, found.create_revision, found.version))
             size += len(key) + len(found.value)
         return Page(items, None, self.revision)
 
@@ -237,6 +266,7 @@ class FakeRouter:
         self.held: list[Callable[[], None]] = []
         self.frames: list[Mutate | Read] = []
         self.calls: list[dict[str, Any]] = []
+        self.sources: list[FakeSource] = []
         self.age_ms = 7
         self.routes_version = 3
         self.watches: list[Callable[[], None]] = []
@@ -327,6 +357,10 @@ class FakeRouter:
         self._call(keyspace, operations, timeout_ms=timeout_ms, max_staleness_ms=max_staleness_ms)
         results = self._moved([self.state.read(one) for one in operations])
         return (results, 0, 0) if max_staleness_ms < 0 else (results, 42, self.age_ms)
+
+    async def watch(self, keyspace: str, start: bytes, end: bytes, **options: Any) -> FakeSource:
+        self.sources.append(FakeSource())
+        return self.sources[-1]
 
     def throttled(self, keyspace: str) -> None:
         return None
@@ -541,6 +575,9 @@ class FakeBackup:
         stored = [DATA + keyspace_prefix(1) + key for key in self._keys[number : number + 1]]
         return encode_chunk(2, number, [(key, encode_data(key, Record(b"v", 7, 7, 1))) for key in stored], last=last)
 
+    def ttls_ms(self, keys: Sequence[bytes]) -> list[int]:
+        return [0] * len(keys)
+
     def close(self) -> None:
         self._backups.opened -= 1
 
@@ -582,7 +619,7 @@ class FakeTenants:
     """Implements `service.protocol.TenantActions`."""
 
     def __init__(self) -> None:
-        self._limits = {"quota_bytes": 0, "rate_limit": 0, "suspended": False}
+        self._limits = settings_of(Tenant())
 
     def describe(self, number: int) -> dict[str, Any]:
         return {**self._limits, "used_bytes": 2_048, "operations_per_second": 12.0, "refused_per_second": 0.0}

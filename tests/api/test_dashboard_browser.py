@@ -23,6 +23,7 @@ from kvstore.api.app import build_app
 from kvstore.api.dashboard.events import BEAT_SECONDS, GATHER_SECONDS_MAX, MAP_SECONDS
 from kvstore.api.dashboard.warn_levels import WARN
 from kvstore.api.server import ApiRunner
+from kvstore.base.errors import Compacted
 from kvstore.base.limits import Limits
 from kvstore.base.metrics import Metrics
 from kvstore.base.operations import Put
@@ -30,6 +31,8 @@ from kvstore.testing import LocalCluster
 from tests.api.sample_cluster import SampleAdmin, SampleCluster, SampleRouter, busy
 from tests.client.fake_guard import TOKEN, Guard
 from tests.node.test_security_status import open_node
+from tests.service.secured import secured
+from tests.service.secured import token as token_of
 
 playwright = pytest.importorskip("playwright.async_api", reason="playwright is not installed (pip install .[test])")
 found = os.environ.get("KVSTORE_CHROMIUM") or shutil.which("chromium") or shutil.which("chromium-browser")
@@ -478,3 +481,54 @@ async def test_a_tenant_sees_its_keys_until_revoked(look: Looker, serve: Sites, 
     await says(page, "#login-problem", "expired or was revoked")
     assert "orders/17" not in await page.content()
     look.complaints = [text for text in look.complaints if "status of 401" not in text]
+
+
+@pytest.mark.slow
+async def test_a_tenants_keys_are_live_with_their_ttl_and_history(look: Looker) -> None:
+    async with secured(dashboard_writes=True) as api, api.cluster.client(token=token_of("root")) as kv:
+        page = await look.open(api.cluster.endpoints[0])
+        await log_in(page, token_of("prefix"))
+        await says(page, "#following", "live")
+        await kv.put(b"a/1", b"<b>first", ttl=7_000)
+        await page.click("#found button")
+        await says(page, "#ttl", "expires in 1h")
+        await says(page, "#history", "<b>first")
+        await page.click("#value button:has-text('Edit')")
+        await page.fill("#value textarea", "draft")
+        await kv.put(b"a/1", b"second", ttl=7_000)
+        await says(page, "#found", "6 B")
+        assert await page.input_value("#value textarea") == "draft"
+        await page.click("#value button:has-text('Cancel')")
+        await says(page, "#current", "second")
+        for button in ("Edit", "Save"):
+            await page.click(f"#value button:has-text('{button}')")
+        await says(page, "#current", "version 3")
+        assert await kv.ttl(b"a/1") > 6_000
+        await kv.set_ttl(b"a/1", 0.01)
+        await says(page, "#history", "deleted")
+        assert await page.locator("#found li").count() == 0
+        await page.close()
+    look.complaints = [text for text in look.complaints if "status of 401" not in text and "status of 404" not in text]
+
+
+async def test_the_key_list_is_bounded_and_recovers_from_floods_and_errors(look: Looker, serve: Sites) -> None:
+    site: Site = await serve(nodes=3, shards=12)
+    page = await look.open("about:blank")
+    await page.clock.install()
+    await page.goto(f"{site.url}/#/keys")
+    await says(page, "#following", "live")
+    sources = site.router.sources
+    for number in reversed(range(300)):
+        sources[-1].put(b"k%03d" % number, b"")
+    await says(page, "#found", "k000")
+    assert await page.locator("#found .key").all_inner_texts() == [f"k{number:03}" for number in range(100)]
+    for status, interrupt in (
+        ("refreshing", lambda: [sources[-1].put(b"z", b"v" * 100_000) for _ in range(200)]),
+        ("reconnecting", lambda: sources[-1].queue.put_nowait(Compacted())),
+    ):
+        site.put(status.encode(), b"without an event")
+        interrupt()
+        await says(page, "#following", status)
+        await page.clock.fast_forward(2_000)
+        await says(page, "#found", status)
+        await says(page, "#following", "live")

@@ -1,64 +1,62 @@
 /* The key browser. Editing requires --dashboard-writes and uses compare-and-set, so concurrent writes are never lost. */
-const SCAN_LIMIT = 100, PAGES_MAX = 50; // pages stop at shard boundaries, so they may be short or empty
-const browser = { items: [], cursor: null, query: null, chosen: null, opened: false };
+const browser = { chosen: null, opened: false };
 
-const decodeField = (item, name) => (item[name] !== undefined ? fromText(item[name]) : atob(item[`${name}_base64`]));
 const isText = (data) => { try { utf8.decode(bytesOf(data)); return true; } catch { return false; } };
-const percent = (key) => Array.from(key, (character) => (/[A-Za-z0-9_~-]/.test(character) ? character : `%${character.charCodeAt(0).toString(16).padStart(2, "0").toUpperCase()}`)).join("");
 
-async function fetchJson(path, options) {
-  const response = await authorizedFetch(path, { ...options, headers: { Accept: "application/json", ...options?.headers } });
-  const body = await response.json();
-  if (!response.ok) throw Object.assign(new Error(body.detail ?? response.statusText), { code: body.code });
-  return body;
-}
-
-async function scan(query, cursor) {
-  const { keyspace, prefix, start } = query;
-  const range = start === undefined ? `prefix=${percent(prefix)}` : `start=${percent(start)}`;
-  browser.query = query;
-  if (!cursor) browser.items = [];
-  browser.cursor = cursor;
-  const enough = browser.items.length + SCAN_LIMIT;
-  try {
-    for (let pages = 0; pages < PAGES_MAX && browser.items.length < enough; pages += 1) {
-      const limit = enough - browser.items.length, from = browser.cursor ? `&cursor=${encodeURIComponent(browser.cursor)}` : "";
-      const page = await fetchJson(`/v1/kv/${encodeURIComponent(keyspace)}?${range}&limit=${limit}${from}`);
-      if (browser.query !== query) return; // superseded by a newer scan
-      browser.items.push(...page.items.map((item) => ({ ...item, key: decodeField(item, "key"), value: decodeField(item, "value") })));
-      browser.cursor = page.cursor;
-      if (!page.cursor) break;
-    }
-    showFound("");
-  } catch (error) {
-    showFound(error.message);
-  }
+function scan(query) {
+  stopFollowing();
+  Object.assign(listing, { query, pages: 1, items: [], edge: null, status: "", problem: "", loaded: false });
+  choose(null);
 }
 
 function showFound(problem) {
-  byId("found").replaceChildren(...browser.items.map((item) => el("li", {}, el("button", {
-    type: "button", "aria-current": item.key === browser.chosen?.key ? "true" : undefined, click: () => choose(item),
-  }, el("span", { class: "key" }, keyText(item.key)), el("span", { class: "dim" }, bytes(item.value.length))))));
-  byId("found-none").textContent = problem || (browser.items.length ? "" : browser.cursor ? "No matching keys so far. Select More to continue." : "No matching keys.");
-  byId("found-none").hidden = !problem && browser.items.length > 0;
-  byId("more").hidden = !browser.cursor;
+  const { items, edge, status, loaded } = listing;
+  keyed(byId("found"), items, (item) => item.key, (item) => el("li", {}, el("button", {
+    type: "button", click: (event) => choose(event.currentTarget.item),
+  }, el("span", { class: "key" }, keyText(item.key)), el("span", { class: "dim" }))), ({ firstChild: button }, item) => {
+    button.item = item;
+    button.setAttribute("aria-current", item.key === browser.chosen?.key);
+    fill(button.lastChild, item.value.length, () => [bytes(item.value.length)]);
+  });
+  byId("found-none").textContent = problem || (!loaded ? "Loading…" : edge === null ? "No matching keys." : "No matching keys so far. Select More to continue.");
+  byId("found-none").hidden = !problem && items.length > 0;
+  byId("more").hidden = edge === null;
+  Object.assign(byId("following"), { hidden: !status, className: `pill ${status === "live" ? "good" : "warning"}` });
+  fill(byId("following"), status, () => [status]);
 }
 
 function choose(item) {
   browser.chosen = item;
-  for (const button of byId("found").querySelectorAll("button")) button.removeAttribute("aria-current");
-  byId("found").children[browser.items.indexOf(item)]?.firstChild.setAttribute("aria-current", "true");
-  const shard = shardOfKey(item.key);
-  const facts = [
-    `revision ${item.mod_revision}`, `create revision ${item.create_revision}`, `version ${item.version}`, bytes(item.value.length),
-    shard ? `shard ${shard.id}, leader ${shard.leader ?? "none"}` : "",
-  ];
-  const [text, form] = pretty(item.value);
-  byId("value").replaceChildren(
-    el("h3", {}, keyText(item.key)), el("p", { class: "facts" }, ...facts.filter(Boolean).map((fact) => el("span", {}, fact)), el("span", {}, form)),
-    el("pre", { tabindex: "0", "aria-label": "Value" }, text),
-    ...(mayEdit(browser.query?.keyspace, item.key) ? [el("div", { class: "row" }, isText(item.value) && el("button", { type: "button", click: () => edit(item) }, "Edit"), el("button", { type: "button", class: "danger", click: (event) => remove(item, event.target) }, "Delete"))] : []),
-  );
+  byId("editor").replaceChildren();
+  byId("actions").signature = null;
+  if (item) followDetails();
+  showChosen();
+  changed();
+}
+
+/* The buttons outlive changes of the value, so that a busy key can be edited too. */
+function showChosen() {
+  const item = browser.chosen, exists = item && item.type !== "delete";
+  byId("key-details").hidden = !item;
+  byId("ttl").hidden = !exists;
+  fill(byId("current"), `${exists} ${item?.mod_revision} ${item?.key}`, () => {
+    if (!exists) return [el("p", { class: "empty" }, item ? `${keyText(item.key)} was deleted or has expired.` : "Select a key to see its value.")];
+    const shard = shardOfKey(item.key, Number(Object.keys(cluster.keyspaces).find((number) => keyspaceName(number) === listing.query.keyspace)));
+    const [text, form] = pretty(item.value);
+    const facts = [
+      `revision ${item.mod_revision}`, `create revision ${item.create_revision}`, `version ${item.version}`, bytes(item.value.length),
+      shard ? `shard ${shard.id}, leader ${shard.leader ?? "none"}` : "", form,
+    ];
+    return [
+      el("h3", {}, keyText(item.key)), el("p", { class: "facts" }, ...facts.filter(Boolean).map((fact) => el("span", {}, fact))),
+      el("pre", { tabindex: "0", "aria-label": "Value" }, text),
+    ];
+  });
+  const editable = exists && mayEdit(listing.query.keyspace, item.key), text = editable && (item.isText ??= isText(item.value));
+  fill(byId("actions"), `${editable} ${text}`, () => [
+    text && el("button", { type: "button", click: () => edit(browser.chosen) }, "Edit"),
+    editable && el("button", { type: "button", class: "danger", click: (event) => remove(event.target) }, "Delete"),
+  ]);
 }
 
 const PRETTY_MAX = 200_000; // characters; more would make the page slow
@@ -92,7 +90,7 @@ function mayEdit(keyspace, key) {
 }
 
 async function change(operation) {
-  const keyspace = browser.query?.keyspace ?? byId("keyspace").value;
+  const keyspace = listing.query?.keyspace ?? byId("keyspace").value;
   return fetchJson(`/v1/batch/${encodeURIComponent(keyspace)}`, {
     method: "POST", body: JSON.stringify({ operations: [{ op: "cas", ...operation }] }), headers: { "Content-Type": "application/json" },
   });
@@ -103,37 +101,46 @@ function edit(item) {
   const area = el("textarea", { "aria-label": "Value", spellcheck: "false" });
   area.value = item ? utf8.decode(bytesOf(item.value)) : "";
   const feedback = el("span", { role: "status" });
+  let warned = false;
+  /* A write without a TTL would remove the key's TTL. */
+  const remainingTtl = () => fetchJson(`/v1/ttl/${keyPath(item.key)}`).catch((error) => {
+    if (warned) return {};
+    warned = true;
+    throw new Error(`Cannot read the TTL: ${error.message}. Save again to store the value without one.`);
+  });
   const save = async () => {
-    const key = item ? item.key : fromText(keyField.value), value = fromText(area.value);
+    const key = item ? item.key : fromText(keyField.value), value = fromText(area.value), { query } = listing;
     try {
-      const condition = item ? { revision: item.mod_revision } : { absent: true };
+      const condition = item ? { revision: item.mod_revision, ...(await remainingTtl()) } : { absent: true };
+      if (listing.query !== query) return;
       const { revision } = await change({ key_base64: toBase64(key), value_base64: toBase64(value), ...condition });
       const saved = { key, value, mod_revision: revision, create_revision: item?.create_revision ?? revision, version: (item?.version ?? 0) + 1 };
-      if (item) browser.items[browser.items.indexOf(item)] = saved;
-      else browser.items.push(saved);
-      showFound("");
-      choose(saved);
+      if (listing.query !== query) return;
+      if (key !== browser.chosen?.key) browser.chosen = saved;
+      takeChange(saved);
+      choose(browser.chosen);
     } catch (error) {
-      feedback.textContent = error.code === "CONFLICT" ? (item ? "The key changed after you loaded it. Scan again." : "This key already exists.") : error.message;
+      feedback.textContent = error.code === "CONFLICT" ? (item ? "The key changed after you loaded it. Cancel to see the new value." : "This key already exists.") : error.message;
     }
   };
-  byId("value").replaceChildren(el("h3", {}, item ? keyText(item.key) : "New key"), keyField, area, el("div", { class: "row" },
-    el("button", { type: "button", class: "primary", click: save }, "Save"), el("button", { type: "button", click: () => (item ? choose(item) : byId("value").replaceChildren()) }, "Cancel"), feedback));
+  byId("editor").replaceChildren(el("h3", {}, item ? keyText(item.key) : "New key"), keyField, area, el("div", { class: "row" },
+    el("button", { type: "button", class: "primary", click: save }, "Save"), el("button", { type: "button", click: () => choose(browser.chosen) }, "Cancel"), feedback));
   (item ? area : keyField).focus();
 }
 
-async function remove(item, button) {
-  if (button.textContent === "Delete") {
+/* Deletes only the revision that was shown at the first click. */
+async function remove(button) {
+  const { item } = button, { query } = listing;
+  button.item = item ? null : browser.chosen;
+  if (!item) {
     button.textContent = "Really delete?";
     return;
   }
   try {
-    await change({ key_base64: toBase64(item.key), revision: item.mod_revision });
-    browser.items.splice(browser.items.indexOf(item), 1);
-    byId("value").replaceChildren(el("p", { class: "empty" }, `${keyText(item.key)} was deleted.`));
-    showFound("");
+    const { revision } = await change({ key_base64: toBase64(item.key), revision: item.mod_revision });
+    if (listing.query === query) takeChange({ type: "delete", key: item.key, mod_revision: revision });
   } catch (error) {
-    button.textContent = error.code === "CONFLICT" ? "The key has changed. Scan again" : error.message;
+    button.textContent = error.code === "CONFLICT" ? "The key has changed. Delete" : error.message;
   }
 }
 
@@ -143,7 +150,7 @@ byId("scan").addEventListener("submit", (event) => {
   event.preventDefault();
   scan({ keyspace: byId("keyspace").value, prefix: fromText(byId("prefix").value) });
 });
-byId("more").addEventListener("click", () => scan(browser.query, browser.cursor));
+byId("more").addEventListener("click", () => { listing.pages += 1; follow(); });
 byId("new").addEventListener("click", () => edit(null));
 
 function scanGrant(grant) {
@@ -160,15 +167,17 @@ function showBrowser() {
     `${grant.keyspace}: ${keyText(decodeField(grant, "prefix")) || "all keys"} (${grant.access})`,
   )));
   byId("scan").hidden = grants?.length === 0;
-  if (grants?.length === 0) showFound("You have no grant on any keyspace, so keys and values are not shown.");
   fill(byId("keyspace"), names.join("\n"), () => names.map((name) => el("option", {}, name)));
-  byId("new").hidden = !mayEdit(browser.query?.keyspace);
+  byId("new").hidden = !mayEdit(listing.query?.keyspace);
   byId("mode").textContent = cluster.hello?.writes ? "" : grants ? "read-only" : "read-only; start the node with --dashboard-writes to edit keys";
   if (!browser.opened && names.length) {
     browser.opened = true;
     if (grants && !browser.wanted) scanGrant(grants[0]);
     else scan(browser.wanted ?? { keyspace: names[0], prefix: "" });
   }
+  if (listing.query && !listing.run) follow();
+  showFound(grants?.length === 0 ? "You have no grant on any keyspace, so keys and values are not shown." : listing.problem);
+  showChosen();
 }
 
 function openKeys(fields) {
@@ -176,4 +185,6 @@ function openKeys(fields) {
   browser.wanted = { keyspace: fields.get("keyspace") ?? "default", start: atob(fields.get("start")) };
   browser.opened = false;
 }
-onChange(() => { if (view.name === "keys") showBrowser(); });
+/* Only a visible list holds a watch: browsers allow six connections per host. */
+onChange(() => (view.name === "keys" && !document.hidden ? showBrowser() : stopFollowing()));
+document.addEventListener("visibilitychange", () => (document.hidden ? stopFollowing() : changed()));

@@ -16,21 +16,21 @@ async function connect() {
   watchdog = setTimeout(onDisconnect, SILENT_MS);
   try {
     const response = await authorizedFetch("/v1/events", { signal });
-    if (response.ok) await readEvents(response.body);
+    if (response.ok) await readEvents(response.body, { hello: takeHello, map: takeMap, beat: takeBeat });
     else if (response.status === 403) await refreshIdentity(); // a client certificate without a role
   } catch { /* reconnects below */ }
   if (!signal.aborted) onDisconnect();
 }
 
-async function readEvents(body) {
-  const handlers = { hello: takeHello, map: takeMap, beat: takeBeat };
+async function readEvents(body, handlers, onChunk) {
   const reader = body.pipeThrough(new TextDecoderStream()).getReader();
   let partial = "";
   for (let chunk = await reader.read(); !chunk.done; chunk = await reader.read()) {
+    onChunk?.(chunk.value.length);
     const messages = (partial + chunk.value).split("\n\n");
     partial = messages.pop();
     for (const message of messages) {
-      const [, name, data] = /^event: (\w+)\ndata: (.*)$/s.exec(message) ?? [];
+      const [, name, data] = /^(?:id: \S+\n)?event: (\w+)\ndata: (.*)$/s.exec(message) ?? [];
       try { handlers[name]?.(JSON.parse(data)); } catch (error) { reportError(error); }
     }
   }

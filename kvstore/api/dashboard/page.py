@@ -28,6 +28,8 @@ SCRIPTS = (
     "shards.js",
     "tenants.js",
     "activity.js",
+    "key_feed.js",
+    "key_details.js",
     "browser.js",
     "page.js",
 )

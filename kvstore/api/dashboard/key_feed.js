@@ -1,0 +1,105 @@
+/* Keeps the key browser's list current: open a watch, scan, then apply the watch's events.
+   Every interruption starts over with a new scan, so no resume token or history is needed.
+   Invariant: the list holds at most SCAN_LIMIT keys per page requested, and the work per second is bounded. */
+const SCAN_LIMIT = 100, PAGES_MAX = 50; // pages stop at shard boundaries, so they may be short or empty
+const FLOOD_CHARACTERS = 500_000; // of events per second, about 2,000 small ones; beyond that, scanning is cheaper
+const RESCAN_MS = 2_000, WATCH_SILENT_MS = 25_000;
+/* `edge` is the last key that the list covers, or null if it covers the whole range. */
+const listing = { query: null, pages: 1, items: [], edge: null, status: "", problem: "", loaded: false, run: null };
+
+const decodeField = (item, name) => (item[name] !== undefined ? fromText(item[name]) : atob(item[`${name}_base64`] ?? ""));
+const decodeItem = (item) => ({ ...item, key: decodeField(item, "key"), value: decodeField(item, "value") });
+const percent = (key) => Array.from(key, (character) => (/[A-Za-z0-9_~-]/.test(character) ? character : `%${character.charCodeAt(0).toString(16).padStart(2, "0").toUpperCase()}`)).join("");
+const pause = (ms) => new Promise((done) => { setTimeout(done, ms); });
+
+async function fetchJson(path, options) {
+  const response = await authorizedFetch(path, { ...options, headers: { Accept: "application/json", ...options?.headers } });
+  const body = await response.json();
+  if (!response.ok) throw Object.assign(new Error(body.detail ?? response.statusText), { code: body.code });
+  return body;
+}
+
+function stopFollowing() {
+  listing.run?.abort();
+  listing.run = null;
+}
+
+async function follow() {
+  stopFollowing();
+  const { signal } = (listing.run = new AbortController());
+  const { keyspace, prefix, start } = listing.query;
+  const range = `${encodeURIComponent(keyspace)}?${start === undefined ? `prefix=${percent(prefix)}` : `start=${percent(start)}`}`;
+  while (!signal.aborted && !login.needed) {
+    const status = await followOnce(range, signal);
+    if (signal.aborted) return;
+    listing.status = status;
+    changed();
+    await pause(RESCAN_MS);
+  }
+}
+
+/* Returns the status to show until the next attempt. Without a watch, the scan still runs. */
+async function followOnce(range, stopped) {
+  const connection = new AbortController(), signal = AbortSignal.any([stopped, connection.signal]);
+  let status = "reconnecting", second = 0, characters = 0, timer = setTimeout(() => connection.abort(), WATCH_SILENT_MS);
+  const rescan = () => { status = "refreshing"; connection.abort(); };
+  const take = (event) => {
+    takeChange(decodeItem(event));
+    if (event.type === "delete" && listing.edge !== null && listing.items.length < SCAN_LIMIT / 2) rescan();
+  };
+  try {
+    const response = await authorizedFetch(`/v1/watch/${range}&timeout_ms=${RESCAN_MS}`, { signal });
+    await loadKeys(range, signal);
+    if (!response.ok) return status;
+    listing.status = "live";
+    changed();
+    await readEvents(response.body, { put: take, delete: take }, (length) => {
+      clearTimeout(timer);
+      timer = setTimeout(() => connection.abort(), WATCH_SILENT_MS);
+      if (performance.now() - second > 1_000) [second, characters] = [performance.now(), 0];
+      characters += length;
+      if (characters > FLOOD_CHARACTERS) rescan();
+      signal.throwIfAborted();
+    });
+  } catch (error) {
+    if (!signal.aborted) listing.problem = error.message;
+  } finally {
+    clearTimeout(timer);
+    connection.abort();
+  }
+  return status;
+}
+
+async function loadKeys(range, signal) {
+  const items = [], wanted = listing.pages * SCAN_LIMIT;
+  let cursor = "";
+  for (let pages = 0; cursor !== null && pages < listing.pages * PAGES_MAX && items.length < wanted; pages += 1) {
+    const page = await fetchJson(`/v1/kv/${range}&limit=${Math.min(SCAN_LIMIT, wanted - items.length)}${cursor && `&cursor=${cursor}`}`, { signal });
+    items.push(...page.items.map(decodeItem));
+    cursor = page.cursor;
+  }
+  signal.throwIfAborted();
+  Object.assign(listing, { items, edge: cursor === null ? null : items.at(-1)?.key ?? "", problem: "", loaded: true });
+  if (browser.chosen && isListed(browser.chosen.key)) {
+    browser.chosen = items.find((item) => item.key === browser.chosen.key) ?? { ...browser.chosen, type: "delete" };
+  }
+}
+
+function isListed(key) {
+  const { prefix = "", start = "" } = listing.query;
+  return key.startsWith(prefix) && key >= start && (listing.edge === null || key <= listing.edge);
+}
+
+/* The scan, or the response to an edit, may already be ahead of a change. */
+function takeChange(item) {
+  if (item.key === browser.chosen?.key && item.mod_revision > browser.chosen.mod_revision) browser.chosen = item;
+  changed();
+  if (!isListed(item.key)) return;
+  const { items } = listing, at = items.findLastIndex((one) => one.key < item.key) + 1, known = items[at]?.key === item.key;
+  if (known && items[at].mod_revision >= item.mod_revision) return;
+  items.splice(at, known ? 1 : 0, ...(item.type === "delete" ? [] : [item]));
+  if (items.length > listing.pages * SCAN_LIMIT) {
+    items.pop();
+    listing.edge = items.at(-1).key;
+  }
+}
