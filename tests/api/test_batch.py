@@ -128,7 +128,7 @@ async def test_limits_of_batches(api: Served) -> None:
     response, _ = await api.call("POST", PATH, json={"operations": [put] * 1_000})
     assert response.status == 200
     long_value = {**put, "value": "x" * (LIMITS.value_bytes_max + 1)}
-    for operations in ([put] * 1_001, [long_value], [{**put, "key": "k" * 481}]):
+    for operations in ([put] * 1_001, [long_value], [{**put, "key": "k" * 4_097}]):
         with pytest.raises(TooLarge):
             decode_batch(json.dumps({"operations": operations}).encode(), "application/json", LIMITS)
 

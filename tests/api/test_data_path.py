@@ -142,7 +142,7 @@ async def test_both_ways_refuse_alike(start: Serve, code: Code) -> None:
         ("GET", "/v1/kv/default/%zz", (), None),
         ("GET", "/v1/kv/nope/k", (), None),
         ("GET", "/v1/kv//k", (), None),
-        ("GET", "/v1/kv/default/" + "a" * 481, (), None),
+        ("GET", "/v1/kv/default/" + "a" * 4_097, (), None),
         ("GET", "/v1/kv/default/k#f", (), None),
         ("GET", "http://x/v1/kv/default/k", (), None),
         ("GET", "/v1/limits", (), None),

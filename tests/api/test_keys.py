@@ -56,8 +56,8 @@ async def test_a_key_is_any_bytes(api: Served, path: str, key: bytes) -> None:
         ("%4", Code.INVALID),
         ("%zz", Code.INVALID),
         ("a%", Code.INVALID),
-        ("a" * 481, Code.TOO_LARGE),
-        ("%00" * 481, Code.TOO_LARGE),
+        ("a" * 4_097, Code.TOO_LARGE),
+        ("%00" * 4_097, Code.TOO_LARGE),
     ],
 )
 async def test_what_is_no_key_is_refused_before_the_router(api: Served, path: str, code: Code) -> None:

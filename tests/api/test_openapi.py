@@ -47,7 +47,7 @@ def test_every_route_is_described_and_nothing_else() -> None:
     routes = {
         (route.method, route.resource.canonical)
         for route in app.router.routes()
-        if route.resource is not None and (route.method not in IMPLIED or "{key}" in route.resource.canonical)
+        if route.resource is not None and (route.method not in IMPLIED or "/kv/{keyspace}/" in route.resource.canonical)
     }
     described = {(method.upper(), path) for path, item in DOCUMENT["paths"].items() for method in item}
     assert routes == described
@@ -118,7 +118,7 @@ CROSS_RULES = re.compile(
     "max_staleness_ms needs consistency=stale|wait_ms requires the version|there is no keyspace "
     "|specify only one condition|give a prefix, or start and end|specify either a range"
     "|the range start must|(the|invalid) cursor|.*_base64 is not base64|malformed batch: Invalid base64"
-    "|specify either shards or a keyspace"
+    "|specify either shards or a keyspace|count=true cannot|operation [0-9]+: ttl needs"
     "|malformed body: (a grant takes|Invalid base64|the name .* is reserved|.* listed twice)|.* have the same token"
     "|specify at or at_base64|operation [0-9]+: give (key|value|expected) or |If-None-Match: [*] requires"
 )
@@ -133,7 +133,9 @@ def pack(context: SerializationContext, value: Any) -> bytes:
 
 
 # The stream answers 101 to what its parameters would describe, and then is no HTTP: test_stream_socket has it.
-schema = schemathesis.openapi.from_dict(DOCUMENT, config=CONFIG).exclude(path=["/v1/stream", "/v1/events"])
+schema = schemathesis.openapi.from_dict(DOCUMENT, config=CONFIG).exclude(
+    path=["/v1/stream", "/v1/events", "/v1/watch/{keyspace}"]
+)
 
 
 @schema.hook

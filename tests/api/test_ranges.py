@@ -146,8 +146,8 @@ async def test_deleting_needs_to_be_told_what(api: Served) -> None:
         ("key=a", "INVALID"),
         ("prefix=a&prefix=b", "INVALID"),
         ("max_staleness_ms=1", "INVALID"),
-        ("start=" + "a" * 481, "TOO_LARGE"),
-        ("prefix=" + "%FF" * 481, "TOO_LARGE"),
+        ("start=" + "a" * 4_097, "TOO_LARGE"),
+        ("prefix=" + "%FF" * 4_097, "TOO_LARGE"),
     ],
 )
 async def test_a_malformed_page_is_refused(api: Served, query: str, code: str) -> None:

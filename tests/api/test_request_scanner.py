@@ -9,6 +9,7 @@ from unittest.mock import Mock
 
 from aiohttp.http import HttpRequestParser
 
+from kvstore.api.connection import REQUEST_LINE_BYTES_MAX
 from kvstore.api.request_scanner import RequestScanner
 from kvstore.api.rest.fast_path import WANTED_HEADERS
 
@@ -21,6 +22,7 @@ INSERTS = (
     *(b"\r\n" + one for one in (b"", b" x", b"host: y", b"Connection: close", b"Content-Length: 0", b"Accept:")),
     b"",
     b"x" * 9_000,
+    b"x" * 33_000,
 )
 
 
@@ -49,7 +51,7 @@ async def test_aiohttp_reads_every_returned_request_the_same_way() -> None:
         request = RequestScanner(WANTED_HEADERS).feed(data)
         if request is None or not request.path.startswith("/v1/kv/"):
             continue
-        parser = HttpRequestParser(protocol, asyncio.get_running_loop(), 1 << 16)
+        parser = HttpRequestParser(protocol, asyncio.get_running_loop(), 1 << 16, max_line_size=REQUEST_LINE_BYTES_MAX)
         ((head, body),), _, _ = parser.feed_data(data)
         assert (head.method, head.path, head.should_close) == (request.method, request.path, False), data
         assert (body.is_eof(), body.read_nowait(-1)) == (True, request.body), data

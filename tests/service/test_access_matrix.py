@@ -27,11 +27,20 @@ ALLOWED = {  # any other route is for admins
     "DELETE /v1/kv/{keyspace}/{key}": WRITERS | {"prefix"},
     "GET /v1/kv/{keyspace}": READERS,
     "DELETE /v1/kv/{keyspace}": WRITERS,
+    "GET /v1/ttl/{keyspace}/{key}": READERS | {"prefix"},
+    "PUT /v1/ttl/{keyspace}/{key}": WRITERS | {"prefix"},
+    "DELETE /v1/ttl/{keyspace}/{key}": WRITERS | {"prefix"},
+    "POST /v1/incr/{keyspace}/{key}": WRITERS | {"prefix"},
+    "GET /v1/history/{keyspace}/{key}": READERS | {"prefix"},
+    "GET /v1/watch/{keyspace}": READERS,
+    "POST /v1/watch/{keyspace}": READERS | {"prefix"},
     "POST /v1/batch/{keyspace}": WRITERS,
     "POST /v1/restore/{keyspace}": OWNERS,
     "GET /v1/shards/{id}/backup": READERS,
 }
 OPTIONS = {
+    "PUT /v1/ttl/{keyspace}/{key}": {"params": {"ttl": "600"}},
+    "POST /v1/watch/{keyspace}": {"params": {"prefix": "a/"}},
     "DELETE /v1/kv/{keyspace}": {"params": {"all": "true"}},
     "POST /v1/batch/{keyspace}": {"json": {"operations": [{"op": "put", "key": "b", "value": "1"}]}},
     "POST /v1/restore/{keyspace}": {"data": ops.encode([b"a/", 1, []])},
@@ -52,7 +61,23 @@ OPERATIONS = [
     (ops.DeleteRange(0, b"a/", b"a0"), WRITERS | {"prefix"}),
     (ops.DeleteRange(0, b"a/", b"a0\0"), WRITERS),
     (ops.Restore(0, b"a/", 1, []), OWNERS),
+    (ops.TimedRestore(0, b"a/", 1, [], []), OWNERS),
 ]
+RANGES = [(b"a0", READERS | {"prefix"}), (b"a0\0", READERS), (b"", READERS)]  # by end; all start at a/
+for end, readers in RANGES:
+    OPERATIONS += [(kind(0, b"a/", end), readers) for kind in (ops.ScanKeys, ops.Count, ops.ScanTtls)]
+    OPERATIONS += [(ops.ReadChanges(0, b"a/", [(b"a/", 1)], end), readers)]
+for key, also in ((b"a/1", {"prefix"}), (b"b", set())):
+    OPERATIONS += [
+        (ops.GetTtl(0, key), READERS | also),
+        (ops.GetAt(0, key, 1), READERS | also),
+        (ops.KeyHistory(0, key), READERS | also),
+        (ops.TimedPut(0, key, b"", 600_000), WRITERS | also),
+        (ops.TimedCas(0, key, b"", 0, None, 600_000), WRITERS | also),
+        (ops.Batch(0, [ops.TimedPut(0, key, b"", 600_000)]), WRITERS | also),
+        (ops.Incr(0, key, 1), WRITERS | also),
+        (ops.SetTtl(0, key, 0), WRITERS | also),
+    ]
 
 
 async def test_every_route_and_operation_has_a_rule_that_holds_for_every_role(monkeypatch):
@@ -62,6 +87,7 @@ async def test_every_route_and_operation_has_a_rule_that_holds_for_every_role(mo
             await check_route(api, route.method, route.resource.canonical)
         assert {type(one) for one, _ in OPERATIONS} == set(get_args(ops.Mutation | ops.ReadOperation))
         frames = {stream.Hello, stream.Ping, stream.GetRoutes, stream.Read, stream.Mutate}
+        frames |= {stream.Watch, stream.Credit, stream.Cancel}  # the last two affect only their own connection
         assert set(get_args(stream.Request)) == frames, "a new frame needs an access rule"
         for who in sorted(KNOWN):
             await check_stream(api, who)
@@ -100,4 +126,8 @@ async def check_stream(api, who):
                     assert (refusal.code, refusal.routes) == (Code.FORBIDDEN, ()), (who, operation)
                     assert "default" not in refusal.message
             assert (await ask(socket, frame(operation, shard=1, keyspace=1))).code == Code.FORBIDDEN
+    for end, allowed in RANGES:
+        async with api.stream(who) as socket:
+            reply = await ask(socket, stream.Watch(1, "default", b"a/", end))
+            assert type(reply) is stream.Watching if who in allowed else reply.code == Code.FORBIDDEN, (who, end)
     assert await api.status(who, "GET", "/v1/shards/1/backup") == 403

@@ -1,0 +1,89 @@
+"""The watch endpoint over a scripted source: encoding, token frequency, backpressure and shutdown."""
+
+import asyncio
+import json
+import random
+from base64 import b64decode
+
+import pytest
+
+from kvstore.api.rest import watch
+from kvstore.api.rest.arguments import ttl_in
+from kvstore.api.rest.sse import WatchEncoder
+from kvstore.base.errors import Compacted, Invalid
+from kvstore.base.limits import TTL_MS_MAX
+from tests.api.fake_watch import FakeSource, next_event, parse
+from tests.api.test_hardening import until
+
+WATCH = "/v1/watch/default"
+
+
+def test_any_bytes_survive_and_cannot_forge_a_message():
+    rng, source = random.Random(1), FakeSource()
+    encoder = WatchEncoder(source.token, previous=False, progress=False, all_ids=False)
+    parts = [b"\n\n", b"\r", b"id: x", b"\xff", b"\0", b'"', "\u2028".encode()]
+    for _ in range(200):
+        data = b"".join(rng.choices(parts, k=4))
+        (event,) = source.put(data, data)
+        (one,) = parse(b"".join(encoder.chunks([event])))
+        assert one["id"] == event.token
+        for name in ("key", "value"):
+            assert (one[name].encode() if name in one else b64decode(one[f"{name}_base64"])) == data
+
+
+@pytest.mark.parametrize("all_ids", [False, True])
+def test_long_tokens_take_at_most_half_of_the_stream(all_ids):
+    source = FakeSource(shards=500)
+    encoder = WatchEncoder(source.token, previous=False, progress=False, all_ids=all_ids)
+    events = [source.put(b"k", b"v")[0] for _ in range(200)]
+    data = b"".join(encoder.chunks(events))
+    ids = [(one["id"], event.token) for one, event in zip(parse(data), events, strict=True) if "id" in one]
+    assert all(sent == exact for sent, exact in ids)
+    assert len(ids) == 200 if all_ids else 0 < len(ids) * len(source.token) <= len(data) / 2
+    assert parse(encoder.closing(Compacted()))[0]["id"] == source.token
+
+
+def test_any_ttl_text_is_in_range_or_invalid():
+    assert [ttl_in({"ttl": text}) for text in (b"1.1", b".0011", b"1e-30", b"2E3")] == [1_100, 2, 1, 2_000_000]
+    rng = random.Random(2)
+    for _ in range(2_000):
+        text = b"".join(rng.choices([b"0", b"9", b"999", b".", b"e", b"-", b"nan", b"_", b"\xff"], k=rng.randrange(5)))
+        try:
+            assert 0 < ttl_in({"ttl": text}) <= TTL_MS_MAX
+        except Invalid:
+            continue
+
+
+async def test_an_error_is_the_last_event(api):
+    async with api.http.get(api.url + WATCH) as response:
+        (source,) = api.router.sources
+        source.put(b"k", b"v")
+        source.queue.put_nowait(Compacted())
+        opening, put, error = parse(await response.read())
+    assert opening["id"] != put["id"] == error["id"]
+    assert (error["event"], error["code"], source.closed) == ("error", "COMPACTED", True)
+
+
+async def test_streams_are_limited_and_a_departed_client_frees_its_place(start, monkeypatch):
+    monkeypatch.setattr(watch, "CONNECTIONS_SHARE", 1.5 / watch.budget_for(watch.open_files_limit()).clients)
+    monkeypatch.setattr(watch, "KEEPALIVE_SECONDS", 0.01)
+    api = await start()
+    for _ in range(2):
+        async with api.http.get(api.url + WATCH, raise_for_status=True):
+            assert (await api.problem("GET", WATCH))["code"] == "OVERLOADED"
+            assert json.loads((await api.call("GET", "/v1/kv/default"))[1])["items"] == []
+        await until(lambda: all(source.closed for source in api.router.sources))
+
+
+async def test_a_stalled_reader_is_not_buffered_for_and_does_not_delay_shutdown(api):
+    async with api.http.get(api.url + WATCH), api.http.get(api.url + WATCH) as reading:
+        stalled, value = api.router.sources[0], b"v" * (1 << 20)
+        for _ in range(200):
+            stalled.put(b"k", value)
+        connections = api.runner.server.state.connections
+        await until(lambda: any(one.transport.get_write_buffer_size() for one in connections))
+        await asyncio.sleep(0.05)
+        assert stalled.queue.qsize() > 150
+        await api.runner.drain()
+        assert all(source.closed for source in api.router.sources)
+        assert (await next_event(reading))["code"] == "UNAVAILABLE"
