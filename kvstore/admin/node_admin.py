@@ -26,6 +26,7 @@ from kvstore.admin.observation import Observation
 from kvstore.admin.peer_api import PeerClient, encode_records
 from kvstore.admin.placement import PlacementAdmin
 from kvstore.admin.policy import PolicyAdmin
+from kvstore.admin.retention import Retention
 from kvstore.admin.shards import ShardAdmin
 from kvstore.admin.status import NodeStatus
 from kvstore.admin.tenant_reports import TenantReports
@@ -74,6 +75,7 @@ class NodeAdmin:
         self._gossip = gossip
         self.coordinator: Coordinator | None = None
         self.policy = PolicyAdmin(environment, self, peers, gossip, policy or PolicyCache())
+        self.retention = Retention(host, peers, self.policy.cache)
         self.placement = PlacementAdmin(host, self)
         self.known_keyspaces = router.keyspaces
         self.keyspaces = KeyspaceAdmin(
@@ -137,6 +139,7 @@ class NodeAdmin:
             **self._shards.operations,
             **self.placement.operations,
             **self.policy.operations,
+            **self.retention.operations,
             **self.defrag.operations,
             **self.credentials.operations,
             **self.tenants.operations,

@@ -38,6 +38,7 @@ from kvstore.host.read_index import ReadIndexBatcher
 from kvstore.host.read_rounds import ReadRounds, wants_round
 from kvstore.host.rollback import RollbackGuard
 from kvstore.host.shared_rounds import ALL_GROUPS
+from kvstore.host.upkeep import Upkeep
 from kvstore.replica.apply import Applier
 from kvstore.replica.environment import Environment
 from kvstore.replica.replica import Replica
@@ -101,6 +102,7 @@ class HostCore:
         self.hibernation = Hibernation(self.replicas, self.liveness, election_ticks=election_ticks)
         self.campaign_limiter = CampaignLimiter(self.replicas)
         self.rollback = RollbackGuard(environment, self.replicas, self.mark)
+        self.upkeep = Upkeep(environment, self.replicas, self.mark)
         self.commit_piggyback = CommitPiggyback()
         self.read_rounds = ReadRounds(self.liveness)
         self.read_index = ReadIndexBatcher(environment, self.replicas, self.read_rounds, self.hibernation, self.mark)
@@ -113,6 +115,7 @@ class HostCore:
         assert replica.group not in self.replicas
         self.replicas[replica.group] = replica
         self.hibernation.awake[replica.group] = replica
+        self.environment.upkeep_wanted[replica.group] = None
         self.mark(replica)
 
     def remove(self, group: int) -> Replica:
@@ -152,6 +155,7 @@ class HostCore:
                 silent.append(node)
         self._mark_all(hibernation.tick())
         self.campaign_limiter.tick()
+        self.upkeep.tick(now_ms)
         for replica in hibernation.awake.values():
             self._tick_one(replica, now_ms)
         return silent
@@ -250,6 +254,7 @@ class HostCore:
     def peer_up(self, node: str, boot: str) -> list[tuple[int, int]]:
         """Handle a new connection. If the peer restarted, return (group, rank) for each group that it led."""
         event = self.liveness.on_up(node, boot)
+        self.upkeep.on_peer_up(node)
         self.read_rounds.on_liveness()
         orphans = self._orphaned_by(node, self.replicas) if event is PeerEvent.REPLACED else []
         self._mark_all(self.hibernation.on_node(node, event))
@@ -448,7 +453,9 @@ class HostCore:
             return  # the common case under load
         replica.settled_as = standing
         self.peer_set.settle(replica.group, replica.state, now_ms)
-        self.leadership_changed |= replica.take_leader_change()
+        if replica.take_leader_change():
+            self.leadership_changed = True
+            self.upkeep.on_change(replica)
         if replica.take_route_change():
             self.changed_routes[replica.group] = None
         if replica.removed:

@@ -34,6 +34,15 @@ def add_host_gauges(metrics: Metrics, host: HostDriver) -> None:
             "reads": sum(len(one.reads.waiting) for one in replicas.values()),
         },
     )
+
+    def history_bytes() -> dict[str, float]:
+        return {"": sum(one.state.history.size for one in replicas.values() if one.state and one.state.history)}
+
+    def ttl_keys() -> dict[str, float]:
+        return {"": sum(len(one.countdown.queue) for one in replicas.values() if one.state)}
+
+    metrics.add_gauge("kvstore_history_bytes", history_bytes)
+    metrics.add_gauge("kvstore_ttl_keys", ttl_keys)
     environment = host.environment
     metrics.add_gauge("kvstore_clock_seconds", lambda: {"": environment.clock.wall_ms() / 1_000})
     metrics.add_gauge("kvstore_disk_full", lambda: {"": environment.disk_full})

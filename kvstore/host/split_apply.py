@@ -101,6 +101,8 @@ class SplitApply:
         replica = make_replica(self.environment, group, log, state, newborn=newborn)
         created.append(replica)
         replica.starting = write is not None
+        replica.countdown = pending.countdown
+        replica.countdown.serve_reads()
         replica.stamps = parent.stamps.fork()
         if old is not None:
             old.end_requests("the replica is being reinitialized by a split")

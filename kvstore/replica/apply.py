@@ -121,10 +121,14 @@ class Applier:
                 replica.proposals.put_back(own)  # stopping the replica then reports an unknown outcome
             raise
         replica.stamps.on_applied(state.stamp, environment.clock.boot_ms())
+        environment.upkeep_wanted[replica.group] = None
+        if state.timers.changed or state.timers.measured:
+            replica.countdown.follow()
         environment.metrics.applies += (operations := sum(map(len, answers)))
         environment.apply_left -= max(operations, state.changes)
         if own is not None:
             environment.metrics.commit_seconds.observe(environment.clock.perf() - own.proposed_at)
+            environment.metrics.keys_expired += state.expired
             environment.slow.on_write(replica.group, own)
             replica.proposals.on_done(own, environment.slow.iteration_ms)
             stamp = state.stamp

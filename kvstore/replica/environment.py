@@ -21,6 +21,7 @@ from kvstore.base.versions import ClusterVersion
 from kvstore.replica.cluster_time import ClusterTime
 from kvstore.replica.long_work import LongWork
 from kvstore.replica.slow_requests import SlowLog
+from kvstore.state.history import Settings
 from kvstore.storage.protocol import LogStore, StateStore
 
 
@@ -75,6 +76,9 @@ class Environment:
     behind: dict[int, None] = field(default_factory=dict)  # groups that ran out of budget, in resume order
     find_routes: Callable[[int, Sequence[bytes]], tuple[Route, ...]] = _no_routes
     """(keyspace, user keys) -> the last known routes of the shards that hold them."""
+    settings_of: Callable[[int], Settings | None] = lambda keyspace: None
+    """What a keyspace's shards should use; None = leave them alone. Replaced whenever the policy changes."""
+    upkeep_wanted: dict[int, None] = field(default_factory=dict)  # groups that host/upkeep should visit, in order
     long_work: LongWork = field(default_factory=LongWork)
     slow: SlowLog = field(init=False)
     cluster_time: ClusterTime = field(init=False)

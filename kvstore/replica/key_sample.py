@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 from itertools import chain
 
+from kvstore.base.limits import KEY_BYTES_MAX
 from kvstore.base.operations import Mutation, ReadOperation, first_key
 
 KEYS = 256
@@ -55,7 +56,7 @@ class KeySample:
         operations = list(chain.from_iterable(frames))
         while self._left < 0:
             if -self._left <= len(operations):
-                self._keys.append(first_key(operations[self._left]))
+                self._keys.append(first_key(operations[self._left])[:KEY_BYTES_MAX])
             # Vary the gaps, or a periodic workload would always be sampled at the same position.
             self._phase = (self._phase + GOLDEN) % 1.0
             self._left += 1 + round(2 * (self._step - 1) * self._phase)

@@ -64,10 +64,14 @@ class Proposals:
         """Queue a request for the next entry. Return False if the queue is full."""
         if self.staged_bytes + request.bytes > STAGED_BYTES_MAX:
             return False
+        self.add(request)
+        return True
+
+    def add(self, request: WriteRequest) -> None:
+        """Queue a request even if the queue is full."""
         self.staged.append(request)
         self.staged_bytes += request.bytes
         self.operations += request.operations
-        return True
 
     def has(self, request: WriteRequest) -> bool:
         """Whether the request is staged, or proposed but not yet applied."""
@@ -96,7 +100,7 @@ class Proposals:
         if only_admin_commands:
             for request in staged:
                 if not isinstance(request, AdminRequest) and request.reply is not None:
-                    self.stage(request)
+                    self.add(request)
             staged = [request for request in staged if isinstance(request, AdminRequest)]
         groups = _cut([request for request in staged if request.reply is not None])
         payloads = [encode_payload(stamp, [request.command for request in group]) for group in groups]

@@ -18,13 +18,16 @@ from collections.abc import Callable, Collection, Sequence
 from kvstore.base.config import ReadMode
 from kvstore.base.errors import Code, DamagedRecord
 from kvstore.base.limits import DEADLINE_MS_MAX, SERVE_SECONDS_MAX
-from kvstore.base.operations import Delete, DeleteRange, Mutation, ReadOperation, Restore, first_key
+from kvstore.base.operations import Delete, DeleteRange, Mutation, ReadOperation, first_key
 from kvstore.base.shards import Route, ShardDescriptor
 from kvstore.base.stream import LINEARIZABLE, Mutate, Read, Refused, Results
 from kvstore.base.versions import Feature
 from kvstore.replica import admin_command
+from kvstore.replica.countdown import Countdown
 from kvstore.replica.environment import Environment
+from kvstore.replica.feature_gate import check_features
 from kvstore.replica.healing import Healing
+from kvstore.replica.maintainer import Maintainer
 from kvstore.replica.membership import was_removed
 from kvstore.replica.proposals import Proposals
 from kvstore.replica.read_queue import Reads, Round
@@ -48,6 +51,8 @@ needs (placement/execution/shard_merge), so a long wait means corruption, and th
 class Replica:
     """A replica of one shard on this node. `state` is None until its first snapshot is installed."""
 
+    countdown: Countdown  # exists once there is a state
+
     def __init__(
         self,
         *,
@@ -65,6 +70,7 @@ class Replica:
         self.state = state
         self.environment = environment
         self.proposals = Proposals()
+        self.maintainer = Maintainer(self.proposals, environment)
         self.splits = SplitHints()
         self._freezing: AdminRequest | None = None  # a staged or proposed PrepareMerge
         self.reads = Reads(prefix=f"{replica_id}.{environment.boot}.".encode())
@@ -89,6 +95,7 @@ class Replica:
         self._held_at_ms = -1  # start of the wait for a merge source; -1 = not waiting
         self._deposed_at_ms = -1  # when leadership was lost with proposals pending; -1 = none, or already handled
         if state is not None:
+            self.countdown = Countdown(state.timers, environment.clock)
             self.learn_membership()
 
     # -- status -----------------------------------------------------------------------------------------------------
@@ -239,13 +246,12 @@ class Replica:
             code = self.environment.refuses_writes(only_deletes=only_deletes)
             if code is not None:
                 refused = refusal(frame.id, code)
-        version = self.environment.cluster_version
-        if refused is None and not version.allows(Feature.RESTORE) and Restore in map(type, operations):
-            refused = refusal(frame.id, Code.UNAVAILABLE, version.refusal(Feature.RESTORE))
         if refused is not None:
             self.environment.metrics.proposals_dropped += len(operations) if refused.code == Code.OVERLOADED else 0
             reply(self._known_answer(frame, operations) or refused)
             return None
+        assert self.state is not None
+        self.maintainer.configure(self.state, self.raw.term)  # first, so that the settings apply to this write
         write = command_of(frame, self.environment)
         now_ms = self.environment.clock.boot_ms()
         request = WriteRequest(
@@ -293,7 +299,7 @@ class Replica:
             return self._refuse_as_follower(frame, operations)
         if state.check_keys(frame.version, operations) is not None:
             return self.refuse_route(frame.id, operations)
-        return None
+        return check_features(frame.id, operations, state, self.environment)
 
     def _known_answer(self, frame: Mutate, operations: Sequence[Mutation]) -> Results | None:
         """The stored results of a retry that cannot be staged. Without this, both halves of a split would refuse a
@@ -320,6 +326,9 @@ class Replica:
 
     def add_read(self, frame: Read, operations: list[ReadOperation], reply: ReplyTo) -> ReadRequest | None:
         """Answer a frame of reads immediately if possible. Otherwise queue it for a round, or refuse it."""
+        if self.state is not None and (refused := check_features(frame.id, operations, self.state, self.environment)):
+            reply(refused)
+            return None
         now_ms = self.environment.clock.boot_ms()
         request = ReadRequest(
             frame_id=frame.id,
@@ -540,6 +549,8 @@ class Replica:
         self.committed.clear()
         self.note_held(False)
         self.state = state
+        self.countdown = Countdown(state.timers, self.environment.clock)
+        self.environment.upkeep_wanted[self.group] = None
         self.stamps.on_applied(state.stamp, self.environment.clock.boot_ms())
         self.learn_membership()
 

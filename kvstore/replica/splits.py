@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from kvstore.base.operations import Failure
 from kvstore.base.shards import ReplicaRole, ShardDescriptor
 from kvstore.replica import admin_command
+from kvstore.replica.countdown import Countdown
 from kvstore.replica.proposals import ProposedEntry
 from kvstore.replica.replica import Replica
 from kvstore.replica.requests import AdminRequest
@@ -32,6 +33,7 @@ class PendingChild:
 
     parent: Replica
     state: ShardState  # the child's
+    countdown: Countdown
     index: int  # of the split in the parent's log
     leads: bool  # the local replica leads the child's first term without an election
 
@@ -48,7 +50,8 @@ def apply_split(
         admin_command.answer(own, state.stamp, outcome)
         return
     leads = own is not None and _inherits(replica, entry, own, outcome.descriptor)
-    children.append(PendingChild(replica, outcome, entry.index, leads=leads))
+    countdown = replica.countdown.split(split.key, outcome.timers)
+    children.append(PendingChild(replica, outcome, countdown, entry.index, leads=leads))
     replica.splits.note_child(outcome.descriptor, leads=leads)
     environment.metrics.splits += 1
     logger.info("group %d: split at %r; the right half is shard %d", replica.group, split.key, split.child)

@@ -39,6 +39,10 @@ from kvstore.base.operations import (
     Restored,
     Result,
     Scan,
+    SetTtl,
+    TimedCas,
+    TimedPut,
+    TimedRestore,
 )
 from kvstore.base.shards import ShardDescriptor, keyspace_prefix
 from kvstore.state.change_log import ChangeLog
@@ -46,6 +50,7 @@ from kvstore.state.data import ShardData
 from kvstore.state.history import Settings
 from kvstore.state.reads import next_key
 from kvstore.state.shard_meta import StateLimits
+from kvstore.state.timers import Timers
 from kvstore.storage.protocol import ABSENT, BlindPut, Held, Record
 
 STALE_ROUTE: Final = Failure(int(Code.STALE_ROUTE), "The route is out of date: the shard's range has changed.")
@@ -56,6 +61,7 @@ _OF_ONE_KEY: Final = (Put, Delete, Cas, Get)  # an inline union would be rebuilt
 BATCH_TOO_LARGE: Final = Failure(
     int(Code.TOO_LARGE), "The values that this batch reads are too large for one response."
 )
+_TIMED: Final = (TimedPut, TimedCas)
 _INTEGER: Final = re.compile(rb"-?[0-9]{1,19}")
 
 
@@ -71,17 +77,25 @@ class Executor:
         "budget",
         "changes",
         "end",
+        "expired",
         "fresh_bytes",
         "log",
         "prefix",
         "revision",
         "settings",
+        "stamp",
         "start",
+        "timers",
         "uncounted",
     )
 
-    def __init__(self, store: ShardData, descriptor: ShardDescriptor, limits: StateLimits, revision: int) -> None:
+    def __init__(
+        self, store: ShardData, descriptor: ShardDescriptor, limits: StateLimits, revision: int, timers: Timers
+    ) -> None:
         self._store = store
+        self.timers = timers
+        self.stamp = 0  # of the current entry
+        self.expired = 0  # keys that expired in the last entry
         self._limits = limits
         self.revision = revision
         self.uncounted = revision  # revision minus the writes executed here; for statistics only
@@ -112,8 +126,10 @@ class Executor:
             self.uncounted += revision - self.revision
             self.revision = revision
 
-    def begin_entry(self) -> None:
+    def begin_entry(self, stamp: int) -> None:
         assert not self._undo
+        self.stamp, self.expired = stamp, 0
+        self.timers.begin_entry()
         self._revision_before = self.revision
         self._fresh_bytes_before = self.fresh_bytes
         self.budget = self._limits.result_bytes_max
@@ -127,6 +143,7 @@ class Executor:
         for key, held in reversed(self._undo):
             self._store.undo(key, held)
         self._undo.clear()
+        self.timers.roll_back()
         self.revision = self._revision_before
         self.fresh_bytes = self._fresh_bytes_before
 
@@ -159,6 +176,10 @@ class Executor:
     def execute(self, operation: Mutation) -> Result:
         """Execute the operation or return a Failure. Requires `covers`."""
         match operation:
+            case TimedPut():
+                self.revision += 1
+                self._write(self.prefix + operation.key, operation.value, self.revision, operation.ttl_ms)
+                return self.revision
             case Put():
                 return self.put(self.prefix + operation.key, operation.value)
             case Delete():
@@ -173,6 +194,8 @@ class Executor:
                 return self._restore(operation)
             case Incr():
                 return self._incr(operation)
+            case SetTtl():
+                return self._set_ttl(operation)
 
     def put(self, key: bytes, value: bytes) -> int:
         """Write a full key, which must be in the shard. This is the hot path."""
@@ -180,7 +203,9 @@ class Executor:
         self._write(key, value, revision)
         return revision
 
-    def _write(self, key: bytes, value: bytes, revision: int) -> None:
+    def _write(self, key: bytes, value: bytes, revision: int, ttl_ms: int = 0) -> None:
+        if ttl_ms or self.timers.elapsed:
+            self._time(key, ttl_ms)
         store, log = self._store, self.log
         if log is None:
             held = store.put_blind(key, value, revision)
@@ -205,6 +230,37 @@ class Executor:
             self.log.add(Change(key[KEYSPACE_PREFIX_BYTES:], revision, record, old))
         return record
 
+    def _time(self, key: bytes, ttl_ms: int) -> None:
+        """Restart a key's TTL, or remove it with 0."""
+        if ttl_ms:
+            self.timers.start(key, ttl_ms, self.stamp)
+        elif self.timers.elapsed:
+            self.timers.cancel(key)
+
+    def _set_ttl(self, operation: SetTtl) -> int:
+        key = self.prefix + operation.key
+        if (record := self._store.get(key)) is None:
+            return 0
+        self._time(key, operation.ttl_ms)
+        return record.mod_revision
+
+    def expire(self, timers: Sequence[tuple[bytes, int]]) -> None:
+        """Delete the keys that still have these timers. Large values end the step early; the leader repeats it."""
+        bytes_left = self._limits.delete_range_bytes_max
+        for key, serial in timers:
+            assert self.start <= key < self.end
+            timer = self.timers.get(key)
+            if timer is None or timer.serial != serial:
+                continue
+            old = self._store.get(key)
+            assert old is not None, "a timer has outlived its key"
+            self._remove(key, old)
+            self.revision += 1
+            self.expired += 1
+            bytes_left -= len(old.value)
+            if bytes_left <= 0:
+                break
+
     def put_internal(self, key: bytes, record: Record) -> None:
         """Write a record of storage/planes as part of the entry."""
         self._undo.append((key, self._store.put(key, record)))
@@ -218,6 +274,7 @@ class Executor:
     def _remove(self, key: bytes, old: Record) -> None:
         """Delete a key at the next revision, which the caller then takes."""
         self._undo.append((key, self._store.delete(key)))
+        self._time(key, 0)
         if self.log is not None:
             self.log.add(Change(key[KEYSPACE_PREFIX_BYTES:], self.revision + 1, None, old))
 
@@ -228,6 +285,8 @@ class Executor:
         old = self._store.get(key)
         value = b"0" if old is None else old.value
         if _INTEGER.fullmatch(value) and -(1 << 63) <= (total := int(value) + operation.delta) < 1 << 63:
+            if old is None:
+                self._time(key, operation.ttl_ms)
             return self._replace(key, b"%d" % total, old)
         self.budget -= len(value)
         return Mismatch(0, old)
@@ -249,6 +308,7 @@ class Executor:
             self.budget -= len(old.value) if old is not None else 0
             return Mismatch(0, old)
         if operation.value is not None:
+            self._time(key, operation.ttl_ms if type(operation) is TimedCas else 0)
             return self._replace(key, operation.value, old).mod_revision
         if old is None:
             return 0
@@ -272,7 +332,7 @@ class Executor:
             key = self.prefix + inner.key
             value = None if isinstance(inner, Delete) else inner.value
             if value is not None:
-                self._write(key, value, revision)
+                self._write(key, value, revision, inner.ttl_ms if isinstance(inner, _TIMED) else 0)
             elif (old := self._store.get(key)) is not None:
                 self._remove(key, old)
             else:
@@ -341,13 +401,16 @@ class Executor:
 
     def _restore(self, operation: Restore) -> Restored:
         written = len(self._undo)
-        for item in operation.records:
+        ttls_ms = operation.ttls_ms if isinstance(operation, TimedRestore) else [0] * len(operation.records)
+        assert len(ttls_ms) == len(operation.records)
+        for item, ttl_ms in zip(operation.records, ttls_ms, strict=True):
             key = self.prefix + item.key
             old = self._store.get(key)
             if old is not None and old.mod_revision >= item.mod_revision:
                 continue
             record = Record(item.value, item.mod_revision, item.create_revision, item.version)
             self._note(key, item.value, self._store.put(key, record))
+            self._time(key, ttl_ms)
         if self.settings is not None and len(self._undo) > written:
             # Records with old revisions cannot be events. A new revision without history ends every earlier position.
             self.raise_revision(self.revision + 1)

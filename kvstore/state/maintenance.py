@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from kvstore.state.history import Settings
+from kvstore.state.timeline import Timeline
 
 
 class Configure(msgspec.Struct, array_like=True, tag=1, frozen=True, forbid_unknown_fields=True):
@@ -16,5 +17,22 @@ class Configure(msgspec.Struct, array_like=True, tag=1, frozen=True, forbid_unkn
 class Compact(msgspec.Struct, array_like=True, tag=2, frozen=True, forbid_unknown_fields=True):
     """Drops the history that is too old at the entry's timestamp."""
 
+    keep_ms: int | None = None  # replaces the keyspace's retention time, because a disk is full
 
-Step = Configure | Compact
+
+class Expire(msgspec.Struct, array_like=True, tag=3, frozen=True, forbid_unknown_fields=True):
+    """Ends timers that have run out, except those that were restarted or cancelled since."""
+
+    plane: bytes
+    timers: list[tuple[bytes, int]]  # (full key, serial number)
+
+
+class Checkpoint(msgspec.Struct, array_like=True, tag=4, frozen=True, forbid_unknown_fields=True):
+    """Records how long the timers up to a serial number have run."""
+
+    plane: bytes
+    upto: int
+    elapsed: Timeline  # their start times, relative to the proposal; empty if none of them is left
+
+
+Step = Configure | Compact | Expire | Checkpoint

@@ -9,8 +9,9 @@ Invariant: without concurrent writes, following the cursors visits every key of 
 from __future__ import annotations
 
 from kvstore.base.limits import KEY_BYTES_MAX, KEYSPACE_PREFIX_BYTES
-from kvstore.base.operations import Item, Page, Scan, ScanKeys
+from kvstore.base.operations import Count, Counted, Item, Page, Scan, ScanKeys, ScanTtls, TimedPage
 from kvstore.state.data import ShardData
+from kvstore.state.timers import Timers
 
 
 def read_page(
@@ -36,6 +37,16 @@ def read_page(
         last = bound[KEYSPACE_PREFIX_BYTES:]
         cursor = last if operation.reverse else next_key(last, key_bytes_max)
     return Page(items, cursor, revision)
+
+
+def scan_result(operation: Scan, page: Page, prefix: bytes, timers: Timers) -> Page | Counted:
+    """Convert a page to the result that this kind of scan returns."""
+    if type(operation) is Count:
+        return Counted(len(page.items), page.cursor, page.revision)
+    if type(operation) is ScanTtls:
+        ttls_ms = [timers.left_ms(prefix + item.key) for item in page.items]
+        return TimedPage(page.items, page.cursor, page.revision, ttls_ms)
+    return page
 
 
 def next_key(key: bytes, key_bytes_max: int = KEY_BYTES_MAX) -> bytes | None:

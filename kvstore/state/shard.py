@@ -16,13 +16,12 @@ import msgspec
 
 from kvstore.base.errors import Code
 from kvstore.base.operations import (
-    Count,
-    Counted,
     Delta,
     Failure,
     Found,
     Get,
     GetAt,
+    GetTtl,
     KeyHistory,
     Mutation,
     Page,
@@ -50,9 +49,9 @@ from kvstore.state.command import (
 from kvstore.state.data import ShardData
 from kvstore.state.history import History, Settings
 from kvstore.state.history_reads import HistoryReader
-from kvstore.state.maintenance import Configure
+from kvstore.state.maintenance import Compact, Configure, Expire
 from kvstore.state.merge import FROZEN, MOVED, NOT_FROZEN, joined, merged, refuses_freeze
-from kvstore.state.reads import read_page
+from kvstore.state.reads import read_page, scan_result
 from kvstore.state.session import Answer, Session
 from kvstore.state.sessions import Sessions
 from kvstore.state.shard_meta import (
@@ -68,7 +67,8 @@ from kvstore.state.shard_meta import (
     encode_meta,
 )
 from kvstore.state.split import divide, first_members
-from kvstore.storage.planes import block_key
+from kvstore.state.timers import Timers
+from kvstore.storage.planes import TIMERS, block_key
 from kvstore.storage.protocol import Record, ShardChange, ShardImage
 from raft.types import ConfState
 
@@ -114,6 +114,7 @@ class ShardState:
         "merging",
         "observer",
         "stamp",
+        "timers",
     )
 
     def __init__(self, group: int, image: ShardImage, meta: ShardMeta, store: ShardData) -> None:
@@ -134,7 +135,8 @@ class ShardState:
         self._frozen_bytes = 0  # the executor's `fresh_bytes` now being flushed
         self._cut_off: list[tuple[ShardState, float]] = []  # children since the freeze, with their data share
         self._taken_in_by: ShardState | None = None
-        self._executor = Executor(store, meta.descriptor, meta.limits, meta.revision)
+        self.timers = Timers(store, TIMERS, meta.timers)
+        self._executor = Executor(store, meta.descriptor, meta.limits, meta.revision, self.timers)
         self._executor.settings = meta.settings
         self.history = meta.history
         self.observer: Callable[[Delta | None], None] | None = None
@@ -217,6 +219,11 @@ class ShardState:
         return self._executor.changes
 
     @property
+    def expired(self) -> int:
+        """Number of keys that expired in the last write entry."""
+        return self._executor.expired
+
+    @property
     def floor(self) -> int:
         """Results of mutations issued at or before this time (ms) may have been evicted."""
         return self._sessions.floor
@@ -248,7 +255,7 @@ class ShardState:
         before = self.stamp, self.history, self._executor.settings
         if stamp > self.stamp:
             self.stamp = stamp
-        self._executor.begin_entry()
+        self._executor.begin_entry(self.stamp)
         self._begin_changes()
         try:
             results = [
@@ -300,16 +307,27 @@ class ShardState:
             self._observed.append(delta if log.complete else None)
 
     def _maintain(self, command: Maintain) -> None:
-        executor = self._executor
         for step in command.steps():
-            self._end_changes()  # earlier writes of the entry fall under the earlier settings
-            if isinstance(step, Configure) and (
-                self.settings is None or step.settings.version >= self.settings.version
-            ):
-                executor.settings = step.settings
-            if executor.settings is not None:
-                self.history = self._history_or_empty().compacted(executor.settings, self.stamp)
-            self._begin_changes()
+            if isinstance(step, Configure | Compact):
+                self._retain(step)
+                continue
+            assert step.plane == TIMERS
+            if isinstance(step, Expire):
+                self._executor.expire(step.timers)
+            else:
+                self.timers.checkpoint(step.upto, step.elapsed)
+
+    def _retain(self, step: Configure | Compact) -> None:
+        self._end_changes()  # earlier writes of the entry fall under the earlier settings
+        settings = self.settings
+        if isinstance(step, Configure):
+            if settings is None or step.settings.version >= settings.version:
+                self._executor.settings = settings = step.settings
+        elif settings is not None and step.keep_ms is not None:
+            settings = msgspec.structs.replace(settings, history_ms=step.keep_ms)
+        if settings is not None:
+            self.history = self._history_or_empty().compacted(settings, self.stamp)
+        self._begin_changes()
 
     def _history_or_empty(self) -> History:
         return self.history or History.empty(self.descriptor, self.revision)
@@ -346,6 +364,7 @@ class ShardState:
             absorbed=self.absorbed,
             settings=self.settings,
             history=self.history and self.history.narrowed(right),
+            timers=self.timers.meta,
         )
         members = conf_to_tuple(first_members(right))
         image = ShardImage(FOUNDING_INDEX, FOUNDING_TERM, members, encode_meta(meta))
@@ -419,6 +438,7 @@ class ShardState:
             history = self._history_or_empty().joined(source._history_or_empty())
             self.history = history.compacted(executor.settings, max(self.stamp, source.stamp))
         executor.raise_revision(source.revision)
+        self.timers.absorb(source.timers)
         self._flushed_bytes += source._flushed_bytes
         self._frozen_bytes += source._frozen_bytes
         executor.fresh_bytes += source._executor.fresh_bytes
@@ -619,10 +639,9 @@ class ShardState:
             elif not executor.covers(operation):
                 return None
             elif isinstance(operation, Scan):
-                page = self.scan(operation)
-                results.append(
-                    Counted(len(page.items), page.cursor, page.revision) if type(operation) is Count else page
-                )
+                results.append(scan_result(operation, self.scan(operation), prefix, self.timers))
+            elif isinstance(operation, GetTtl):
+                results.append(None if self.get(operation.key) is None else self.timers.left_ms(prefix + operation.key))
             elif self.history is None:
                 results.append(NOT_ACTIVATED)
             else:
@@ -666,6 +685,7 @@ class ShardState:
             self._sessions.answer_bytes_over,
             self.settings,
             self.history,
+            self.timers.meta,
         )
         conf_state = conf_to_tuple(self.conf_state)
         blocks = () if self.history is None else self.history.blocks()

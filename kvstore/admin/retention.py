@@ -1,0 +1,59 @@
+"""Gives shard leaders what decides how much history they keep: the keyspaces' settings, and which disks are full."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any
+
+from kvstore.admin.peer_api import PeerClient
+from kvstore.base.errors import KVError
+from kvstore.base.ids import SYSTEM_KEYSPACE
+from kvstore.host.driver import HostDriver
+from kvstore.meta.policy import Policy, Tenant
+from kvstore.meta.policy_cache import PolicyCache
+from kvstore.state.history import Settings
+
+REPORT_SECONDS = 3.0
+
+
+class Retention:
+    def __init__(self, host: HostDriver, peers: PeerClient, cache: PolicyCache) -> None:
+        self._host = host
+        self._peers = peers
+        self._cache = cache
+        self.operations: Mapping[str, Callable[..., Awaitable[dict[str, Any]]]] = {"disk_full": self._on_disk_full}
+        cache.listeners.append(self._publish)
+        self._publish()
+
+    def _publish(self) -> None:
+        policy = self._cache.current or Policy()
+
+        def settings(tenant: Tenant) -> Settings:
+            return Settings(policy.version, tenant.history_seconds * 1_000, tenant.history_bytes, tenant.long_keys)
+
+        default = settings(Tenant())
+        known = {number: None if tenant.deleted else settings(tenant) for number, tenant in policy.tenants.items()}
+        known[SYSTEM_KEYSPACE] = None
+        self._host.environment.settings_of = lambda keyspace: known.get(keyspace, default)
+
+    async def run(self) -> None:
+        """Report a full disk to the leaders of the local replicas. A full node gives up its own leaderships."""
+        environment = self._host.environment
+        while True:
+            await asyncio.sleep(REPORT_SECONDS)
+            if environment.disk_full:
+                leaders = {one.leader_node: None for one in self._host.core.replicas.values() if not one.is_leader}
+                await asyncio.gather(*map(self._report, leaders))
+
+    async def _report(self, leader: str | None) -> None:
+        environment = self._host.environment
+        if (place := environment.address_of(leader)) is not None:
+            with contextlib.suppress(KVError):
+                await self._peers.admin(place.address, "disk_full", {"node": environment.node}, seconds=REPORT_SECONDS)
+
+    async def _on_disk_full(self, *, node: str) -> dict[str, Any]:
+        if node in self._host.environment.addresses:
+            self._host.core.upkeep.on_peer_full(node)
+        return {}

@@ -1,0 +1,154 @@
+"""Schedules the periodic work of shards: activation, history compaction, and loading and expiring timers.
+
+A shard is visited after it applied an entry or changed its role, and at its next deadline. Proposing a step wakes a
+hibernating group.
+
+Invariant: a tick costs nothing for a shard without due work, and a bounded amount for all others together. Shards
+           that it does not reach come first in the next tick.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from heapq import heappop, heappush
+
+from msgspec.structs import replace
+
+from kvstore.base.errors import DamagedRecord
+from kvstore.replica.environment import Environment
+from kvstore.replica.replica import Replica
+from kvstore.state.maintenance import Checkpoint, Compact, Expire
+from kvstore.state.shard import ShardState
+
+WORK_PER_MS = 50  # the budget, in expired keys; loading a timer counts as half of one
+PROPOSAL_COST = 40
+EXPIRE_KEYS_MAX = 240  # per step, which stays within ENTRY_BYTES_MAX with the longest keys
+EXPIRES_PENDING_MAX = 32  # steps per shard
+FULL_DISK_HISTORY_MS = 2_000  # enough for a watch to continue after a split or a leader change
+FULL_PEER_MS = 15_000  # how long a peer's report of a full disk counts
+SLEEP_MS_MAX = 60_000  # bounds the life of superseded alarms
+
+
+class Upkeep:
+    """One per node. `replicas` is the host's table, and `mark` schedules a replica for the next iteration."""
+
+    def __init__(
+        self, environment: Environment, replicas: Mapping[int, Replica], mark: Callable[[Replica], None]
+    ) -> None:
+        self._environment = environment
+        self._replicas = replicas
+        self._mark = mark
+        self._wanted = environment.upkeep_wanted
+        self._alarms: list[tuple[int, int]] = []  # a heap of (time, group)
+        self._alarm_of: dict[int, int] = {}  # by group: the one that counts
+        self._full_peers: dict[str, int] = {}  # by node: until when
+        self._conditions: object = None
+        self._work_left = 0
+
+    def on_change(self, replica: Replica) -> None:
+        """Handle a leader's new term or descriptor. A new member needs a checkpoint before it may come to lead."""
+        state = replica.state
+        if state is not None:
+            self._wanted[replica.group] = None
+            replica.countdown.want_checkpoint()
+            if _may_propose(replica) and replica.maintainer.configure(state, replica.raw.term):
+                self._mark(replica)
+
+    def on_peer_up(self, node: str) -> None:
+        """The peer may have restarted, and then does not know how long it was down."""
+        for replica in self._replicas.values():
+            state = replica.state
+            if state is not None and state.timers.elapsed and state.descriptor.replica_on(node) is not None:
+                self.on_change(replica)
+
+    def on_peer_full(self, node: str) -> None:
+        self._full_peers[node] = self._environment.clock.boot_ms() + FULL_PEER_MS
+
+    def tick(self, now_ms: int) -> None:
+        environment, wanted, alarms = self._environment, self._wanted, self._alarms
+        self._full_peers = {node: until for node, until in self._full_peers.items() if until > now_ms}
+        conditions = (
+            environment.cluster_version.text,
+            environment.settings_of,
+            environment.disk_full,
+            *self._full_peers,
+        )
+        if conditions != self._conditions:
+            self._conditions = conditions
+            wanted.update(dict.fromkeys(self._replicas))
+        while alarms and alarms[0][0] <= now_ms:
+            at, group = heappop(alarms)
+            if self._alarm_of.get(group) == at:
+                del self._alarm_of[group]
+                wanted[group] = None
+        self._work_left = WORK_PER_MS * min(environment.config.tick_ms, 100)
+        while wanted and self._work_left > 0:
+            group = next(iter(wanted))
+            del wanted[group]
+            self._work_left -= 1
+            replica = self._replicas.get(group)
+            if replica is not None and replica.state is not None and not (replica.failed or replica.installing):
+                try:
+                    self._visit(replica, replica.state, now_ms)
+                except DamagedRecord as error:
+                    replica.mark_corrupt(error)
+
+    def _visit(self, replica: Replica, state: ShardState, now_ms: int) -> None:
+        countdown = replica.countdown
+        if _may_propose(replica):
+            staged = len(replica.proposals.staged)
+            replica.maintainer.configure(state, replica.raw.term)
+            self._compact(replica, state, now_ms)
+            if state.timers.elapsed:
+                countdown.refresh()
+                self._expire(replica, state, now_ms)
+                self._checkpoint(replica, state, now_ms)
+            if len(replica.proposals.staged) > staged:
+                self._work_left -= PROPOSAL_COST
+                self._mark(replica)
+        elif replica.is_leader and replica.holds_requests:
+            self._is_due(replica, now_ms + 1, now_ms)  # a dropped PrepareMerge leaves no other trace
+        if countdown.loading:
+            self._work_left -= countdown.load_step(state.descriptor.start, state.descriptor.end) // 2 + 2
+            self._wanted[replica.group] = None
+
+    def _is_due(self, replica: Replica, at: int | None, now_ms: int) -> bool:
+        """Whether that time has come. If not, visit the replica again by then."""
+        if at is None or at <= now_ms:
+            return at is not None
+        at = min(at, now_ms + SLEEP_MS_MAX)
+        if at < self._alarm_of.get(replica.group, at + 1):
+            self._alarm_of[replica.group] = at
+            heappush(self._alarms, (at, replica.group))
+        return False
+
+    def _compact(self, replica: Replica, state: ShardState, now_ms: int) -> None:
+        settings, history = state.settings, state.history
+        if settings is None or history is None or replica.maintainer.pending(Compact):
+            return
+        keep_ms = None
+        if self._environment.disk_full or any(map(state.descriptor.replica_on, self._full_peers)):
+            keep_ms = min(settings.history_ms, FULL_DISK_HISTORY_MS)
+            settings = replace(settings, history_ms=keep_ms)
+        stamp = history.due_at(settings)
+        if stamp is not None and self._is_due(replica, now_ms + stamp - replica.stamp_now(), now_ms):
+            replica.maintainer.stage(state, Compact(keep_ms))
+
+    def _expire(self, replica: Replica, state: ShardState, now_ms: int) -> None:
+        queue, maintainer = replica.countdown.queue, replica.maintainer
+        if maintainer.pending(Expire) < EXPIRES_PENDING_MAX and self._is_due(replica, queue.earliest(), now_ms):
+            due = queue.take(now_ms, EXPIRE_KEYS_MAX)
+            step = Expire(state.timers.plane, [(key, serial) for _, key, serial in due])
+            maintainer.stage(state, step, partial(queue.put_back, due))
+            self._work_left -= len(due)
+            self._wanted[replica.group] = None  # continue after the other shards
+
+    def _checkpoint(self, replica: Replica, state: ShardState, now_ms: int) -> None:
+        countdown, maintainer = replica.countdown, replica.maintainer
+        if not maintainer.pending(Checkpoint) and self._is_due(replica, countdown.checkpoint_at(), now_ms):
+            maintainer.stage(state, Checkpoint(state.timers.plane, *countdown.measure()))
+
+
+def _may_propose(replica: Replica) -> bool:
+    return replica.leads is not None and not replica.holds_requests

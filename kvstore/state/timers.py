@@ -1,0 +1,116 @@
+"""The replicated part of a shard's timers: a record for each in a plane, and a checkpoint of how long they have run.
+
+Nothing here reads a clock or knows what expiry does. Each replica counts the time itself (replica/countdown.py).
+
+Invariant: a key's serial number rises whenever its timer starts, through splits and merges too. It therefore identifies
+           the timer that the leader saw run out.
+Invariant: `elapsed` covers every stored timer. While it is empty, writes need not look at the plane.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable
+
+import msgspec
+
+from kvstore.base.errors import DamagedRecord
+from kvstore.state.data import ShardData
+from kvstore.state.timeline import SERIALS_PER_MS, Span, Timeline, after, loosest, span_of
+from kvstore.storage.protocol import Held, Record
+
+_RECORD = struct.Struct(">QQ")
+
+
+class Timer(msgspec.Struct, frozen=True, gc=False):
+    serial: int
+    duration_ms: int
+
+    @classmethod
+    def decode(cls, record: Record) -> Timer:
+        """Raises DamagedRecord."""
+        if len(record.value) != _RECORD.size:
+            raise DamagedRecord(f"a timer record has {len(record.value)} bytes instead of {_RECORD.size}")
+        return cls(*_RECORD.unpack(record.value))
+
+    def deadline(self, timeline: Timeline, now: int) -> int:
+        span = span_of(timeline, self.serial)
+        return (now if span is None else min(now, span.start(self.serial))) + self.duration_ms
+
+
+class TimersMeta(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
+    serial: int  # the last one issued
+    elapsed: Timeline  # start times, where 0 is any moment at which this state is known
+
+
+class Timers:
+    """The timers of one plane. All keys are full keys, without the plane's byte."""
+
+    __slots__ = ("_before", "_store", "_undo", "changed", "elapsed", "measured", "plane", "remaining", "serial")
+
+    def __init__(self, store: ShardData, plane: bytes, meta: TimersMeta | None) -> None:
+        self._store = store
+        self.plane = plane
+        self.serial, self.elapsed = self._before = (0, ()) if meta is None else (meta.serial, meta.elapsed)
+        self._undo: list[tuple[bytes, Held]] = []
+        self.changed: list[tuple[bytes, Timer | None]] = []  # by the last entry, in order; None = cancelled
+        self.measured = False  # the last entry had a checkpoint
+        self.remaining: Callable[[bytes, Timer], int] = lambda key, timer: timer.duration_ms
+        """Milliseconds left, for reads only. The replica replaces this upper bound with its own count."""
+
+    @property
+    def meta(self) -> TimersMeta | None:
+        return TimersMeta(self.serial, self.elapsed) if self.serial else None
+
+    def begin_entry(self) -> None:
+        self._before = (self.serial, self.elapsed)
+        self.measured = False
+        self.changed.clear()
+        self._undo.clear()
+
+    def roll_back(self) -> None:
+        for key, held in reversed(self._undo):
+            self._store.undo(key, held)
+        self.serial, self.elapsed = self._before
+        self.begin_entry()
+
+    def get(self, key: bytes) -> Timer | None:
+        record = self._store.get(self.plane + key) if self.elapsed else None
+        return None if record is None else Timer.decode(record)
+
+    def left_ms(self, key: bytes) -> int:
+        """At least 1 if the key has a timer, and otherwise 0."""
+        timer = self.get(key)
+        return 0 if timer is None else self.remaining(key, timer)
+
+    def page(self, start: bytes, end: bytes, limit: int) -> tuple[list[tuple[bytes, Timer]], bytes | None]:
+        """Some timers of [start, end), and the next start if more may follow."""
+        pairs, last = self._store.page(self.plane + start, self.plane + end, limit=limit, bytes_max=limit * 1_024)
+        return [(key[1:], Timer.decode(record)) for key, record in pairs], None if last is None else last[1:] + b"\0"
+
+    def start(self, key: bytes, duration_ms: int, stamp: int) -> None:
+        """Start or restart a key's timer."""
+        self.serial = serial = max(self.serial + 1, stamp * SERIALS_PER_MS)
+        first, elapsed = serial, self.elapsed
+        if elapsed and elapsed[-1].start(elapsed[-1].first) >= 0:  # not measured yet either
+            first, elapsed = elapsed[-1].first, elapsed[:-1]
+        self.elapsed = (*elapsed, Span(first, serial, -(first // SERIALS_PER_MS), 0))
+        stored = self.plane + key
+        self._undo.append((stored, self._store.put(stored, Record(_RECORD.pack(serial, duration_ms), 1, 1, 1))))
+        self.changed.append((key, Timer(serial, duration_ms)))
+
+    def cancel(self, key: bytes) -> None:
+        stored = self.plane + key
+        if self._store.get(stored) is not None:
+            self._undo.append((stored, self._store.delete(stored)))
+            self.changed.append((key, None))
+
+    def checkpoint(self, upto: int, elapsed: Timeline) -> None:
+        """Record a measurement of the timers up to a serial number. Timers started since then are unaffected."""
+        assert (elapsed[-1].last if elapsed else 0) <= upto <= self.serial
+        self.elapsed = elapsed + after(self.elapsed, upto)
+        self.measured = True
+
+    def absorb(self, other: Timers) -> None:
+        self.serial = max(self.serial, other.serial)
+        self.elapsed = loosest(self.elapsed, other.elapsed)
