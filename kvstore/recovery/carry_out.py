@@ -12,16 +12,18 @@ Invariant: no shard or keyspace id that a survivor has seen is reused, even if t
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import msgspec
 
+from kvstore.base.errors import DamagedRecord
 from kvstore.base.ids import META_SHARD
-from kvstore.base.operations import Put, encode
+from kvstore.base.operations import Mutation, Put, encode
 from kvstore.base.shards import Replica, ReplicaRole, ShardDescriptor
 from kvstore.meta import keyspaces, shard_ids
 from kvstore.meta.keyspace_tombstones import tombstone_writes
 from kvstore.recovery.plan import Fate, Plan, ShardPlan
+from kvstore.recovery.revisions import raised_image, raising_operation
 from kvstore.recovery.survey import NotUsable, ReplicaSurvey, StoppedNode, first_reshape, survey
 from kvstore.state.command import Write, encode_payload
 from kvstore.state.shard_meta import decode_meta, encode_meta
@@ -61,6 +63,8 @@ async def carry_out(node: StoppedNode, plan: Plan) -> list[ShardPlan]:
             await _keep(node, replica)
             if shard.group == META_SHARD:
                 await _update_records(node, replica, plan)
+            else:
+                await _raise_revision(node, replica, shard.revision or replica.revision, plan)
         else:
             tombstone = ReplicaIdentity(replica_id=replica.replica_id, tombstone=True)
             write = LogWrite(group=shard.group, identity=tombstone, destroy=True)
@@ -107,14 +111,33 @@ async def _keep(node: StoppedNode, replica: ReplicaSurvey) -> None:
 
 async def _update_records(node: StoppedNode, records: ReplicaSurvey, plan: Plan) -> None:
     """Raise the id counters and repeat the deletions in a final log entry, which overrides earlier ones. Idempotent."""
-    assert records.descriptor is not None
     puts = [Put(0, key, b"%d" % plan.next_id) for key in (shard_ids.KEY, keyspaces.NEXT_NUMBER)]
     puts += tombstone_writes(plan.deleted)
-    write = Write(records.descriptor.version, b"", 0, 0, msgspec.Raw(encode(puts)))
-    log = node.log.open_group(META_SHARD, verify_from=records.applied)
+    await _append(node, records, puts)
+
+
+async def _raise_revision(node: StoppedNode, replica: ReplicaSurvey, seen: int, plan: Plan) -> None:
+    group = replica.group
+    image = node.state.shards()[group]
+    if decode_meta(image.meta).merging is not None:
+        await _write_durably(node, lambda done: node.state.create_shard(group, raised_image(image, seen), done))
+        return
+    log = node.log.open_group(group, verify_from=replica.applied)
+    try:
+        operation = raising_operation(image, log, seen, plan.new_cluster)
+    except DamagedRecord as error:
+        raise NotUsable(f"{node.path}: the log of shard {group} is corrupt: {error}") from None
+    if operation is not None:
+        await _append(node, replica, [operation])
+
+
+async def _append(node: StoppedNode, replica: ReplicaSurvey, operations: Sequence[Mutation]) -> None:
+    assert replica.descriptor is not None
+    write = Write(replica.descriptor.version, b"", 0, 0, msgspec.Raw(encode(operations)))
+    log = node.log.open_group(replica.group, verify_from=replica.applied)
     last = log.last_index()
-    entry = Entry(log.term(last), last + 1, EntryKind.NORMAL, encode_payload(records.stamp, [write]))
-    await _write_durably(node, lambda done: node.log.submit([LogWrite(group=META_SHARD, entries=[entry])], done))
+    entry = Entry(log.term(last), last + 1, EntryKind.NORMAL, encode_payload(replica.stamp, [write]))
+    await _write_durably(node, lambda done: node.log.submit([LogWrite(group=replica.group, entries=[entry])], done))
 
 
 def alone(image: ShardImage, replica_id: int, node: str) -> ShardImage:

@@ -41,6 +41,7 @@ class ShardPlan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     unsure: int = 0  # entries kept although not known to be committed
     cut: int = 0  # entries discarded, starting at a membership change, split or merge not known to be committed
     damaged: bool = False
+    revision: int = 0  # the highest flushed in its keyspace, which a missed merge could have passed to this shard
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -126,6 +127,15 @@ def _plan_shard(group: int, surveys: Sequence[NodeSurvey], reasons: list[str]) -
         unsure=max(0, end - kept.commit),
         cut=kept.last_index - end,
         damaged=kept.damaged,
+        revision=_highest_revision(kept, surveys),
+    )
+
+
+def _highest_revision(kept: ReplicaSurvey, surveys: Sequence[NodeSurvey]) -> int:
+    assert kept.descriptor is not None
+    replicas = (replica for one in surveys for replica in one.replicas)
+    return max(
+        one.revision for one in replicas if one.descriptor and one.descriptor.keyspace == kept.descriptor.keyspace
     )
 
 

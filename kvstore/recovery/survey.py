@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -205,13 +205,16 @@ def _describe(group: int, replica_id: int, image: ShardImage, log: GroupLog) -> 
 def first_reshape(log: GroupLog, applied: int) -> int:
     """Return the index of the first membership change, split or merge step after `applied`, or 0. Raises
     DamagedRecord."""
+    return next((entry.index for entry in entries_after(log, applied) if _reshapes(entry)), 0)
+
+
+def entries_after(log: GroupLog, applied: int) -> Iterator[Entry]:
+    """Raises DamagedRecord."""
     index = max(applied + 1, log.first_index())
     while index <= log.last_index():
         for entry in log.entries(low=index, high=log.last_index() + 1, bytes_max=READ_BYTES):
-            if _reshapes(entry):
-                return entry.index
+            yield entry
             index = entry.index + 1
-    return 0
 
 
 def _reshapes(entry: Entry) -> bool:

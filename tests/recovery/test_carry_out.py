@@ -12,14 +12,17 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from kvstore.base.operations import Put, encode
+from kvstore.base.limits import REVISION_RESTORED_MAX
+from kvstore.base.operations import Put, Restore, encode
 from kvstore.base.shards import Replica, ShardDescriptor, keyspace_range
 from kvstore.recovery import carry_out as carry_out_module
 from kvstore.recovery.carry_out import CONF_STEP, alone, carry_out
 from kvstore.recovery.plan import Fate, Plan, make_plan
-from kvstore.recovery.survey import NotUsable, ReplicaSurvey, StoppedNode, stopped_node, survey
-from kvstore.state.command import Split, Write, encode_payload
-from kvstore.state.shard_meta import ShardMeta, StateLimits, decode_meta, encode_meta
+from kvstore.recovery.revisions import REVISION_STEP
+from kvstore.recovery.survey import NotUsable, ReplicaSurvey, StoppedNode, entries_after, stopped_node, survey
+from kvstore.state.command import DecodedWrite, Split, Write, decode_payload, encode_payload
+from kvstore.state.shard import ShardState
+from kvstore.state.shard_meta import Merging, ShardMeta, StateLimits, decode_meta, encode_meta
 from kvstore.storage.directory import DataDirectory
 from kvstore.storage.log.store import LmdbLogStore
 from kvstore.storage.protocol import LogWrite, NodeIdentity, ReplicaIdentity, ShardImage
@@ -115,7 +118,7 @@ async def test_ordinary_entries_go_on(tmp_path: Path) -> None:
     plan, found = await recover(tmp_path)
     assert plan.shards[1].fates == {NODES[0]: Fate.KEEP}
     assert (plan.shards[1].unsure, plan.shards[1].cut) == (2, 0)
-    assert (found.last_index, found.last_term, found.commit, found.reshaped_at) == (14, 3, 12, 0)
+    assert (found.last_index, found.last_term, found.commit, found.reshaped_at) == (15, 3, 12, 0)
     assert found.conf_state == ((1,), (), (), (), False)
 
 
@@ -124,7 +127,7 @@ async def test_a_change_that_nobody_may_have_known_committed_is_left_out(tmp_pat
     await make(tmp_path, entries(WRITE, change, WRITE, WRITE), commit=11)
     plan, found = await recover(tmp_path)
     assert (plan.shards[1].unsure, plan.shards[1].cut) == (0, 3)
-    assert (found.last_index, found.commit, found.reshaped_at) == (12, 11, 0)
+    assert (found.last_index, found.commit, found.reshaped_at) == (13, 11, 0)
     async with stopped_node(tmp_path) as node:
         log = node.log.open_group(2, verify_from=APPLIED)
         assert [entry.data for entry in log.entries(low=11, high=13, bytes_max=1_000)] == [WRITE, b""]
@@ -188,7 +191,7 @@ async def test_a_log_that_ends_before_the_state(tmp_path: Path) -> None:
     await make(tmp_path, (), last=4)
     plan, found = await recover(tmp_path)
     assert (plan.shards[1].last_index, plan.shards[1].unsure, plan.shards[1].cut) == (APPLIED, 0, 0)
-    assert (found.last_index, found.last_term, found.applied) == (APPLIED, 2, APPLIED)
+    assert (found.last_index, found.last_term, found.applied) == (APPLIED + 1, 2, APPLIED)
 
 
 async def test_what_has_changed_since_the_survey_is_refused(tmp_path: Path) -> None:
@@ -208,3 +211,30 @@ async def test_no_directory_of_a_node(tmp_path: Path) -> None:
         async with stopped_node(tmp_path / "new"):
             pass
     assert os.listdir(tmp_path) == []
+
+
+@pytest.mark.parametrize("restored", [0, 10**14, REVISION_RESTORED_MAX - 1_000])
+async def test_revision_rises_once_and_after_the_kept_log(tmp_path: Path, restored: int) -> None:
+    restore = encode_payload(9, [Write(3, b"", 0, 0, msgspec.Raw(encode([Restore(0, b"", restored, [])])))])
+    await make(tmp_path, entries(WRITE, restore))
+    await recover(tmp_path)
+    async with stopped_node(tmp_path) as node:
+        state = ShardState.load(2, node.state.shards()[2], {}, node.state)
+        for entry in entries_after(node.log.open_group(2, verify_from=APPLIED), APPLIED):
+            writes = [DecodedWrite.decode(one) for one in decode_payload(entry.data).writes]
+            state.apply_entry(entry.index, entry.term, 9, writes)
+        assert state.get(b"k").mod_revision == 8
+        assert state.revision == min(max(7, restored) + REVISION_STEP, REVISION_RESTORED_MAX - 500)
+
+
+async def test_revision_of_a_frozen_shard_rises_in_its_image(tmp_path: Path) -> None:
+    await make(tmp_path, ())
+    meta = msgspec.structs.replace(decode_meta(image(2).meta), merging=Merging(APPLIED, 2, 9, b"", 1, 1))
+    async with stopped_node(tmp_path) as node:
+        node.state.create_shard(2, msgspec.structs.replace(image(2), meta=encode_meta(meta)), lambda: None)
+    async with stopped_node(tmp_path) as node:
+        plan = make_plan([survey(node)], new_cluster=NEW)
+    for _ in range(2):
+        async with stopped_node(tmp_path) as node:
+            await carry_out(node, plan)
+            assert second(node).revision == 7 + REVISION_STEP

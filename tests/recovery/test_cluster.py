@@ -20,6 +20,7 @@ from kvstore.client import Client
 from kvstore.meta import keyspaces, shard_ids
 from kvstore.recovery.carry_out import carry_out
 from kvstore.recovery.plan import Fate, Plan, make_plan
+from kvstore.recovery.revisions import REVISION_STEP
 from kvstore.recovery.survey import NodeSurvey, NotUsable, StoppedNode, stopped_node, survey
 from kvstore.state.shard_meta import Merging, decode_meta, encode_meta
 from kvstore.storage.protocol import ShardChange
@@ -81,7 +82,8 @@ async def test_one_of_three_goes_on_and_is_filled_up_again(tmp_path: Path) -> No
         await cluster.wait_ready()
         async with Client([f"http://{cluster.address('n1')}"]) as alone:
             assert {item.key: item.value async for item in alone.scan()} == data
-            await alone.put(b"000", b"new")
+            for key in (b"000", b"059"):
+                assert await alone.put(key, b"new") > REVISION_STEP
             await cluster.add("n4")
             await cluster.until(_holds_everything(cluster, "n4"))
 
