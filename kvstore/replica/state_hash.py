@@ -1,8 +1,8 @@
 """The hash of one replica's state at one log index, computed in short steps.
 
 Invariant: the hash depends only on the applied log, not on flushes, restarts, snapshots or the storage format. It
-           covers the log position, range, epoch and revision, and every data and plane record with its revisions.
-           Size estimates are local to a replica, and client sessions and history expire, so they are left out.
+           covers the log position, range, epoch, revision, settings and history index, and every data and plane record.
+           Size estimates are local to a replica, and client sessions and history blocks expire, so they are left out.
 Invariant: any change to the hashed bytes needs a new SCHEME. Otherwise a rolling upgrade would rebuild sound replicas.
 """
 
@@ -11,6 +11,8 @@ from __future__ import annotations
 import hashlib
 import struct
 from itertools import islice
+
+import msgspec
 
 from kvstore.base.limits import KIB
 from kvstore.state.shard import ShardState
@@ -35,6 +37,7 @@ class StateHash:
             self.index, state.applied_term, state.revision, shard.version, shard.conf, len(shard.start), len(shard.end)
         )
         self._sha = hashlib.sha256(head + shard.start + shard.end)
+        self._sha.update(msgspec.msgpack.encode((state.settings, state.history)))
         self._view = store.open_view(SnapshotHeader(shard.id, state.image(), shard.start, shard.end))
         self._records = iter(self._view)
 
