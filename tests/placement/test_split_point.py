@@ -142,3 +142,13 @@ def test_a_load_is_not_divided_before_enough_is_known_of_it() -> None:
     assert b"k150" < find_balance(mine, half) < b"k350"
     with pytest.raises(Unavailable):
         find_balance(mine, msgspec.structs.replace(descriptor(), end=PREFIX + b"k05"))
+
+
+@pytest.mark.parametrize("suffix", [b"x" * 3_000, b"{" + b"x" * 3_000 + b"}"], ids=["plain", "group"])
+async def test_long_keys_split_at_a_prefix(suffix: bytes) -> None:
+    sizes = {first + suffix + last: 10 for first in (b"a", b"b") for last in (b"1", b"2")}
+    cut = await find_middle(filled(sizes), descriptor(), total(sizes), LongWork().next_step)
+    assert cut.key[4:] == (b"b" + suffix)[:480] == find_balance(list(sizes) * SAMPLE_KEYS_MIN, descriptor())
+    assert cut.left_bytes == total(sizes) // 2
+    with pytest.raises(Invalid, match="first 480 bytes"):
+        await find_middle(filled({suffix + b"1": 1, suffix + b"2": 1}), descriptor(), 6_000, LongWork().next_step)

@@ -204,3 +204,16 @@ def test_set_aside_of_a_directory_in_use_is_refused(tmp_path: Path) -> None:
     with pytest.raises(StartRefused, match="in use"):
         DataDirectory.set_aside(tmp_path, "why")
     directory.close()
+
+
+async def test_format_rises_with_the_cluster_version_and_never_falls(tmp_path: Path) -> None:
+    formats = []
+    for version in ("0.2.0", "0.3.0", ""):
+        directory = open_directory(tmp_path)
+        log = LmdbLogStore.open_in(directory, loop=asyncio.get_running_loop(), on_fatal=fail, map_bytes=MAP_BYTES)
+        log.set_node_identity(NodeIdentity(FORMAT_VERSION, "ab" * 16, "n1", cluster_version=version))
+        running = (tmp_path / "FORMAT").read_text().split()[2]
+        log.close()
+        directory.close()
+        formats.append((running, (tmp_path / "FORMAT").read_text().split()[2]))
+    assert formats == [("3", "1"), ("4", "4"), ("4", "4")]

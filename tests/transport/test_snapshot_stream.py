@@ -277,3 +277,9 @@ async def test_a_connection_anew_waits_until_the_old_handler_has_ended(proxied: 
     assert two.handler.installing_max == 1
     assert len(two.handler.snapshots[one.node, HEADER]) == 9
     proxy.flow()
+
+
+async def test_header_may_exceed_one_websocket_message(pair: tuple[Node, Node]) -> None:
+    one, two = pair
+    await one.transport.send_snapshot(two.node, bytes(600 * KIB), Source(1))
+    assert two.handler.resumes == [0]

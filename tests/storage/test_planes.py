@@ -1,0 +1,199 @@
+"""Planes follow their key range, and history blocks live exactly as long as a shard needs them."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Mapping
+from functools import partial
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from kvstore.base.errors import DamagedRecord
+from kvstore.base.shards import keyspace_range
+from kvstore.storage.keys import DATA
+from kvstore.storage.planes import HISTORY, HISTORY_END, TIMERS, BlockRange, block_key
+from kvstore.storage.protocol import Record, ShardChange, SnapshotHeader, StateStore
+from kvstore.storage.state import jobs
+from kvstore.storage.state.chunks import decode_chunk, encode_chunk
+from tests.storage.backends import Backend, LmdbBackend, MemoryBackend, durable, image
+
+START, END = keyspace_range(2)
+KEY, NEIGHBOUR = START + b"k", END + b"k"
+RECORD = Record(b"value", 1, 1, 1)
+Histories = Mapping[int, tuple[BlockRange, ...]]
+
+
+def changes(histories: Histories) -> dict[int, ShardChange]:
+    """Each shard owns the keyspace with its number."""
+    return {
+        group: ShardChange(replace(image(1), data_bytes=0, history=history), {}, *keyspace_range(group))
+        for group, history in histories.items()
+    }
+
+
+async def flush(store: StateStore, histories: Histories, drop: tuple[int, ...] = ()) -> None:
+    store.freeze()
+    await durable(partial(store.write_frozen, changes(histories), drop=drop))
+
+
+def take_snapshot(store: StateStore, group: int) -> tuple[SnapshotHeader, list[bytes]]:
+    reader = store.open_snapshot(group, *keyspace_range(group))
+    assert reader is not None
+    chunks: list[bytes] = []
+    while (chunk := reader.chunk(len(chunks))) is not None:
+        chunks.append(chunk)
+    reader.close()
+    return reader.header, chunks
+
+
+async def install(store: StateStore, header: SnapshotHeader, chunks: list[bytes], *, finish: bool = True) -> None:
+    await durable(partial(store.install_begin, header))
+    for chunk in chunks:
+        await durable(partial(store.install_chunk, header.group, chunk))
+    if finish:
+        await durable(partial(store.install_finish, header))
+
+
+def keys_of(store: StateStore, start: bytes = b"", end: bytes = HISTORY) -> list[bytes]:
+    return [key for key, _ in store.scan(start, end, limit=1_000, bytes_max=1 << 30)[0]]
+
+
+def put_blocks(store: StateStore, *revisions: int) -> None:
+    for revision in revisions:
+        store.put(block_key(2, revision), RECORD)
+
+
+async def blocks(store: StateStore) -> list[int]:
+    """The revisions of all blocks, once the queued jobs have run."""
+    await durable(partial(store.create_shard, 99, image(1)))
+    return [int.from_bytes(key[-8:]) for key in keys_of(store, HISTORY, HISTORY_END)]
+
+
+async def test_planes_follow_their_range(backend: Backend) -> None:
+    store = backend.state()
+    keys = [KEY, NEIGHBOUR, TIMERS + KEY, TIMERS + NEIGHBOUR]
+    for key in keys:
+        store.put(key, RECORD)
+    await flush(store, {2: (), 3: ()})
+    header, chunks = take_snapshot(store, 2)
+    store.put(TIMERS + KEY + b"2", RECORD)
+    view = store.open_view(header)
+    assert [key for key, _ in view] == [KEY, TIMERS + KEY, TIMERS + KEY + b"2"]
+    view.close()
+    await durable(partial(store.destroy_shard, 2, START, END))
+    assert keys_of(store) == [NEIGHBOUR, TIMERS + NEIGHBOUR]
+    await install(store, header, chunks)
+    assert keys_of(store) == keys
+
+
+async def test_backups_and_sizes_cover_only_data(backend: Backend) -> None:
+    store = backend.state()
+    for key in (KEY, TIMERS + KEY, block_key(2, 1)):
+        store.put(key, RECORD)
+    await flush(store, {2: ((2, 0, 1),)})
+    assert store.shards()[2].data_bytes == len(KEY + RECORD.value)
+    reader = store.open_snapshot(2, START, END, sessions=False)
+    store.delete(TIMERS + KEY)
+    await flush(store, {})
+    assert decode_chunk(reader.chunk(0)).flat[::2] == [DATA + KEY]
+    assert list(reader.records(TIMERS + START, TIMERS + END)) == [(TIMERS + KEY, RECORD)]
+
+
+async def test_chunk_with_foreign_planes_or_blocks_is_rejected(backend: Backend) -> None:
+    store = backend.state()
+    await install(store, SnapshotHeader(2, replace(image(1), history=((2, 1, 2),)), START, END), [], finish=False)
+    for key in (TIMERS + NEIGHBOUR, block_key(2, 1), block_key(2, 3), block_key(3, 2)):
+        with pytest.raises(DamagedRecord, match="out-of-range"):
+            await durable(partial(store.install_chunk, 2, encode_chunk(2, 0, [(DATA + key, b"x")], last=True)))
+
+
+async def test_damage_in_a_plane_names_the_full_key() -> None:
+    backend = MemoryBackend(asyncio.get_running_loop())
+    store = backend.state()
+    store.put(TIMERS + KEY, RECORD)
+    await flush(store, {})
+    backend.disk.state_env.flip(DATA + TIMERS + KEY, 0)
+    with pytest.raises(DamagedRecord) as caught:
+        store.get(TIMERS + KEY)
+    assert caught.value.data_key == KEY
+
+
+async def test_shared_blocks_stay_until_the_last_shard_drops_them(backend: Backend) -> None:
+    store = backend.state()
+    put_blocks(store, 1, 2, 3, 4, 5)
+    await flush(store, {2: ((2, 1, 5),), 3: ((2, 1, 3),)})
+    assert store.get(block_key(2, 1)) is None
+    await flush(store, {2: ((2, 4, 5),)})
+    assert await blocks(store) == [2, 3, 5]
+    await flush(store, {2: ((2, 2, 3), (2, 4, 5))}, drop=(3,))
+    assert await blocks(store) == [3, 5]
+    await durable(partial(store.destroy_shard, 2, START, END))
+    assert store.has_garbage
+    await flush(store, {})
+    assert await blocks(store) == []
+    assert not store.has_garbage
+
+
+async def test_unflushed_child_keeps_the_blocks_of_a_parent_destroyed_during_a_flush(backend: Backend) -> None:
+    store = backend.state()
+    put_blocks(store, 1)
+    await flush(store, {2: ((2, 0, 1),)})
+    put_blocks(store, 2)
+    store.freeze()
+    await durable(partial(store.destroy_shard, 2, START, END))
+    await durable(partial(store.write_frozen, changes({2: ((2, 0, 2),)})))
+    await flush(store, {3: ((2, 0, 2),)})
+    assert await blocks(store) == [1, 2]
+
+
+@pytest.mark.parametrize("ending", ["finish", "crash", "destroy"])
+async def test_install_keeps_its_blocks_while_it_lasts(backend: Backend, ending: str) -> None:
+    store = backend.state()
+    put_blocks(store, 1, 2, 3)
+    await flush(store, {2: ((2, 0, 1), (2, 0, 2)), 3: ((2, 0, 3),)})
+    header, chunks = take_snapshot(store, 2)
+    await flush(store, {2: (), 3: ()})
+    await install(store, header, chunks, finish=False)
+    await flush(store, {})
+    assert await blocks(store) == [1, 2]
+    if ending == "finish":
+        await durable(partial(store.install_finish, header))
+    elif ending == "destroy":
+        await durable(partial(store.destroy_shard, 2, START, END))
+    else:
+        backend.crash()
+        store = backend.state()
+    assert store.has_garbage or ending == "finish"
+    await flush(store, {})
+    assert await blocks(store) == ([1, 2] if ending == "finish" else [])
+
+
+async def test_collection_uses_bounded_transactions(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(jobs, "CLEAR_KEYS_PER_COMMIT", 10)
+    backend = MemoryBackend(asyncio.get_running_loop())
+    store = backend.state()
+    put_blocks(store, *range(1, 101))
+    await flush(store, {2: ((2, 0, 100),)})
+    await flush(store, {2: ((2, 99, 100),)})
+    before = backend.disk.state_env.last_id
+    assert await blocks(store) == [100]
+    assert backend.disk.state_env.last_id - before >= 10
+
+
+async def test_file_size_levels_off(tmp_path: Path) -> None:
+    backend, rng = LmdbBackend(asyncio.get_running_loop(), tmp_path), random.Random(1)
+    store, written = backend.state(), 0
+    try:
+        for revision in range(1, 801):
+            value = bytes(int(2 ** rng.uniform(7, 16)))
+            written += len(value)
+            store.put(block_key(2, revision), Record(value, revision, 0, 0))
+            store.put_blind(KEY, value[:500], revision)
+            if revision % 10 == 0:
+                await flush(store, {2: ((2, max(0, revision - 30), revision),)})
+        assert store.sizes()["used_bytes"] < written // 3
+    finally:
+        backend.close()
