@@ -42,7 +42,7 @@ BUGS = (
         says="After a split, the parent is flushed without its child, so a crash loses the child.",
         seen="classic",
         patches=(Edit("kvstore.state.shard:ShardState.apply_split", "child.dirty = True", "child.dirty = False"),),
-        world=Store("register", ("split", "kill-all", "kill"), {"flush_ms": 300, "nodes": 3}),
+        world=Store("register", ("split", "kill-all"), {"flush_ms": 100, "nodes": 3, "disk_seconds": (0.02, 0.1)}),
     ),
     Bug(
         name="write-of-an-old-route",

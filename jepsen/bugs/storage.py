@@ -11,6 +11,15 @@ SMALL_LOG = (Constant("kvstore.base.limits:LOG_KEEP_BYTES", 2_000),)
 NO_LOG = (Constant("kvstore.base.limits:LOG_KEEP_BYTES", 1),)
 _SLOW_DISK = {"flush_ms": 100, "disk_seconds": (0.05, 0.3)}
 """Makes almost every crash interrupt a write."""
+_CRASHES_UNDER_LOAD = {
+    "flush_ms": 300,
+    "disk_seconds": (0.01, 0.06),
+    "nodes": 3,
+    "faults_at_once": 1,
+    "pause_seconds": (2.0, 3.0),
+    "fault_seconds": 15.0,
+}
+"""Leaves enough time between crashes for writes to resume, so that entries are applied during each flush."""
 
 BUGS = (
     Bug(
@@ -71,7 +80,7 @@ BUGS = (
                 "while False:",
             ),
         ),
-        world=Store("register", ("kill", "kill-all", "kill-often"), _SLOW_DISK),
+        world=Store("register", ("kill-all",), {**_CRASHES_UNDER_LOAD, **_SLOW_DISK}),
     ),
     Bug(
         name="log-cut-before-flush",
@@ -84,12 +93,7 @@ BUGS = (
                 "compact_to = self._compact_to(replica, replica.state.applied_index)",
             ),
         ),
-        world=Store(
-            "register",
-            ("kill", "kill-all", "slow-disk"),
-            {"flush_ms": 300},
-            (Constant("kvstore.base.limits:LOG_KEEP_BYTES", 400),),
-        ),
+        world=Store("register", ("kill-all",), _CRASHES_UNDER_LOAD, NO_LOG),
     ),
     Bug(
         name="half-a-snapshot",

@@ -305,6 +305,15 @@ class Cluster:
 
         await until(removed, seconds=REMOVED_SECONDS_MAX, what=f"{name} is removed")
 
+    async def configure_keyspace(self, settings: Mapping[str, int]) -> None:
+        """Change the default keyspace's settings. Raises ClusterError."""
+
+        async def applied() -> bool:
+            status, _ = await self.ask(self.running[0], "/v1/keyspaces/default", method="PATCH", body=settings)
+            return status == 200
+
+        await until(applied, seconds=START_SECONDS_MAX, what=f"the keyspace has the settings {settings}")
+
     async def leader(self, shard: int) -> str | None:
         """Return the node that claims to lead the shard in the highest term."""
         best, found = 0, None

@@ -46,6 +46,7 @@ def find(histories: Iterable[History]) -> list[Outage]:
     every = list(histories)
     faults = every[0].annotations if every else []
     operations = [one for history in every for one in history.operations if one.call_ns is not None]
+    operations = [one for one in operations if one.f != "poll"]  # a poll succeeds without the cluster
     answers = sorted(one.ret_ns for one in operations if one.known and one.ret_ns is not None)
     outages = []
     last = 0

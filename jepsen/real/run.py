@@ -32,7 +32,7 @@ from jepsen.real.outcome import Options, Outcome
 from jepsen.real.router import Router
 from jepsen.real.switch import Switch
 from jepsen.workloads import WORKLOADS
-from jepsen.workloads.base import Workload
+from jepsen.workloads.base import Workload, keyspace_settings
 from jepsen.workloads.recorder import Recorder
 from jepsen.workloads.rest import OverRest
 from kvstore.base.errors import KVError
@@ -57,6 +57,7 @@ class Run:
         self._machine = Machine(self._cluster)
         self._attack = Attack(self._cluster, self._machine, random.Random(f"{options.seed} attack"))
         self._workloads = {name: WORKLOADS[name](random.Random(f"{options.seed} {name}")) for name in options.workloads}
+        self._settings = keyspace_settings(self._workloads.values())
         self._recorders = {name: self._recorder(name, one) for name, one in self._workloads.items()}
         self._stopped = asyncio.Event()
         self._at_work: list[Nemesis] = []
@@ -66,6 +67,8 @@ class Run:
         header: dict[str, Any] = {"workload": name, "seed": self._options.seed, "nodes": self._options.nodes}
         if workload.model is not None:
             header["model"] = workload.model
+        if self._settings:
+            header["keyspace_settings"] = self._settings
         return Recorder(self.history_of(name), **header)
 
     def history_of(self, name: str) -> Path:
@@ -111,8 +114,12 @@ class Run:
     # -- the phases ------------------------------------------------------------------------------------------------
 
     async def _attacked(self, nemeses: Sequence[Nemesis]) -> None:
+        if self._settings:
+            await self._cluster.configure_keyspace(self._settings)
         async with AsyncExitStack() as stack:
             for name, workload in self._workloads.items():
+                workload.connect = lambda: self._cluster.client(timeout=CALL_SECONDS_MAX)
+                workload.clock, workload.exits = time.monotonic, stack
                 if isinstance(workload, OverRest):
                     workload.endpoints = self._cluster.endpoints
                     workload.credentials = self._cluster.credentials

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Mapping
 from enum import Enum
 from pathlib import Path
 from typing import Any
@@ -267,6 +267,17 @@ class SimCluster:
                 return
             await asyncio.sleep(REMOVAL_PAUSE_SECONDS)
         raise SimulationError(f"cannot remove member {name}")
+
+    async def configure_keyspace(self, settings: Mapping[str, int]) -> None:
+        """Change the default keyspace's settings. Raises SimulationError."""
+        deadline = self.loop.time() + START_SECONDS_MAX
+        name = self.serving[0]
+        node = self.machines[name].node
+        assert node is not None
+        while (result := await self.administer(name, node.admin.tenants.update("default", settings))) != "done":
+            if self.loop.time() >= deadline:
+                raise SimulationError(f"cannot apply {settings}: {result}")
+            await asyncio.sleep(POLL_SECONDS)
 
     def pause(self, name: str) -> None:
         """Simulate SIGSTOP: connections stay open but silent."""

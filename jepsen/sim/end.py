@@ -32,7 +32,7 @@ async def _whole(cluster: SimCluster, invariants: InvariantChecker) -> None:
 
     def lacking() -> str | None:
         invariants.check()
-        why = missing(cluster, floors, exact=True) or too_much(cluster)
+        why = too_much(cluster) or missing(cluster, floors, exact=True)  # the cheaper check first
         return None if why is None else f"the cluster did not converge: {why}"
 
     await until(lacking, seconds=WHOLE_SECONDS_MAX)

@@ -111,12 +111,13 @@ class InvariantChecker:
                     raise Broken(
                         "two-leaders", f"shard {replica.group}, term {raw.term}: {leader}, {replica.replica_id}"
                     )
-            if state is None or replica.failed or self._applied.get(replica) == state.applied_index:
-                continue
             if replica not in self._applied:
+                self._applied[replica] = -1
                 buried = self._buried.get((node.net.node, replica.group), 0)
                 if buried >= replica.replica_id:
                     raise Broken("risen", f"replica {replica.replica_id} of shard {replica.group} on {name}")
+            if state is None or replica.failed or self._applied[replica] == state.applied_index:
+                continue
             self._applied[replica] = state.applied_index
             self._same_state(name, replica)
             target = None if state.merging is None else state.merging.target

@@ -15,6 +15,7 @@ import logging
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 
 from aiohttp import web_app
 
@@ -29,7 +30,7 @@ from jepsen.sim.loop import NothingToWaitFor, VirtualLoop
 from jepsen.sim.plan import LAST, Injection, Plan, Step
 from jepsen.sim.ranges import Broken
 from jepsen.sim.workloads import SIMULATED, lend
-from jepsen.workloads.base import Workload
+from jepsen.workloads.base import Workload, keyspace_settings
 from jepsen.workloads.recorder import Recorder
 from kvstore.base.errors import KVError
 from kvstore.base.ids import META_SHARD
@@ -94,6 +95,7 @@ class Simulation:
             name: SIMULATED[name](plan.rng(f"workload {name}")) for name in swarm.workloads
         }
         self._files = {name: io.BytesIO() for name in swarm.workloads}
+        self._settings = keyspace_settings(self._workloads.values())
         self._recorders = {name: self._recorder(name, one) for name, one in self._workloads.items()}
         self._problems: list[tuple[str, str]] = []  # kind, text
         self._stop = asyncio.Event()
@@ -105,6 +107,8 @@ class Simulation:
         header: dict[str, object] = {"workload": name, "seed": self._swarm.seed, "nodes": self._swarm.nodes}
         if workload.model is not None:
             header["model"] = workload.model
+        if self._settings:
+            header["keyspace_settings"] = self._settings
         return Recorder(self._files[name], clock=lambda: round(self._loop.time() * 1e9), **header)
 
     def run(self) -> Result:
@@ -147,7 +151,21 @@ class Simulation:
         cluster = SimCluster(self._loop, self._swarm, self._plan.rng("cluster"))
         invariants = self._invariants = InvariantChecker(cluster)
         await cluster.begin()
+        if self._settings:
+            await cluster.configure_keyspace(self._settings)
+        async with contextlib.AsyncExitStack() as exits:
+            await self._run_workloads(cluster, invariants, exits)
+        await self._write_to_each_shard(cluster)
+        invariants.check()
+        await at_the_end(cluster, invariants)
+        cluster.check()
+
+    async def _run_workloads(
+        self, cluster: SimCluster, invariants: InvariantChecker, exits: contextlib.AsyncExitStack
+    ) -> None:
         for name, workload in self._workloads.items():
+            workload.connect = partial(cluster.client, self._plan.rng(f"connect {name}"), timeout=CALL_SECONDS_MAX)
+            workload.clock, workload.exits = self._loop.time, exits
             lend(workload, cluster.network, cluster.addresses)
             async with cluster.client(self._plan.rng(f"setup {name}"), timeout=SETUP_SECONDS_MAX) as client:
                 await workload.setup(client)
@@ -160,10 +178,6 @@ class Simulation:
         for name, workload in self._workloads.items():
             lend(workload, cluster.network, cluster.addresses)
             await self._final(cluster, workload, self._recorders[name])
-        await self._write_to_each_shard(cluster)
-        invariants.check()
-        await at_the_end(cluster, invariants)
-        cluster.check()
 
     async def _attack(self, cluster: SimCluster, invariants: InvariantChecker) -> None:
         loop = asyncio.get_running_loop()

@@ -18,7 +18,9 @@ from jepsen.workloads.register import Register, RegisterRest
 from jepsen.workloads.scan import Scan
 from jepsen.workloads.stale import Stale
 from jepsen.workloads.transactions import Append
+from jepsen.workloads.ttl import Ttl
+from jepsen.workloads.watch import Watch
 
 WORKLOADS: dict[str, Callable[[random.Random], Workload]] = {
-    one.name: one for one in (Register, RegisterRest, Append, Set, Counter, Scan, Bank, Idempotence, Stale)
+    one.name: one for one in (Register, RegisterRest, Append, Set, Counter, Scan, Bank, Idempotence, Stale, Watch, Ttl)
 }

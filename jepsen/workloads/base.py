@@ -8,7 +8,8 @@ Invariant: `apply` sends one operation. Its KVErrors state what is known of the 
 from __future__ import annotations
 
 import random
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 
 from jepsen.checker import linearizability
@@ -79,6 +80,13 @@ class Workload:
     """The model to check against, or None if `judge` is overridden."""
     promise = "linearizable"
     """How reports describe a valid history."""
+    keyspace_settings: Mapping[str, int] = {}
+    """Applied before `setup`. A run's workloads share a keyspace, so every history's header lists all settings."""
+
+    # Set by the runner before `setup`:
+    connect: Callable[[], Client]  # returns an unopened client
+    clock: Callable[[], float]  # the history's clock, in seconds
+    exits: AsyncExitStack  # closed after the final operations
 
     def __init__(self, rng: random.Random) -> None:
         self.rng = rng
@@ -122,3 +130,7 @@ class Workload:
             why=complaints[0].text if complaints else "",
         )
         return Judgement(verdict.valid, [one.text for one in complaints], numbers, verdict, examples)
+
+
+def keyspace_settings(workloads: Iterable[Workload]) -> dict[str, int]:
+    return {name: value for one in workloads for name, value in one.keyspace_settings.items()}

@@ -17,7 +17,7 @@ from typing import IO, Any
 from jepsen.checker.formats.jsonl import CONFLICT, HistoryWriter
 from kvstore.base.errors import Conflict, KVError
 
-READS = frozenset({"read", "scan"})
+READS = frozenset({"read", "scan", "history", "ttl", "poll", "drain"})
 """Operations that change nothing."""
 
 

@@ -188,6 +188,8 @@ def keys_to_cut_at(rng: random.Random) -> list[str]:
         "set/",
         "stale/2",
         "idempotence/3",
+        f"ttl/{number % 100:02d}",
+        f"{{watch-{number % 7 + 1}}}",
     ]
 
 

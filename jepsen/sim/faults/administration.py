@@ -13,6 +13,7 @@ from jepsen.sim.faults.base import Fault
 from jepsen.sim.node import SimNode
 from kvstore.base.errors import NotLeader
 from kvstore.base.ids import META_SHARD
+from kvstore.base.shards import user_bounds
 from kvstore.state.merge import nodes_of
 
 SHARDS_MAX = 8
@@ -60,7 +61,9 @@ class Split(Administration):
         if not shards or len(shards) >= SHARDS_MAX:
             return None
         shard = self.rng.choice(shards)
-        key = None if self.rng.random() < 0.3 else self.rng.choice(keys_of_clients(self.rng))
+        key = None
+        if self.rng.random() < 0.7:
+            shard, key = _split_point(self.cluster, self.rng)
         at = None if key is None else key.encode()
         said = await self.ask(lambda node: node.admin.split(shard, at))
         return None if said is None else [shard, key, said]
@@ -78,7 +81,22 @@ def keys_of_clients(rng: random.Random) -> list[str]:
         "idempotence/2",
         "{append-too}",
         "{bank}",
+        f"ttl/{number % 100:02d}",
+        f"{{watch-{number % 7 + 1}}}",
     ]
+
+
+def _split_point(cluster: SimCluster, rng: random.Random) -> tuple[int, str]:
+    """A shard and a key, usually within the data of the running workloads. Some shard must have a leader."""
+    keys = keys_of_clients(rng)
+    used = [key for key in keys if key.lstrip("{").startswith(cluster.swarm.workloads)]
+    key = rng.choice(used if used and rng.random() < 0.8 else keys)
+    for _, replica in cluster.replicas():
+        if replica.group != META_SHARD and (descriptor := replica.leads) is not None:
+            start, end = user_bounds(descriptor)
+            if start <= key.encode() and (not end or key.encode() < end):
+                return descriptor.id, key
+    return rng.choice(list(cluster.shards())), key
 
 
 async def split_into(cluster: SimCluster, count: int, rng: random.Random) -> None:
@@ -90,8 +108,8 @@ async def split_into(cluster: SimCluster, count: int, rng: random.Random) -> Non
         node = cluster.machines[cluster.serving[0]].node
         assert node is not None
         if shards:
-            key = rng.choice(keys_of_clients(rng)).encode()
-            await cluster.administer(cluster.serving[0], node.admin.split(rng.choice(shards), key))
+            shard, key = _split_point(cluster, rng)
+            await cluster.administer(cluster.serving[0], node.admin.split(shard, key.encode()))
         await asyncio.sleep(POLL_SECONDS)
     raise SimulationError(f"the keys can't be split into {count} shards")
 
