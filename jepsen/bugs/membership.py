@@ -5,9 +5,20 @@ from __future__ import annotations
 from jepsen.bugs.bug import Bug, Store
 from jepsen.bugs.patch import Edit
 
-_LONG = {"nodes": 5, "fault_seconds": 20.0, "rate": 15.0}
 _HASTY = {"flush_ms": 300, "tick_ms": 20, "heartbeat_ms": 40, "election_ms": 300}
-"""Destroys removed replicas quickly, while a partitioned peer still considers them members."""
+"""Destroys removed replicas quickly."""
+_LATE_DUPLICATES = (
+    Edit(
+        "kvstore.host.driver:HostDriver.on_messages",
+        "core = self.core",
+        "core = self.core\n"
+        "    if type(messages) is list:\n"
+        "        self._loop.call_later(4.0, self.on_messages, node, tuple(messages))\n"
+        "    else:\n"
+        "        messages = [one for one in messages if one.group not in core.replicas]",
+    ),
+)
+"""Delivers each message again after a delay, if its replica is gone by then."""
 
 BUGS = (
     Bug(
@@ -26,6 +37,6 @@ BUGS = (
                 "False",
             ),
         ),
-        world=Store("register", ("move", "partition-one", "flapping"), {**_LONG, **_HASTY}),
+        world=Store("register", ("move",), {**_HASTY, "nodes": 5, "rate": 15.0}, _LATE_DUPLICATES),
     ),
 )

@@ -10,16 +10,6 @@ _BY_ROUNDS = {"read_mode": "index"}
 _IGNORANT = {"tick_ms": 50, "heartbeat_ms": 100, "election_ms": 1_000, "clients": 60, "rate": 150.0}
 """Enough clients that some are idle and still point at the old leader."""
 _SLOW_CLOCKS = (Edit("jepsen.sim.node:SimClock.wall_ms", "self.boot_ms()", "self.boot_ms() // 4"),)
-_SLOW = {
-    "tick_ms": 20,
-    "heartbeat_ms": 40,
-    "election_ms": 300,
-    "disk_seconds": (0.05, 0.2),
-    "latency_seconds": (0.0075, 0.03),
-    "clients": 12,
-    "rate": 120.0,
-}
-"""Widens the gap between an election and the new leader's first commit."""
 
 BUGS = (
     Bug(
@@ -56,7 +46,7 @@ BUGS = (
         says="A new leader serves reads before it has committed an entry in its own term.",
         seen="etcd #7331; TiKV #9351",
         patches=(Edit("raft.core:Core.has_term_commit", "self.log.commit >= self.leading.first_index", "True"),),
-        world=Store("register", ("transfer", "kill", "partition-leader"), {**_BY_ROUNDS, **_SLOW}),
+        world=RaftAlone("reads"),
     ),
     Bug(
         name="read-context-reused",

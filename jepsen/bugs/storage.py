@@ -80,7 +80,7 @@ BUGS = (
                 "while False:",
             ),
         ),
-        world=Store("register", ("kill-all",), {**_CRASHES_UNDER_LOAD, **_SLOW_DISK}),
+        world=Store("scan", ("kill-all",), {**_CRASHES_UNDER_LOAD, "clients": 20}),
     ),
     Bug(
         name="log-cut-before-flush",
