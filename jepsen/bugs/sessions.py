@@ -74,7 +74,7 @@ BUGS = (
             Edit(
                 "kvstore.storage.state.snapshot_reader:LmdbSnapshot.__init__",
                 "ranges if sessions else ranges[:1]",
-                "ranges[:1]",
+                "ranges[:-1] if sessions else ranges[:1]",
             ),
         ),
         world=Store(
@@ -101,7 +101,7 @@ BUGS = (
                 "latency_seconds": (0.0075, 0.03),
                 "pause_seconds": (0.3, 1.0),
                 "fault_seconds": 4.0,
-"shards": 1,
+                "shards": 1,
             },
             RESETS,
         ),

@@ -75,7 +75,7 @@ BUGS = (
                 "if version != self.descriptor.version",
                 "if version != self.descriptor.version and not any(type(one) is Scan for one in operations)",
             ),
-            Edit("kvstore.state.shard:ShardState.read", " is Scan and executor.covers(operation)", " is Scan"),
+            Edit("kvstore.state.shard:ShardState.read", "not executor.covers(operation)", "False"),
             Edit("kvstore.state.shard:ShardState.scan", "assert self._executor.covers(operation)", "pass"),
             Edit(
                 "kvstore.state.shard:ShardState.scan",

@@ -20,6 +20,8 @@ _CRASHES_UNDER_LOAD = {
     "fault_seconds": 15.0,
 }
 """Leaves enough time between crashes for writes to resume, so that entries are applied during each flush."""
+_ONE_MORE_COMMIT = (Edit("kvstore.storage.memory:MemoryDisk.crash", "rng.choice((0, 0, 1, 2, 1_000))", "1"),)
+"""Makes every crash during a flush fall right after its first transaction."""
 
 BUGS = (
     Bug(
@@ -80,7 +82,7 @@ BUGS = (
                 "while False:",
             ),
         ),
-        world=Store("scan", ("kill-all",), {**_CRASHES_UNDER_LOAD, "clients": 20}),
+        world=Store("scan", ("kill-all",), {**_CRASHES_UNDER_LOAD, "flush_ms": 100, "clients": 20}, _ONE_MORE_COMMIT),
     ),
     Bug(
         name="log-cut-before-flush",

@@ -4,7 +4,8 @@ Violations are reported under these names:
 
     two-leaders  a shard has at most one leader per term
     state        replicas at the same applied index agree on position, revision, timestamp, floor, sessions,
-                 descriptor and members; all records and stored results are compared periodically
+                 descriptor, members, settings, history index and timer checkpoint; all records, planes, history
+                 blocks and stored results are compared periodically
     consistency  the store's own consistency check finds no hash mismatch
     ranges       the newest descriptors cover each keyspace without gaps or overlaps; ranges on a node do not
                  overlap; a descriptor's epoch and index determine its range and members
@@ -19,6 +20,8 @@ import hashlib
 from collections.abc import Callable, Iterable
 from typing import cast
 
+import msgspec
+
 from jepsen.sim.cluster import CHECKER_TASK_PREFIX, SimCluster
 from jepsen.sim.node import SimNode
 from jepsen.sim.ranges import Broken, Ranges
@@ -29,10 +32,12 @@ from kvstore.replica.replica import Replica
 from kvstore.state.session import encode_session
 from kvstore.storage import records
 from kvstore.storage.keys import LogKind, log_key
-from kvstore.storage.protocol import Record
+from kvstore.storage.planes import PLANES, block_bounds
 from raft import Role
 
 LOOK_SECONDS = 1.0
+HISTORY_EVERY = 8
+"""History blocks are many and immutable, so they are compared only at multiples of this index, and at the end."""
 SCAN_KEYS = 100_000
 SCAN_BYTES = 1 << 30
 TASKS_MAX = 1_000
@@ -48,7 +53,7 @@ class InvariantChecker:
         self._leaders: dict[tuple[int, int], int] = {}  # (shard, term) -> replica id
         self._states: dict[tuple[int, int], tuple[object, str]] = {}  # (shard, index) -> (state, node)
         self._applied: dict[Replica, int] = {}  # at the last check
-        self._digests: dict[tuple[int, int], tuple[str, str]] = {}  # (shard, index) -> (digest, node)
+        self._digests: dict[tuple[int, int, bool], tuple[str, str]] = {}  # (shard, index, history) -> (digest, node)
         self._buried: dict[tuple[str, int], int] = {}  # (node id, shard) -> highest replica id that was removed
         self._broken: Broken | None = None
         self.digests = 0  # compared
@@ -89,7 +94,7 @@ class InvariantChecker:
                 if state is not None and looked.get(replica) != state.applied_index and not replica.failed:
                     looked[replica] = state.applied_index
                     try:
-                        self.compare(name, node, replica)
+                        self.compare(name, node, replica, history=state.applied_index % HISTORY_EVERY == 0)
                     except Broken as error:
                         self._note(error)
             await asyncio.sleep(LOOK_SECONDS)
@@ -145,6 +150,8 @@ class InvariantChecker:
             state.answer_count,
             state.descriptor,
             state.conf_state,
+            state.settings,
+            state.history,
         )
         key = replica.group, state.applied_index
         before, other = self._states.setdefault(key, (seen, name))
@@ -152,15 +159,15 @@ class InvariantChecker:
         if before != seen:
             raise Broken("state", f"shard {key[0]} at {key[1]}: {before} on {other}, {seen} on {name}")
 
-    def compare(self, name: str, node: SimNode, replica: Replica) -> None:
+    def compare(self, name: str, node: SimNode, replica: Replica, *, history: bool = True) -> None:
         """Compare the replica's full state with another's at the same index. Raises Broken."""
         state = replica.state
         assert state is not None
         try:
-            digest = _digest(node, replica)
+            digest = _digest(node, replica, history=history)
         except DamagedRecord:
             return  # the store detects the corruption when it reads the record
-        key = replica.group, state.applied_index
+        key = replica.group, state.applied_index, history
         before, other = self._digests.setdefault(key, (digest, name))
         self.digests += other != name
         if before != digest:
@@ -198,22 +205,21 @@ class _Looker:
             self._host._watchers.append(cast("asyncio.Future[None]", self))
 
 
-def _digest(node: SimNode, replica: Replica) -> str:
+def _digest(node: SimNode, replica: Replica, *, history: bool) -> str:
     """Raises DamagedRecord."""
     state = replica.state
     assert state is not None
-    bounds = state.descriptor.start, state.descriptor.end
-    found, more = node.host.environment.state_store.scan(*bounds, limit=SCAN_KEYS, bytes_max=SCAN_BYTES)
-    assert not more
+    ranges = [(plane + state.descriptor.start, plane + state.descriptor.end) for plane in (b"", *PLANES)]
+    if history and state.history is not None:
+        ranges += [block_bounds(*blocks) for blocks in state.history.blocks()]
     digest = hashlib.sha256()
-    digest.update(repr([_shown(key, record) for key, record in found]).encode())
+    for bounds in ranges:
+        found, more = node.host.environment.state_store.scan(*bounds, limit=SCAN_KEYS, bytes_max=SCAN_BYTES)
+        assert not more
+        digest.update(msgspec.msgpack.encode(found))
     for session_id, session in sorted(_sessions(replica)):
         digest.update(session_id + session)
     return digest.hexdigest()
-
-
-def _shown(key: bytes, record: Record) -> tuple[object, ...]:
-    return key, bytes(record.value), record.mod_revision, record.create_revision, record.version
 
 
 def _sessions(replica: Replica) -> Iterable[tuple[bytes, bytes]]:

@@ -21,6 +21,7 @@ from aiohttp import web_app
 
 from jepsen.checker.formats import jsonl
 from jepsen.checker.history import History, pair
+from jepsen.sim.buffers import small_buffers
 from jepsen.sim.cluster import SimCluster, SimulationError
 from jepsen.sim.end import at_the_end
 from jepsen.sim.faults import FAULTS, Attack, Fault
@@ -68,7 +69,7 @@ class Result:
 
 def run_plan(plan: Plan) -> Result:
     """Run to completion. Failures of the store are returned, not raised."""
-    with _collected():
+    with _collected(), small_buffers() if plan.swarm.small_buffers else contextlib.nullcontext():
         return Simulation(plan).run()
 
 

@@ -38,6 +38,7 @@ class Swarm:
     shards: int = 1  # user shards created before the fault phase
     of_workloads: tuple[str, ...] = ()  # the workloads to draw from
     of_nemeses: tuple[str, ...] = ()
+    small_buffers: bool = False  # see buffers.py
 
     def text(self) -> str:
         """A one-line summary."""
@@ -79,6 +80,7 @@ def draw(seed: int, workloads: Sequence[str], nemeses: Sequence[str]) -> Swarm:
         shards=rng.choice((1, 1, 2, 3, 5)),
         of_workloads=tuple(workloads),
         of_nemeses=tuple(nemeses),
+        small_buffers=rng.random() < 0.5,
     )
 
 

@@ -1,0 +1,24 @@
+"""Shrinks the buffers and pages of watches, which the workloads' small values would never fill."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from unittest.mock import patch
+
+SMALL = {
+    "kvstore.client.subscription.WINDOW_BYTES": 400,
+    "kvstore.client.subscription.CREDIT_STEP_BYTES": 100,
+    "kvstore.service.watch.deltas.PAGE_BYTES": 4_000,
+    "kvstore.service.watch.recent.BYTES_MAX": 4_000,
+    "kvstore.state.history_reads.READ_BYTES_MAX": 16_000,
+}
+
+
+@contextmanager
+def small_buffers() -> Iterator[None]:
+    """Slow readers then run out of credit, and catch up from history in several pages."""
+    with ExitStack() as stack:
+        for name, value in SMALL.items():
+            stack.enter_context(patch(name, value))
+        yield
