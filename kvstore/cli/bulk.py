@@ -16,7 +16,7 @@ import os
 import sys
 import threading
 import time
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, TypeVar, cast
@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 import click
 
 from kvstore.base.errors import KVError, Overloaded, TooLarge
-from kvstore.base.limits import KEY_BYTES_MAX, KIB
+from kvstore.base.limits import KEY_BYTES_MAX, KIB, LONG_KEY_BYTES_MAX
 from kvstore.base.operations import Item
 from kvstore.cli import failure
 from kvstore.cli.data import check_range, range_options
@@ -57,6 +57,7 @@ class Chunk:
     end: int = 0
     pairs: list[tuple[bytes, bytes]] = field(default_factory=list)
     lines: list[int] = field(default_factory=list)  # of each pair
+    ttls_ms: dict[int, int] = field(default_factory=dict)  # by index, for the pairs that expire
 
 
 @dataclass(slots=True)
@@ -69,6 +70,7 @@ class Reader:
     skip_bad: bool
     options: ImportOptions = field(default_factory=ImportOptions)
     bad: int = 0
+    key_bytes_max: int = KEY_BYTES_MAX
     _lock: threading.Lock = field(default_factory=threading.Lock)  # both the reading thread and the loop reject records
 
     def chunks(self) -> Iterator[Chunk]:
@@ -76,14 +78,16 @@ class Reader:
         chunk, size = Chunk(first=self.from_line), 0
         failed = None
         try:
-            for line, content, ordinal in RecordParser(text, self.options, self._warn).records():
+            for line, content, ordinal, ttl_ms in RecordParser(text, self.options, self._warn).records():
                 if line < self.from_line:
                     continue
-                if not isinstance(content, BadLine) and not 0 < len(content[0]) <= KEY_BYTES_MAX:
-                    content = BadLine(f"the key has {len(content[0])} bytes; it must have 1 to {KEY_BYTES_MAX}")
+                if not isinstance(content, BadLine) and not 0 < len(content[0]) <= self.key_bytes_max:
+                    content = self._bad_key(len(content[0]))
                 if isinstance(content, BadLine):
                     self.reject(line, f"record {ordinal}: {content}" if ordinal else str(content))
                     continue
+                if ttl_ms:
+                    chunk.ttls_ms[len(chunk.pairs)] = ttl_ms
                 chunk.pairs.append(content)
                 chunk.lines.append(line)
                 chunk.last = line - 1 if ordinal else line  # in a document, more records may follow on the same line
@@ -101,6 +105,10 @@ class Reader:
             yield chunk
         if failed:
             raise failed
+
+    def _bad_key(self, size: int) -> BadLine:
+        advice = ", unless the keyspace was created with --long-keys" if 0 < size <= LONG_KEY_BYTES_MAX else ""
+        return BadLine(f"the key has {size} bytes; it must have 1 to {self.key_bytes_max}{advice}")
 
     def reject(self, line: int, cause: str, code: str = "BAD_INPUT") -> None:
         if not self.skip_bad:
@@ -131,18 +139,26 @@ async def _in_daemon_thread(call: Callable[[], T]) -> T:
 
 async def put_all(client: Client, pairs: Sequence[tuple[bytes, bytes]]) -> None:
     """Tries every pair, then raises the first error."""
-    for error in (await _put_fitting(client, pairs)).values():
+    for error in (await _put_fitting(client, pairs, {})).values():
         raise error
 
 
-async def _put_fitting(client: Client, pairs: Sequence[tuple[bytes, bytes]]) -> dict[int, TooLarge]:
+async def _put_fitting(
+    client: Client, pairs: Sequence[tuple[bytes, bytes]], ttls_ms: Mapping[int, int]
+) -> dict[int, TooLarge]:
     """Returns the errors of oversized pairs by index, and raises any other. Waits for an overloaded store."""
     deadline = time.monotonic() + PATIENCE_SECONDS
     too_large: dict[int, TooLarge] = {}
     pending: Sequence[int] = range(len(pairs))
     while pending:
-        results = await client.put_many([pairs[index] for index in pending])
-        errors = [(index, one) for index, one in zip(pending, results, strict=True) if isinstance(one, KVError)]
+        plain = [index for index in pending if index not in ttls_ms]
+        timed = [index for index in pending if index in ttls_ms]
+        groups = await asyncio.gather(
+            client.put_many([pairs[index] for index in plain]),
+            *(client.put_many([pairs[index]], ttl=ttls_ms[index] / 1_000) for index in timed),
+        )
+        results = [result for group in groups for result in group]
+        errors = [(index, one) for index, one in zip(plain + timed, results, strict=True) if isinstance(one, KVError)]
         for index, error in errors:
             if isinstance(error, TooLarge):
                 too_large[index] = error
@@ -192,7 +208,7 @@ class Import:
             raise await self._stopped(stopped) from None
 
     async def _store(self, chunk: Chunk, reader: Reader) -> None:
-        too_large = await _put_fitting(self._client, chunk.pairs)  # the value limit is a setting of the cluster
+        too_large = await _put_fitting(self._client, chunk.pairs, chunk.ttls_ms)  # the cluster sets the value limit
         stored = len(chunk.pairs) - len(too_large)
         self.keys += stored
         self._progress.advance(keys=stored, position=chunk.end)
@@ -246,6 +262,17 @@ async def _opened(file: str) -> AsyncIterator[io.BufferedReader]:
         yield io.BufferedReader(raw, 1024 * KIB)
 
 
+async def _key_bytes_max(target: Target) -> int:
+    """The keyspace's limit, so that an import stops exactly at an overlong key. If unknown, the nodes decide."""
+    with contextlib.suppress(CommandFailed):
+        async with target.rest() as rest:
+            if any(
+                row["name"] == target.keyspace and not row.get("long_keys") for row in await rest.get("/v1/keyspaces")
+            ):
+                return KEY_BYTES_MAX
+    return LONG_KEY_BYTES_MAX
+
+
 def _encoding(_context: click.Context, _parameter: click.Parameter, name: str | None) -> str | None:
     try:
         "a".encode(name or "utf-8")
@@ -264,8 +291,8 @@ def _delimiter(_context: click.Context, _parameter: click.Parameter, text: str |
 
 @click.command(
     "import",
-    epilog='A record is {"key": "a", "value": "1"}, with key_base64 / value_base64 for binary data. '
-    "CSV columns have the same names.\n\n"
+    epilog='A record is {"key": "a", "value": "1"}, with key_base64 / value_base64 for binary data '
+    "and ttl_ms for a key that expires. CSV columns have the same names.\n\n"
     "\b\nExamples:\n  kvctl import users.ndjson.gz\n  kvctl import users.csv --encoding cp1252\n"
     "  etcdctl get '' --prefix -w json | kvctl import -\n  consul kv export | kvctl import -\n"
     "  kvctl import users.ndjson --from-line 120001     resume an interrupted import",
@@ -291,6 +318,7 @@ async def import_command(target: Target, file: str, from_line: int, skip_bad: bo
         reader = Reader(source, "stdin" if file == "-" else file, from_line, skip_bad, options)
         total = None if file == "-" else os.fstat(source.fileno()).st_size or None
         async with target.client() as client:
+            reader.key_bytes_max = await _key_bytes_max(target)
             with Progress("importing", total_bytes=total) as progress:
                 run = Import(client, progress, from_line=from_line)
                 await run.run(reader)
@@ -328,7 +356,7 @@ async def export_command(
         with writing(file, await _in_daemon_thread(lambda: open_in_place(file))) as write:
             code = "IO_ERROR"
             async with target.client() as client:
-                keys = await _export(client.scan(prefix=prefix, start=start, end=end), write)
+                keys = await _export(_timed_items(client, prefix, start, end), write)
     except OSError as error:
         if isinstance(error, BrokenPipeError) and is_stdout(file):
             raise
@@ -340,13 +368,27 @@ async def export_command(
     note(f"exported {counted(keys, 'key')} in {seconds:.1f} s")
 
 
-async def _export(items: AsyncIterator[Item], write: Callable[[bytes], object]) -> int:
+async def _timed_items(
+    client: Client, prefix: bytes | None, start: bytes | None, end: bytes | None
+) -> AsyncIterator[tuple[Item, int]]:
+    """Each key of the range with its remaining milliseconds, or 0."""
+    from kvstore.client.keys import range_of
+
+    start, end = range_of(prefix, start, end)
+    while start is not None:
+        page = await client.scan_page(start=start, end=end, ttls=True)
+        for pair in zip(page.items, page.ttls_ms, strict=True):
+            yield pair
+        start = page.cursor
+
+
+async def _export(items: AsyncIterator[tuple[Item, int]], write: Callable[[bytes], object]) -> int:
     keys = 0
     last = b""
     with Progress("exporting", total_bytes=None) as progress:
         try:
-            async for item in items:
-                write(encode_line(item.key, item.value))
+            async for item, ttl_ms in items:
+                write(encode_line(item.key, item.value, ttl_ms))
                 keys += 1
                 last = item.key
                 if keys % CHUNK_LINES == 0:

@@ -40,6 +40,8 @@ def find_header(head: Sequence[str], delimiter: str | None) -> Layout | None:
             columns = tuple(cell.strip().lower() for cell in _cells(line, candidate))
             names = sorted(name.removesuffix("_base64") for name in columns if name in _FIELDS)
             if names == ["key", "value"]:
+                if columns.count("ttl_ms") > 1:
+                    raise UnreadableInput(number, "the CSV header has more than one ttl_ms column")
                 return Layout(candidate, columns, number, padded=f"{candidate} " in line)
             if set(names) == {"key", "value"}:
                 raise UnreadableInput(number, "the CSV header has more than one key or value column")
@@ -95,7 +97,7 @@ def _fields(cells: list[str], layout: Layout, line: int, warn: Callable[[int, st
         cell.strip().lower() == name for cell, name in zip(cells, layout.columns, strict=True)
     ):
         return BadLine("the CSV header is repeated")
-    fields = {name: cell for name, cell in zip(layout.columns, cells, strict=True) if name in _FIELDS}
-    if any(cell != cell.strip(" \t\xa0") for cell in fields.values()):
+    fields = {name: cell for name, cell in zip(layout.columns, cells, strict=True) if name in _FIELDS or "ttl" in name}
+    if any(cell != cell.strip(" \t\xa0") for name, cell in fields.items() if name in _FIELDS):
         warn(line, "a key or value starts or ends with a space, which is stored too")
     return fields

@@ -1,4 +1,4 @@
-"""Key commands: put, get, delete, cas, scan and delete-range.
+"""Key commands: put, get, delete, cas, incr, scan, count and delete-range.
 
 Invariant: `get --raw` writes the exact bytes. Other output is escaped, so a value cannot control the terminal.
 """
@@ -15,8 +15,9 @@ import click
 
 from kvstore.base.errors import Conflict, KVError
 from kvstore.base.limits import REQUEST_BYTES_MAX
-from kvstore.base.operations import Found, Mismatch
+from kvstore.base.operations import Found, Item, Mismatch
 from kvstore.cli import failure
+from kvstore.cli.durations import parse_ttl
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.records import AS_BASE64, field, readable, record, shortened, typed
 from kvstore.cli.render import columns, counted, note, print_json, print_table
@@ -51,6 +52,9 @@ class Bytes(click.ParamType[bytes]):
 KEY = Bytes()
 VALUE = Bytes(stdin=True)
 BYTES_HELP = "Pass a binary key or value in base64, as in @base64:AAEC."
+ttl_option = click.option(
+    "--ttl", type=parse_ttl, metavar="TIME", help="Delete the key after TIME, such as 30, 30s or 5m. [never]"
+)
 
 
 def range_options(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -70,14 +74,18 @@ def check_range(*, prefix: bytes | None, start: bytes | None, end: bytes | None)
         raise click.UsageError("--prefix cannot be combined with --start or --end")
 
 
-@click.command(epilog=BYTES_HELP + "\n\n\b\nExamples:\n  kvctl put fruit apple\n  kvctl put config/app - < app.toml")
+@click.command(
+    epilog=BYTES_HELP + "\n\n\b\nExamples:\n  kvctl put fruit apple\n  kvctl put config/app - < app.toml\n"
+    "  kvctl put session/7 alice --ttl 5m"
+)
 @click.argument("key", type=KEY)
 @click.argument("value", type=VALUE)
+@ttl_option
 @kvctl_command
-async def put(target: Target, key: bytes, value: bytes) -> None:
+async def put(target: Target, key: bytes, value: bytes, ttl: float | None) -> None:
     """Store VALUE under KEY. If VALUE is -, read it from standard input."""
     async with target.client() as client:
-        revision = await client.put(key, value)
+        revision = await client.put(key, value, ttl=ttl)
     if target.json:
         print_json({**field("key", key), "revision": revision})
     else:
@@ -87,13 +95,14 @@ async def put(target: Target, key: bytes, value: bytes) -> None:
 @click.command(epilog=BYTES_HELP + "\n\n\b\nExamples:\n  kvctl get fruit\n  kvctl get config/app --raw > app.toml")
 @click.argument("key", type=KEY)
 @click.option("--raw", is_flag=True, help="Print the exact bytes, without escaping or a newline.")
+@click.option("--revision", type=click.IntRange(min=1), metavar="N", help="Read the value as of revision N.")
 @kvctl_command
-async def get(target: Target, key: bytes, raw: bool) -> None:
+async def get(target: Target, key: bytes, raw: bool, revision: int | None) -> None:
     """Print the value of KEY. Exits with 3 if the key does not exist."""
     async with target.client() as client:
-        found = await reading(client.get_record(key))
+        found = await reading(client.get_record(key, revision=revision))
     if found is None:
-        raise CommandFailed("NOT_FOUND", f"there is no key {readable(key)}", exit_code=failure.NOT_FOUND)
+        raise no_such_key(key, revision)
     if raw:
         sys.stdout.buffer.write(found.value)
         sys.stdout.buffer.flush()
@@ -101,6 +110,11 @@ async def get(target: Target, key: bytes, raw: bool) -> None:
         print_json(record(key, found))
     else:
         click.echo(readable(found.value))
+
+
+def no_such_key(key: bytes, revision: int | None = None) -> CommandFailed:
+    when = "" if revision is None else f" at revision {revision}"
+    return CommandFailed("NOT_FOUND", f"there is no key {readable(key)}{when}", exit_code=failure.NOT_FOUND)
 
 
 async def reading(awaitable: Any) -> Any:
@@ -135,9 +149,16 @@ async def delete(target: Target, key: bytes) -> None:
 @click.option("--expect", "expected", type=KEY, metavar="OLD", help="Only if the value is OLD.")
 @click.option("--absent", is_flag=True, help="Only if there is no such key.")
 @click.option("--revision", type=click.IntRange(min=1), metavar="N", help="Only if it was last changed at revision N.")
+@ttl_option
 @kvctl_command
 async def cas(
-    target: Target, key: bytes, new: bytes, expected: bytes | None, absent: bool, revision: int | None
+    target: Target,
+    key: bytes,
+    new: bytes,
+    expected: bytes | None,
+    absent: bool,
+    revision: int | None,
+    ttl: float | None,
 ) -> None:
     """Compare and set.
 
@@ -150,7 +171,7 @@ async def cas(
         condition = {"absent": True}
     async with target.client() as client:
         try:
-            changed = await client.cas(key, new, **condition)
+            changed = await client.cas(key, new, ttl=ttl, **condition)
         except Conflict as conflict:
             raise _conflict(key, conflict) from None
     if target.json:
@@ -175,6 +196,32 @@ def _conflict(key: bytes, conflict: Conflict) -> CommandFailed:
 
 
 @click.command(
+    epilog=BYTES_HELP + "\n\n\b\nExamples:\n  kvctl incr visits\n  kvctl incr stock/pears --by -3\n"
+    "  kvctl incr requests/alice --ttl 1m"
+)
+@click.argument("key", type=KEY)
+@click.option("--by", "delta", type=int, default=1, metavar="N", help="The amount to add; may be negative. [1]")
+@click.option("--ttl", type=parse_ttl, metavar="TIME", help="If this creates the key, delete it after TIME.")
+@kvctl_command
+async def incr(target: Target, key: bytes, delta: int, ttl: float | None) -> None:
+    """Atomically add to a counter and print its new value.
+
+    A missing key counts as 0. Exits with 4 if the value is not a decimal 64-bit integer, or the sum would overflow.
+    """
+    async with target.client() as client:
+        try:
+            value = await client.incr(key, delta, ttl=ttl)
+        except Conflict as conflict:
+            failed = _conflict(key, conflict)
+            failed.hint = "The value and the sum must both be decimal 64-bit integers"
+            raise failed from None
+    if target.json:
+        print_json({**field("key", key), "value": value})
+    else:
+        click.echo(value)
+
+
+@click.command(
     epilog=BYTES_HELP + "\n\n\b\nExamples:\n  kvctl scan\n  kvctl scan --prefix user/ --limit 10\n"
     "  kvctl scan --start a --end b --reverse -o json"
 )
@@ -183,9 +230,16 @@ def _conflict(key: bytes, conflict: Conflict) -> CommandFailed:
     "--limit", type=click.IntRange(1, 1_000_000), default=100, show_default=True, help="Maximum number of keys."
 )
 @click.option("--reverse", is_flag=True, help="List in descending order.")
+@click.option("--keys-only", is_flag=True, help="Print one key per line, without fetching values.")
 @kvctl_command
 async def scan(
-    target: Target, prefix: bytes | None, start: bytes | None, end: bytes | None, limit: int, reverse: bool
+    target: Target,
+    prefix: bytes | None,
+    start: bytes | None,
+    end: bytes | None,
+    limit: int,
+    reverse: bool,
+    keys_only: bool,
 ) -> None:
     """List keys with their values.
 
@@ -194,15 +248,28 @@ async def scan(
     check_range(prefix=prefix, start=start, end=end)
     async with target.client() as client:
         try:
-            found = client.scan(prefix=prefix, start=start, end=end, limit=limit + 1, reverse=reverse)
+            found = client.scan(
+                prefix=prefix, start=start, end=end, limit=limit + 1, reverse=reverse, keys_only=keys_only
+            )
             items = [item async for item in found]
         except KVError as error:
             raise failure.from_error(error, reading=True) from None
     more = len(items) > limit
     del items[limit:]
     if target.json:
-        print_json({"items": [record(item.key, item) for item in items], "more": more})
+        print_json({"items": [record(item.key, item, value=not keys_only) for item in items], "more": more})
         return
+    if keys_only and items:
+        click.echo("\n".join(readable(item.key) for item in items))
+    else:
+        _print_items(items)
+    if more:
+        last = typed(items[-1].key)
+        way = f"--end {last}" if reverse else f"the keys after {last}"
+        note(f"more follow ({way}); raise --limit, or use kvctl export")
+
+
+def _print_items(items: list[Item]) -> None:
     rows = [(readable(item.key), item.value, str(item.mod_revision), str(item.version)) for item in items]
     width = max(20, columns() - 24 - max((len(row[0]) for row in rows), default=0))
     print_table(
@@ -210,10 +277,23 @@ async def scan(
         [(key, shortened(value, width), revision, version) for key, value, revision, version in rows],
         empty="no keys found",
     )
-    if more:
-        last = typed(items[-1].key)
-        way = f"--end {last}" if reverse else f"the keys after {last}"
-        note(f"more follow ({way}); raise --limit, or use kvctl export")
+
+
+@click.command(epilog=BYTES_HELP + "\n\n\b\nExamples:\n  kvctl count\n  kvctl count --prefix user/")
+@range_options
+@kvctl_command
+async def count(target: Target, prefix: bytes | None, start: bytes | None, end: bytes | None) -> None:
+    """Count the keys of a keyspace or a range.
+
+    The nodes count page by page, so the result is not a snapshot.
+    """
+    check_range(prefix=prefix, start=start, end=end)
+    async with target.client() as client:
+        total = await reading(client.count(prefix=prefix, start=start, end=end))
+    if target.json:
+        print_json({"count": total})
+    else:
+        click.echo(total)
 
 
 @click.command(

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from kvstore.cli import csv_input
 from kvstore.cli.json_stream import ARRAY, ETCD_LIST, JsonStream
-from kvstore.cli.records import BadLine, decode_fields, decode_line, from_base64, parse_line
+from kvstore.cli.records import BadLine, decode_fields, decode_line, from_base64, parse_line, ttl_ms_of
 from kvstore.cli.text_input import BOM, RECORD_CHARS_MAX, TextInput, UnreadableInput
 
 FORMATS = ("auto", "json", "csv", "etcd", "consul")
@@ -24,6 +24,7 @@ _PADDING = f" \t\r\n\v\f\x1a{BOM}"  # DOS tools end a file with 0x1A; concatenat
 _COMMENTS = ("#", "//")
 _DOCUMENT = re.compile(r'\[\s*(\{|\]|\Z)|\{\s*("count":\s*\d+,\s*)?"(header|kvs|items)"\s*:\s*[\[{]|\{\n(?!\{)')
 _CONSUL_FIELDS = {"key", "flags", "value"}
+_TTL_NAME = re.compile(r"\s*ttl.{0,20}", re.IGNORECASE)
 _CSV_ADVICE = "CSV needs a header row with the columns key and value, or --no-header"
 
 Pair = tuple[bytes, bytes]
@@ -41,6 +42,7 @@ class Record(NamedTuple):
     line: int
     content: Pair | BadLine
     ordinal: int = 0  # its number in a JSON document, where records can share a line; otherwise 0
+    ttl_ms: int = 0
 
 
 class RecordParser:
@@ -64,7 +66,7 @@ class RecordParser:
             find_layout = csv_input.headerless if options.no_header else csv_input.find_header
             if layout := find_layout(head, options.delimiter):
                 rows = csv_input.rows(self._text, layout, self._warn)
-                return (Record(line, self._convert(line, fields)) for line, fields in rows)
+                return (self._record(line, fields) for line, fields in rows)
             if is_csv and content:
                 raise UnreadableInput(1, _CSV_ADVICE)
         return self._document() if _is_document(content) else self._lines()
@@ -88,15 +90,27 @@ class RecordParser:
                     line = self._text.readline()
             elif line := _content(line):
                 try:
-                    yield Record(number, self._convert(number, parse_line(line)))
+                    yield self._record(number, parse_line(line))
                 except BadLine as error:
                     yield Record(number, _explained(error, line, number))
 
     def _document(self) -> Iterator[Record]:
         for ordinal, (line, container, fields) in enumerate(JsonStream(self._text, self._warn).records(), 1):
-            yield Record(line, self._convert(line, fields, container), ordinal)
+            yield self._record(line, fields, container, ordinal)
 
-    def _convert(self, line: int, fields: Any, container: str = "") -> Pair | BadLine:
+    def _record(self, line: int, fields: Any, container: str = "", ordinal: int = 0) -> Record:
+        content = self._convert(line, fields, container)
+        if isinstance(content, BadLine) or len(fields) <= 2:
+            return Record(line, content, ordinal)
+        # A field called "ttl" has no known unit and may be the user's own data, as in DNS records.
+        if "ttl_ms" not in fields and any(map(_TTL_NAME.fullmatch, fields)):
+            self._warn(line, "a field looks like a TTL but is ignored; keys expire only with ttl_ms, in milliseconds")
+        try:
+            return Record(line, content, ordinal, ttl_ms_of(fields))
+        except BadLine as error:
+            return Record(line, error, ordinal)
+
+    def _convert(self, line: int, fields: Any, container: str) -> Pair | BadLine:
         if not isinstance(fields, dict):
             return fields if isinstance(fields, BadLine) else BadLine('expected an object with "key" and "value"')
         form = self._options.format

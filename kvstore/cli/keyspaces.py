@@ -13,7 +13,8 @@ from urllib.parse import quote
 
 import click
 
-from kvstore.cli.render import bytes_text, print_json, print_table
+from kvstore.cli.durations import parse_seconds
+from kvstore.cli.render import bytes_text, duration_text, print_json, print_table
 from kvstore.cli.target import Target, kvctl_command, run, target_of, target_options
 
 CHANGE_SECONDS = 20.0
@@ -37,9 +38,17 @@ async def _list_keyspaces(target: Target) -> None:
         print_json(rows)
         return
     print_table(
-        ("KEYSPACE", ">NUMBER", ">REPLICAS", ">USED", ">QUOTA", ">OPS/S", ">LIMIT", "STATE"),
-        [(row["name"], str(row["number"]), str(row["replication_factor"]), *_usage_cells(row)) for row in rows],
+        ("KEYSPACE", ">NUMBER", ">REPLICAS", "KEYS", ">HISTORY", ">USED", ">QUOTA", ">OPS/S", ">LIMIT", "STATE"),
+        [
+            (row["name"], str(row["number"]), str(row["replication_factor"]), *_setting_cells(row), *_usage_cells(row))
+            for row in rows
+        ],
     )
+
+
+def _setting_cells(row: dict[str, Any]) -> tuple[str, str]:
+    seconds = row.get("history_seconds")  # a 0.2 node has neither field
+    return "long" if row.get("long_keys") else "short", duration_text(seconds) if seconds else "off"
 
 
 def _usage_cells(row: dict[str, Any]) -> tuple[str, ...]:
@@ -72,27 +81,44 @@ def parse_size(text: str) -> int:
     return math.ceil(Fraction(number) * unit)
 
 
+history_option = click.option(
+    "--history",
+    "history_seconds",
+    metavar="TIME",
+    type=parse_seconds,
+    help="How long to retain changes for watches and past reads, such as 1h; 0 = off.",
+)
+history_size_option = click.option(
+    "--history-size", "history_bytes", metavar="SIZE", type=parse_size, help="Maximum size of each shard's history."
+)
+
+
+def _given(**fields: int | None) -> dict[str, int]:
+    return {name: value for name, value in fields.items() if value is not None}
+
+
 @keyspaces.command(
     "set",
     epilog="\b\nExamples:\n  kvctl keyspaces set orders --quota 1GiB --rate-limit 5000\n"
-    "  kvctl keyspaces set orders --suspend",
+    "  kvctl keyspaces set orders --history 1h --history-size 1GiB\n  kvctl keyspaces set orders --suspend",
 )
 @click.argument("name")
 @click.option("--quota", metavar="SIZE", type=parse_size, help="Size of all keys and values, such as 1GiB; 0 = none.")
 @click.option("--rate-limit", metavar="N", type=click.IntRange(0), help="Operations per second; 0 = none.")
 @click.option("--suspend/--resume", default=None, help="Refuse all reads and writes, or allow them again.")
+@history_option
+@history_size_option
 @kvctl_command
 async def set_limits(
-    target: Target, name: str, quota: int | None, rate_limit: int | None, suspend: bool | None
+    target: Target, name: str, quota: int | None, rate_limit: int | None, suspend: bool | None, **history: int | None
 ) -> None:
-    """Set a keyspace's limits, or suspend it.
+    """Set a keyspace's limits or history, or suspend it.
 
     Limits apply to the whole cluster. Omitted ones stay as they are.
     """
-    given = {"quota_bytes": quota, "rate_limit": rate_limit, "suspended": suspend}
-    body = {field: value for field, value in given.items() if value is not None}
+    body = _given(quota_bytes=quota, rate_limit=rate_limit, suspended=suspend, **history)
     if not body:
-        raise click.UsageError("give --quota, --rate-limit, --suspend or --resume")
+        raise click.UsageError("give --quota, --rate-limit, --history, --history-size, --suspend or --resume")
     async with target.rest(seconds=CHANGE_SECONDS) as rest:
         row = await rest.change("PATCH", f"/v1/keyspaces/{quote(name, safe='')}", body)
     if target.json:
@@ -101,6 +127,9 @@ async def set_limits(
     size = f"quota {bytes_text(row['quota_bytes'])}" if row["quota_bytes"] else "no quota"
     rate = f"{row['rate_limit']:,} operations per second" if row["rate_limit"] else "no rate limit"
     click.echo(f"keyspace {name}: {size}, {rate}" + (", suspended" if row["suspended"] else ""))
+    if _given(**history):
+        retained = f"{duration_text(row['history_seconds'])}, up to {bytes_text(row['history_bytes'])} per shard"
+        click.echo(f"history: {retained if row['history_seconds'] else 'off'}")
 
 
 @keyspaces.command(epilog="\b\nExamples:\n  kvctl keyspaces create orders\n  kvctl keyspaces create cache --replicas 1")
@@ -108,13 +137,16 @@ async def set_limits(
 @click.option(
     "--replicas", metavar="N", type=click.IntRange(1, 7), help="Replication factor. [the replication_factor setting]"
 )
+@click.option("--long-keys", is_flag=True, help="Allow keys of up to 4 KiB instead of 480 bytes. Cannot change later.")
+@history_option
+@history_size_option
 @kvctl_command
-async def create(target: Target, name: str, replicas: int | None) -> None:
+async def create(target: Target, name: str, replicas: int | None, long_keys: bool, **history: int | None) -> None:
     """Create a keyspace: a namespace with its own shards.
 
     A keyspace cannot be renamed. Creating an existing keyspace is not an error.
     """
-    body = {} if replicas is None else {"replication_factor": replicas}
+    body = _given(replication_factor=replicas, long_keys=long_keys or None, **history)
     async with target.rest(seconds=CHANGE_SECONDS) as rest:
         answer = await rest.change("PUT", f"/v1/keyspaces/{quote(name, safe='')}", body)
     if target.json:

@@ -19,7 +19,12 @@ KVCTL = {
     "get": "data:get",
     "delete": "data:delete",
     "cas": "data:cas",
+    "incr": "data:incr",
+    "ttl": "ttl:ttl",
     "scan": "data:scan",
+    "count": "data:count",
+    "watch": "watch:watch",
+    "history": "history:history",
     "delete-range": "data:delete_range",
     "import": "bulk:import_command",
     "export": "bulk:export_command",
@@ -98,6 +103,7 @@ def kvstore() -> None:
     "  kvctl get fruit\n"
     "  kvctl cas fruit pear --expect apple\n"
     "  kvctl scan --prefix user/ --limit 20\n"
+    "  kvctl watch --prefix user/\n"
     "  kvctl status -o json\n"
     "  kvctl --endpoints 10.0.0.1:7001,10.0.0.2:7001 members",
 )

@@ -11,10 +11,13 @@ from __future__ import annotations
 
 import base64
 import json
+import re
 from typing import Any
 
 import msgspec
 import orjson
+
+from kvstore.base.limits import TTL_MS_MAX
 
 AS_BASE64 = "@base64:"  # before a key or value on the command line that no shell can pass as it is
 
@@ -61,6 +64,20 @@ def decode_fields(fields: dict[str, Any]) -> tuple[bytes, bytes]:
     return _bytes_of(fields, "key", "key_base64"), _bytes_of(fields, "value", "value_base64")
 
 
+def ttl_ms_of(fields: dict[str, Any]) -> int:
+    """A record's TTL, or 0 if the field is missing, null or blank. Raises BadLine."""
+    given = fields.get("ttl_ms")
+    text = str(given).strip() if isinstance(given, str | int | float) else None
+    if given is None or text == "":
+        return 0
+    # Data frames write 5000.0 in a column with gaps. 5.000 is refused: it means 5,000 in many countries.
+    found = re.fullmatch(r"([0-9]{1,12})(\.0)?", text or "")
+    if found is None or not 0 < int(found[1]) <= TTL_MS_MAX:
+        shown = "" if text is None else f", not {text[:40]!r}"
+        raise BadLine(f"ttl_ms must be a whole number from 1 to {TTL_MS_MAX}{shown}; leave it empty for no TTL")
+    return int(found[1])
+
+
 def _bytes_of(fields: dict[str, Any], name: str, encoded_name: str) -> bytes:
     text, encoded = fields.get(name), fields.get(encoded_name)
     if text is None and encoded is not None:
@@ -99,19 +116,22 @@ def field(name: str, data: bytes) -> dict[str, str]:
         return {f"{name}_base64": base64.b64encode(data).decode()}
 
 
-def encode_line(key: bytes, value: bytes) -> bytes:
+def encode_line(key: bytes, value: bytes, ttl_ms: int = 0) -> bytes:
     """One line of an export, with its line break."""
     try:
-        return orjson.dumps({"key": key.decode(), "value": value.decode()}, option=orjson.OPT_APPEND_NEWLINE)
+        fields: dict[str, Any] = {"key": key.decode(), "value": value.decode()}
     except UnicodeDecodeError:
-        return orjson.dumps(field("key", key) | field("value", value), option=orjson.OPT_APPEND_NEWLINE)
+        fields = field("key", key) | field("value", value)
+    if ttl_ms:
+        fields["ttl_ms"] = ttl_ms
+    return orjson.dumps(fields, option=orjson.OPT_APPEND_NEWLINE)
 
 
-def record(key: bytes, found: Any) -> dict[str, Any]:
+def record(key: bytes, found: Any, *, value: bool = True) -> dict[str, Any]:
     """The JSON of a stored key. `found` has value, mod_revision, create_revision and version (Found, Item)."""
     return {
         **field("key", key),
-        **field("value", found.value),
+        **(field("value", found.value) if value else {}),
         "mod_revision": found.mod_revision,
         "create_revision": found.create_revision,
         "version": found.version,

@@ -6,6 +6,7 @@ Invariant: JSON goes to stdout as UTF-8, one value and a line break; tables neve
 from __future__ import annotations
 
 import json
+import re
 import shutil
 import sys
 from collections.abc import Iterable, Sequence
@@ -18,6 +19,8 @@ if TYPE_CHECKING:
     from rich.console import Console
 
 WIDE = 10_000  # columns of a table that goes to a pipe: it must not be folded
+_CONTROLS = re.compile(rb"\x7f|\xc2[\x80-\x9f]|\xe2\x80[\xa8-\xae]|\xe2\x81[\xa6-\xa9]")
+"""DEL, C1 controls, line separators and bidirectional overrides in UTF-8. JSON allows them unescaped."""
 
 
 def print_json(value: Any) -> None:
@@ -26,9 +29,10 @@ def print_json(value: Any) -> None:
 
 def to_json(value: Any, *, pretty: bool = False) -> bytes:
     try:
-        return orjson.dumps(value, default=str, option=(orjson.OPT_INDENT_2 if pretty else 0) | orjson.OPT_NON_STR_KEYS)
+        data = orjson.dumps(value, default=str, option=(orjson.OPT_INDENT_2 if pretty else 0) | orjson.OPT_NON_STR_KEYS)
     except orjson.JSONEncodeError:  # a file name that is not UTF-8
         return json.dumps(value, default=str).encode()
+    return _CONTROLS.sub(lambda found: b"\\u%04x" % ord(found[0].decode()), data)
 
 
 def note(text: str) -> None:

@@ -11,9 +11,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from kvstore.base.limits import KEY_BYTES_MAX
+from kvstore.base.limits import LONG_KEY_BYTES_MAX
 
-END = b"\xff" * (KEY_BYTES_MAX + 1)
+END = b"\xff" * (LONG_KEY_BYTES_MAX + 1)
 
 
 @dataclass(frozen=True, slots=True)

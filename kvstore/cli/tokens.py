@@ -6,22 +6,21 @@ Invariant: without -o json, a new token is the only text on stdout, so it can be
 from __future__ import annotations
 
 import os
-import re
 import time
 from typing import Any, cast, get_args
 
 import click
 import msgspec
 
-from kvstore.base.policy_document import DURATION_SECONDS_MAX, Access, GrantEntry, check_credential_name
+from kvstore.base.policy_document import Access, GrantEntry, check_credential_name
 from kvstore.cli import failure
+from kvstore.cli.durations import parse_seconds
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.render import note, print_json, print_table
 from kvstore.cli.shard_routes import field_bytes
 from kvstore.cli.target import Target, kvctl_command, target_options
 
 CHANGE_SECONDS = 40.0  # longer than the node's own retries
-_UNITS = {"s": 1, "m": 60, "h": 3_600, "d": 86_400}
 
 
 # click reports a ValueError from these parsers as a usage error.
@@ -41,10 +40,9 @@ def parse_grant(text: str) -> GrantEntry:
 
 
 def parse_duration(text: str) -> int:
-    found = re.fullmatch("([0-9]{1,10})([smhd])", text)
-    if found is None or (seconds := int(found[1]) * _UNITS[found[2]]) > DURATION_SECONDS_MAX:
-        raise ValueError(f"expected a duration such as 90s, 15m, 12h or 30d, up to {DURATION_SECONDS_MAX // 86_400}d")
-    return seconds
+    if text[-1:].isdigit():  # `--expires 30` more likely means days than seconds
+        raise ValueError("expected a duration such as 90s, 15m, 12h or 30d")
+    return parse_seconds(text)
 
 
 @target_options

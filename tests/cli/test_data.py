@@ -218,3 +218,19 @@ def test_deleting_everything_warns_unless_all_is_given(ctl: Kvctl) -> None:
         assert ("use --all" in result.stderr) == (selection != ["--all"])
     ctl("delete-range", "--all", "--prefix", "a", "--yes", exit_code=2)
     assert "of the keyspace default?" in ctl("delete-range", "--all", stdin=b"n\n", exit_code=1).stderr
+
+
+def test_incr(ctl: Kvctl) -> None:
+    assert ctl("incr", "n").stdout == "1\n"
+    assert ctl.json("incr", "n", "--by", "-5") == {"key": "n", "value": -4}
+    assert "INVALID" in ctl.error("incr", "n", "--by", str(1 << 63), exit_code=1)
+    ctl("put", "n", "pear")
+    assert "the value is pear" in ctl.error("incr", "n", exit_code=4)
+
+
+def test_count_and_keys_only(ctl: Kvctl) -> None:
+    for key in ("a/1", "a/\n", "b"):
+        ctl("put", key, "value")
+    assert (ctl("count").stdout, ctl.json("count", "--prefix", "a/")) == ("3\n", {"count": 2})
+    assert ctl("scan", "--keys-only").stdout == "a/\\n\na/1\nb\n"
+    assert ctl.json("scan", "--keys-only")["items"][0].keys() == {"key", "mod_revision", "create_revision", "version"}

@@ -53,6 +53,7 @@ def test_kvctl_without_uvloop_and_posix(tmp_path: Path) -> None:
     succeeding = [
         "whoami",
         *("--help", "put a 1", "get a", "cas a 2 --expect 1", "scan", "explain a", "export a.gz", "export ./a.gz"),
+        *("incr n", "ttl n 1h", "count", "history a", "watch a --initial --limit 1"),
         *("delete a", "import a.gz", "backup folder", "backup b.tar", "backup verify b.tar"),
         *("keyspaces create scratch", "keyspaces delete scratch --yes"),
         *("delete-range --all --yes", "restore b.tar", "top --once", "status", "members", "keyspaces", "shards"),
