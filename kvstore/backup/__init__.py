@@ -6,5 +6,6 @@ Invariant: a backup is valid only with its manifest, which is written last.
 Invariant: this package does no network I/O. cli/backup and cli/restore drive it; host/backup and api/rest/backup
            produce the frames.
 
-Any change to the encoding or to a field's meaning needs a new FORMAT and a new golden blob in tests/backup.
+Any change to the encoding or to a field's meaning must make older readers refuse the backup, and needs
+a new golden blob in tests/backup.
 """

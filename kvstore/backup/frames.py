@@ -4,6 +4,7 @@
     H       header: MessagePack map, see PieceHeader
     B       block: a snapshot chunk from kvstore/storage/state/chunks, whose records carry their own checksums
     Z       a block, compressed by zlib
+    A       attributes of the next block's records: MessagePack map, see Attributes; omitted if they have none
     E       end: MessagePack [blocks, records, bytes of keys and values as stored]
     F       failure: the node's error message
 
@@ -18,11 +19,12 @@ import zlib
 from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import IntEnum
+from typing import Annotated
 from zlib import crc32
 
 import msgspec
 
-from kvstore.base.limits import MIB
+from kvstore.base.limits import MIB, TTL_MS_MAX
 
 FORMAT = 1
 FRAME_BYTES_MAX = 8 * MIB  # a full chunk plus one maximum-size value
@@ -42,6 +44,7 @@ class Kind(IntEnum):
     HEADER = ord("H")
     BLOCK = ord("B")
     COMPRESSED = ord("Z")
+    ATTRIBUTES = ord("A")
     END = ord("E")
     FAILED = ord("F")
 
@@ -65,6 +68,15 @@ class PieceHeader(msgspec.Struct, frozen=True, kw_only=True):
     taken_ms: int  # Unix time of the node
 
 
+class Attributes(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
+    """What a block's keys have besides their records.
+
+    Invariant: no reader ignores an attribute. Unknown fields are refused here, and 0.2 refuses the frame's kind.
+    """
+
+    ttls_ms: list[Annotated[int, msgspec.Meta(ge=0, le=TTL_MS_MAX)]]  # the time left per record; 0 = no TTL
+
+
 class PieceEnd(msgspec.Struct, array_like=True, frozen=True):
     blocks: int
     records: int
@@ -79,6 +91,7 @@ class Frame:
 
 _encode = msgspec.msgpack.Encoder().encode
 _headers = msgspec.msgpack.Decoder(PieceHeader)
+_attributes = msgspec.msgpack.Decoder(Attributes)
 _ends = msgspec.msgpack.Decoder(PieceEnd)
 
 
@@ -90,6 +103,10 @@ def encode_frame(kind: Kind, body: bytes) -> bytes:
 
 def encode_header(header: PieceHeader) -> bytes:
     return encode_frame(Kind.HEADER, _encode(header))
+
+
+def encode_attributes(attributes: Attributes) -> bytes:
+    return encode_frame(Kind.ATTRIBUTES, _encode(attributes))
 
 
 def encode_end(end: PieceEnd) -> bytes:
@@ -105,6 +122,14 @@ def decode_header(body: bytes) -> PieceHeader:
     if header.format != FORMAT:
         raise BackupDamaged(f"it has format {header.format}; this program reads {FORMAT}")
     return header
+
+
+def decode_attributes(body: bytes) -> Attributes:
+    """Raises BackupDamaged."""
+    try:
+        return _attributes.decode(body)
+    except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+        raise BackupDamaged(f"its attributes are corrupt or need a newer kvctl: {error}") from None
 
 
 def decode_end(body: bytes) -> PieceEnd:

@@ -19,13 +19,37 @@ from kvstore.backup.cover import Overlap, gaps
 from kvstore.backup.files import MANIFEST, BackupFiles
 from kvstore.backup.frames import FORMAT, BackupDamaged
 from kvstore.backup.piece import PART, PieceInfo, sync_folder
+from kvstore.base.limits import HISTORY_BYTES_DEFAULT, HISTORY_SECONDS_DEFAULT
 from kvstore.base.policy_document import PolicyDocument
 from kvstore.base.private_files import create_private
 from kvstore.base.shards import keyspace_range
 from kvstore.storage.syscalls import sync_file
 
-POLICY_FORMAT = 2  # adds `policy`. Used only if there is one, so 0.2 can read every other backup.
+# A backup has the lowest format that can hold it, so 0.2 can read one that uses no newer feature.
+POLICY_FORMAT = 2  # adds `policy`
+EXTENDED_FORMAT = 3  # adds keyspace settings, and attribute frames in pieces
 _NO_POLICY = PolicyDocument()
+
+
+class KeyspaceSettings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
+    """Named as in the REST API. A value that was the default at the time of the backup is omitted."""
+
+    history_seconds: int | None = None
+    history_bytes: int | None = None
+    long_keys: bool = False
+
+    @classmethod
+    def of(cls, row: Mapping[str, Any]) -> KeyspaceSettings:
+        """From a row of GET /v1/keyspaces. A 0.2 node reports none of them."""
+        defaults = {
+            "history_seconds": HISTORY_SECONDS_DEFAULT,
+            "history_bytes": HISTORY_BYTES_DEFAULT,
+            "long_keys": False,
+        }
+        return cls(**{name: row[name] for name, default in defaults.items() if row.get(name, default) != default})
+
+
+_NO_SETTINGS = KeyspaceSettings()
 
 
 class Keyspace(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -34,6 +58,11 @@ class Keyspace(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     revision: int  # the highest of its shards'
     records: int
     replication_factor: int | None = None  # None: what the cluster's setting says
+    stored_settings: KeyspaceSettings | msgspec.UnsetType = msgspec.field(default=msgspec.UNSET, name="settings")
+
+    @property
+    def settings(self) -> KeyspaceSettings:
+        return _NO_SETTINGS if self.stored_settings is msgspec.UNSET else self.stored_settings
 
 
 class Manifest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -51,6 +80,14 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     @property
     def policy(self) -> PolicyDocument:
         return _NO_POLICY if self.stored_policy is msgspec.UNSET else self.stored_policy
+
+    @property
+    def is_extended(self) -> bool:
+        return self.expiring > 0 or any(one.settings != _NO_SETTINGS for one in self.keyspaces)
+
+    @property
+    def expiring(self) -> int:
+        return sum(piece.expiring for piece in self.pieces)
 
     @property
     def records(self) -> int:
@@ -74,6 +111,7 @@ def finished(
     ended_ms: int,
     factors: Mapping[str, int] = MappingProxyType({}),
     policy: PolicyDocument = _NO_POLICY,
+    keyspace_settings: Mapping[str, KeyspaceSettings] = MappingProxyType({}),
 ) -> Manifest:
     """Build the manifest. `factors` holds per-keyspace replication factors. Raises BackupDamaged if incomplete."""
     ordered = tuple(sorted(pieces, key=lambda piece: piece.range))
@@ -83,20 +121,25 @@ def finished(
         begun_ms=min((piece.header.taken_ms for piece in ordered), default=ended_ms),
         ended_ms=ended_ms,
         keyspaces=tuple(
-            _keyspace(name, number, ordered, factors.get(name)) for name, number in sorted(keyspaces.items())
+            _keyspace(name, number, ordered, factors.get(name), keyspace_settings.get(name, _NO_SETTINGS))
+            for name, number in sorted(keyspaces.items())
         ),
         settings=dict(settings),
         pieces=ordered,
     )
     if policy != _NO_POLICY:
         manifest = msgspec.structs.replace(manifest, format=POLICY_FORMAT, stored_policy=policy)
+    if manifest.is_extended:
+        manifest = msgspec.structs.replace(manifest, format=EXTENDED_FORMAT)
     complaints = incomplete(manifest)
     if complaints:
         raise BackupDamaged("; ".join(complaints))
     return msgspec.structs.replace(manifest, checksum=checksum_of(manifest))
 
 
-def _keyspace(name: str, number: int, pieces: Iterable[PieceInfo], factor: int | None) -> Keyspace:
+def _keyspace(
+    name: str, number: int, pieces: Iterable[PieceInfo], factor: int | None, settings: KeyspaceSettings
+) -> Keyspace:
     own = [piece for piece in pieces if piece.header.keyspace == number]
     return Keyspace(
         name=name,
@@ -104,6 +147,7 @@ def _keyspace(name: str, number: int, pieces: Iterable[PieceInfo], factor: int |
         revision=max((piece.header.revision for piece in own), default=0),
         records=sum(piece.records for piece in own),
         replication_factor=factor,
+        stored_settings=msgspec.UNSET if settings == _NO_SETTINGS else settings,
     )
 
 
@@ -128,7 +172,9 @@ def incomplete(manifest: Manifest) -> list[str]:
             complaints.append(f"keyspace {keyspace.name}: {error}")
             continue
         complaints += [f"keyspace {keyspace.name} lacks the keys from {low!r} to {high!r}" for low, high in missing]
-        if keyspace != _keyspace(keyspace.name, keyspace.number, manifest.pieces, keyspace.replication_factor):
+        if keyspace != _keyspace(
+            keyspace.name, keyspace.number, manifest.pieces, keyspace.replication_factor, keyspace.settings
+        ):
             complaints.append(f"keyspace {keyspace.name}: its totals do not match its pieces")
     return complaints
 
@@ -159,8 +205,10 @@ def read(files: BackupFiles) -> Manifest:
         raise BackupDamaged(f"{MANIFEST}: {error.strerror}") from None
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise BackupDamaged(f"{MANIFEST} can't be decoded: {error}") from None
-    if manifest.format not in (FORMAT, POLICY_FORMAT):
-        raise BackupDamaged(f"{MANIFEST} has format {manifest.format}; this program reads {FORMAT} and {POLICY_FORMAT}")
+    if not FORMAT <= manifest.format <= EXTENDED_FORMAT:
+        raise BackupDamaged(
+            f"{MANIFEST} has format {manifest.format}; this program reads {FORMAT} to {EXTENDED_FORMAT}"
+        )
     if manifest.checksum != checksum_of(manifest):
         raise BackupDamaged(f"{MANIFEST} does not match its checksum")
     return manifest

@@ -17,6 +17,7 @@ import msgspec
 
 from kvstore.backup.files import BackupFiles
 from kvstore.backup.frames import (
+    Attributes,
     BackupDamaged,
     Compressor,
     Frame,
@@ -25,9 +26,11 @@ from kvstore.backup.frames import (
     PieceEnd,
     PieceHeader,
     block_of,
+    decode_attributes,
     decode_end,
     decode_header,
     encode_end,
+    encode_frame,
     encode_header,
 )
 from kvstore.base.errors import DamagedRecord
@@ -40,7 +43,7 @@ from kvstore.storage.syscalls import sync_file
 PART = ".part"
 
 
-class PieceInfo(msgspec.Struct, frozen=True, kw_only=True):
+class PieceInfo(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A row of the manifest."""
 
     file: str
@@ -49,6 +52,7 @@ class PieceInfo(msgspec.Struct, frozen=True, kw_only=True):
     records: int
     size: int  # bytes of keys and values as stored
     header: PieceHeader
+    expiring: int = 0  # records with a TTL
 
     @property
     def range(self) -> tuple[bytes, bytes]:
@@ -61,6 +65,9 @@ class PieceCheck:
     def __init__(self) -> None:
         self.header: PieceHeader | None = None
         self.end: PieceEnd | None = None
+        self.ttls_ms: list[int] = []  # of the latest block's records; 0 = none
+        self._attributes: Attributes | None = None  # of the next block
+        self._expiring = 0
         self._last_block = False
         self._blocks = 0
         self._records = 0
@@ -85,6 +92,11 @@ class PieceCheck:
             return []
         if frame.kind is Kind.HEADER:
             raise BackupDamaged("it has a second header")
+        if frame.kind is Kind.ATTRIBUTES:
+            if self._attributes is not None or self._last_block:
+                raise BackupDamaged("it has attributes without a block")
+            self._attributes = decode_attributes(frame.body)
+            return []
         return self._accept_block(block_of(frame), self.header)
 
     def _accept_end(self, end: PieceEnd) -> None:
@@ -114,6 +126,11 @@ class PieceCheck:
                 raise BackupDamaged(f"block {self._blocks}: {error}") from None
             last = key
             self._size += len(key) + len(record)
+        self.ttls_ms = [0] * len(pairs) if self._attributes is None else self._attributes.ttls_ms
+        if len(self.ttls_ms) != len(pairs):
+            raise BackupDamaged(f"block {self._blocks} has {len(pairs)} records but {len(self.ttls_ms)} TTLs")
+        self._attributes = None
+        self._expiring += len(pairs) - self.ttls_ms.count(0)
         self._key = last
         self._last_block = chunk.last
         self._blocks += 1
@@ -131,6 +148,7 @@ class PieceCheck:
             records=self.end.records,
             size=self.end.size,
             header=self.header,
+            expiring=self._expiring,
         )
 
 
@@ -162,6 +180,8 @@ class PieceWriter:
         elif frame.kind is Kind.END:
             assert self.check.end is not None
             self._write(encode_end(self.check.end))
+        elif frame.kind is Kind.ATTRIBUTES:
+            self._write(encode_frame(frame.kind, frame.body))
         else:
             self._write(self._compressor.frame(block_of(frame)))
         return len(pairs)
@@ -203,6 +223,13 @@ class PieceReader:
                 if pairs:
                     yield pairs
         reader.finish()
+
+    def records(self) -> Iterator[tuple[bytes, bytes, int]]:
+        """Stored key, record and remaining milliseconds (0 = no TTL). Raises BackupDamaged, OSError."""
+        for pairs in self.blocks():
+            for (key, record), ttl_ms in zip(pairs, self._check.ttls_ms, strict=True):
+                yield key, record, ttl_ms
+        self.info()  # raises if the piece is truncated
 
     def info(self) -> PieceInfo:
         """Raises BackupDamaged if the piece is not whole."""

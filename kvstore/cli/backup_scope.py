@@ -37,6 +37,7 @@ class BackupScope:
         self._rest = rest
         self._only = only
         self._factors: dict[str, int] = {}
+        self._settings: dict[str, manifest.KeyspaceSettings] = {}
 
     async def check(self) -> str:
         """Fail early if the backup could not be completed. Returns the cluster id."""
@@ -57,6 +58,7 @@ class BackupScope:
                 raise CommandFailed("NOT_FOUND", message, exit_code=failure.NOT_FOUND)
             # Only the cluster's settings say whether this is an override, so it is recorded as one.
             self._factors[name] = rows[name]["replication_factor"]
+        self._settings = {name: manifest.KeyspaceSettings.of(row) for name, row in rows.items()}
         return {name: rows[name]["number"] for name in self._only or rows}
 
     async def manifest_of(
@@ -77,6 +79,7 @@ class BackupScope:
             pieces=[piece for piece in pieces if piece.header.keyspace in numbers],
             settings=settings,
             factors=factors,
+            keyspace_settings=self._settings,
             policy=PolicyDocument(
                 policy.credentials, tuple(one for one in policy.tenants if one.keyspace in keyspaces)
             ),

@@ -1,8 +1,9 @@
 """`kvctl restore`: writes a backup's keys, with their revisions, into empty keyspaces.
 
-Every shard's revision is first raised to a floor REVISION_GAP above the backup's highest, so revisions that the old
-cluster issued after the backup are never reused. The floor's low bits come from the manifest checksum. An interrupted
-restore is therefore recognizable: every shard's revision equals the floor.
+Every shard's revision is first raised to a floor at least REVISION_GAP above the backup's highest, so revisions that
+were issued after the backup are never reused. The floor's low bits come from the manifest checksum. An interrupted
+restore is therefore recognizable: every shard's revision equals such a floor. Expiry raises revisions, so a backup with
+TTLs is also resumed if the keyspace holds only unchanged records of it.
 
 Invariant: any other non-empty keyspace is rejected before the cluster is modified.
 Invariant: limits are restored last, so a restored quota or suspension cannot block the data.
@@ -15,7 +16,8 @@ from __future__ import annotations
 import asyncio
 import io
 import time
-from collections.abc import Iterator
+from collections.abc import AsyncGenerator, Iterator
+from contextlib import aclosing
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
@@ -29,7 +31,7 @@ from kvstore.backup.files import BackupFiles
 from kvstore.backup.frames import BackupDamaged
 from kvstore.backup.manifest import Keyspace, Manifest
 from kvstore.backup.piece import PieceReader
-from kvstore.base.limits import KEYSPACE_PREFIX_BYTES, KIB, RESTORE_RECORDS_MAX, REVISION_RESTORED_MAX
+from kvstore.base.limits import KEYSPACE_PREFIX_BYTES, KIB, RESTORE_RECORDS_MAX, REVISION_RESTORED_MAX, SCAN_KEYS_MAX
 from kvstore.base.operations import Item
 from kvstore.cli import failure
 from kvstore.cli.backup import checked, note_policy, policy_counts
@@ -38,6 +40,7 @@ from kvstore.cli.failure import CommandFailed
 from kvstore.cli.progress import Progress
 from kvstore.cli.render import counted, note, print_json
 from kvstore.cli.rest import CONNECT_SECONDS, Rest
+from kvstore.cli.restore_keyspaces import check_keyspaces, prepare_keyspaces
 from kvstore.cli.restore_scope import check_policy, restore_policy, select
 from kvstore.cli.shard_routes import RouteIndex, field_bytes, parse_routes
 from kvstore.cli.target import Target, kvctl_command
@@ -56,9 +59,14 @@ UNREACHED_SECONDS = 60.0  # how long to avoid an unreachable node
 FINAL = ("INVALID", "TOO_LARGE", "NOT_FOUND", "FORBIDDEN", "UNAUTHENTICATED")
 
 
-def floor_of(keyspace: Keyspace, manifest: Manifest) -> int:
-    """What every shard's revision is raised to. Raises CommandFailed."""
-    base = keyspace.revision + REVISION_GAP
+def floor_of(keyspace: Keyspace, manifest: Manifest, now_ms: int = 0) -> int:
+    """What every shard's revision is raised to. Raises CommandFailed.
+
+    The floor rises by 2^FLOOR_BITS per second of the backup's age, faster than a shard can write. It thus also passes
+    the revisions issued since an earlier restore of this backup.
+    """
+    age_seconds = max(0, now_ms - manifest.begun_ms) // 1_000
+    base = keyspace.revision + REVISION_GAP + (age_seconds << FLOOR_BITS)
     floor = (((base >> FLOOR_BITS) + 1) << FLOOR_BITS) | (int(manifest.checksum, 16) % (1 << FLOOR_BITS))
     if floor > REVISION_RESTORED_MAX:
         raise CommandFailed("REFUSED", f"the revisions of keyspace {keyspace.name} can't be raised above {floor:,}")
@@ -68,20 +76,25 @@ def floor_of(keyspace: Keyspace, manifest: Manifest) -> int:
 class KeyspaceRestore:
     """Writes to one keyspace."""
 
-    def __init__(self, rest: Rest, session: aiohttp.ClientSession, keyspace: Keyspace, floor: int) -> None:
+    def __init__(
+        self, rest: Rest, session: aiohttp.ClientSession, keyspace: Keyspace, files: BackupFiles, manifest: Manifest
+    ) -> None:
         self._rest = rest
         self._session = session
-        self._number = keyspace.number  # in the backup
+        self._files = files
+        self._pieces = [piece for piece in manifest.pieces if piece.header.keyspace == keyspace.number]
         self._keyspace = keyspace.name
-        self._floor = floor
+        self._lowest_floor = floor_of(keyspace, manifest)
+        self.floor = floor_of(keyspace, manifest, time.time_ns() // 1_000_000)
         self._index = RouteIndex([], keyspace.name)
         self._routes_until = 0.0
         self._unreached: dict[str, float] = {}  # endpoint -> until when it is not tried
         self._turn = 0  # round-robin index into the user's endpoints
 
-    async def send(self, key: bytes, revision: int, records: list[Item]) -> dict[str, Any]:
+    async def send(self, key: bytes, revision: int, records: list[Item], ttls_ms: list[int]) -> dict[str, Any]:
         """Send with retries, halving a batch that spans two shards. Raises CommandFailed."""
-        body = msgspec.msgpack.encode((key, revision, records))
+        # A 0.2 node refuses the fourth field.
+        body = msgspec.msgpack.encode((key, revision, records, ttls_ms) if any(ttls_ms) else (key, revision, records))
         deadline = time.monotonic() + STUCK_SECONDS
         pause = 0.05
         while True:
@@ -90,8 +103,8 @@ class KeyspaceRestore:
                 return answer
             if code == "STALE_ROUTE" and len(records) > 1:
                 middle = len(records) // 2
-                await self.send(records[0].key, revision, records[:middle])
-                return await self.send(records[middle].key, revision, records[middle:])
+                await self.send(records[0].key, revision, records[:middle], ttls_ms[:middle])
+                return await self.send(records[middle].key, revision, records[middle:], ttls_ms[middle:])
             message = str(answer.get("detail", ""))
             if code in FINAL or time.monotonic() > deadline:
                 raise CommandFailed(
@@ -140,60 +153,82 @@ class KeyspaceRestore:
 
     async def survey(self) -> bool:
         """Whether this backup is partly restored here. Raises CommandFailed if the keyspace holds other data."""
-        if not await self._holds_keys():
-            return False
-        key = b""
-        while True:
-            answer = await self.send(key, 0, [])
-            if answer["revision"] != self._floor:
-                raise CommandFailed(
-                    "REFUSED",
-                    f"keyspace {self._keyspace} is not empty",
-                    hint="restore into a new cluster or --as another name, or delete the keys with kvctl delete-range",
-                )
-            key = field_bytes(answer, "end")
-            if not key:
+        async with aclosing(self._stored(page_keys=1)) as stored:
+            if await anext(stored, None) is None:
+                return False
+        lowest, *others = sorted(await self._raise_to(0))
+        if lowest >= self._lowest_floor:
+            if not others and (lowest - self._lowest_floor) % (1 << FLOOR_BITS) == 0:
+                self.floor = lowest
                 return True
+            if any(piece.expiring for piece in self._pieces) and await self._holds_only_backup():
+                return True
+        raise CommandFailed(
+            "REFUSED",
+            f"keyspace {self._keyspace} is not empty",
+            hint="restore into a new cluster or --as another name, or delete the keys with kvctl delete-range",
+        )
 
-    async def _holds_keys(self) -> bool:
+    async def _stored(self, page_keys: int) -> AsyncGenerator[dict[str, Any], None]:
+        """The keyspace's current records, in key order."""
         cursor: str | None = ""
         while cursor is not None:
-            query = f"?limit=1&cursor={quote(cursor, safe='')}" if cursor else "?limit=1"
+            query = f"?limit={page_keys}" + (f"&cursor={quote(cursor, safe='')}" if cursor else "")
             page = await self._rest.get(f"/v1/kv/{quote(self._keyspace, safe='')}{query}")
-            if page["items"]:
-                return True
+            for item in page["items"]:
+                yield item
             cursor = page["cursor"]
-        return False
+
+    async def _holds_only_backup(self) -> bool:
+        """Both sides are in key order, so one pass over each is enough."""
+        backup = (item for batch, _, _ in self._batches() for item in batch)
+        async with aclosing(self._stored(SCAN_KEYS_MAX)) as stored:
+            async for row in stored:
+                key = field_bytes(row, "key")
+                found = Item(
+                    key, field_bytes(row, "value"), row["mod_revision"], row["create_revision"], row["version"]
+                )
+                if found != next((item for item in backup if item.key >= key), None):
+                    return False
+        return True
 
     async def raise_revisions(self) -> None:
         """Raise every shard's revision to the floor. Later splits inherit it."""
-        key = b""
+        revisions = await self._raise_to(self.floor)
+        assert min(revisions) >= self.floor
+
+    async def _raise_to(self, revision: int) -> set[int]:
+        """Returns the shards' resulting revisions."""
+        key, revisions = b"", set()
         while True:
-            answer = await self.send(key, self._floor, [])
-            assert answer["revision"] >= self._floor
+            answer = await self.send(key, revision, [], [])
+            revisions.add(answer["revision"])
             key = field_bytes(answer, "end")
             if not key:
-                return
+                return revisions
 
     # -- the records
 
-    async def write(self, files: BackupFiles, manifest: Manifest, progress: Progress, position: int) -> int:
+    def _batches(self) -> Iterator[tuple[list[Item], list[int], int]]:
+        """Raises CommandFailed."""
+        try:
+            for piece in self._pieces:
+                yield from _batches(PieceReader(self._files, piece.file))
+        except BackupDamaged as error:
+            raise CommandFailed("DAMAGED", str(error)) from None
+
+    async def write(self, progress: Progress, position: int) -> int:
         """Restore the keyspace's pieces and return the new progress position. Raises CommandFailed."""
         in_flight: set[asyncio.Task[dict[str, Any]]] = set()
         try:
-            for piece in manifest.pieces:
-                if piece.header.keyspace != self._number:
-                    continue
-                for batch, size in _batches(PieceReader(files, piece.file)):
-                    in_flight.add(asyncio.ensure_future(self.send(batch[0].key, self._floor, batch)))
-                    position += size
-                    progress.advance(keys=len(batch), position=position)
-                    if len(in_flight) >= PARALLEL:
-                        in_flight = await _first_done(in_flight)
+            for batch, ttls_ms, size in self._batches():
+                in_flight.add(asyncio.ensure_future(self.send(batch[0].key, self.floor, batch, ttls_ms)))
+                position += size
+                progress.advance(keys=len(batch), position=position)
+                if len(in_flight) >= PARALLEL:
+                    in_flight = await _first_done(in_flight)
             while in_flight:
                 in_flight = await _first_done(in_flight)
-        except BackupDamaged as error:
-            raise CommandFailed("DAMAGED", str(error)) from None
         finally:
             for task in in_flight:
                 task.cancel()
@@ -214,26 +249,27 @@ async def _first_done(tasks: set[asyncio.Task[dict[str, Any]]]) -> set[asyncio.T
     return left
 
 
-def _batches(reader: PieceReader) -> Iterator[tuple[list[Item], int]]:
-    """(records, bytes) in key order. Raises BackupDamaged."""
+def _batches(reader: PieceReader) -> Iterator[tuple[list[Item], list[int], int]]:
+    """(records, their TTLs, bytes) in key order. Raises BackupDamaged."""
     batch: list[Item] = []
+    ttls_ms: list[int] = []
     size = 0
-    for pairs in reader.blocks():
-        for stored, raw in pairs:
-            record = decode_data(stored, raw)
-            key = stored[len(DATA) + KEYSPACE_PREFIX_BYTES :]
-            batch.append(Item(key, record.value, record.mod_revision, record.create_revision, record.version))
-            size += len(stored) + len(raw)
-            if size >= BATCH_BYTES or len(batch) >= RESTORE_RECORDS_MAX:
-                yield batch, size
-                batch, size = [], 0
-    reader.info()  # raises if the piece is cut off
+    for stored, raw, ttl_ms in reader.records():
+        record = decode_data(stored, raw)
+        key = stored[len(DATA) + KEYSPACE_PREFIX_BYTES :]
+        batch.append(Item(key, record.value, record.mod_revision, record.create_revision, record.version))
+        ttls_ms.append(ttl_ms)
+        size += len(stored) + len(raw)
+        if size >= BATCH_BYTES or len(batch) >= RESTORE_RECORDS_MAX:
+            yield batch, ttls_ms, size
+            batch, ttls_ms, size = [], [], 0
     if batch:
-        yield batch, size
+        yield batch, ttls_ms, size
 
 
 @click.command(
     epilog="Each key keeps its value, create_revision, mod_revision and version. New writes get higher revisions. "
+    "A key with a TTL gets the time that it had left at the backup. "
     "Client sessions are not restored: do not retry writes that were sent before the restore.\n\n"
     "\b\nExamples:\n  kvctl restore /backups/monday\n  kvctl restore /backups/monday --settings\n"
     "  kvctl restore /backups/monday --only shop --as shop-monday",
@@ -268,31 +304,31 @@ async def restore(
     if problems or manifest is None:
         raise CommandFailed("DAMAGED", f"{path} is not a valid backup: {problems[0]}", fields={"problems": problems})
     manifest = select(manifest, only, new_name, credentials=not no_credentials, limits=not no_limits)
-    floors = {keyspace.name: floor_of(keyspace, manifest) for keyspace in manifest.keyspaces}
     timeout = aiohttp.ClientTimeout(total=TIMEOUT_MS / 1_000 + 5.0, connect=CONNECT_SECONDS)
     async with target.rest(seconds=30.0) as rest, rest.session(timeout=timeout) as session:
-        known = {row["name"] for row in await rest.get("/v1/keyspaces")}
+        known = {row["name"]: row for row in await rest.get("/v1/keyspaces")}
+        check_keyspaces(manifest, known)
         await check_policy(rest, manifest.policy)
-        parts = [KeyspaceRestore(rest, session, one, floors[one.name]) for one in manifest.keyspaces]
+        parts = [KeyspaceRestore(rest, session, one, files, manifest) for one in manifest.keyspaces]
         if any([await part.survey() for part in parts if part.name in known]):
             note("resuming an earlier restore of this backup")
-        for keyspace in manifest.keyspaces:
-            if keyspace.name not in known:
-                await _create(rest, keyspace)
+        await prepare_keyspaces(rest, manifest, known)
         for part in parts:
             await part.raise_revisions()
         position = 0
         with Progress("restoring", total_bytes=manifest.size) as progress:
             for part in parts:
-                position = await part.write(files, manifest, progress, position)
+                position = await part.write(progress, position)
         skipped = await _restore_settings(rest, manifest) if with_settings else []
         credentials_skipped = await restore_policy(rest, manifest.policy)
+    floors = {part.name: part.floor for part in parts}
     seconds = time.monotonic() - begun
     if target.json:
         print_json(
             {
                 "path": str(path),
                 "records": manifest.records,
+                "expiring": manifest.expiring,
                 "bytes": manifest.size,
                 "revisions": floors,
                 "settings_skipped": skipped,
@@ -306,16 +342,6 @@ async def restore(
     note_policy(manifest)
     for name, floor in floors.items():
         note(f"keyspace {name}: the revisions of new writes begin above {floor:,}")
-
-
-async def _create(rest: Rest, keyspace: Keyspace) -> None:
-    body = {} if keyspace.replication_factor is None else {"replication_factor": keyspace.replication_factor}
-    try:
-        await rest.change("PUT", f"/v1/keyspaces/{quote(keyspace.name, safe='')}", body)
-    except CommandFailed as failed:
-        if failed.code == "FORBIDDEN":
-            failed.hint = f"ask an administrator to create keyspace {keyspace.name} and give you an admin grant on it"
-        raise
 
 
 async def _restore_settings(rest: Rest, manifest: Manifest) -> list[str]:

@@ -3,7 +3,7 @@
 A ReadIndex barrier ensures that the backup includes every write acknowledged before the request. Once a flush reaches
 that index, the data is read chunk by chunk from one LMDB read transaction.
 
-Invariant: range, revision and data come from the same flushed image.
+Invariant: range, revision, data and timers come from the same flushed image.
 Invariant: at most OPEN_MAX transactions are open, since each keeps LMDB from reusing pages. The caller must close its
            backup within a bounded time.
 """
@@ -11,17 +11,21 @@ Invariant: at most OPEN_MAX transactions are open, since each keeps LMDB from re
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from kvstore.base.errors import ERRORS, Code, DamagedRecord, Forbidden, NotFound, Overloaded, StaleRoute, Unavailable
 from kvstore.base.ids import SYSTEM_KEYSPACE
+from kvstore.base.limits import TTL_MS_MAX
 from kvstore.base.shards import ShardDescriptor, keyspace_prefix, keyspace_range
 from kvstore.base.stream import LINEARIZABLE, Refused, Results
 from kvstore.host.driver import HostDriver
 from kvstore.replica.replica import Replica
 from kvstore.replica.requests import ReadRequest, ReplyTo
 from kvstore.state.shard_meta import ShardMeta, decode_meta
-from kvstore.storage.protocol import ShardImage, SnapshotReader
+from kvstore.storage.keys import DATA
+from kvstore.storage.planes import TIMERS
+from kvstore.storage.protocol import Record, ShardImage, SnapshotReader
 
 OPEN_MAX = 4
 BARRIER_MS = 5_000
@@ -32,6 +36,7 @@ FLUSH_SECONDS_MAX = 30.0
 class _Opened:
     reader: SnapshotReader
     meta: ShardMeta
+    remaining_ms: Callable[[Record], int]  # of a stored timer, at the time of opening
 
 
 class ShardBackup:
@@ -41,6 +46,7 @@ class ShardBackup:
         self._owner = owner
         self._replica = replica
         self._reader = opened.reader
+        self._remaining_ms = opened.remaining_ms
         self.descriptor: ShardDescriptor = opened.meta.descriptor
         self.revision = opened.meta.revision
         self.stamp = opened.meta.stamp
@@ -55,6 +61,21 @@ class ShardBackup:
         except DamagedRecord as error:
             self._owner.stop(self._replica, error)
             raise
+
+    def ttls_ms(self, keys: Sequence[bytes]) -> list[int]:
+        """The time left for each stored key of a chunk; 0 = no TTL. Raises like `chunk`."""
+        if not keys:
+            return []
+        first, last = (TIMERS + key.removeprefix(DATA) for key in (keys[0], keys[-1]))
+        try:
+            left = {
+                DATA + key.removeprefix(TIMERS): min(self._remaining_ms(timer), TTL_MS_MAX)
+                for key, timer in self._reader.records(first, last + b"\0")
+            }
+        except DamagedRecord as error:
+            self._owner.stop(self._replica, error)
+            raise
+        return [left.get(key, 0) for key in keys]
 
     def close(self) -> None:
         self._reader.close()
@@ -165,4 +186,4 @@ class ShardBackups:
         if not descriptor.covers(low) or low >= high:
             raise StaleRoute("the range does not belong to this shard; it may have been split or merged")
         reader = store.open_snapshot(replica.group, low, min(high, descriptor.end), sessions=False)
-        return None if reader is None else _Opened(reader, meta)
+        return None if reader is None else _Opened(reader, meta, replica.countdown.reader())

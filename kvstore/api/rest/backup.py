@@ -24,10 +24,19 @@ from kvstore.api.rest.body import BodyReader, decode_body
 from kvstore.api.rest.call import single
 from kvstore.api.rest.encoding import bytes_field, document
 from kvstore.api.rest.openapi_schemas import BACKUP
-from kvstore.backup.frames import Kind, PieceEnd, PieceHeader, encode_end, encode_frame, encode_header
+from kvstore.backup.frames import (
+    Attributes,
+    Kind,
+    PieceEnd,
+    PieceHeader,
+    encode_attributes,
+    encode_end,
+    encode_frame,
+    encode_header,
+)
 from kvstore.base.errors import DamagedRecord, Invalid, NotFound, TooLarge
 from kvstore.base.limits import KEY_BYTES_MAX, MIB, SNAPSHOT_CHUNK_BYTES, SNAPSHOT_SECONDS_MAX, Limits
-from kvstore.base.operations import Item, Restore, Restored, check_restore
+from kvstore.base.operations import Item, Restore, Restored, TimedRestore, check_restore
 from kvstore.service.protocol import Backups, BackupSource, DataService
 from kvstore.storage.errors import SnapshotLost
 from kvstore.storage.state.chunks import decode_chunk
@@ -45,6 +54,7 @@ class RestoreBody(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     key: bytes
     revision: int
     records: list[Item]
+    ttls_ms: list[int] | None = None  # one per record; 0 = no TTL
 
 
 _bodies = msgspec.msgpack.Decoder(RestoreBody)
@@ -114,6 +124,8 @@ class BackupEndpoint:
             flat = decode_chunk(chunk).flat
             records += len(flat) // 2
             size += sum(map(len, flat))
+            if any(ttls_ms := source.ttls_ms(flat[::2])):
+                await response.write(encode_attributes(Attributes(ttls_ms=ttls_ms)))
             await response.write(encode_frame(Kind.BLOCK, chunk))
             await asyncio.sleep(self._bucket.reserve(len(chunk), now=loop.time()))
         await response.write(encode_end(PieceEnd(blocks, records, size)))
@@ -148,6 +160,8 @@ class BackupEndpoint:
         body = await self._bodies.read(request, self._limits.request_bytes_max, "restore")
         given = decode_body(_bodies.decode, body, "restore")
         operation = Restore(0, given.key, given.revision, given.records)
+        if given.ttls_ms is not None:
+            operation = TimedRestore(0, given.key, given.revision, given.records, given.ttls_ms)
         check_restore(operation, self._limits)
         service = self._service.acting_for(caller_of(request))
         result = single(await service.execute(keyspace, [operation], timeout_ms=timeout_ms))

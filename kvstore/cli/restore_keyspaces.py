@@ -1,0 +1,54 @@
+"""Prepares the keyspaces of a restore: checks that they can hold the backup, and creates missing ones."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+from urllib.parse import quote
+
+import msgspec
+
+from kvstore.backup.manifest import Keyspace, Manifest
+from kvstore.cli.failure import CommandFailed
+from kvstore.cli.render import note
+from kvstore.cli.rest import Rest
+
+Rows = Mapping[str, Mapping[str, Any]]
+"""The rows of GET /v1/keyspaces, by name."""
+
+
+def check_keyspaces(manifest: Manifest, existing: Rows) -> None:
+    """Raise CommandFailed, before anything is written, if the cluster would refuse some of the records."""
+    if manifest.is_extended and any("long_keys" not in row for row in existing.values()):
+        raise CommandFailed("REFUSED", "the backup has TTLs or keyspace settings: the cluster must run 0.3.0 or later")
+    for keyspace in manifest.keyspaces:
+        row = existing.get(keyspace.name)
+        if row is not None and keyspace.settings.long_keys and not row["long_keys"]:
+            raise CommandFailed(
+                "REFUSED",
+                f"the backup needs long keys, but keyspace {keyspace.name} was created without them",
+                hint="restore it --as a new name, or delete the keyspace first",
+            )
+
+
+async def prepare_keyspaces(rest: Rest, manifest: Manifest, existing: Rows) -> None:
+    """An existing keyspace keeps its own settings."""
+    for keyspace in manifest.keyspaces:
+        if keyspace.name not in existing:
+            await _create(rest, keyspace)
+        elif not any(tenant.keyspace == keyspace.name for tenant in manifest.policy.tenants):  # restored later
+            for name, value in msgspec.to_builtins(keyspace.settings).items():
+                if (current := existing[keyspace.name][name]) != value:
+                    note(f"keyspace {keyspace.name} keeps {name} = {current}; the backup has {value}")
+
+
+async def _create(rest: Rest, keyspace: Keyspace) -> None:
+    body = msgspec.to_builtins(keyspace.settings)
+    if keyspace.replication_factor is not None:
+        body["replication_factor"] = keyspace.replication_factor
+    try:
+        await rest.change("PUT", f"/v1/keyspaces/{quote(keyspace.name, safe='')}", body)
+    except CommandFailed as failed:
+        if failed.code == "FORBIDDEN":
+            failed.hint = f"ask an administrator to create keyspace {keyspace.name} and give you an admin grant on it"
+        raise

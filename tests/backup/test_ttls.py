@@ -1,0 +1,121 @@
+"""Backups with TTLs, long keys and history settings."""
+
+import json
+import os
+import random
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from kvstore.backup.files import BackupFiles
+from kvstore.backup.frames import BackupDamaged, Frame, Kind
+from kvstore.backup.manifest import KeyspaceSettings, read
+from kvstore.backup.piece import PieceCheck, PieceReader
+from kvstore.backup.verify import verify
+from kvstore.cli.failure import CommandFailed
+from kvstore.cli.records import encode_line
+from kvstore.cli.restore import floor_of
+from kvstore.testing.local_cluster import ThreadedCluster
+from tests.backup.pieces import NOW_MS, SOME_DATA, frames_of, header, stream_of, write_backup
+from tests.cli.conftest import Kvctl
+
+DAY_MS = 86_400_000
+FRAMES = frames_of(stream_of(header(), SOME_DATA))  # header, blocks of 3, 3 and 1 records, end
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with ThreadedCluster(1) as running:
+        yield running
+
+
+@pytest.fixture
+def ctl(cluster, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delattr(os, "nice")  # kvctl runs in the test's process
+    return Kvctl(cluster.endpoints[0])
+
+
+def in_days(lines):
+    return [row | {"ttl_ms": round(row.get("ttl_ms", 0) / DAY_MS)} for row in map(json.loads, lines.splitlines())]
+
+
+def test_ttls_long_keys_and_settings_are_restored(ctl):
+    ctl("keyspaces", "create", "long", "--long-keys", "--history-size", "1MiB")
+    assert "history: 1h 0m, up to 1.0 MiB" in ctl("keyspaces", "set", "long", "--history", "1h").stdout
+    keys = [b"a", *(b"k" * 4_000 + b"%03d" % number for number in range(150)), b"\xff" * 4_096]  # several blocks
+    lines = b"".join(encode_line(key, b"v", (number + 1) % 3 * DAY_MS) for number, key in enumerate(keys))
+    assert "--long-keys" in ctl("import", "-", "--from-line", "2", stdin=lines, exit_code=1).stderr
+    ctl("import", "-", "--keyspace", "long", stdin=lines)
+    assert ctl.json("backup", "b.tar", "--only", "long")["expiring"] == lines.count(b"ttl_ms")
+    assert "needs long keys" in ctl("restore", "b.tar", "--as", "default", exit_code=1).stderr
+    ctl("restore", "b.tar", "--as", "copy")
+    assert in_days(ctl("export", "-", "--keyspace", "copy").stdout) == in_days(lines)
+    (row,) = [one for one in ctl.json("keyspaces") if one["name"] == "copy"]
+    assert (row["long_keys"], row["history_seconds"], row["history_bytes"]) == (True, 3_600, 1 << 20)
+    assert ctl.json("history", "a", "--keyspace", "copy")["changes"] == []
+
+
+def test_a_restore_resumes_after_an_expiry_but_not_after_a_write(ctl):
+    ctl("put", "kept", "1")
+    ctl("backup", "plain", "--only", "default")
+    ctl("put", "timed", "1", "--ttl", "1h")
+    ctl("backup", "b", "--only", "default")
+    assert [read(BackupFiles(Path(name))).format for name in ("plain", "b")] == [1, 3]
+    restore = ("restore", "b", "--as", "resumed")
+    ctl(*restore)
+    ctl("delete", "timed", "--keyspace", "resumed")  # raises the revision, as expiry does
+    assert "resuming" in ctl(*restore).stderr
+    assert ctl.json("ttl", "timed", "--keyspace", "resumed")["ttl"] > 3_000
+    ctl("put", "kept", "1", "--keyspace", "resumed")
+    assert "not empty" in ctl(*restore, exit_code=1).stderr
+
+
+def test_a_second_restore_starts_above_the_revisions_issued_since_the_first(tmp_path):
+    manifest = write_backup(tmp_path, SOME_DATA, ())
+    skewed, first, second = (floor_of(manifest.keyspaces[0], manifest, NOW_MS + days * DAY_MS) for days in (-1, 0, 1))
+    assert skewed == first < second - 86_400 * 1_000_000
+    with pytest.raises(CommandFailed):
+        floor_of(manifest.keyspaces[0], manifest, NOW_MS + 300 * 365 * DAY_MS)
+
+
+def check_with(position, *bodies):
+    check = PieceCheck()
+    for frame in [*FRAMES[:position], *(Frame(Kind.ATTRIBUTES, body) for body in bodies), *FRAMES[position:]]:
+        check.accept(frame)
+    return check.info("piece", "", 0)
+
+
+@pytest.mark.parametrize(
+    ("position", "bodies", "message"),
+    [
+        (1, [{"ttls_ms": [1]}], "3 records but 1 TTLs"),
+        (3, [{"ttls_ms": [-1]}], "corrupt"),
+        (3, [{"ttls_ms": [1], "future": 1}], "newer kvctl"),
+        (3, [{"ttls_ms": [1]}] * 2, "without a block"),
+        (4, [{"ttls_ms": [1]}], "without a block"),
+    ],
+)
+def test_bad_attributes_are_refused(position, bodies, message):
+    with pytest.raises(BackupDamaged, match=message):
+        check_with(position, *map(msgspec.msgpack.encode, bodies))
+
+
+def test_mutated_attributes_raise_only_backup_damaged():
+    rng, body, refused = random.Random(1), msgspec.msgpack.encode({"ttls_ms": [0, 5, DAY_MS]}), 0
+    for _ in range(1_000):
+        at = rng.randrange(len(body))
+        try:
+            assert check_with(1, body[:at] + rng.randbytes(rng.randrange(3)) + body[at + 1 :]).expiring <= 3
+        except BackupDamaged:
+            refused += 1
+    assert 0 < refused < 1_000
+
+
+def test_a_backup_of_format_3_stays_readable():
+    files = BackupFiles(Path(__file__).parent / "format3")
+    found, problems = verify(files)
+    assert (found.format, found.expiring, problems) == (3, 2, [])
+    assert found.keyspaces[0].settings == KeyspaceSettings(history_seconds=0, history_bytes=9, long_keys=True)
+    assert [ttl for _, _, ttl in PieceReader(files, found.pieces[0].file).records()] == [0, 0, 0, 1, 0, DAY_MS, 0]
