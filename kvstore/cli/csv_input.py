@@ -7,6 +7,7 @@ Invariant: the header row decides the separator, and a row with another number o
 from __future__ import annotations
 
 import csv
+import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 
@@ -15,6 +16,7 @@ from kvstore.cli.text_input import BOM, RECORD_CHARS_MAX, TextInput, UnreadableI
 
 _DELIMITERS = ",;\t|"
 _FIELDS = ("key", "value", "key_base64", "value_base64")
+_TTL_COLUMN = re.compile(r"ttl[\W_]*ms[)\]]?")  # such as "TTL (ms)"
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,11 +35,16 @@ def _cells(line: str, delimiter: str) -> list[str]:
         return []
 
 
+def _column(cell: str) -> str:
+    name = cell.strip().lower()
+    return "ttl_ms" if _TTL_COLUMN.fullmatch(name) else name
+
+
 def find_header(head: Sequence[str], delimiter: str | None) -> Layout | None:
     """Looks for a row that names a key column and a value column."""
     for number, line in enumerate(head, 1):
         for candidate in delimiter or _DELIMITERS:
-            columns = tuple(cell.strip().lower() for cell in _cells(line, candidate))
+            columns = tuple(_column(cell) for cell in _cells(line, candidate))
             names = sorted(name.removesuffix("_base64") for name in columns if name in _FIELDS)
             if names == ["key", "value"]:
                 if columns.count("ttl_ms") > 1:
@@ -93,9 +100,7 @@ def _fields(cells: list[str], layout: Layout, line: int, warn: Callable[[int, st
         return BadLine(
             f"expected {len(layout.columns)} fields separated by {layout.delimiter!r}, found {len(cells)}{advice}"
         )
-    if layout.header_line and all(
-        cell.strip().lower() == name for cell, name in zip(cells, layout.columns, strict=True)
-    ):
+    if layout.header_line and all(_column(cell) == name for cell, name in zip(cells, layout.columns, strict=True)):
         return BadLine("the CSV header is repeated")
     fields = {name: cell for name, cell in zip(layout.columns, cells, strict=True) if name in _FIELDS or "ttl" in name}
     if any(cell != cell.strip(" \t\xa0") for name, cell in fields.items() if name in _FIELDS):

@@ -49,7 +49,7 @@ def test_read_set_and_remove(ctl):
 
 
 def test_import_and_export_keep_ttls(ctl):
-    content = b"key;value;TTL_ms\na;1;3600000\nb;2;\nc;3;7200000.0\n"
+    content = b"key;value;TTL (ms)\na;1;3600000\nb;2;\nc;3;7200000.0\n"
     for _ in ("csv", "json"):
         ctl("import", "-", stdin=content)
         content = ctl("export", "-").stdout_bytes
