@@ -65,7 +65,7 @@ class WatchHub:
         self._weight = 0
         self._ticker: asyncio.Task[None] | None = None
         self._stopping = False
-        environment.metrics.add_gauge("kvstore_watches", lambda: len(self._watchers))
+        environment.metrics.add_gauge("kvstore_watches", lambda: {"": len(self._watchers)})
 
     def open(self, request: Watch, caller: Caller, sink: Sink) -> Watcher:
         """Begin to open a watch; the sink gets the outcome later. Raises KVError."""

@@ -50,5 +50,5 @@ def _place(start: bytes, end: bytes) -> tuple[int, bytes]:
     if end == key_after(start):
         return LONG_KEY_BYTES_MAX, start
     below_end = end[:-1] + bytes((end[-1] - 1,)) if end and end[-1] else end
-    prefix = commonprefix([start, below_end]) or b""
+    prefix = commonprefix([start, below_end]) or b""  # noqa: RUF071 - keys, not paths
     return len(prefix), prefix
