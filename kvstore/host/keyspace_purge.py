@@ -20,6 +20,7 @@ from kvstore.host import ranges
 from kvstore.host.lifecycle import EVERY_REPLICA, Lifecycle
 from kvstore.host.snapshots import Snapshots
 from kvstore.replica.replica import Replica
+from kvstore.storage.planes import plane_ranges
 from kvstore.storage.protocol import nobody_waits
 
 SCAN_MS = 1_000  # finds replicas that were still being created at the last scan
@@ -98,8 +99,8 @@ class KeyspacePurge:
         if store.flushing or SWEEP_GROUP in store.incomplete():
             return False
         try:
-            pairs, more = store.page(start, end, limit=1, bytes_max=1, reverse=False)
-            empty = not pairs and not more
+            pages = [store.page(low, high, limit=1, bytes_max=1) for low, high in plane_ranges(start, end)]
+            empty = not any(pairs or more for pairs, more in pages)
         except DamagedRecord:
             empty = False
         if empty:

@@ -31,7 +31,7 @@ from kvstore.base.operations import (
     Result,
     Scan,
 )
-from kvstore.base.shards import ShardDescriptor
+from kvstore.base.shards import ShardDescriptor, user_bounds
 from kvstore.state.apply import ANSWERS_TOO_LARGE, STALE_ROUTE, Executor
 from kvstore.state.change_log import BLOCK_OVERHEAD_BYTES, ChangeLog
 from kvstore.state.command import (
@@ -370,6 +370,7 @@ class ShardState:
         image = ShardImage(FOUNDING_INDEX, FOUNDING_TERM, members, encode_meta(meta))
         child = ShardState(right.id, image, meta, self._store)
         child._sessions = self._sessions.fork()
+        child.observer = self.observer
         child.dirty = True
         self._flushed_bytes -= right_bytes
         child._frozen_bytes, child._executor.fresh_bytes = self._take_away(right_part)
@@ -437,6 +438,8 @@ class ShardState:
         if executor.settings is not None:
             history = self._history_or_empty().joined(source._history_or_empty())
             self.history = history.compacted(executor.settings, max(self.stamp, source.stamp))
+        lower, higher = sorted((self, source), key=lambda half: half.revision)
+        skipped = Delta(*user_bounds(lower.descriptor), lower.revision, higher.revision, [])
         executor.raise_revision(source.revision)
         self.timers.absorb(source.timers)
         self._flushed_bytes += source._flushed_bytes
@@ -448,6 +451,9 @@ class ShardState:
         self._sessions.end_entry(self.stamp)
         self.absorbed = joined(self.absorbed, source.absorbed, Absorbed(whole.version, source.group))
         self._follow(whole)
+        self.observer = self.observer or source.observer
+        if self.observer is not None and skipped.after < skipped.upto:
+            self.observer(skipped)
         return None
 
     def _begin_admin_command(self, index: int, term: int, stamp: int) -> bool:
