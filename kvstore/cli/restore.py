@@ -1,13 +1,12 @@
 """`kvctl restore`: writes a backup's keys, with their revisions, into empty keyspaces.
 
-Every shard's revision is first raised to a floor at least REVISION_GAP above the backup's highest, so revisions that
-were issued after the backup are never reused. The floor's low bits come from the manifest checksum. An interrupted
-restore is therefore recognizable: every shard's revision equals such a floor. Expiry raises revisions, so a backup with
-TTLs is also resumed if the keyspace holds only unchanged records of it.
+Every shard's revision ends at a floor at least REVISION_GAP above the backup's highest, so revisions that were issued
+after the backup are never reused. The floor's low bits come from the manifest checksum, which identifies a finished
+restore. An interrupted one has raised revisions and holds only unchanged records of the backup.
 
 Invariant: any other non-empty keyspace is rejected before the cluster is modified.
 Invariant: limits are restored last, so a restored quota or suspension cannot block the data.
-Invariant: records are sent only after the backup is verified and every shard has the floor.
+Invariant: records are sent only after the backup is verified and every shard is within HEADROOM of the floor.
 Invariant: requests are idempotent: a record never replaces a newer one.
 """
 
@@ -50,6 +49,7 @@ from kvstore.storage.records import decode_data
 REVISION_GAP = 10**12
 """Allows for 100,000 writes per second to one shard for four months after the backup."""
 FLOOR_BITS = 20  # of the floor, that come from the manifest's checksum
+HEADROOM = 10**9  # revisions below the floor, for the batches and expiries during the restore
 BATCH_BYTES = 512 * KIB
 PARALLEL = 8  # requests in flight
 STUCK_SECONDS = 60.0  # how long one request is tried
@@ -156,13 +156,13 @@ class KeyspaceRestore:
         async with aclosing(self._stored(page_keys=1)) as stored:
             if await anext(stored, None) is None:
                 return False
-        lowest, *others = sorted(await self._raise_to(0))
-        if lowest >= self._lowest_floor:
-            if not others and (lowest - self._lowest_floor) % (1 << FLOOR_BITS) == 0:
-                self.floor = lowest
-                return True
-            if any(piece.expiring for piece in self._pieces) and await self._holds_only_backup():
-                return True
+        lowest, *others = sorted(await self.raise_revisions(0))
+        excess = lowest - self._lowest_floor
+        if not others and excess >= 0 and excess % (1 << FLOOR_BITS) == 0:
+            self.floor = lowest
+            return True
+        if excess >= -HEADROOM and await self._holds_only_backup():
+            return True
         raise CommandFailed(
             "REFUSED",
             f"keyspace {self._keyspace} is not empty",
@@ -192,13 +192,8 @@ class KeyspaceRestore:
                     return False
         return True
 
-    async def raise_revisions(self) -> None:
-        """Raise every shard's revision to the floor. Later splits inherit it."""
-        revisions = await self._raise_to(self.floor)
-        assert min(revisions) >= self.floor
-
-    async def _raise_to(self, revision: int) -> set[int]:
-        """Returns the shards' resulting revisions."""
+    async def raise_revisions(self, revision: int) -> set[int]:
+        """Raise every shard to at least `revision`, and return their revisions. Later splits inherit them."""
         key, revisions = b"", set()
         while True:
             answer = await self.send(key, revision, [], [])
@@ -222,7 +217,7 @@ class KeyspaceRestore:
         in_flight: set[asyncio.Task[dict[str, Any]]] = set()
         try:
             for batch, ttls_ms, size in self._batches():
-                in_flight.add(asyncio.ensure_future(self.send(batch[0].key, self.floor, batch, ttls_ms)))
+                in_flight.add(asyncio.ensure_future(self.send(batch[0].key, self.floor - HEADROOM, batch, ttls_ms)))
                 position += size
                 progress.advance(keys=len(batch), position=position)
                 if len(in_flight) >= PARALLEL:
@@ -314,11 +309,12 @@ async def restore(
             note("resuming an earlier restore of this backup")
         await prepare_keyspaces(rest, manifest, known)
         for part in parts:
-            await part.raise_revisions()
+            await part.raise_revisions(part.floor - HEADROOM)
         position = 0
         with Progress("restoring", total_bytes=manifest.size) as progress:
             for part in parts:
                 position = await part.write(progress, position)
+                await part.raise_revisions(part.floor)
         skipped = await _restore_settings(rest, manifest) if with_settings else []
         credentials_skipped = await restore_policy(rest, manifest.policy)
     floors = {part.name: part.floor for part in parts}

@@ -96,9 +96,11 @@ async def test_restore(api: Served) -> None:
         (b"", 400),
         (msgspec.msgpack.encode([b"", 5]), 400),
         (msgspec.msgpack.encode([b"", 5, [], 1]), 400),
+        (msgspec.msgpack.encode([b"", 5, [], [1]]), 400),
+        (msgspec.msgpack.encode([b"", 5, [Item(b"a", b"", 1, 1, 1)], [-1]]), 400),
         (msgspec.msgpack.encode([b"", -5, []]), 400),
         (msgspec.msgpack.encode([b"", 5, [Item(b"a", b"", 6, 6, 1)]]), 400),
-        (msgspec.msgpack.encode([b"", 5, [Item(b"a" * 481, b"", 1, 1, 1)]]), 413),
+        (msgspec.msgpack.encode([b"", 5, [Item(b"a" * 4_097, b"", 1, 1, 1)]]), 413),
         (msgspec.msgpack.encode([b"", 5, [Item(b"a", bytes(1 << 21), 1, 1, 1)]]), 413),
     ],
 )
