@@ -318,6 +318,7 @@ class Node:
         self._spawn(ShardRecount(self.host, self.admin.tenants.reports.quotas).run(), "shard-recount")
         self.metrics.add_gauge("kvstore_operators", placement_service.counts)
         self.metrics.add_gauge("kvstore_placement_shards", placement_service.shard_counts)
+        self._spawn(self.admin.retention.run(), "retention")
 
     def _start_disk_tasks(self, environment: Environment, stores: NodeStores) -> None:
         self._spawn(self._watch_disk(environment, stores), "disk-watch")
