@@ -30,6 +30,7 @@ from kvstore.base.operations import (
 )
 from kvstore.base.shards import Route
 from kvstore.base.stream import LINEARIZABLE, Mutate, Poll, Read, Refused, Results, Routes, Watch
+from kvstore.base.versions import Feature
 from kvstore.meta.policy import Access
 from kvstore.replica.replica import Replica
 from kvstore.replica.requests import ReplyTo, refusal
@@ -43,6 +44,7 @@ from kvstore.service.watch.subscription import CREDIT_BYTES, Subscription
 from kvstore.service.watch.watcher import Sink, Watcher
 
 NO_OPERATIONS = msgspec.Raw(b"\x90")  # for a read whose operations are passed beside its frame
+_ORIGINAL_OPERATIONS = frozenset({Put, Delete, ops.Cas, Get, ops.DeleteRange, ops.Scan, ops.Restore})
 
 
 class Service:
@@ -149,6 +151,7 @@ class Service:
         number = await self._router.keyspace_number(keyspace)
         frame = _write_frame(operations, timeout_ms, session, low, issued_at, request)
         self._gate.admit(number, operations, write=True, caller=self._bind_caller(frame))
+        self._check_version(operations)
         answer = await self._router.send(number, operations[0], frame)
         return list(map(checked_result, operations, answer.results)) if session else answer.results
 
@@ -156,9 +159,18 @@ class Service:
         self, keyspace: str, operations: Sequence[ReadOperation], *, timeout_ms: int, max_staleness_ms: int = -1
     ) -> tuple[list[Result], int, int]:
         self._gate.admit(await self._router.keyspace_number(keyspace), operations, write=False, caller=self._caller)
+        self._check_version(operations)
         return await self._router.query(
             keyspace, operations, timeout_ms=timeout_ms, max_staleness_ms=max_staleness_ms, principal=self._caller.name
         )
+
+    def _check_version(self, operations: Sequence[Mutation | ReadOperation]) -> None:
+        """The leader checks this too, but an older one would only report a malformed request."""
+        for operation in operations:
+            if isinstance(operation, ops.Batch):
+                self._check_version(operation.operations)
+            elif type(operation) not in _ORIGINAL_OPERATIONS:
+                self._router.require(Feature.HISTORY)
 
     def throttled(self, keyspace: str) -> Refused | None:
         try:

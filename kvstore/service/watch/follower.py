@@ -1,7 +1,7 @@
 """Keeps a feed's frontier current, with one task per watched shard.
 
 While a local replica supplies the changes, the task only checks that the leader is reachable and not ahead. The check
-is a read that does not wake a hibernating group. Otherwise the task polls the leader for the changes.
+is a read that does not wake a hibernating group, except in lease mode. Otherwise the task polls the leader.
 
 Invariant: every listed range of the frontier has a follower. Splits and merges hand ranges over.
 Invariant: a range becomes unlisted again only when no watcher overlaps it.

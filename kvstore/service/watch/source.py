@@ -7,13 +7,16 @@ from __future__ import annotations
 
 import msgspec
 
-from kvstore.base.errors import Code, Compacted, StaleRoute, error_type
+from kvstore.base.errors import Code, Compacted, StaleRoute, TooLarge, error_type
+from kvstore.base.limits import KEY_BYTES_MAX
 from kvstore.base.operations import Change, ChangePage, Delta, Failure, Found, Page, ReadChanges, Result, Scan, encode
 from kvstore.base.position import UNLISTED, Position
 from kvstore.base.shards import Route
 from kvstore.base.stream import LINEARIZABLE, Poll, Read
 from kvstore.router.router import ShardRouter
+from kvstore.service.watch.deltas import between
 from kvstore.service.watch.tail import Tail
+from kvstore.state.reads import next_key
 
 ATTEMPT_MS = 1_500
 
@@ -55,9 +58,11 @@ class Source:
         """The first page of the range's current keys."""
         route = self.route(start)
         end = min(end or route.end, route.end or end)
-        scan = Scan(0, start, end)
-        page = await self._ask(route, scan, Read(0, 0, 0, ATTEMPT_MS, LINEARIZABLE, msgspec.Raw(encode([scan]))))
-        assert isinstance(page, Page)
+        try:
+            page = await self._scan(route, start, end)
+        except TooLarge:  # the keyspace has no long keys, but the bound after a longest key has one byte more
+            wider = end if len(end) <= KEY_BYTES_MAX else next_key(end[:KEY_BYTES_MAX]) or b""
+            page = await self._scan(route, start[:KEY_BYTES_MAX], wider)
         changes = [
             Change(
                 one.key, one.mod_revision, Found(one.value, one.mod_revision, one.create_revision, one.version), None
@@ -66,7 +71,13 @@ class Source:
         ]
         if page.cursor is not None:
             end = min(page.cursor, end or page.cursor)
-        return Delta(start, end, UNLISTED, page.revision, changes)
+        return Delta(start, end, UNLISTED, page.revision, between(changes, start, end))
+
+    async def _scan(self, route: Route, start: bytes, end: bytes) -> Page:
+        scan = Scan(0, start, end)
+        page = await self._ask(route, scan, Read(0, 0, 0, ATTEMPT_MS, LINEARIZABLE, msgspec.Raw(encode([scan]))))
+        assert isinstance(page, Page)
+        return page
 
     async def _poll(self, route: Route, operation: ReadChanges, max_staleness_ms: int, wait_ms: int) -> ChangePage:
         frame = Poll(0, 0, 0, ATTEMPT_MS + wait_ms, max_staleness_ms, msgspec.Raw(encode([operation])), wait_ms=wait_ms)
