@@ -1,0 +1,233 @@
+"""Watches on simulated nodes. They use raw frames, so that no client hides an error by resuming."""
+
+import asyncio
+import dataclasses
+import random
+from itertools import permutations
+
+import pytest
+
+from jepsen.sim import cluster as sim_cluster
+from jepsen.sim import swarm
+from jepsen.sim.cluster import SimCluster
+from jepsen.sim.loop import VirtualLoop
+from jepsen.sim.wire import dial
+from kvstore.base import stream
+from kvstore.base.errors import Code
+from kvstore.base.events import Tracker
+from kvstore.base.resume_token import decode_token, encode_token
+from kvstore.service.watch import hub
+
+
+class Reader:
+    def __init__(self, connection):
+        self.connection = connection
+        self.tracker = self.refused = None
+        self.frames = []
+        self.answered = asyncio.Event()
+        self.task = asyncio.ensure_future(self.read())
+
+    async def send(self, frame):
+        await self.connection.send(stream.encode([frame]))
+
+    async def read(self):
+        while self.refused is None:
+            for frame in stream.decode_replies(await self.connection.receive()):
+                if isinstance(frame, stream.Watching):
+                    self.tracker = Tracker(frame.token)
+                elif isinstance(frame, stream.Changes):
+                    self.frames.append(self.tracker.take(stream.decode_deltas(frame.deltas)))
+                else:
+                    self.refused = frame
+                self.answered.set()
+
+    @property
+    def events(self):
+        return [event for frame in self.frames for event in frame]
+
+    def by_key(self):
+        assert self.refused is None
+        return sorted([(one.key, one.mod_revision) for one in self.events], key=lambda pair: pair[0])
+
+
+class World:
+    def __init__(self, cluster, rng):
+        self.cluster = cluster
+        self.rng = rng
+        self.kv = cluster.client(rng, timeout=30)
+        self.readers = []
+
+    async def watch(self, node="n1", start=b"", end=b"", **options):
+        connection = await dial(self.cluster.network, self.cluster.machines[node].address)
+        await connection.send(stream.encode([stream.Hello(1)]))
+        await connection.receive()
+        reader = Reader(connection)
+        self.readers.append(reader)
+        await reader.send(stream.Watch(1, "default", start, end, **options))
+        await reader.answered.wait()
+        return reader
+
+    async def admin(self, work):
+        assert await self.cluster.administer("n1", work(self.cluster.machines["n1"].node.admin)) == "done"
+
+    async def configure(self, **settings):
+        await self.admin(lambda admin: admin.tenants.update("default", settings))
+        await asyncio.sleep(2)
+
+    def replicas(self):
+        return {name: replica for name, replica in self.cluster.replicas() if replica.group == 2}
+
+    async def run(self, scenario):
+        await self.cluster.begin()
+        await asyncio.sleep(8)
+        async with self.kv:
+            await scenario(self)
+        assert not self.cluster.crashes
+
+
+def run(scenario, *, nodes, seed=0):
+    loop, rng = VirtualLoop(), random.Random(seed)
+    calm = {"loss": 0, "latency_seconds": (1e-4, 1e-3), "disk_seconds": (1e-4, 1e-3), "skew_ms": 0}
+    timing = {"tick_ms": 50, "heartbeat_ms": 100, "election_ms": 1_000, "read_mode": "index"}
+    options = dataclasses.replace(swarm.draw(seed, ("register",), ()), nodes=nodes, **calm, **timing)
+    try:
+        loop.run_until_complete(World(SimCluster(loop, options, rng), rng).run(scenario))
+        assert not loop.complaints, loop.complaints
+    finally:
+        loop.end()
+
+
+@pytest.mark.parametrize(("seed", "history"), [(0, 600), (1, 0)])
+def test_splits_merges_and_leader_changes_lose_and_repeat_nothing(seed, history):
+    async def scenario(world):
+        await world.configure(history_seconds=history)
+        readers = [await world.watch(node) for node in world.cluster.names]
+        narrow, stalled = await world.watch("n2", b"c", b"f"), await world.watch("n3", credit=100)
+        written = []
+
+        async def reshape():
+            for key in (b"e", b"c"):
+                await world.admin(lambda admin, key=key: admin.split(2, key))
+                await asyncio.sleep(0.3)
+            await world.admin(lambda admin: admin.transfer(2, world.rng.choice(list(world.replicas()))))
+            for _ in range(2):
+                await world.admin(lambda admin: admin.merge(2))
+                await asyncio.sleep(0.3)
+
+        reshaping = asyncio.ensure_future(reshape())
+        while not reshaping.done():
+            key = bytes([world.rng.choice(b"abcdefg")])
+            written.append((key, await world.kv.put(key, b"")))
+            await asyncio.sleep(0.01)
+        await reshaping
+        await asyncio.sleep(12 if history else 0)  # until only history has the changes
+        assert len(stalled.events) < 10 < len(written)
+        await stalled.send(stream.Credit(1, 1 << 20))
+        await asyncio.sleep(2)
+        for reader in (*readers, stalled):
+            assert reader.by_key() == sorted(written)
+        assert narrow.by_key() == sorted(one for one in written if b"c" <= one[0] < b"f")
+
+    run(scenario, nodes=4 if history else 3, seed=seed)
+
+
+def test_every_node_delivers_promptly_and_a_partitioned_one_gives_up():
+    async def scenario(world):
+        await world.configure(history_seconds=0)
+        names = world.cluster.names
+        readers = {node: await world.watch(node, previous=True) for node in names}
+        assert len(world.replicas()) < len(names)
+        await world.kv.put("k", b"0")
+        for value in range(1, 6):
+            await asyncio.sleep(0.73)
+            await world.kv.put("k", b"%d" % value)
+            await asyncio.sleep(0.02)
+            assert {int(one.events[-1].previous.value) for one in readers.values()} == {value - 1}
+        world.cluster.network.cut(permutations(world.cluster.ends(), 2))
+        await asyncio.sleep(7.5)
+        assert {one.refused.code for one in readers.values()} == {Code.UNAVAILABLE}
+
+    run(scenario, nodes=4)
+
+
+def test_a_listing_resumes_in_the_middle():
+    async def scenario(world):
+        keys = [(b"%04d" % n).ljust(480, b"x") for n in range(1_300)]
+        await asyncio.gather(*(world.kv.put(key, b"old") for key in keys))
+        await world.admin(lambda admin: admin.split(2, b"1200"))
+        first = await world.watch(initial=True, credit=1)
+        await asyncio.sleep(1)
+        assert [one.key for one in first.events] == keys[:1_000]
+        for key in (keys[0], keys[-1]):
+            await world.kv.delete(key)
+        second = await world.watch(resume=first.events[99].token)
+        await asyncio.sleep(1)
+        assert [(one.key, one.initial) for one in second.events] == [
+            *((key, True) for key in keys[100:-1]),
+            (keys[0], False),
+        ]
+        single = await world.watch(start=keys[5], end=keys[5] + b"\0", initial=True)
+        await asyncio.sleep(1)
+        assert [one.key for one in single.events] == [keys[5]]
+
+    run(scenario, nodes=1)
+
+
+def test_progress_outlives_compaction_and_old_tokens_fail():
+    async def scenario(world):
+        await world.configure(history_seconds=2)
+        quiet, stalled = await world.watch(start=b"x"), await world.watch(credit=0)
+        old = quiet.tracker.token
+        await world.kv.put("a", b"")
+        await asyncio.sleep(20)
+        await stalled.send(stream.Credit(1, 1_000))
+        assert (await world.watch(start=b"x", resume=quiet.tracker.token)).refused is None
+        assert (await world.watch(start=b"x", resume=old)).refused.code == Code.COMPACTED
+        assert (stalled.refused.code, stalled.events) == (Code.COMPACTED, [])
+        origin, future = decode_token(old)
+        future.advance(b"y", b"", 10**9)
+        for start, token in (b"x", ""), (b"y", old), (b"x", encode_token(origin, future)):
+            assert (await world.watch(start=start, resume=token)).refused.reason == "invalid_resume_token"
+
+    run(scenario, nodes=1)
+
+
+def test_limits_suspension_and_release(monkeypatch):
+    monkeypatch.setattr(hub, "KEYSPACE_WATCHES_MAX", 2)
+
+    async def scenario(world):
+        assert (await world.watch(start=b"b", end=b"a")).refused.code == Code.INVALID
+        assert (await world.watch(start=bytes(5_000))).refused.code == Code.TOO_LARGE
+        first, second, third = [await world.watch() for _ in range(3)]
+        assert third.refused.code == Code.OVERLOADED
+        await second.send(stream.Cancel(1))
+        await asyncio.sleep(0.1)
+        assert (await world.watch()).refused is None
+        await world.configure(suspended=True)
+        assert first.refused.reason == "keyspace_suspended"
+        await asyncio.sleep(20)
+        assert world.replicas()["n1"].state.observer is None
+        assert not [task for task in asyncio.all_tasks() if "service/watch" in task.get_coro().cr_code.co_filename]
+        await world.configure(suspended=False, rate_limit=1)
+        last = [await world.watch() for _ in range(3)]
+        assert last[2].refused.reason == "rate_limited"
+        await world.cluster.stop("n1")
+        await asyncio.sleep(0.1)
+        assert last[0].refused.code == Code.UNAVAILABLE
+
+    run(scenario, nodes=1)
+
+
+def test_a_watched_shard_hibernates(monkeypatch):
+    config = sim_cluster.NodeConfig
+    monkeypatch.setattr(sim_cluster, "NodeConfig", lambda **fields: config(**fields | {"consistency_check_seconds": 0}))
+
+    async def scenario(world):
+        readers = [await world.watch(node) for node in world.cluster.names]
+        await asyncio.sleep(8)
+        for _ in range(20):
+            await asyncio.sleep(0.2)
+            assert all(replica.raw.asleep for replica in world.replicas().values())
+        assert all(len(one.frames) >= 3 and one.refused is None for one in readers)
+
+    run(scenario, nodes=3)
