@@ -115,12 +115,15 @@ class DataDirectory:
 
     def upgrade(self) -> None:
         """Durably and permanently exclude older releases. Raises OSError."""
-        self._set_format(FORMAT_VERSION)
+        if self._version < FORMAT_VERSION:
+            self._set_format(FORMAT_VERSION)
 
     def _set_format(self, version: int) -> None:
-        if self._version < FORMAT_VERSION:
-            _write_format(self.path, version, self.stamp)
-            self._version = version
+        """Writes even an unchanged format, so that a node detects an unwritable disk before it opens its stores."""
+        if self._version == FORMAT_VERSION:
+            version = FORMAT_VERSION
+        _write_format(self.path, version, self.stamp)
+        self._version = version
 
     def close(self) -> None:
         """Release the lock. Close the stores first."""
