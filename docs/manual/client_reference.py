@@ -15,7 +15,7 @@ HEAD = """# Client reference
 
 Generated from the signatures and docstrings of `kvstore.client`. Read [the client guide](client.md) first.
 """
-METHODS_OF = ("Client", "SyncClient", "BatchBuilder")
+METHODS_OF = ("Client", "SyncClient", "BatchBuilder", "Watch", "SyncWatch")
 """Classes listed first, in this order and with their methods."""
 _ANNOTATION = re.compile(r"(: |-> )'([^']*)'")  # matches quoted annotations, but not quoted defaults
 

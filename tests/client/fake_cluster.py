@@ -41,7 +41,20 @@ from kvstore.base.operations import (
     first_key,
 )
 from kvstore.base.shards import Route
-from kvstore.base.stream import GetRoutes, Hello, Mutate, Ping, Pong, Read, Refused, Reply, Results, Routes, Welcome
+from kvstore.base.stream import (
+    GetRoutes,
+    Hello,
+    Mutate,
+    Ping,
+    Pong,
+    Read,
+    Refused,
+    Reply,
+    Request,
+    Results,
+    Routes,
+    Welcome,
+)
 from kvstore.replica.routes import routes_of_keys
 
 LOOK_SECONDS = 0.02  # between two looks for a change, for who waits
@@ -353,12 +366,17 @@ class Peer:
                 return
             self._on_frame(frame)
 
-    def _on_frame(self, frame: Hello | Mutate | Read | GetRoutes | Ping) -> None:
+    def _on_frame(self, frame: Request) -> None:
         node, cluster = self._node, self._node.cluster
         if isinstance(frame, Hello):
             assert not self._greeted
             self._greeted = True
-            self.push(Welcome(cluster.protocol, node.name, cluster.id, cluster.stamp(), cluster.limits_dict()))
+            history = cluster.on_watch is not None
+            self.push(
+                Welcome(
+                    cluster.protocol, node.name, cluster.id, cluster.stamp(), cluster.limits_dict(), history=history
+                )
+            )
             return
         assert self._greeted
         if isinstance(frame, Ping):
@@ -367,8 +385,10 @@ class Peer:
             node.asked.append(frame)
             until = asyncio.get_running_loop().time() + frame.wait_ms / 1_000
             self._tell_routes(frame, until if node.lets_wait else 0.0)
-        else:
+        elif isinstance(frame, Mutate | Read):
             node.on_frame(self, frame)
+        else:
+            cluster.on_watch(node, self, frame)
 
     def _tell_routes(self, frame: GetRoutes, until: float) -> None:
         """Now, or when something has changed, or at that time."""
@@ -401,9 +421,10 @@ class Cluster:
         self.shards = {
             2 + i: Shard(2 + i, bounds[i], bounds[i + 1], leader=names[i % nodes]) for i in range(len(bounds) - 1)
         }
+        self.on_watch: Callable[..., None] | None = None  # handles watch frames; see fake_watches.py
         self.script: Script | None = None
         self._faults: deque[Fault | None] = deque()
-        self.messages: list[list[Hello | Mutate | Read | GetRoutes | Ping]] = []  # messages as they came
+        self.messages: list[list[Request]] = []  # messages as they came
 
     # -- what happens
     def then(self, *faults: Fault | None) -> None:
@@ -477,8 +498,8 @@ class Cluster:
     def limits_dict(self) -> dict[str, int]:
         return {name: getattr(self.limits, name) for name in self.limits.__dataclass_fields__}
 
-    def decode(self, message: bytes) -> list[Hello | Mutate | Read | GetRoutes | Ping]:
-        frames = msgspec.msgpack.decode(message, type=list[Hello | Mutate | Read | GetRoutes | Ping])
+    def decode(self, message: bytes) -> list[Request]:
+        frames = msgspec.msgpack.decode(message, type=list[Request])
         if len(message) > self.limits.request_bytes_max:
             raise Invalid("too long")
         self.messages.append(frames)

@@ -102,6 +102,30 @@ def fork_during_async_call():
     loop.close()
 
 
+def fork_between_batched_calls():
+    """Calls of one loop iteration share a process check. A child must not send them in its parent's session."""
+
+    async def fork_and_put():
+        if child := ctypes.PyDLL(None).fork():  # without Python's fork hooks
+            assert os.waitpid(child, 0)[1] == 0  # noqa: ASYNC222
+            return
+        try:
+            await kv.put(NAME, "child")
+        except (RuntimeError, Timeout) as error:
+            os._exit(0 if "fork" in str(error) else 1)
+        finally:
+            os._exit(1)
+
+    async def main():
+        async with kv:
+            await kv.put(NAME, "parent")
+            await asyncio.gather(kv.put(NAME, "parent"), kv.put(NAME, "parent"), fork_and_put())
+            assert (await kv.get_record(NAME)).version == 3
+
+    kv = Client(ENDPOINT, timeout=60)
+    asyncio.run(main())
+
+
 def fork_during_sync_call():
     def fork(*_):
         if child := os.fork():
@@ -143,7 +167,11 @@ def gevent_clients():
         jobs = [gevent.spawn(write, kv, number) for number, kv in enumerate([one, two] * 50)]
         assert len({job.get() for job in jobs}) == 100
         in_child(lambda: write(one, 100))
-        write(one, 101)
+        with two.watch(f"{NAME}/101") as watch:
+            writer = gevent.spawn(write, one, 101)
+            assert next(watch).mod_revision == writer.get()
+            gevent.spawn(watch.close)
+            assert list(watch) == []
         asyncio.run(asyncio.sleep(0))
     with (
         socket.create_server(("127.0.0.1", 0)) as silent,
@@ -155,6 +183,27 @@ def gevent_clients():
         with SyncClient(ENDPOINT, timeout=60) as kv:
             write(kv, number)
     assert len(os.listdir("/dev/fd")) < before + 20
+
+
+def watch_with_signals_and_forks():
+    def child():
+        with raises(RuntimeError, "fork"):
+            watch.next()
+        watch.close()
+        with kv.watch(NAME, resume=watch.token) as own:
+            assert next(own).value == b"1"
+
+    with SyncClient(ENDPOINT, timeout=60) as kv, kv.watch(NAME) as watch:
+        signal.signal(signal.SIGALRM, signal.default_int_handler)
+        with raises(KeyboardInterrupt, ""):
+            signal.setitimer(signal.ITIMER_REAL, 0.02)
+            next(watch)
+        kv.put(NAME, "1")
+        in_child(child)
+        assert next(watch).value == b"1"
+        signal.signal(signal.SIGALRM, lambda *_: watch.close())
+        signal.setitimer(signal.ITIMER_REAL, 0.02)
+        assert list(watch) == []
 
 
 def patched_after_fork():

@@ -1,0 +1,86 @@
+"""Arguments of the 0.3 operations, and their behaviour in a cluster that is not fully upgraded."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+
+import msgspec
+import pytest
+
+from jepsen.sim.loop import simulated
+from kvstore.base import operations as ops
+from kvstore.base.errors import Code
+from kvstore.base.stream import Refused
+from kvstore.client import Invalid, NodeTooOld, Unavailable
+from kvstore.client.quantities import ttl_ms
+from tests.client.fake_client import client_of
+from tests.client.fake_cluster import Cluster, Node
+
+
+def test_ttls_round_up():
+    assert [ttl_ms(seconds) for seconds in (1e-12, 0.0011, 2.007, 30)] == [1, 2, 2_007, 30_000]
+
+
+@simulated
+async def test_bad_numbers_are_not_sent():
+    cluster = Cluster()
+    async with client_of(cluster) as kv:
+        for call in (
+            lambda ttl: kv.put("k", "v", ttl=ttl),
+            lambda ttl: kv.cas("k", "v", absent=True, ttl=ttl),
+            lambda ttl: kv.put_many({"k": "v"}, ttl=ttl),
+            lambda ttl: kv.batch().put("k", "v", ttl=ttl).commit(),
+            lambda ttl: kv.incr("k", ttl=ttl),
+            lambda ttl: kv.set_ttl("k", ttl),
+        ):
+            for ttl in (0, -1, math.nan, math.inf, True, False, 10**400, "5"):
+                with pytest.raises(Invalid, match="TTL"):
+                    await call(ttl)
+        for kind, work in (
+            (Invalid, kv.cas("k", None, revision=1, ttl=1)),
+            (Invalid, kv.incr("k", 1 << 63)),
+            (Invalid, kv.get("k", revision=-1)),
+            (Invalid, kv.scan_page(keys_only=True, ttls=True)),
+            (TypeError, kv.incr("k", 1.5)),
+            (TypeError, kv.get("k", revision=True)),
+        ):
+            with pytest.raises(kind):
+                await work
+    assert not cluster.frames()
+
+
+def refuse_new_operations(monkeypatch, code):
+    """With INVALID, this is how version 0.2 responds."""
+    answer = Node.answer
+
+    def decode_first(self, frame):
+        try:
+            msgspec.msgpack.decode(frame.operations, type=list[ops.Put | ops.Get | ops.Scan])
+        except msgspec.DecodeError as error:
+            message = f"malformed operations: {error}" if code is Code.INVALID else "not enabled yet"
+            return Refused(frame.id, 0, code, message, True, 0)
+        return answer(self, frame)
+
+    monkeypatch.setattr(Node, "answer", decode_first)
+
+
+@pytest.mark.parametrize(("code", "kind"), [(Code.INVALID, NodeTooOld), (Code.UNAVAILABLE, Unavailable)])
+@simulated
+async def test_a_refused_operation_does_not_fail_its_frame(monkeypatch, code, kind):
+    refuse_new_operations(monkeypatch, code)
+    async with client_of(Cluster()) as kv:
+        results = await asyncio.gather(*(kv.put("k", "v", ttl=ttl) for ttl in [None, 5] * 20), return_exceptions=True)
+        assert [type(result) for result in results] == [int, kind] * 20
+        assert (await kv.get_record("k")).version == 20
+
+
+@simulated
+async def test_scans_fall_back_on_old_nodes(monkeypatch):
+    refuse_new_operations(monkeypatch, Code.INVALID)
+    async with client_of(Cluster(splits=(b"m",))) as kv:
+        await kv.put_many({"a": "1", "z": "2"})
+        assert await kv.count() == 2
+        assert [(one.key, one.value) async for one in kv.scan(keys_only=True)] == [(b"a", b""), (b"z", b"")]
+        page = await kv.scan_page(ttls=True)
+        assert (page.items[0].value, page.ttls_ms, page.cursor) == (b"1", [0], b"m")
