@@ -286,6 +286,7 @@ class Lifecycle:
         state, replica.state = replica.state, None
         if state is not None:
             self.environment.state_store.free(state.dismantle())
+            self.environment.state_store.free(replica.countdown.queue.dismantle())
 
     def _finish_destruction(self, group: int) -> None:
         """Finish a deletion that a crash interrupted."""
