@@ -13,7 +13,7 @@ from typing import Literal
 
 import msgspec
 
-from kvstore.base.operations import Delta, Found
+from kvstore.base.operations import Change, Delta, Found
 from kvstore.base.position import UNLISTED, Position, key_after
 from kvstore.base.resume_token import decode_token, encode_token
 
@@ -110,19 +110,21 @@ class Tracker:
                 self._trail = trail
             start, end, after, changes = delta.start, delta.end, delta.after, delta.changes
             trail.steps.append((start, end, after, delta.upto))
-            reached = position.at(start)
-            all_new = after <= reached and (not changes or reached < changes[0].revision)
-            if not (all_new and position.step(start, end, reached, delta.upto)):
-                changes = [one for one in changes if after <= position.at(one.key) < one.revision]
+            if not position.step(start, end, after, changes[0].revision if changes else delta.upto, delta.upto):
+                changes = _unseen(position, delta)
                 position.advance(start, end, delta.upto, after=after)
+            initial = after == UNLISTED
+            for one in changes:
+                if (new := one.record) is None:
+                    event = Event("delete", one.key, None, one.revision, 0, 0, one.previous, False, trail, steps, True)
+                else:
+                    event = Event("put", one.key, new.value, one.revision, new.create_revision, new.version,
+                                  one.previous, initial, trail, steps, True)  # fmt: skip
+                events.append(event)
             if changes:
-                initial = after == UNLISTED
-                events += [
-                    Event("delete", one.key, None, one.revision, 0, 0, one.previous, False, trail, steps, True)
-                    if (new := one.record) is None
-                    else Event("put", one.key, new.value, one.revision, new.create_revision, new.version,
-                               one.previous, initial, trail, steps, True)
-                    for one in changes
-                ]  # fmt: skip
-                events[-1]._steps, events[-1]._partial = steps + 1, False
+                event._steps, event._partial = steps + 1, False
         return events
+
+
+def _unseen(position: Position, delta: Delta) -> list[Change]:
+    return [one for one in delta.changes if delta.after <= position.at(one.key) < one.revision]

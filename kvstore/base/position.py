@@ -85,11 +85,11 @@ class Position:
             if after <= current < revision:
                 self.assign(low, high, revision)
 
-    def step(self, start: bytes, end: bytes, after: int, revision: int) -> bool:
-        """A faster `advance` for a range that is exactly one piece, at `after`. Otherwise it only returns False."""
+    def step(self, start: bytes, end: bytes, after: int, below: int, revision: int) -> bool:
+        """A faster `advance` for exactly one piece with a revision in [after, below). Otherwise returns False."""
         starts, revisions = self._starts, self._revisions
         at = bisect_right(starts, start) - 1
-        if starts[at] != start or not revisions[at] == after <= revision or (at and revisions[at - 1] == revision):
+        if starts[at] != start or not after <= revisions[at] < below or (at and revisions[at - 1] == revision):
             return False
         if end != self.end if at + 1 == len(starts) else (end != starts[at + 1] or revisions[at + 1] == revision):
             return False

@@ -68,7 +68,12 @@ class World:
         return reader
 
     async def admin(self, work):
-        assert await self.cluster.administer("n1", work(self.cluster.machines["n1"].node.admin)) == "done"
+        for _ in range(20):  # the placement driver may be moving the shard
+            outcome = await self.cluster.administer("n1", work(self.cluster.machines["n1"].node.admin))
+            if outcome == "done":
+                return
+            await asyncio.sleep(0.1)
+        pytest.fail(outcome)
 
     async def configure(self, **settings):
         await self.admin(lambda admin: admin.tenants.update("default", settings))
@@ -197,7 +202,8 @@ def test_limits_suspension_and_release(monkeypatch):
 
     async def scenario(world):
         assert (await world.watch(start=b"b", end=b"a")).refused.code == Code.INVALID
-        assert (await world.watch(start=bytes(5_000))).refused.code == Code.TOO_LARGE
+        for length in (481, 5_000):
+            assert (await world.watch(start=bytes(length))).refused.code == Code.TOO_LARGE
         first, second, third = [await world.watch() for _ in range(3)]
         assert third.refused.code == Code.OVERLOADED
         await second.send(stream.Cancel(1))

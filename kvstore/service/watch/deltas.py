@@ -40,7 +40,7 @@ def part_of(position: Position, start: bytes, end: bytes) -> Position:
 def take(position: Position, delta: Delta) -> list[Delta]:
     """Advance the position over the delta, and return the parts that were new to it."""
     after, upto = delta.after, delta.upto
-    if position.step(delta.start, delta.end, after, upto):
+    if position.step(delta.start, delta.end, after, min(after + 1, upto), upto):
         return [delta]
     runs: list[tuple[bytes, bytes]] = []
     for start, end, revision in position.within(delta.start, delta.end):

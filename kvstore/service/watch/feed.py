@@ -23,7 +23,7 @@ from kvstore.service.watch.index import RangeIndex
 from kvstore.service.watch.watcher import Group, Watcher
 
 PAUSE_FRAMES_MIN = 50  # after sending this many frames at once, the feed pauses so that changes share the next ones
-PAUSE_SECONDS_PER_FRAME = 20e-6
+PAUSE_SECONDS_PER_FRAME = 50e-6  # about twice what a frame costs the node and the client together
 PAUSE_SECONDS_MAX = 0.05
 
 _GroupKey = tuple[bytes, bytes, bool, bool]

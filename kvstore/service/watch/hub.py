@@ -36,6 +36,8 @@ NODE_WATCHES_MAX = 100_000
 KEYSPACE_WATCHES_MAX = 50_000  # on one node
 TICK_SECONDS = 0.5
 PROGRESS_SECONDS = 5.0
+PROGRESS_SECONDS_MAX = 30.0
+PROGRESS_PER_SECOND = 400  # more watches than this rate allows get progress less often
 REQUESTED_PROGRESS_SECONDS = 1.0
 STOPPING = "the node is stopping; try another node"
 
@@ -183,9 +185,10 @@ class WatchHub:
             for watcher in [one for group in feed.groups.values() for one in group.watchers]:
                 watcher.close(error)
             return
+        spread = min(max(PROGRESS_SECONDS, keyspace.weight / PROGRESS_PER_SECOND), PROGRESS_SECONDS_MAX)
         usual, requested = (
             max(1, int(min(seconds, retention / 4 or seconds) / TICK_SECONDS))
-            for seconds in (PROGRESS_SECONDS, REQUESTED_PROGRESS_SECONDS)
+            for seconds in (spread, REQUESTED_PROGRESS_SECONDS)
         )
         for group in feed.groups.values():
             if (tick + group.number) % (requested if group.progress else usual) == 0:

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from functools import partial
 
 from kvstore.base.errors import InvalidResumeToken
+from kvstore.base.limits import KEY_BYTES_MAX
 from kvstore.base.metrics import Metrics
 from kvstore.base.position import UNLISTED, Position
 from kvstore.base.resume_token import encode_token, resumed_position
@@ -54,6 +55,8 @@ class KeyspaceWatches:
         current = watcher.position.copy()
         if request.resume is not None:
             watcher.position = resumed_position(request.resume, self._origin, request.start, request.end)
+        if len(request.start) > KEY_BYTES_MAX:
+            await retrying(partial(self._source.check_length, request.start), seconds)
         await retrying(partial(self._read_revisions, watcher.position, current), seconds)
         if request.resume is None and not request.initial:
             watcher.position = current

@@ -73,6 +73,10 @@ class Source:
             end = min(page.cursor, end or page.cursor)
         return Delta(start, end, UNLISTED, page.revision, between(changes, start, end))
 
+    async def check_length(self, key: bytes) -> None:
+        """Raises TooLarge if the keyspace does not allow the key. Only its shard is sure to know."""
+        await self._scan(self.route(key), key, key)
+
     async def _scan(self, route: Route, start: bytes, end: bytes) -> Page:
         scan = Scan(0, start, end)
         page = await self._ask(route, scan, Read(0, 0, 0, ATTEMPT_MS, LINEARIZABLE, msgspec.Raw(encode([scan]))))
