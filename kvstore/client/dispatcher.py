@@ -257,13 +257,13 @@ class Dispatcher:
         delay = pace.miss(now, news=news, rng=self._rng)
         for pending in pendings:
             if pending.error is None:
-                pending.error = self.unreachable()
+                pending.error = self._unreachable()
         if delay > 0:
             self._park(pendings, delay)
         else:
             self._again(pendings)
 
-    def unreachable(self) -> KVError:
+    def _unreachable(self) -> KVError:
         reasons = "; ".join(error.message for error in self.nodes.errors()[:3])
         return Unavailable(reasons or "no leader was found")
 
@@ -458,7 +458,7 @@ class Dispatcher:
     async def fresh_routes(self, seconds: float) -> list[Route]:
         """The routes as some node knows them now. Raises KVError."""
         if not await self._keeper.wait(seconds):
-            raise final_error(self.nodes.denial() or self.unreachable(), uncertain=False)
+            raise final_error(self.nodes.denial() or self._unreachable(), uncertain=False)
         if self.routes.keyspace is None or self._missing:
             raise NotFound(self._missing or f"there is no keyspace {self._keyspace!r}")
         return list(self.routes)
@@ -601,5 +601,5 @@ class Dispatcher:
         if pending.mode != MUTATION and pending.mode != LINEARIZABLE:
             return Unavailable("no replica answered within the deadline")
         if pending.block is None:
-            return self.unreachable()
+            return self._unreachable()
         return Unavailable("no answer within the deadline")

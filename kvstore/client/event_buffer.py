@@ -9,6 +9,7 @@ Invariant: frames without events do not make the buffer grow.
 
 from __future__ import annotations
 
+import asyncio
 import copy
 from collections import deque
 from collections.abc import Callable
@@ -34,7 +35,8 @@ class _Mark:
 
 class EventBuffer:
     def __init__(self) -> None:
-        self.waiters: dict[Callable[[], None], bool] = {}  # each is called once, on the loop
+        self.waiters: dict[Callable[[], None], bool] = {}  # of waiting threads; each is called once
+        self.futures: list[asyncio.Future[bool]] = []  # of waiting tasks; each is set to False
         self._queue: deque[Event | _Mark] = deque()
         self._tail: _Mark | None = None  # the newest item, read or not, if it is a mark
         self._last: Event | _Mark | None = None  # the newest item that was read
@@ -76,6 +78,9 @@ class EventBuffer:
         self._wake()
 
     def _wake(self) -> None:
+        while self.futures:
+            if not (future := self.futures.pop()).done():
+                future.set_result(False)
         while self.waiters:
             try:
                 wake, _ = self.waiters.popitem()

@@ -67,6 +67,7 @@ SLOW_BYTES_PER_SECOND = 1 * MIB  # a network slower than this may be taken for a
 RECONNECT_SECONDS_MIN = 0.02
 RECONNECT_SECONDS_MAX = 1.0
 FLIGHTS_MAX = 256  # frames in flight; well below the server's limit, since more would only be smaller
+WATCH_OPENS_MAX = 128  # at a time; thousands would stall the node until they all time out
 FLIGHT_BYTES_MAX = 16 * MIB
 READ_REPLY_BYTES = MIB  # target response size for a read frame
 SCAN_REPLY_BYTES = MIB // 8  # smaller for scans: the node answers a frame in one step, and many records are slow
@@ -159,6 +160,7 @@ class Link:
         self.dial_failed = False  # the last connection attempt failed; the owner may reset this
         self.queued: list[Pending] = []
         self.held = Held()
+        self.watch_opens = asyncio.Semaphore(WATCH_OPENS_MAX)
         self.flights: dict[int, Flight] = {}
         self.flight_bytes = 0
         self.welcome: Welcome | None = None

@@ -4,7 +4,7 @@ Polling starts one second after the first operation, so short-lived clients skip
 
 Invariant: at most one refresh and one long poll are in flight.
 Invariant: refreshes are at least REFRESH_PAUSE_SECONDS apart, and polls LISTEN_PAUSE_SECONDS.
-Invariant: an idle client sends no requests.
+Invariant: an idle client without watches sends no requests.
 """
 
 from __future__ import annotations
@@ -146,7 +146,8 @@ class RouteKeeper:
                 LISTEN_SECONDS + ASK_SECONDS, version=version, wait_ms=int(LISTEN_SECONDS * 1_000)
             )
         except TimeoutError:
-            link.drop(f"no answer within {LISTEN_SECONDS + ASK_SECONDS:.0f} s")
+            if not link.serves_watches:  # otherwise pings show that the node is only slow
+                link.drop(f"no answer within {LISTEN_SECONDS + ASK_SECONDS:.0f} s")
             return 0.0
         except KVError as error:
             self._shunned = link

@@ -29,6 +29,7 @@ WINDOW_BYTES = 256 * KIB  # of encoded changes
 CREDIT_STEP_BYTES = WINDOW_BYTES // 4
 ATTEMPT_SECONDS = 2.0  # for one node to open the watch; grows with each round over the nodes
 ATTEMPT_SECONDS_MAX = 10.0
+TURN_SECONDS = 0.25  # an attempt then lets the next one start, so that an unavailable shard blocks no others
 REPLY_SECONDS = 0.5  # extra time for the node's own timeout error to arrive
 STABLE_SECONDS = 1.0  # a watch that ends sooner is reopened after a backoff
 
@@ -64,7 +65,9 @@ class Subscription:
             self.close()
             raise
         if self._tracker is None:
-            error = self._error or self._dispatcher.nodes.denial() or self._dispatcher.unreachable()
+            nodes = self._dispatcher.nodes
+            reasons = "".join(f"; {error.message}" for error in nodes.errors()[:3])
+            error = self._error or nodes.denial() or Unavailable(f"no node opened the watch in time{reasons}")
             self.end(error)
             raise final_error(error, uncertain=False)
 
@@ -109,12 +112,25 @@ class Subscription:
 
     async def _attempt(self, link: Link) -> None:
         """Returns only if the node did not accept the watch."""
-        assert link.welcome is not None
-        if not link.welcome.history:
-            if self._tracker is None:
-                self.end(NodeTooOld(f"a watch needs version 0.3 on every node, but {link.node} is older"))
-            return
         seconds = min(ATTEMPT_SECONDS + self._rounds, ATTEMPT_SECONDS_MAX)
+        async with link.watch_opens:
+            if not link.is_open or link.welcome is None:
+                return
+            if not link.welcome.history:
+                if self._tracker is None:
+                    self.end(NodeTooOld(f"a watch needs version 0.3 on every node, but {link.node} is older"))
+                return
+            self._subscribe(link, seconds)
+            refused = self._refused = self._loop.create_future()
+            await asyncio.wait((refused,), timeout=TURN_SECONDS)
+        await asyncio.wait((refused,), timeout=seconds + REPLY_SECONDS)
+        if self._link is not None:
+            self._error = Unavailable(f"{link.address} did not open the watch within {seconds} s")
+            self._detach()
+        if self._error is not None and self._error.code in (Code.UNAVAILABLE, Code.TIMEOUT) and not link.serves_watches:
+            self._dispatcher.redial(link)
+
+    def _subscribe(self, link: Link, seconds: float) -> None:
         self._credit = max(0, WINDOW_BYTES - self._unread)
         request = msgspec.structs.replace(
             self._request,
@@ -123,13 +139,6 @@ class Subscription:
             timeout_ms=timeout_ms(seconds, link.deadline_ms_max),
         )
         self._link, self._id = link, link.subscribe(request, self)
-        self._refused = self._loop.create_future()
-        await asyncio.wait((self._refused,), timeout=seconds + REPLY_SECONDS)
-        if self._link is not None:
-            self._error = Unavailable(f"{link.address} did not open the watch within {seconds} s")
-            self._detach()
-        if self._error is not None and self._error.code in (Code.UNAVAILABLE, Code.TIMEOUT) and not link.serves_watches:
-            self._dispatcher.redial(link)
 
     async def _back_off(self) -> None:
         self._rounds += 1

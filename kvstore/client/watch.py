@@ -11,7 +11,6 @@ import math
 import sys
 import time
 from collections.abc import Callable
-from functools import partial
 from typing import Self
 
 from kvstore.base import stream
@@ -79,12 +78,12 @@ class Watch:
         deadline = _deadline(loop.time, timeout)
         expired = False
         while (event := self._buffer.pop()) is None and not expired:
-            future, wake = self._waiter()
-            timer = None if deadline == math.inf else loop.call_at(deadline, _resolve, future, True)
+            self._submitter.runtime.checked()
+            future = self._waiter()
+            timer = None if deadline == math.inf else loop.call_at(deadline, _expire, future)
             try:
                 expired = await future  # even with no time left, so that a polling caller lets events arrive
             finally:
-                self._buffer.waiters.pop(wake, None)
                 if timer is not None:
                     timer.cancel()
         return event
@@ -95,11 +94,7 @@ class Watch:
     async def __anext__(self) -> Event:
         try:
             while (event := self._buffer.pop()) is None:
-                future, wake = self._waiter()
-                try:
-                    await future
-                finally:
-                    self._buffer.waiters.pop(wake, None)
+                await self._waiter()
         except WatchClosed:
             raise StopAsyncIteration from None
         return event
@@ -114,14 +109,14 @@ class Watch:
         if self._opened and not sys.is_finalizing():
             self._close()
 
-    def _waiter(self) -> tuple[asyncio.Future[bool], Callable[[], None]]:
-        loop = self._submitter.loop
-        if asyncio.current_task(loop) is None:  # cheaper than the full check; asyncio itself rejects a foreign future
-            self._submitter.runtime.checked()
-        future: asyncio.Future[bool] = loop.create_future()
-        wake = partial(_resolve, future, False)
-        self._buffer.waiters[wake] = True
-        return future, wake
+    def _waiter(self) -> asyncio.Future[bool]:
+        """Awaiting this on another loop raises RuntimeError."""
+        buffer = self._buffer
+        if buffer.futures:  # drop those that timed out or were cancelled
+            buffer.futures = [future for future in buffer.futures if not future.done()]
+        future: asyncio.Future[bool] = self._submitter.loop.create_future()
+        buffer.futures.append(future)
+        return future
 
     def _close(self) -> None:
         """Safe on any thread, and in signal handlers and finalizers."""
@@ -201,6 +196,6 @@ def _deadline(clock: Callable[[], float], timeout: float | None) -> float:
     return clock() + max(timeout, 0)
 
 
-def _resolve(future: asyncio.Future[bool], expired: bool) -> None:
+def _expire(future: asyncio.Future[bool]) -> None:
     if not future.done():
-        future.set_result(expired)
+        future.set_result(True)

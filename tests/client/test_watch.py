@@ -170,6 +170,20 @@ async def test_opening_backs_off_and_stops_at_its_timeout_or_cancellation():
 
 
 @simulated
+async def test_opening_is_paced_but_unanswered_watches_block_no_others(monkeypatch):
+    monkeypatch.setattr(link, "WATCH_OPENS_MAX", 4)
+    async with watching() as (cluster, _, kv, _):
+        serve, ignored = cluster.on_watch, []
+        cluster.on_watch = lambda *call: ignored.append(call)
+        stuck = asyncio.gather(*(kv.watch().open() for _ in range(10)))
+        await asyncio.sleep(0.1)
+        assert len(ignored) == 4
+        cluster.on_watch = serve
+        await kv.watch(timeout=0.5).open()
+        await stuck
+
+
+@simulated
 async def test_closing():
     async with watching() as (_, server, kv, watch):
         await kv.watch().open()  # dropped without close
