@@ -26,7 +26,7 @@ from kvstore.backup.files import BackupFiles
 from kvstore.backup.manifest import Manifest
 from kvstore.backup.piece import PieceReader
 from kvstore.backup.verify import verify
-from kvstore.base.errors import KVError
+from kvstore.base.errors import KVError, StaleRoute
 from kvstore.base.operations import Item
 from kvstore.base.shards import Route
 from kvstore.cli.backup import NICENESS
@@ -154,10 +154,10 @@ class Disturbances:
     async def split(self) -> None:
         number = self.rng.randrange(1, GROUPS)
         key = keys_of(number)[0]
-        shard = next(
-            one.id for one in await self.client.routes() if one.start <= key and (key < one.end or not one.end)
-        )
-        await self.admin.split(shard, group_of(number).encode())
+        shards = [one.id for one in await self.client.routes() if one.start <= key and (key < one.end or not one.end)]
+        if not shards:
+            raise StaleRoute("the client's routes have a gap during a split or merge")
+        await self.admin.split(shards[0], group_of(number).encode())
 
     async def merge(self) -> None:
         if len(await self.client.routes()) > 4:
