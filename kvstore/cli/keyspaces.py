@@ -14,6 +14,7 @@ from urllib.parse import quote
 import click
 
 from kvstore.cli.durations import parse_seconds
+from kvstore.cli.failure import CommandFailed
 from kvstore.cli.render import bytes_text, duration_text, print_json, print_table
 from kvstore.cli.target import Target, kvctl_command, run, target_of, target_options
 
@@ -148,7 +149,12 @@ async def create(target: Target, name: str, replicas: int | None, long_keys: boo
     """
     body = _given(replication_factor=replicas, long_keys=long_keys or None, **history)
     async with target.rest(seconds=CHANGE_SECONDS) as rest:
-        answer = await rest.change("PUT", f"/v1/keyspaces/{quote(name, safe='')}", body)
+        try:
+            answer = await rest.change("PUT", f"/v1/keyspaces/{quote(name, safe='')}", body)
+        except CommandFailed as failed:
+            if failed.code == "CONFLICT":  # the default hint is about compare-and-set
+                failed.hint = "kvctl keyspaces shows its settings"
+            raise
     if target.json:
         print_json(answer)
     else:
