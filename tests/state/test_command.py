@@ -50,11 +50,11 @@ def test_a_leader_checks_its_own_limits_a_follower_only_the_hard_ones() -> None:
     "operation",
     [
         Put(1, b"", b""),
-        Put(1, b"k" * 481, b""),
-        Batch(1, [Get(0, b"a"), Put(0, b"k" * 481, b"")]),
+        Put(1, b"k" * 4_097, b""),
+        Batch(1, [Get(0, b"a"), Put(0, b"k" * 4_097, b"")]),
         Batch(1, [Get(0, b"")]),
-        DeleteRange(1, b"k" * 481, b""),
-        DeleteRange(1, b"", b"k" * 481),
+        DeleteRange(1, b"k" * 4_097, b""),
+        DeleteRange(1, b"", b"k" * 4_097),
     ],
 )
 def test_a_key_that_no_store_can_hold_is_damage(operation: Mutation) -> None:

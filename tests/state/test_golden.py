@@ -16,6 +16,7 @@ from kvstore.base.operations import (
     DeleteRange,
     Found,
     Get,
+    Incr,
     Item,
     Mismatch,
     Mutation,
@@ -24,16 +25,25 @@ from kvstore.base.operations import (
     Restore,
     Restored,
     Result,
+    SetTtl,
+    TimedCas,
+    TimedPut,
+    TimedRestore,
     encode,
 )
 from kvstore.base.shards import Replica, ReplicaRole, ShardDescriptor
-from kvstore.state.command import DecodedWrite, Split, Write, decode_payload, encode_payload
+from kvstore.state.command import DecodedWrite, Maintain, Split, Write, decode_payload, encode_payload
+from kvstore.state.history import Settings
+from kvstore.state.maintenance import Checkpoint, Compact, Configure, Expire
 from kvstore.state.session import Answer, Session, decode_session, encode_session
 from kvstore.state.shard import ShardState
 from kvstore.state.shard_meta import Absorbed, Merging, ShardMeta, StateLimits, decode_meta, encode_meta
+from kvstore.state.timeline import Span
+from kvstore.storage.planes import TIMERS, block_key
 from kvstore.storage.protocol import ShardImage
 from raft.types import ConfState
 from tests.state.fake_store import FakeStore
+from tests.state.machine import PREFIX, Machine, write
 
 STAMP = 1_700_000_000_123
 SESSION = bytes(range(16))
@@ -162,3 +172,44 @@ def test_meta_with_merges() -> None:
     assert encode_meta(over)[2:] == encode_meta(both)[2:] + bytes.fromhex("05cd012c")
     for meta in (frozen, both, over, msgspec.structs.replace(META, absorbed=both.absorbed)):
         assert decode_meta(encode_meta(meta)) == meta
+
+
+def test_history_and_timers() -> None:
+    serial = STAMP * 1_000
+    operations = [
+        TimedPut(0, b"a", b"1", 10),
+        TimedCas(0, b"b", b"2", 0, None, 20),
+        Incr(0, b"c", -3, 30),
+        SetTtl(0, b"b", 40),
+        TimedRestore(0, b"", 1, [Item(b"b", b"", 1, 1, 1)], [50]),
+    ]
+    steps = [
+        Compact(2_000),
+        Expire(TIMERS, [(PREFIX + b"a", serial)]),
+        Checkpoint(TIMERS, serial + 1, (Span(serial, serial + 1, -STAMP - 5, -7),)),
+    ]
+    commands = [
+        Maintain.of(1, [Configure(Settings(3, 600_000, 1 << 20, True))]),
+        write(*operations, session=b""),
+        Maintain.of(1, steps),
+    ]
+    machine = Machine()
+    machine.entry_of(entry := encode_payload(STAMP, commands))
+    meta = machine.state.image().meta
+    assert entry.hex() == (
+        "0192cf0000018bcfe5687b93961201c40000009192019403ce000927c0ce00100000c3960101c40000ce000f424095950900c40161c4"
+        "01310a970a00c40162c4013200c014950c00c40163fd1e940d00c4016228960b00c400019195c40162c4000101019132961201c40000"
+        "00939202cd07d09303c401f09192c4050000000161cf00060a24182020789404c401f0cf00060a24182020799194cf00060a24182020"
+        "78cf00060a2418202079d3fffffe74301a9780f9"
+    )
+    assert meta.hex() == (
+        "019d970201c40400000001c4040000000201019193a26e31010104cf0000018bcfe5687b0096ce000927c0cd1388ce00030d40ce0100"
+        "0000ce00800000ce0040000000c09000009403ce000927c0ce00100000c3949192c40000c400919900040201c400c400cf0000018bcf"
+        "e5687bcf0000018bcfe5687bccbbccbb92cf00060a241820207b9294cf00060a2418202078cf00060a2418202079d3fffffe74301a97"
+        "80f994cf00060a241820207acf00060a241820207bd3fffffe74301a978500"
+    )
+    assert machine.store.get(TIMERS + PREFIX + b"b").value.hex() == ("00060a241820207b0000000000000028")
+    assert machine.store.get(block_key(2, 3)).value.hex() == (
+        "9394c40161019501c40131010101c094c40162029501c40132020201c094c40163039501c4022d33030301c0"
+    )
+    assert encode_meta(decode_meta(meta)) == meta

@@ -1,0 +1,209 @@
+"""Activation, compaction and expiry on simulated hosts, in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+
+from kvstore.admin.retention import Retention
+from kvstore.base.errors import Code
+from kvstore.base.ids import META_SHARD
+from kvstore.base.operations import Batch, DeleteRange, GetTtl, Incr, Item, KeyHistory, Restore, SetTtl, TimedPut
+from kvstore.base.versions import ClusterVersion
+from kvstore.host.upkeep import EXPIRE_KEYS_MAX, WORK_PER_MS
+from kvstore.meta.policy import Policy, Tenant
+from kvstore.meta.policy_cache import PolicyCache
+from tests.replica.merges import Mergers
+from tests.replica.splits import CHILD, PREFIX, check_ranges, fill, split_at
+from tests.replica.world import SHARD, SimNode, World, simulated
+
+
+def learn(node: SimNode, version: int = 1, **tenant: int) -> Retention:
+    retention = Retention(node.host, None, cache := PolicyCache())
+    cache.learn(Policy(version, tenants={1: Tenant(**tenant)}))
+    return retention
+
+
+async def timed(node: SimNode, seconds: int, *keys: bytes) -> float:
+    """Write keys with a TTL, and return their deadline."""
+    deadline = asyncio.get_running_loop().time() + seconds
+    assert all((await node.mutate(*[TimedPut(0, key, b"v", seconds * 1_000) for key in keys])).results)
+    return deadline
+
+
+async def assert_expiry(world: World, deadline: float, *keys: bytes, late: float = 0.2) -> None:
+    def present() -> set[bool]:
+        return {bool(one.states.get(PREFIX + key)) for one in world.nodes.values() if one.running for key in keys}
+
+    await asyncio.sleep(deadline - asyncio.get_running_loop().time())
+    assert present() == {True}
+    await asyncio.sleep(late)
+    assert present() == {False}
+    check_ranges(world)
+
+
+async def make_leader(world: World, node: SimNode) -> None:
+    leader = await world.leader()
+    leader.replica.raw.transfer_leader(node.replica.replica_id)
+    leader.host.mark(leader.replica)
+    await world.until(lambda: bool(node.replica.leads))
+
+
+@simulated
+async def test_activation_waits_for_the_cluster_version_and_precedes_the_next_write() -> None:
+    async with World() as world:
+        leader = await world.leader()
+        state = leader.replica.state
+        leader.environment.cluster_version = version = ClusterVersion("0.2.0")
+        learn(leader)
+        put = TimedPut(0, b"k", b"", 9_000)
+        for operation in (put, Batch(0, [put]), Incr(0, b"k", 1), SetTtl(0, b"k", 1)):
+            assert (await leader.mutate(operation)).code == Code.UNAVAILABLE
+        await leader.put(b"k", b"old")
+        await asyncio.sleep(0.5)
+        assert state.settings is None
+        version.learn("0.3.0")
+        await leader.put(b"k", b"new")
+        assert [one.record.value for one in state.read(1, [KeyHistory(0, b"k")])[0].changes] == [b"new"]
+        await asyncio.sleep(0.5)
+        assert leader.host.core.replicas[META_SHARD].state.settings is None
+
+
+@simulated
+async def test_only_newer_and_different_settings_are_proposed() -> None:
+    async with World() as world:
+        leader = await world.leader()
+        for version, seconds, entries in [(5, 10, 1), (4, 20, 0), (6, 10, 0), (7, 0, 1)]:
+            before = leader.replica.raw.last_index
+            learn(leader, version, history_seconds=seconds)
+            await asyncio.sleep(2)
+            assert leader.replica.raw.last_index - before == entries
+        assert {node.replica.state.settings.history_ms for node in world.nodes.values()} == {0}
+
+
+@simulated
+async def test_long_keys_need_the_keyspace_option() -> None:
+    async with World() as world:
+        leader, key = await world.leader(), bytes(481)
+        writes = [
+            Batch(0, [TimedPut(0, key, b"", 5)]),
+            DeleteRange(0, b"", key),
+            Restore(0, b"", 1, [Item(key, b"", 1, 1, 1)]),
+        ]
+        for answer in await asyncio.gather(leader.put(key, b""), leader.get(key), *map(leader.mutate, writes)):
+            assert (answer.code, answer.definite) == (Code.TOO_LARGE, True)
+        learn(leader, long_keys=True)
+        await assert_expiry(world, await timed(leader, 1, bytes(4_096)), bytes(4_096))
+
+
+@simulated
+async def test_a_hibernating_shard_expires_and_compacts_and_then_costs_nothing() -> None:
+    async with World() as world:
+        leader = await world.leader()
+        learn(leader, history_seconds=5)
+        deadline = await timed(leader, 30, b"k")
+        await world.until(lambda: leader.replica.raw.asleep)
+        await assert_expiry(world, deadline, b"k")
+        state = leader.replica.state
+        assert state.history.size
+        await asyncio.sleep(8)
+        assert (state.history.size, state.timers.elapsed, leader.replica.raw.asleep) == (0, (), True)
+        assert not leader.environment.upkeep_wanted
+        assert not leader.host.core.upkeep._alarms
+
+
+@pytest.mark.parametrize("on_leader", [True, False])
+@simulated
+async def test_a_full_disk_drops_history_and_still_expires(on_leader: bool) -> None:
+    async with World() as world:
+        leader = await world.leader()
+        operations = learn(leader).operations
+        deadline = await timed(leader, 1, b"k")
+        full = leader if on_leader else world.others(leader)[0]
+        full.environment.disk_full = True
+        peers = SimpleNamespace(admin=lambda address, name, arguments, seconds: operations[name](**arguments))
+        reports = asyncio.create_task(Retention(full.host, peers, PolicyCache()).run())
+        await assert_expiry(world, deadline, b"k")
+        assert full.replica.state.history.size
+        await world.until(lambda: not full.replica.state.history.size, seconds=4)
+        reports.cancel()
+
+
+@pytest.mark.parametrize("jump_ms", [-3_600_000, 3_600_000])
+@simulated
+async def test_clock_jumps_and_leader_changes_do_not_move_a_deadline(jump_ms: int) -> None:
+    async with World() as world:
+        leader = await world.leader()
+        deadline = await timed(leader, 6, b"k")
+        for node in world.nodes.values():
+            node.environment.clock._ahead_ms = jump_ms
+        await asyncio.sleep(3)
+        assert leader.replica.state.read(1, [GetTtl(0, b"k")]) == [pytest.approx(3_000, abs=10)]
+        await leader.crash()
+        await assert_expiry(world, deadline, b"k")
+
+
+@simulated
+async def test_splits_and_merges_do_not_move_a_deadline() -> None:
+    async with World() as world:
+        leader, mergers = await world.leader(), Mergers(world)
+        first, second = await timed(leader, 2, b"a", b"y"), await timed(leader, 5, b"b", b"z")
+        await asyncio.sleep(0.9)
+        await split_at(leader, b"m", CHILD)
+        await assert_expiry(world, first, b"a", b"y")
+        await mergers.merge(SHARD, CHILD)
+        await assert_expiry(world, second, b"b", b"z")
+
+
+@pytest.mark.parametrize("flush_interval_ms", [100, 3_600_000])
+@simulated
+async def test_restarting_all_nodes_loses_at_most_a_checkpoint_interval(flush_interval_ms: int) -> None:
+    async with World(flush_interval_ms=flush_interval_ms) as world:
+        leader, keys = await world.leader(), [b"%d" % number for number in range(600)]
+        first = await timed(leader, 7, *keys)
+        await asyncio.sleep(3)
+        second = await timed(leader, 7, b"later")
+        await asyncio.sleep(2)
+        for node in world.nodes.values():
+            await node.crash()
+        for node in world.nodes.values():
+            node.clock_ahead_ms = 3_600_000
+            await node.boot()
+        await assert_expiry(world, first, *keys, late=1.9)  # includes the election
+        await assert_expiry(world, second, b"later", late=1.9)
+
+
+@pytest.mark.parametrize("snapshot", [False, True])
+@simulated
+async def test_a_returning_node_learns_how_long_it_was_down(snapshot: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvstore.host.flush.LOG_KEEP_BYTES", 500 if snapshot else 1 << 20)
+    async with World(flush_interval_ms=100) as world:
+        leader = await world.leader()
+        node = world.others(leader)[0]
+        deadline = await timed(leader, 8, b"k")
+        await asyncio.sleep(0.5)
+        await node.crash()
+        await fill(leader, b"other", version=1)
+        await asyncio.sleep(4)
+        await node.boot()
+        await asyncio.sleep(2)
+        await make_leader(world, node)
+        assert node.environment.metrics.snapshots_installed == snapshot
+        await assert_expiry(world, deadline, b"k", late=0.5)
+
+
+@simulated
+async def test_mass_expiry_is_paced_and_survives_lost_proposals() -> None:
+    async with World() as world:
+        leader, keys = await world.leader(), [b"%d" % number for number in range(3_000)]
+        await asyncio.gather(*[timed(leader, 1, *keys[part::3]) for part in range(3)])
+        await asyncio.sleep(0.9)
+        world.isolate(leader)
+        await world.until(lambda: leader.replica.proposals.operations > 0)
+        assert leader.replica.proposals.operations <= WORK_PER_MS * world.settings["tick_ms"] + EXPIRE_KEYS_MAX
+        await asyncio.sleep(1)
+        world.network.heal()
+        await world.until(lambda: not any(node.replica.countdown.queue for node in world.nodes.values()))
+        assert leader.replica.state.revision == 2 * len(keys)

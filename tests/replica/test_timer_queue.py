@@ -1,0 +1,33 @@
+"""The timer queue agrees with a dictionary under random operations."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from kvstore.replica import timer_queue
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_against_a_dictionary(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(timer_queue, "PARTITION_MAX", 16)
+    rng, queue, model = random.Random(seed), timer_queue.TimerQueue(), {}
+    for serial in range(2_000):
+        key, now = bytes([rng.randrange(200)]), rng.randrange(100)
+        taken = queue.take(now, 5)
+        assert len(taken) == min(5, sum(one[0] <= now for one in model.values()))
+        assert all(model[one[1]] == one and one[0] <= now for one in taken)
+        if rng.random() < 0.05:
+            right = queue.split(key)
+            assert len(right) == sum(one >= key for one in model)
+            queue.absorb(key, right)
+        elif rng.random() < (0.8 if serial < 1_000 else 0.1):
+            model[key] = (rng.randrange(100), key, serial)
+            queue.set(model[key])
+        else:
+            model.pop(key, None)
+            queue.remove(key)
+        queue.put_back(taken)
+        assert (len(queue), queue.get(key)) == (len(model), model.get(key))
+        assert queue.earliest() == min((one[0] for one in model.values()), default=None)
