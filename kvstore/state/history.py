@@ -22,6 +22,7 @@ from kvstore.storage.planes import BlockRange
 SPANS_PER_LIMIT = 16  # history is compacted in steps of this fraction of its time or size limit
 SPANS_MAX = 256  # reached only by many splits and merges within the retention time
 FLOORS_MAX = 256
+GAP_MAX = 1 << 32  # recovery skips more revisions; a span must not cover blocks that lost entries left there
 
 
 class Settings(msgspec.Struct, array_like=True, frozen=True, order=True, forbid_unknown_fields=True):
@@ -77,6 +78,7 @@ class History(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unk
         if (
             last is not None
             and (last.origin, last.version) == (shard.id, shard.version)
+            and after - last.upto < GAP_MAX
             and SPANS_PER_LIMIT * last.size < settings.history_bytes
             and SPANS_PER_LIMIT * (stamp - last.first_stamp) < settings.history_ms
         ):
