@@ -32,9 +32,7 @@ BUGS = (
                 "pass",
             ),
         ),
-        world=Store(
-            "register", ("split", "merge"), {**_BUSY, "pause_seconds": (0.3, 1.0), "fault_seconds": 12.0}, RESETS
-        ),
+        world=Store("watch", ("merge",), {**_BUSY, "nodes": 3, "shards": 5, "fault_seconds": 4.0}, RESETS),
     ),
     Bug(
         name="merge-before-all-hold-it",

@@ -152,6 +152,7 @@ class InvariantChecker:
             state.conf_state,
             state.settings,
             state.history,
+            state.timers.meta,
         )
         key = replica.group, state.applied_index
         before, other = self._states.setdefault(key, (seen, name))

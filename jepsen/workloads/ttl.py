@@ -8,14 +8,13 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Sequence
-from typing import Any
 
 from jepsen.checker.history import History
 from jepsen.workloads.base import Judgement, Workload
 from jepsen.workloads.recorder import Answer, Op
 from jepsen.workloads.ttl_check import MISSING, SHORT_SECONDS_MAX, TtlCheck
 from kvstore.base.errors import KVError, NotFound
-from kvstore.client import Client
+from kvstore.client import Client, Watch
 
 PREFIX = "ttl/"
 KEYS_AT_ONCE = 10
@@ -57,10 +56,10 @@ class Ttl(Workload):
         self.exits.push_async_callback(asyncio.wait, [task])
         self.exits.callback(task.cancel)
 
-    async def _observe(self, watch: Any) -> None:
+    async def _observe(self, watch: Watch) -> None:
         try:
             async for event in watch:
-                key, value = _key(event.key), int(event.value) if event.type == "put" else None
+                key, value = _key(event.key), None if event.value is None else int(event.value)
                 self._watched[key], self._delivered[key] = value, event.mod_revision
                 self._events.append((key, value, self.clock()))
         except KVError as error:

@@ -19,6 +19,7 @@ from jepsen.workloads.watch_check import Event, Poll, Subscription, WatchCheck
 from kvstore.base.errors import Compacted, Invalid, KVError
 from kvstore.base.operations import Found
 from kvstore.client import Client
+from kvstore.client import Watch as ClientWatch
 
 GROUPS = 8
 KEYS = GROUPS * GROUP_KEYS
@@ -149,7 +150,7 @@ class _Watcher:
     def __init__(self, client: Client) -> None:
         self._client = client
         self._exits = AsyncExitStack()
-        self._watch: Any = None
+        self._watch: ClientWatch | None = None
         self._subscription: Subscription | None = None
         self._events: list[Event] = []
         self._tokens: list[str] = []  # [n] resumes after n events
@@ -193,11 +194,11 @@ class _Watcher:
         bounds = rng.choice([(0, KEYS)] * 4 + [(start // 2, start + 1)] * 2 + [(start, start + 1)])
         initial = rng.random() < 0.5
         subscription = Subscription(*bounds, initial, rng.random() < 0.6, initial or rng.random() < 0.5)
-        await self._open(subscription, initial=initial)
+        self._watch = await self._open(subscription, initial=initial)
         self._subscription, self._events, self._tokens = subscription, [], [self._watch.token]
         return Poll(subscription, 0, resumed=False, events=[], error=None)
 
-    async def _open(self, subscription: Subscription, **options: Any) -> None:
+    async def _open(self, subscription: Subscription, **options: Any) -> ClientWatch:
         if len(subscription.keys) == KEYS:
             options.update(prefix=PREFIX)
         elif len(subscription.keys) == 1:
@@ -205,7 +206,7 @@ class _Watcher:
         else:
             options.update(start=name_of(subscription.start), end=name_of(subscription.end))
         watch = self._client.watch(previous=subscription.previous, progress=subscription.progress, **options)
-        self._watch = await self._exits.enter_async_context(watch)
+        return await self._exits.enter_async_context(watch)
 
     async def _read(self, limit: int, awaited: dict[int, int]) -> Poll:
         """Read up to `limit` events that are ready, and wait for those in `awaited`."""
@@ -213,8 +214,8 @@ class _Watcher:
         offset, resumed = len(self._events), self._watch is None
         clock = asyncio.get_running_loop().time
         try:
-            if resumed:
-                await self._open(self._subscription, resume=self._tokens[-1])
+            if self._watch is None:
+                self._watch = await self._open(self._subscription, resume=self._tokens[-1])
         except (Compacted, Invalid) as refusal:  # after any other error, the next poll tries again
             self._subscription = None
             return Poll(None, offset, resumed, [], refusal.code.name)

@@ -17,6 +17,7 @@ from jepsen.sim.plan import Plan
 from jepsen.sim.ranges import Broken, Ranges
 from kvstore.base.ids import DEFAULT_SHARD, META_SHARD
 from kvstore.base.shards import Replica, ShardDescriptor, keyspace_range
+from kvstore.storage.planes import HISTORY, TIMERS
 
 START, END = keyspace_range(1)
 
@@ -116,6 +117,25 @@ def test_a_record_that_differs_is_reported() -> None:
         await write(cluster)
         with pytest.raises(Broken, match="different records"):
             invariants.check()
+
+    checked(differ)
+
+
+@pytest.mark.parametrize("plane", [TIMERS, HISTORY])
+def test_a_missing_timer_or_history_block_is_reported(plane: bytes) -> None:
+    async def differ(cluster: SimCluster, invariants: InvariantChecker) -> None:
+        async with cluster.client(cluster.rng, timeout=20.0) as client:
+            await client.put("timed", "x", ttl=100)
+        await asyncio.sleep(0.5)
+        name, replica = next(pair for pair in cluster.replicas() if pair[1].group == DEFAULT_SHARD)
+        node = cluster.machines[name].node
+        assert node is not None
+        invariants.compare(name, node, replica)
+        store = node.host.environment.state_store
+        found, _ = store.scan(plane, plane + b"\xff", limit=1, bytes_max=1_000)
+        store.delete(found[0][0])
+        with pytest.raises(Broken, match="different records"):
+            invariants.compare(name, node, replica)
 
     checked(differ)
 

@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
+import dataclasses
 from typing import Any
 
 import pytest
 
+from jepsen.checker.formats.jsonl import Reader
+from jepsen.checker.history import pair
+from jepsen.sim import plan, swarm
+from jepsen.sim.simulation import run_plan
+from jepsen.sim.workloads import SIMULATED
 from jepsen.workloads.ttl_check import MISSING, TtlCheck
 from tests.jepsen.test_workloads import history
 
@@ -73,3 +79,12 @@ def test_valid_history(steps: Steps) -> None:
 def test_invalid_history(violation: str, steps: Steps) -> None:
     (complaint,) = TtlCheck(history(*steps)).run()
     assert violation in complaint.text
+
+
+def test_a_healthy_cluster_expires_keys_within_a_second() -> None:
+    options = dataclasses.replace(swarm.draw(1, ("ttl",), ()), fault_seconds=4.0, rate=60.0, loss=0.0, nodes=3)
+    result = run_plan(plan.draw(options, SIMULATED, {}))
+    check = TtlCheck(pair(Reader().events(result.histories["ttl"].splitlines(keepends=True))))
+    assert result.problems == check.run() == []
+    assert check.counts["expiries"] > 10
+    assert 0 < check.counts["late_ms_max"] < 1_000
