@@ -44,6 +44,7 @@ nav:
       - concepts.md
       - faq.md
       - client.md
+      - watch.md
       - operations.md
       - security.md
       - dashboard.md
