@@ -83,7 +83,6 @@ class NodeAdmin:
         )
         router.find_keyspace = self.keyspaces.find
         self.backups = ShardBackups(host)
-        self.defrag = DefragAdmin(environment.config.name, peers, self.members)
         self.credentials = CredentialAdmin(environment, self, self.policy, self.keyspaces)
         self.merges = MergeAdmin(host, self)
         self.consistency = ConsistencyAdmin(host, peers, self.at_leader)
@@ -126,6 +125,10 @@ class NodeAdmin:
             merges=self.merges,
             consistency=self.consistency,
         )
+
+    @cached_property
+    def defrag(self) -> DefragAdmin:
+        return DefragAdmin(self._environment.config.name, self._peers, self.members)
 
     @cached_property
     def tenants(self) -> TenantAdmin:

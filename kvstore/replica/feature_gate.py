@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from kvstore.base import operations as ops
 from kvstore.base.errors import Code
-from kvstore.base.limits import KEY_BYTES_MAX
+from kvstore.base.limits import KEY_BYTES_MAX, LONG_KEY_BYTES_MAX
 from kvstore.base.operations import Batch, DeleteRange, Get, Mutation, Put, ReadChanges, ReadOperation, Restore, Scan
 from kvstore.base.stream import Refused
 from kvstore.base.versions import Feature
@@ -32,7 +32,10 @@ def check_features(
     if longest > KEY_BYTES_MAX:
         known = (state.settings, environment.settings_of(state.descriptor.keyspace))
         if not any(settings is not None and settings.long_keys for settings in known):
-            message = f"a key or range bound has {longest} bytes; at most {KEY_BYTES_MAX} are allowed in this keyspace"
+            message = (
+                f"a key or range bound has {longest} bytes; at most {KEY_BYTES_MAX} are allowed, "
+                f"or {LONG_KEY_BYTES_MAX} in a keyspace created with long keys"
+            )
             return refusal(frame_id, Code.TOO_LARGE, message)
     version = environment.cluster_version
     if version.allows(Feature.HISTORY) or state.settings is not None:

@@ -82,10 +82,13 @@ class TimerQueue:
         taken: list[Running] = []
         due = [one for one in self._partitions if one.heap and one.heap[0][0] <= now]
         for partition in sorted(due, key=lambda one: one.heap[0]):
-            while len(taken) < limit and partition.heap and (timer := partition.heap[0])[0] <= now:
-                self._taken[timer[1]] = partition.live.pop(timer[1])
-                partition.prune()
-                taken.append(timer)
+            heap, live = partition.heap, partition.live
+            while len(taken) < limit and heap and heap[0][0] <= now:
+                timer = heappop(heap)
+                if live.get(timer[1]) is timer:
+                    self._taken[timer[1]] = live.pop(timer[1])
+                    taken.append(timer)
+            partition.prune()
         return taken
 
     def put_back(self, timers: Iterable[Running]) -> None:
@@ -113,7 +116,13 @@ class TimerQueue:
     def dismantle(self) -> Iterator[None]:
         """Empty the queue now, and return steps that free its memory (`StateStore.free`)."""
         partitions, self._partitions, self._bounds, self._taken = self._partitions, [_Partition()], [], {}
-        return (partitions.pop().live.clear() for _ in range(len(partitions)))
+
+        def steps() -> Iterator[None]:
+            while partitions:
+                partitions.pop()
+                yield
+
+        return steps()
 
     def _cut(self, key: bytes) -> int:
         """Begin a new partition at `key`, and return the index of the one before it."""

@@ -249,8 +249,7 @@ class Executor:
         bytes_left = self._limits.delete_range_bytes_max
         for key, serial in timers:
             assert self.start <= key < self.end
-            timer = self.timers.get(key)
-            if timer is None or timer.serial != serial:
+            if not self.timers.cancel(key, serial):
                 continue
             old = self._store.get(key)
             assert old is not None, "a timer has outlived its key"

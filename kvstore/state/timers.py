@@ -99,11 +99,15 @@ class Timers:
         self._undo.append((stored, self._store.put(stored, Record(_RECORD.pack(serial, duration_ms), 1, 1, 1))))
         self.changed.append((key, Timer(serial, duration_ms)))
 
-    def cancel(self, key: bytes) -> None:
+    def cancel(self, key: bytes, serial: int | None = None) -> bool:
+        """Remove the key's timer, unless it has another serial number. Return whether one was removed."""
         stored = self.plane + key
-        if self._store.get(stored) is not None:
-            self._undo.append((stored, self._store.delete(stored)))
-            self.changed.append((key, None))
+        record = self._store.get(stored)
+        if record is None or (serial is not None and Timer.decode(record).serial != serial):
+            return False
+        self._undo.append((stored, self._store.delete(stored)))
+        self.changed.append((key, None))
+        return True
 
     def checkpoint(self, upto: int, elapsed: Timeline) -> None:
         """Record a measurement of the timers up to a serial number. Timers started since then are unaffected."""
