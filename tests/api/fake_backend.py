@@ -267,6 +267,8 @@ class FakeRouter:
         self.frames: list[Mutate | Read] = []
         self.calls: list[dict[str, Any]] = []
         self.sources: list[FakeSource] = []
+        self.may_watch = asyncio.Event()
+        self.may_watch.set()
         self.age_ms = 7
         self.routes_version = 3
         self.watches: list[Callable[[], None]] = []
@@ -359,6 +361,7 @@ class FakeRouter:
         return (results, 0, 0) if max_staleness_ms < 0 else (results, 42, self.age_ms)
 
     async def watch(self, keyspace: str, start: bytes, end: bytes, **options: Any) -> FakeSource:
+        await self.may_watch.wait()
         self.sources.append(FakeSource())
         return self.sources[-1]
 

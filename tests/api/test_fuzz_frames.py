@@ -18,13 +18,13 @@ from hypothesis import strategies as st
 from kvstore.base import operations as ops
 from kvstore.base import stream
 from kvstore.base.errors import Invalid, TooLarge
-from kvstore.base.limits import FRAME_OPERATIONS_MAX, KEY_BYTES_MAX, Limits
+from kvstore.base.limits import FRAME_OPERATIONS_MAX, LONG_KEY_BYTES_MAX, Limits
 from kvstore.base.operations import Batch, Cas, Delete, DeleteRange, Get, Put, Scan
 
 LIMITS = Limits(value_bytes_max=64)
 
 SEQ = st.integers(0, (1 << 63) - 1)
-KEY = st.binary(min_size=1, max_size=8) | st.just(b"k" * KEY_BYTES_MAX)
+KEY = st.binary(min_size=1, max_size=8) | st.just(b"k" * LONG_KEY_BYTES_MAX)
 VALUE = st.binary(max_size=16) | st.just(b"v" * 64)
 REVISION = st.integers(0, (1 << 63) - 1)
 
@@ -81,11 +81,11 @@ def check_mutation(operation: Any) -> None:
             assert isinstance(one, Put | Delete | Cas | Get)
             check_mutation(one)
     elif isinstance(operation, DeleteRange):
-        assert len(operation.start) <= KEY_BYTES_MAX
+        assert len(operation.start) <= LONG_KEY_BYTES_MAX
         assert not operation.end or operation.start <= operation.end
         assert 0 < operation.limit <= 1_000
     else:
-        assert 0 < len(operation.key) <= KEY_BYTES_MAX
+        assert 0 < len(operation.key) <= LONG_KEY_BYTES_MAX
         if isinstance(operation, Put | Cas):
             assert operation.value is None or len(operation.value) <= LIMITS.value_bytes_max
         if isinstance(operation, Cas):
@@ -109,8 +109,10 @@ def try_reads(data: bytes) -> None:
         return
     assert 0 < len(operations) <= FRAME_OPERATIONS_MAX
     for operation in operations:
-        if isinstance(operation, Get):
-            assert 0 < len(operation.key) <= KEY_BYTES_MAX
+        if isinstance(operation, ops.ReadChanges):
+            assert operation.pieces
+        elif not isinstance(operation, ops.Scan):
+            assert 0 < len(operation.key) <= LONG_KEY_BYTES_MAX
         else:
             assert 0 < operation.limit <= 1_000
             assert 0 < operation.bytes_max <= 1 << 20
@@ -206,7 +208,7 @@ def test_limits_are_exact() -> None:
         ([*full, full[0]], Invalid),
         ([], Invalid),
         ([Put(0, b"", b"")], Invalid),
-        ([Put(0, b"k" * 481, b"")], TooLarge),
+        ([Put(0, b"k" * 4_097, b"")], TooLarge),
         ([Put(0, b"k", b"v" * 65)], TooLarge),
         ([Cas(0, b"k", b"v" * 65, 0)], TooLarge),
         ([Cas(0, b"k", b"v", None, None)], Invalid),

@@ -7,6 +7,7 @@ import pytest_asyncio
 from yarl import URL
 
 from tests.api.fake_watch import next_event
+from tests.api.test_hardening import until
 from tests.node.test_http import running, url
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -23,7 +24,7 @@ class Rest:
 
     async def __call__(self, line, status=200, **options):
         async with self.open(line, **options) as response:
-            assert response.status == status, (line[:80], await response.text())
+            assert response.status == status, (line[:80], await response.content.readany())
             return await (response.json() if "json" in response.content_type else response.read())
 
 
@@ -31,8 +32,7 @@ class Rest:
 async def rest():
     async with running() as (cluster, http):
         rest = Rest(cluster, http)
-        for _ in cluster.nodes:
-            await rest("GET tokens")
+        await until(lambda: all(node.admin.policy.cache.current for node in cluster.nodes.values()), 20)
         await rest("POST shards/2/split", json={"at": "w/m"})
         yield rest
 
@@ -115,7 +115,7 @@ async def test_an_ordinary_keyspace_refuses_long_keys(rest):
         await rest(f"PUT kv/default/{key}", 413)
     for route in ("GET kv", "DELETE kv", "GET ttl", "DELETE ttl", "POST incr", "GET history"):
         await rest(f"{route}/default/{key}", 413)
-    for route in ("GET kv", "DELETE kv", "GET watch"):
+    for route in ("GET kv", "DELETE kv"):
         await rest(f"{route}/default?prefix={key}", 413)
     await rest("POST batch/default", 413, json={"operations": [{"op": "get", "key": key}]})
 

@@ -2,11 +2,14 @@
 
 from typing import get_args
 
+from msgspec.structs import asdict
+
 from kvstore.api.rules import RULES, route_name
 from kvstore.base import operations as ops
 from kvstore.base import stream
 from kvstore.base.errors import Code
 from kvstore.service import authenticator
+from tests.api.fake_watch import next_event
 from tests.service.secured import CREDENTIALS, ask, frame, secured
 
 ADMINS = {"root", "admin"}
@@ -87,13 +90,17 @@ async def test_every_route_and_operation_has_a_rule_that_holds_for_every_role(mo
             await check_route(api, route.method, route.resource.canonical)
         assert {type(one) for one, _ in OPERATIONS} == set(get_args(ops.Mutation | ops.ReadOperation))
         frames = {stream.Hello, stream.Ping, stream.GetRoutes, stream.Read, stream.Mutate}
-        frames |= {stream.Watch, stream.Credit, stream.Cancel}  # the last two affect only their own connection
+        frames |= {stream.Watch, stream.Poll}
+        frames |= {stream.Credit, stream.Cancel}  # these affect only their own connection
         assert set(get_args(stream.Request)) == frames, "a new frame needs an access rule"
         for who in sorted(KNOWN):
             await check_stream(api, who)
         assert [await api.status(who, "GET", "/nowhere") for who in ("", "reader")] == [401, 404]
         monkeypatch.delitem(RULES, "GET /v1/status")
         assert await api.status("root", "GET", "/v1/status") == 403
+        async with api.request("reader", "GET", "/v1/watch/default") as watch:
+            await api.set_credentials({})
+            assert (await next_event(watch))["code"] == "UNAUTHENTICATED"
 
 
 async def check_route(api, method, template):
@@ -128,6 +135,9 @@ async def check_stream(api, who):
             assert (await ask(socket, frame(operation, shard=1, keyspace=1))).code == Code.FORBIDDEN
     for end, allowed in RANGES:
         async with api.stream(who) as socket:
+            read = frame(ops.ReadChanges(0, b"a/", [(b"a/", 1)], end), principal="root")
+            reply = await ask(socket, stream.Poll(**asdict(read)))
+            assert type(reply) is stream.Results if who in allowed else reply.code == Code.FORBIDDEN, (who, end)
             reply = await ask(socket, stream.Watch(1, "default", b"a/", end))
             assert type(reply) is stream.Watching if who in allowed else reply.code == Code.FORBIDDEN, (who, end)
     assert await api.status(who, "GET", "/v1/shards/1/backup") == 403
