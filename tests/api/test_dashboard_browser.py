@@ -488,7 +488,7 @@ async def test_a_tenant_sees_its_keys_until_revoked(look: Looker, serve: Sites, 
 @pytest.mark.slow
 async def test_keys_are_live_after_login_with_their_ttl_and_history(look: Looker) -> None:
     async with secured(dashboard_writes=True) as api, api.cluster.client(token=token_of("root")) as kv:
-        page = await look.open(api.cluster.endpoints[0])
+        page = await look.open(f"{api.cluster.endpoints[0]}/#/keys")
         await log_in(page, token_of("admin"))
         await says(page, "#following", "live")
         await kv.put(b"a/1", b"<b>first", ttl=7_000)

@@ -117,6 +117,7 @@ async def test_an_ordinary_keyspace_refuses_long_keys(rest):
         await rest(f"{route}/default/{key}", 413)
     for route in ("GET kv", "DELETE kv"):
         await rest(f"{route}/default?prefix={key}", 413)
+    await rest(f"GET watch/default?key={key}", 413)
     await rest("POST batch/default", 413, json={"operations": [{"op": "get", "key": key}]})
 
 
