@@ -13,7 +13,7 @@ RESETS = (
         "jepsen.sim.wire:_Served._work",
         "self._stream.send_down(message)",
         'self.answers = getattr(self, "answers", 0) + 1\n'
-        "        if self.answers % 4 == 0:\n"
+        "        if self.answers % 7 == 0:\n"
         "            self._over = True\n"
         "            session.lost()\n"
         "            self._stream.end_by_server()\n"
@@ -21,7 +21,7 @@ RESETS = (
         "        self._stream.send_down(message)",
     ),
 )
-"""Resets the connection on every fourth message to a client, to force retries."""
+"""Resets the connection on every seventh message to a client, to force retries."""
 
 BUGS = (
     Bug(
