@@ -105,7 +105,7 @@ class InvariantChecker:
             raise Broken("consistency", f"{name} found different hashes: {node.admin.consistency.findings()}")
         for group, buried in core.tombstones.items():
             place = node.net.node, group
-            if buried > self._buried.get(place, 0) and self._is_durable(name, group):
+            if buried > self._buried.get(place, 0) and self._is_durable(name, group, buried):
                 self._buried[place] = buried
         ranges_changed = False
         for replica in core.replicas.values():
@@ -132,11 +132,14 @@ class InvariantChecker:
             self._ranges.check()
             self._ranges.check_node(name, [one.state.descriptor for one in core.replicas.values() if one.state])
 
-    def _is_durable(self, name: str, group: int) -> bool:
-        """Whether the tombstone is durable. Until then, a crash may undo it."""
+    def _is_durable(self, name: str, group: int, buried: int) -> bool:
+        """Whether the tombstone, or a later replica, is durable. Until then, a crash may undo it."""
         key = log_key(group, LogKind.REPLICA_IDENTITY)
         raw = self._cluster.machines[name].disk.durable_log(key)
-        return raw is not None and records.is_sound(key, raw) and records.decode_identity(key, raw).tombstone
+        if raw is None or not records.is_sound(key, raw):
+            return False
+        identity = records.decode_identity(key, raw)
+        return identity.tombstone or identity.replica_id > buried
 
     def _same_state(self, name: str, replica: Replica) -> None:
         state = replica.state
