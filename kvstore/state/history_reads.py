@@ -61,21 +61,22 @@ class HistoryReader:
         for span in self._spans:
             own = overlap(start, end, span.start, span.end)
             assert own is not None
-            behind = [revision for _, _, revision in position.within(*own) if 0 <= revision < span.upto]
+            deltas += _skip_to(position, *own, span.after)
+            # Keys that a later split moved away are included, so that the changes of one revision stay together.
+            # That holds only if all of them can continue here.
+            behind = _behind(position, span.start, span.end, span.upto)
+            if any(revision < span.after for _, _, revision in behind):
+                behind = _behind(position, *own, span.upto)
             if behind:
-                deltas += _skip_to(position, *own, span.after)
-                delta = self._read_span(span, position, max(span.after, min(behind)), previous=read.previous)
+                delta = self._read_span(span, behind, previous=read.previous)
                 position.advance(delta.start, delta.end, delta.upto, after=delta.after)
                 deltas.append(delta)
                 if delta.upto < span.upto:
                     return ChangePage(deltas, True, start, end, self._revision)
         return ChangePage(deltas + _skip_to(position, start, end, self._revision), False, start, end, self._revision)
 
-    def _read_span(self, span: Span, position: Position, after: int, *, previous: bool) -> Delta:
-        """Keys that a later split moved away are included, so that the changes of one revision stay together."""
-        bounds = overlap(span.start, span.end, position.start, position.end)
-        assert bounds is not None
-        start, end = bounds
+    def _read_span(self, span: Span, behind: list[tuple[bytes, bytes, int]], *, previous: bool) -> Delta:
+        start, end, after = behind[0][0], behind[-1][1], min(revision for _, _, revision in behind)
         changes: list[Change] = []
         upto = after
         for last, data in self._blocks(span, after):
@@ -166,8 +167,13 @@ class HistoryReader:
             limit = min(4 * limit, BLOCKS_PER_SCAN_MAX)
 
 
+def _behind(position: Position, start: bytes, end: bytes, revision: int) -> list[tuple[bytes, bytes, int]]:
+    """The listed pieces of a range that have not reached the revision."""
+    return [piece for piece in position.within(start, end) if 0 <= piece[2] < revision]
+
+
 def _skip_to(position: Position, start: bytes, end: bytes, revision: int) -> list[Delta]:
     """Advance a range that has no changes between its position and the revision."""
-    deltas = [Delta(low, high, at, revision, []) for low, high, at in position.within(start, end) if 0 <= at < revision]
+    deltas = [Delta(low, high, at, revision, []) for low, high, at in _behind(position, start, end, revision)]
     position.advance(start, end, revision, after=0)
     return deltas

@@ -156,6 +156,19 @@ def test_a_revision_stays_together_after_a_split():
     assert [one.key for one in seen] == [b"a", b"e"]
 
 
+@pytest.mark.parametrize("history_ms", [10**9, 16, 3], ids=["one span", "two spans", "first span compacted"])
+def test_a_page_does_not_divide_a_revision_of_the_other_half(history_ms):
+    space, seen = Keyspace(Settings(1, history_ms, 10**9)), []
+    for value in (b"1", b"2"):
+        space.do(space.shards[0], Batch(0, [Put(0, b"d", value), Put(0, b"e", value)]))
+    space.split(b"c")
+    space.maintain(space.shards[0], Compact())
+    position = Position([(b"", 1), (b"d\0", 0)], b"")  # inside the first revision
+    for key in (b"a", b"e"):
+        space.follow(position, key, seen)
+    assert [(one.key, one.revision) for one in seen] == [(b"e", 1), (b"d", 2), (b"e", 2)]
+
+
 @pytest.mark.parametrize("settings", [AMPLE, Settings(1, 0, 10**9)])
 def test_an_observer_gets_the_changes_and_leaves_no_trace(settings):
     watched, other, deltas = Keyspace(settings), Keyspace(settings), []
