@@ -39,7 +39,9 @@ def name_of(key: int) -> str:
 
 
 def _record(found: Found | None) -> Record | None:
-    return found and Record(int(found.value), found.mod_revision, found.create_revision, found.version)
+    if found is None:
+        return None
+    return Record(int(found.value), found.mod_revision, found.create_revision, found.version)
 
 
 class Watch(Workload):
@@ -125,7 +127,7 @@ class Watch(Workload):
                     batch.put(name_of(key), str(value))
             revisions = (await batch.commit()).results
         for (key, _), revision in zip(changes, revisions, strict=True):
-            if revision:
+            if isinstance(revision, int) and revision:
                 self._acknowledged.setdefault(key, []).append(revision)
         return revisions
 
