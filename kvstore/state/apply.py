@@ -176,12 +176,11 @@ class Executor:
     def execute(self, operation: Mutation) -> Result:
         """Execute the operation or return a Failure. Requires `covers`."""
         match operation:
-            case TimedPut():
-                self.revision += 1
-                self._write(self.prefix + operation.key, operation.value, self.revision, operation.ttl_ms)
-                return self.revision
             case Put():
-                return self.put(self.prefix + operation.key, operation.value)
+                self.revision += 1
+                ttl_ms = operation.ttl_ms if isinstance(operation, TimedPut) else 0
+                self.write(self.prefix + operation.key, operation.value, self.revision, ttl_ms)
+                return self.revision
             case Delete():
                 return self._delete(operation)
             case Cas():
@@ -197,25 +196,15 @@ class Executor:
             case SetTtl():
                 return self._set_ttl(operation)
 
-    def put(self, key: bytes, value: bytes) -> int:
+    def write(self, key: bytes, value: bytes, revision: int, ttl_ms: int = 0) -> None:
         """Write a full key, which must be in the shard. This is the hot path."""
-        self.revision = revision = self.revision + 1
-        self._write(key, value, revision)
-        return revision
-
-    def _write(self, key: bytes, value: bytes, revision: int, ttl_ms: int = 0) -> None:
         if ttl_ms or self.timers.elapsed:
             self._time(key, ttl_ms)
         store, log = self._store, self.log
         if log is None:
             held = store.put_blind(key, value, revision)
         else:
-            old = store.get(key)
-            if old is None:
-                record = Record(value, revision, revision, 1)
-            else:
-                record = Record(value, revision, old.create_revision, old.version + 1)
-            held = store.put(key, record)
+            record, old, held = store.overwrite(key, value, revision)
             log.add(Change(key[KEYSPACE_PREFIX_BYTES:], revision, record, old))
         self._undo.append((key, held))
         if held is ABSENT:
@@ -331,7 +320,7 @@ class Executor:
             key = self.prefix + inner.key
             value = None if isinstance(inner, Delete) else inner.value
             if value is not None:
-                self._write(key, value, revision, inner.ttl_ms if isinstance(inner, _TIMED) else 0)
+                self.write(key, value, revision, inner.ttl_ms if isinstance(inner, _TIMED) else 0)
             elif (old := self._store.get(key)) is not None:
                 self._remove(key, old)
             else:

@@ -540,7 +540,8 @@ class ShardState:
             elif type(operation) is Put:  # the hot path
                 key = executor.prefix + operation.key
                 if executor.start <= key < executor.end:
-                    result = executor.put(key, operation.value)
+                    result = executor.revision = executor.revision + 1
+                    executor.write(key, operation.value, result)
                     answers[seq] = Answer(issued_at, result)
                     added.append(seq)
                 else:

@@ -242,6 +242,9 @@ class StateStore(Protocol):
     def put_blind(self, key: bytes, value: bytes, revision: int) -> Held:
         """Write the key's next version without reading the previous one from disk."""
 
+    def overwrite(self, key: bytes, value: bytes, revision: int) -> tuple[Record, Record | None, Held]:
+        """Write the key's next version. Return it, the previous one, and the argument for `undo`."""
+
     def delete(self, key: bytes) -> Held: ...
     def undo(self, key: bytes, held: Held) -> None:
         """Undo the key's last change, which returned `held`. Not allowed after a freeze."""

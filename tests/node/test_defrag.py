@@ -64,6 +64,7 @@ async def test_kvctl_defrag() -> None:
     async with LocalCluster(3, flush_interval_ms=50) as cluster, cluster.client() as client:
         await cluster.until(lambda: all_know(cluster, 3))
         ctl = Kvctl(cluster.endpoints[0])
+        await asyncio.to_thread(ctl, "keyspaces", "set", "default", "--history", "0")  # or it keeps the deleted values
         await fill(cluster)
         await client.delete_range(prefix="blob/")
         running = asyncio.ensure_future(asyncio.to_thread(ctl.json, "defrag"))

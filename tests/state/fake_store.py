@@ -53,6 +53,11 @@ class FakeStore:
     def put_blind(self, key: bytes, value: bytes, revision: int) -> Held:
         return self.put(key, BlindPut(value, revision, revision, 1).on(self.get(key)))
 
+    def overwrite(self, key: bytes, value: bytes, revision: int) -> tuple[Record, Record | None, Held]:
+        old = self.get(key)
+        record = BlindPut(value, revision, revision, 1).on(old)
+        return record, old, self.put(key, record)
+
     def delete(self, key: bytes) -> Held:
         del self.keys[bisect_left(self.keys, key)]
         return self.records.pop(key)

@@ -200,6 +200,27 @@ class EnvStateStore(ABC):
             return self.put(key, BlindPut(value, revision, revision, 1).on(known))
         return self._tables.active.put_blind(key, value, revision)
 
+    def overwrite(self, key: bytes, value: bytes, revision: int) -> tuple[Record, Record | None, Held]:
+        """Raises DamagedRecord."""
+        tables = self._tables
+        active = tables.active
+        held = active.data.get(key)
+        if type(held) is Record:
+            record = active.data[key] = Record(value, revision, held.create_revision, held.version + 1)
+            active.commands += 1
+            active.bytes += len(value) - len(held.value)
+            return record, held, held
+        if tables.frozen is None and not self._cache.records and key not in active.data:
+            old = self._find(key)
+        else:
+            old = self.get(key)
+            self._cache.forget(key)
+        if old is None:
+            record = Record(value, revision, revision, 1)
+        else:
+            record = Record(value, revision, old.create_revision, old.version + 1)
+        return record, old, active.put(key, record)
+
     def delete(self, key: bytes) -> Held:
         if self._cache.records:
             self._cache.forget(key)
