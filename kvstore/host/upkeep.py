@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from kvstore.base.errors import DamagedRecord
 from kvstore.replica.environment import Environment
+from kvstore.replica.maintainer import FULL_DISK, FULL_DISK_HISTORY_MS
 from kvstore.replica.replica import Replica
 from kvstore.state.maintenance import Checkpoint, Compact, Expire
 from kvstore.state.shard import ShardState
@@ -25,7 +26,6 @@ WORK_PER_MS = 50  # the budget, in expired keys; loading a timer counts as half 
 PROPOSAL_COST = 40
 EXPIRE_KEYS_MAX = 240  # per step, which stays within ENTRY_BYTES_MAX with the longest keys
 EXPIRES_PENDING_MAX = 32  # steps per shard
-FULL_DISK_HISTORY_MS = 2_000  # enough for a watch to continue after a split or a leader change
 FULL_PEER_MS = 15_000  # how long a peer's report of a full disk counts
 SLEEP_MS_MAX = 60_000  # bounds the life of superseded alarms
 
@@ -129,6 +129,9 @@ class Upkeep:
             return
         keep_ms = None
         if self._environment.disk_full or any(map(state.descriptor.replica_on, self._full_peers)):
+            if history.size > FULL_DISK.keep_bytes:
+                replica.maintainer.stage(state, FULL_DISK)
+                return
             keep_ms = min(settings.history_ms, FULL_DISK_HISTORY_MS)
             settings = replace(settings, history_ms=keep_ms)
         stamp = history.due_at(settings)

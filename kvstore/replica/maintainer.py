@@ -10,14 +10,18 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
+from kvstore.base.limits import MIB
 from kvstore.base.versions import Feature
 from kvstore.replica.environment import Environment
 from kvstore.replica.proposals import Proposals
 from kvstore.replica.requests import Answer, WriteRequest
 from kvstore.state.command import DecodedWrite, Maintain
 from kvstore.state.history import Settings
-from kvstore.state.maintenance import Configure, Expire, Step
+from kvstore.state.maintenance import Compact, Configure, Expire, Step
 from kvstore.state.shard import ShardState
+
+FULL_DISK_HISTORY_MS = 2_000  # enough for a watch to continue after a split or a leader change
+FULL_DISK = Compact(FULL_DISK_HISTORY_MS, MIB)
 
 
 class Maintainer:

@@ -27,7 +27,7 @@ from kvstore.replica.countdown import Countdown
 from kvstore.replica.environment import Environment
 from kvstore.replica.feature_gate import check_features
 from kvstore.replica.healing import Healing
-from kvstore.replica.maintainer import Maintainer
+from kvstore.replica.maintainer import FULL_DISK, Maintainer
 from kvstore.replica.membership import was_removed
 from kvstore.replica.proposals import Proposals
 from kvstore.replica.read_queue import Reads, Round
@@ -267,6 +267,8 @@ class Replica:
             self.environment.metrics.proposals_dropped += len(operations)
             reply(refusal(frame.id, Code.OVERLOADED, "too many writes are queued for this shard"))
             return None
+        if self.environment.disk_full and self.state.settings is not None:
+            self.maintainer.stage(self.state, FULL_DISK)  # or a flush would store the deleted values as history
         return request
 
     def stage_admin(self, admin: AdminCommand, *, timeout_ms: int, reply: ReplyTo) -> AdminRequest | None:

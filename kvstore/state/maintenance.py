@@ -18,6 +18,7 @@ class Compact(msgspec.Struct, array_like=True, tag=2, frozen=True, forbid_unknow
     """Drops the history that is too old at the entry's timestamp."""
 
     keep_ms: int | None = None  # replaces the keyspace's retention time, because a disk is full
+    keep_bytes: int = 0  # with `keep_ms`, lowers its size limit
 
 
 class Expire(msgspec.Struct, array_like=True, tag=3, frozen=True, forbid_unknown_fields=True):

@@ -324,7 +324,8 @@ class ShardState:
             if settings is None or step.settings.version >= settings.version:
                 self._executor.settings = settings = step.settings
         elif settings is not None and step.keep_ms is not None:
-            settings = msgspec.structs.replace(settings, history_ms=step.keep_ms)
+            size = min(settings.history_bytes, step.keep_bytes or settings.history_bytes)
+            settings = msgspec.structs.replace(settings, history_ms=step.keep_ms, history_bytes=size)
         if settings is not None:
             self.history = self._history_or_empty().compacted(settings, self.stamp)
         self._begin_changes()
