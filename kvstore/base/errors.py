@@ -119,6 +119,17 @@ REASONS: Mapping[str, CodeInfo] = {
         meaning="The keyspace is suspended.",
         hint="An administrator can run `kvctl keyspaces set NAME --resume`.",
     ),
+    "locked": replace(
+        CODES[Code.OVERLOADED],
+        retry_after_ms=5,
+        meaning="A transaction or snapshot holds a lock on the key.",
+        hint="Retry. If the error persists, run `kvctl status`: the transaction may be waiting for another shard.",
+    ),
+    "lease_not_found": replace(
+        CODES[Code.NOT_FOUND],
+        meaning="The lease does not exist: it has expired or was revoked.",
+        hint="Grant a new lease, and write its keys again.",
+    ),
     "invalid_resume_token": replace(
         CODES[Code.INVALID],
         meaning="The resume token is malformed, or belongs to another cluster, keyspace or key range.",
@@ -228,6 +239,14 @@ class InvalidResumeToken(Invalid):
     reason = "invalid_resume_token"
 
 
+class Locked(Overloaded):
+    reason = "locked"
+
+
+class LeaseNotFound(NotFound):
+    reason = "lease_not_found"
+
+
 class RateLimited(Overloaded):
     reason = "rate_limited"
 
@@ -249,7 +268,8 @@ ERRORS: Mapping[Code, type[KVError]] = {
 }  # fmt: skip
 assert set(ERRORS) == set(Code)
 _BY_REASON = {
-    (kind.code, kind.reason): kind for kind in (RateLimited, QuotaExceeded, KeyspaceSuspended, InvalidResumeToken)
+    (kind.code, kind.reason): kind
+    for kind in (RateLimited, QuotaExceeded, KeyspaceSuspended, InvalidResumeToken, Locked, LeaseNotFound)
 }
 
 

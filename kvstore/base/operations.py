@@ -10,6 +10,7 @@ Invariant: `seq` is 0 inside a batch and when no session is used.
 from __future__ import annotations
 
 from itertools import pairwise
+from typing import Literal
 
 import msgspec
 
@@ -214,7 +215,48 @@ class ScanTtls(Scan, tag=20, gc=False):
     """A Scan that returns a TimedPage."""
 
 
-Mutation = Put | Delete | Cas | Batch | DeleteRange | Restore | TimedPut | TimedCas | TimedRestore | Incr | SetTtl
+class LeasedPut(Put, tag=21, gc=False):
+    """A Put, only inside a Txn, whose key is deleted when the lease ends. Any other Put or Cas detaches the key."""
+
+    lease: int
+
+
+class Compare(msgspec.Struct, array_like=True, tag=1, gc=False, frozen=True):
+    """A condition on one key. A missing key has 0 for every number, and fails every comparison of its value."""
+
+    key: bytes
+    target: Literal["value", "mod_revision", "create_revision", "version", "lease"]
+    operator: Literal["==", "!=", "<", ">"]
+    operand: bytes | int
+
+
+class RangeIs(msgspec.Struct, array_like=True, tag=2, gc=False, frozen=True):
+    """The condition that [start, end) holds exactly these keys. Unlike a digest, it can be divided at any key."""
+
+    start: bytes
+    end: bytes  # b"" = unbounded
+    keys: list[tuple[bytes, int]]  # (key, mod revision), ascending
+
+
+Condition = Compare | RangeIs
+TxnOperation = Put | TimedPut | LeasedPut | Delete | Get | Scan | DeleteRange
+
+
+class Txn(msgspec.Struct, array_like=True, tag=22, gc=False):
+    """Applies `then` if all conditions hold, and otherwise `otherwise`, atomically. Returns TxnDone.
+
+    Each operation sees the earlier ones. An empty range end is the end of the keyspace, not of the shard. A DeleteRange
+    that would exceed its limit fails the whole transaction with TOO_LARGE.
+    """
+
+    seq: int
+    conditions: list[Condition]
+    then: list[TxnOperation]
+    otherwise: list[TxnOperation] = []
+    age: int = 0  # the store's time at the caller's first attempt, in ms; the older transaction wins a lock conflict
+
+
+Mutation = Txn | Put | Delete | Cas | Batch | DeleteRange | Restore | TimedPut | TimedCas | TimedRestore | Incr | SetTtl
 ReadOperation = Get | Scan | GetTtl | GetAt | KeyHistory | ReadChanges | ScanKeys | Count | ScanTtls
 
 
@@ -259,6 +301,13 @@ class Restored(msgspec.Struct, array_like=True, tag=7, gc=False, frozen=True):
 
     revision: int  # the shard's revision after the restore
     end: bytes
+
+
+class TxnDone(msgspec.Struct, array_like=True, tag=12, gc=False, frozen=True):
+    """The results of the branch that ran. A write's result has the revision of its own shard."""
+
+    failed: int | None  # the index of the first condition that did not hold
+    results: list[int | Found | Page | RangeDeleted | None]
 
 
 class TimedPage(Page, tag=8, gc=False, frozen=True):
@@ -322,6 +371,7 @@ Result = (
     | Counted
     | HistoryPage
     | ChangePage
+    | TxnDone
 )
 """int = the revision of the change (0 = nothing to change); None = a Get that found nothing."""
 
