@@ -1,0 +1,181 @@
+"""Lease operations and their results. They travel in the same frames as those of operations.py.
+
+Every operation has a `key` to route by. Callers leave `owner` empty: the service sets it to the principal whose leases
+the operation may touch, and an empty owner may touch all.
+"""
+
+from __future__ import annotations
+
+import secrets
+
+import msgspec
+
+from kvstore.base.errors import Invalid, TooLarge
+from kvstore.base.limits import LONG_KEY_BYTES_MAX, TTL_MS_MAX
+
+LEASE_KEYS_MAX = 100_000  # per lease
+LEASE_PAGE_MAX = 1_000  # keys or leases per page
+OWNER_LENGTH_MAX = 64
+_CURSOR_BYTES_MAX = 32
+
+
+def new_lease_id() -> int:
+    """A random id that JSON numbers represent exactly."""
+    return 1 + secrets.randbelow((1 << 53) - 1)
+
+
+def home_key(lease: int) -> bytes:
+    """The user key whose shard stores the lease. Nothing is stored under it among users' records.
+
+    The first byte, `0` to `z`, spreads leases over shards. The key names a key group, which no split divides.
+    """
+    return b"%c{lease:%016x}" % (0x30 + lease % 75, lease)
+
+
+class OfLease(msgspec.Struct, array_like=True, gc=False):
+    """An operation on a lease's home shard."""
+
+    seq: int
+    lease: int
+
+    @property
+    def key(self) -> bytes:
+        return home_key(self.lease)
+
+
+class GrantLease(OfLease, tag=30, gc=False):
+    """Creates a lease. Returns `ttl_ms`, or 0 if the id is in use. An administrator may name another owner."""
+
+    ttl_ms: int
+    owner: str = ""
+
+
+class RenewLease(OfLease, tag=31, gc=False):
+    """Restarts the lease's TTL. Returns the TTL in milliseconds, or 0 if the lease has ended. Needs no session."""
+
+    owner: str = ""
+
+
+class RevokeLease(OfLease, tag=32, gc=False):
+    """Ends the lease, and returns LeaseRevoked."""
+
+    owner: str = ""
+
+
+class InspectLease(OfLease, tag=33, gc=False):
+    """Returns LeaseInfo with up to `limit` keys, or None once the lease has ended and its keys are deleted."""
+
+    limit: int = 0
+    cursor: bytes = b""
+    owner: str = ""
+
+
+class LeaseTtl(OfLease, tag=34, gc=False):
+    """Returns the milliseconds left (at least 1), or 0 if the lease has ended. The caller need not own the lease."""
+
+
+class ListLeases(msgspec.Struct, array_like=True, tag=35, gc=False):
+    """Returns a LeasePage of the live leases of one shard."""
+
+    seq: int
+    key: bytes = b""  # the previous page's cursor
+    limit: int = LEASE_PAGE_MAX
+    owner: str = ""
+
+
+class AttachKey(OfLease, tag=36, gc=False):
+    """The home shard's half of a LeasedPut, in a two-phase commit. Only a coordinator creates it."""
+
+    attached: bytes
+    owner: str = ""
+
+
+class ForgetKeys(OfLease, tag=37, gc=False):
+    """Removes keys from the lease's list, unless they were attached again after `serial`. Only nodes send it."""
+
+    serial: int  # from the LeaseInfo that listed the keys
+    keys: list[bytes]
+
+
+class DeleteLeased(msgspec.Struct, array_like=True, tag=38, gc=False):
+    """Deletes a key if it still has this KeyLease. Returns the revision, or 0."""
+
+    seq: int
+    key: bytes
+    lease: int
+    revision: int
+
+
+class LeaseInfo(msgspec.Struct, array_like=True, tag=17, gc=False, frozen=True):
+    """A lease, and a page of its keys in no particular order."""
+
+    lease: int
+    ttl_ms: int
+    left_ms: int  # 0 = the lease has ended, and its keys are being deleted
+    owner: str
+    serial: int  # rises with every attachment
+    keys: list[bytes] = []
+    unverified: list[bytes] = []  # keys of other shards; each is attached only if its GetTtl names this lease
+    cursor: bytes | None = None  # None = finished
+
+
+class LeasePage(msgspec.Struct, array_like=True, tag=18, gc=False, frozen=True):
+    leases: list[LeaseInfo]  # without keys; may be empty although more follow
+    cursor: bytes | None  # the next `key`, which may be in the next shard; None = the keyspace is finished
+
+
+class LeaseRevoked(msgspec.Struct, array_like=True, tag=19, gc=False, frozen=True):
+    found: bool  # the lease was alive
+    done: bool  # False: keys remain for as long as InspectLease returns a LeaseInfo with `left_ms` 0
+    revision: int  # of the deletions in the home shard; 0 = none
+
+
+class KeyLease(msgspec.Struct, array_like=True, tag=20, gc=False, frozen=True):
+    """The result of GetTtl for a key that is attached to a lease."""
+
+    lease: int
+    revision: int  # of the write that attached it
+
+
+LeaseMutation = GrantLease | RenewLease | RevokeLease | ForgetKeys | DeleteLeased
+LeaseRead = InspectLease | LeaseTtl | ListLeases
+LeaseResult = LeaseInfo | LeasePage | LeaseRevoked | KeyLease
+
+
+def check_lease_id(lease: int) -> None:
+    if not 0 < lease < 1 << 63:
+        raise Invalid("a lease id must be 1 to 2^63 - 1")
+
+
+def check_lease_operation(operation: LeaseMutation | LeaseRead | AttachKey) -> None:
+    """Raises Invalid or TooLarge."""
+    if not isinstance(operation, ListLeases):
+        check_lease_id(operation.lease)
+    keys: list[bytes] = []
+    match operation:
+        case GrantLease():
+            if not 0 < operation.ttl_ms <= TTL_MS_MAX:
+                raise Invalid("a TTL must be between 1 millisecond and 10 years")
+            if len(operation.owner) > OWNER_LENGTH_MAX:
+                raise Invalid(f"an owner's name may have at most {OWNER_LENGTH_MAX} characters")
+        case InspectLease():
+            _check_page(operation.limit, 0)
+            if len(operation.cursor) > _CURSOR_BYTES_MAX:
+                raise Invalid("the cursor is malformed")
+        case ListLeases():
+            _check_page(operation.limit, 1)
+            keys = [operation.key] if operation.key else []
+        case ForgetKeys():
+            _check_page(len(operation.keys), 0)
+            keys = operation.keys
+        case AttachKey(attached=key) | DeleteLeased(key=key):
+            keys = [key]
+    if not all(keys):
+        raise Invalid("the key is empty")
+    if any(len(key) > LONG_KEY_BYTES_MAX for key in keys):
+        raise TooLarge(f"a key or cursor exceeds {LONG_KEY_BYTES_MAX} bytes")
+
+
+def _check_page(count: int, least: int) -> None:
+    if not least <= count <= LEASE_PAGE_MAX:
+        raise Invalid(f"the page size is {count}; it must be {least} to {LEASE_PAGE_MAX}")
