@@ -49,6 +49,7 @@ from kvstore.meta.policy_cache import PolicyCache
 from kvstore.node.gauges import add_byte_gauges
 from kvstore.node.gossip import NodeGossip
 from kvstore.node.http import NodeHttp, bind
+from kvstore.node.modules import start_modules
 from kvstore.placement.coordinator import Coordinator
 from kvstore.placement.service import PlacementService
 from kvstore.replica.environment import Environment, NodeAddress
@@ -59,8 +60,10 @@ from kvstore.service.authenticator import Authenticator, derive_secrets
 from kvstore.service.authorizer import Authorizer
 from kvstore.service.gate import Gate
 from kvstore.service.service import Service
+from kvstore.service.shards import Shards
 from kvstore.service.tenants import Tenants
 from kvstore.service.watch.hub import WatchHub
+from kvstore.service.watch.tasks import Tasks
 from kvstore.storage.directory import DataDirectory, DiskWatch
 from kvstore.storage.disk_watch import disk_space
 from kvstore.storage.errors import DirectoryLost
@@ -467,7 +470,10 @@ class Node:
         gate = Gate(tenants, authorizer=self._make_authorizer(router))
         hub = WatchHub(host, environment, router, gate, cluster)
         self.exits.push_async_callback(hub.close)
-        return Service(router, self.config.limits, gate, hub=hub)
+        tasks = Tasks(self.on_fatal)
+        self.exits.push_async_callback(tasks.close)
+        handlers = start_modules(Shards(host, environment, router, tasks), gate)
+        return Service(router, self.config.limits, gate, hub=hub, handlers=handlers)
 
     def _make_authorizer(self, router: ShardRouter) -> Authorizer | None:
         assert self._authenticator is not None

@@ -184,16 +184,17 @@ class ShardRouter:
         frame: Mutate | Read,
         *,
         answered: Results | Refused | None = None,
+        planned: Route | None = None,
     ) -> Results:
         """Send the frame to the shard of `first` in keyspace `number`, retrying until the response is final.
 
         `answered` is the response to a first attempt that the caller made. A range operation is valid only for the
-        shard version that the caller planned it for, so it raises StaleRoute at once. A write without a timestamp gets
-        this node's, and then the shard's if the shard rejects that.
+        shard version that the caller planned it for, so it raises StaleRoute at once, as does any with `planned`.
+        A write without a timestamp gets this node's, and then the shard's if the shard rejects that.
         """
         key = ops.first_key(first)
-        is_range = isinstance(first, Scan | DeleteRange | Restore) or isinstance(frame, Poll)
-        if is_range and (route := self._map.find(number, key)) is not None:
+        is_range = isinstance(first, Scan | DeleteRange | Restore) or isinstance(frame, Poll) or planned is not None
+        if is_range and (route := planned or self._map.find(number, key)) is not None:
             frame.version = route.version
         undated = False
         if isinstance(frame, Mutate) and frame.session and not frame.issued_at:

@@ -2,18 +2,28 @@
 
 Invariant: the gate runs before a write is proposed, never in apply, so its refusals are definite.
 Invariant: no caller reads or writes the system keyspace, which holds the credentials.
+Invariant: only peers send operations that are not in PUBLIC_OPERATIONS. A node never forwards a client's, because it
+           admits a frame before forwarding it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
+from kvstore.base import operations as ops
 from kvstore.base.errors import Forbidden
 from kvstore.base.ids import SYSTEM_KEYSPACE
 from kvstore.base.operations import Mutation, ReadOperation
 from kvstore.service.authenticator import ANONYMOUS, Caller
 from kvstore.service.authorizer import Authorizer
 from kvstore.service.tenants import Tenants
+
+PUBLIC_OPERATIONS: frozenset[type] = frozenset({
+    ops.Put, ops.TimedPut, ops.Delete, ops.Cas, ops.TimedCas, ops.Incr, ops.SetTtl, ops.DeleteRange,
+    ops.Batch, ops.Txn, ops.Restore, ops.TimedRestore,
+    ops.Get, ops.GetTtl, ops.Scan, ops.ScanKeys, ops.ScanTtls, ops.Count,
+    ops.GetAt, ops.KeyHistory, ops.ReadChanges,
+})  # fmt: skip
 
 
 class Gate:
@@ -26,7 +36,10 @@ class Gate:
     ) -> None:
         """Raises KVError if the batch is not allowed."""
         forwarded = caller.peer  # a verified peer has already admitted this batch
-        if self.authorizer is not None:
+        if not PUBLIC_OPERATIONS.issuperset(map(type, operations)):
+            if not forwarded:
+                raise Forbidden("only the nodes of the cluster may send this operation")
+        elif self.authorizer is not None:
             self.authorizer.check_batch(caller, keyspace, operations, write=write)
             if write and not forwarded:
                 self.authorizer.audit_restore(caller, keyspace, operations)

@@ -22,6 +22,8 @@ from kvstore.base.operations import (
     Mutation,
     RangeDeleted,
     Result,
+    Txn,
+    TxnDone,
     encode,
 )
 from kvstore.state.shard import KEY_REUSED
@@ -47,6 +49,10 @@ def checked_result(operation: Mutation, result: Result) -> Result:
             fits = isinstance(operation, Batch) and len(result.results) == len(operation.operations)
         case RangeDeleted():
             fits = isinstance(operation, DeleteRange)
+        case TxnDone():
+            fits = isinstance(operation, Txn)
+        case int():
+            fits = not isinstance(operation, Batch | DeleteRange | Incr | Txn)
         case _:
-            fits = isinstance(result, int) and not isinstance(operation, Batch | DeleteRange | Incr)
+            fits = True  # no earlier version stores such a result
     return result if fits else KEY_REUSED

@@ -8,6 +8,8 @@ from typing import get_args
 from kvstore.base.operations import (
     Batch,
     Cas,
+    Compare,
+    Condition,
     Delete,
     DeleteRange,
     Get,
@@ -17,18 +19,20 @@ from kvstore.base.operations import (
     KeyHistory,
     Mutation,
     Put,
+    RangeIs,
     ReadChanges,
     ReadOperation,
     Restore,
     Scan,
     SetTtl,
     TimedRestore,
+    Txn,
 )
 from kvstore.meta.policy import Access, Grant, Role
 
 _LEVELS: tuple[Access, ...] = get_args(Access)
 _RESTORES = frozenset({Restore, TimedRestore})
-_KEY_READS = (Get, GetTtl, GetAt, KeyHistory)
+_KEY_READS = (Get, GetTtl, GetAt, KeyHistory, Compare)
 _KEY_WRITES = (Put, Delete, Cas, Incr, SetTtl)
 
 
@@ -72,7 +76,7 @@ class Principal:
             return self.covers(keyspace, "admin")
         return self.covers(keyspace, "write" if write else "read") or self._allows_each(keyspace, operations)
 
-    def _allows_each(self, keyspace: str, operations: Sequence[Mutation | ReadOperation]) -> bool:
+    def _allows_each(self, keyspace: str, operations: Sequence[Mutation | ReadOperation | Condition]) -> bool:
         readable = self._prefixes.get((keyspace, "read"), ())
         writable = self._prefixes.get((keyspace, "write"), ())
         for operation in operations:
@@ -82,10 +86,14 @@ class Principal:
                 allowed = operation.key.startswith(writable)
             elif type(operation) is ReadChanges:  # its key only selects a shard
                 allowed = self.covers(keyspace, "read", min(operation.pieces, default=(b"", 0))[0], operation.end)
-            elif isinstance(operation, Scan):
+            elif isinstance(operation, Scan | RangeIs):
                 allowed = self.covers(keyspace, "read", operation.start, operation.end)
             elif type(operation) is DeleteRange:
                 allowed = self.covers(keyspace, "write", operation.start, operation.end)
+            elif type(operation) is Txn:
+                parts: list[Mutation | ReadOperation | Condition]
+                parts = [*operation.conditions, *operation.then, *operation.otherwise]
+                allowed = bool(readable) and self._allows_each(keyspace, parts)
             else:
                 allowed = type(operation) is Batch and self._allows_each(keyspace, operation.operations)
             if not allowed:

@@ -33,11 +33,13 @@ from kvstore.base.stream import LINEARIZABLE, Mutate, Poll, Read, Refused, Resul
 from kvstore.base.versions import Feature
 from kvstore.meta.policy import Access
 from kvstore.replica.replica import Replica
-from kvstore.replica.requests import ReplyTo, refusal
+from kvstore.replica.requests import ReplyTo, answered, refusal
+from kvstore.router.attempts import error_of
 from kvstore.router.local import overloaded
 from kvstore.router.router import ShardRouter
 from kvstore.service.authenticator import ANONYMOUS, Caller
 from kvstore.service.gate import Gate
+from kvstore.service.handlers import Call, Handlers
 from kvstore.service.idempotency import checked_result, fingerprint_of
 from kvstore.service.watch.hub import WatchHub
 from kvstore.service.watch.subscription import CREDIT_BYTES, Subscription
@@ -57,17 +59,21 @@ class Service:
         gate: Gate | None = None,
         caller: Caller = ANONYMOUS,
         hub: WatchHub | None = None,
+        handlers: Handlers | None = None,
     ) -> None:
         self._router = router
         self._limits = limits
         self._gate = gate or Gate()
         self._caller = caller
         self._hub = hub
+        self._handlers = None if caller.peer else handlers
 
     # -- access control --------------------------------------------------------------------------------------------
 
     def acting_for(self, caller: Caller) -> Service:
-        return self if caller is self._caller else Service(self._router, self._limits, self._gate, caller, self._hub)
+        if caller is self._caller:
+            return self
+        return Service(self._router, self._limits, self._gate, caller, self._hub, self._handlers)
 
     def check_range(self, keyspace: str, access: Access, start: bytes, end: bytes) -> None:
         if self._gate.authorizer is not None:
@@ -100,6 +106,8 @@ class Service:
             self._gate.admit(keyspace, operations, write=True, caller=self._bind_caller(frame))
         except KVError as error:
             return reply(_refusal(frame, error))
+        if self._handlers is not None and self._handlers.takes(keyspace, operations):
+            return self._handlers.start(Call(keyspace, frame, self._caller), operations[0], reply)
         return self._router.mutate(frame, operations, reply)
 
     def read(self, frame: Read, reply: ReplyTo, operations: list[ReadOperation] | None = None) -> None:
@@ -111,6 +119,8 @@ class Service:
             self._gate.admit(keyspace, operations, write=False, caller=self._bind_caller(frame))
         except KVError as error:
             return reply(_refusal(frame, error))
+        if self._handlers is not None and self._handlers.takes(keyspace, operations):
+            return self._handlers.start(Call(keyspace, frame, self._caller), operations[0], reply)
         return self._router.read(frame, operations, reply)
 
     def _keyspace_of(self, frame: Mutate | Read) -> int | Refused:
@@ -152,17 +162,35 @@ class Service:
         frame = _write_frame(operations, timeout_ms, session, low, issued_at, request)
         self._gate.admit(number, operations, write=True, caller=self._bind_caller(frame))
         self._check_version(operations)
-        answer = await self._router.send(number, operations[0], frame)
+        answer = await self._send(number, operations, frame)
         return list(map(checked_result, operations, answer.results)) if session else answer.results
 
     async def query(
         self, keyspace: str, operations: Sequence[ReadOperation], *, timeout_ms: int, max_staleness_ms: int = -1
     ) -> tuple[list[Result], int, int]:
-        self._gate.admit(await self._router.keyspace_number(keyspace), operations, write=False, caller=self._caller)
+        number = await self._router.keyspace_number(keyspace)
+        self._gate.admit(number, operations, write=False, caller=self._caller)
         self._check_version(operations)
+        if self._handlers is not None and self._handlers.takes(number, operations):
+            frame = Read(0, 0, 0, timeout_ms, max_staleness_ms, NO_OPERATIONS, principal=self._caller.name)
+            return (await self._handle(number, operations[0], frame)).results, 0, 0
         return await self._router.query(
             keyspace, operations, timeout_ms=timeout_ms, max_staleness_ms=max_staleness_ms, principal=self._caller.name
         )
+
+    async def _send(self, keyspace: int, operations: Sequence[Mutation], frame: Mutate) -> Results:
+        if self._handlers is not None and self._handlers.takes(keyspace, operations):
+            return await self._handle(keyspace, operations[0], frame)
+        return await self._router.send(keyspace, operations[0], frame)
+
+    async def _handle(self, keyspace: int, operation: Mutation | ReadOperation, frame: Mutate | Read) -> Results:
+        assert self._handlers is not None
+        decode = ops.decode_mutations if isinstance(frame, Mutate) else ops.decode_reads
+        (checked,) = decode(ops.encode([operation]), self._limits)  # no shard validates it as a whole
+        answer = await answered(partial(self._handlers.start, Call(keyspace, frame, self._caller), checked))
+        if isinstance(answer, Refused):
+            raise error_of(answer)
+        return answer
 
     def _check_version(self, operations: Sequence[Mutation | ReadOperation]) -> None:
         """The leader checks this too, but an older one would only report a malformed request."""

@@ -11,13 +11,13 @@ from collections.abc import Callable, Sequence
 
 from kvstore.admin.tenant_usage import Meter, Meters
 from kvstore.base.errors import KeyspaceSuspended, KVError, NotFound, QuotaExceeded, RateLimited, TooLarge
-from kvstore.base.operations import Batch, Cas, Incr, Mutation, Put, ReadOperation, Restore, TimedRestore
+from kvstore.base.operations import Batch, Cas, Incr, Mutation, Put, ReadOperation, Restore, TimedRestore, Txn
 from kvstore.meta.policy import Tenant
 from kvstore.meta.policy_cache import PolicyCache
 
 BURST_SECONDS = 1.0
 RETRY_STEP_MS = 50  # few distinct delays, so that REST can reuse rendered refusals
-_COMPOUND = frozenset({Batch, Restore, TimedRestore})
+_COMPOUND = frozenset({Batch, Restore, TimedRestore, Txn})
 
 
 class Bucket:
@@ -111,15 +111,26 @@ class Tenants:
 def _cost(operations: Sequence[Mutation | ReadOperation]) -> int:
     if _COMPOUND.isdisjoint(map(type, operations)):
         return len(operations)
-    return sum(
-        max(1, len(one.operations) if type(one) is Batch else len(one.records) if isinstance(one, Restore) else 1)
-        for one in operations
-    )
+    return sum(max(1, _size(one)) for one in operations)
+
+
+def _size(operation: Mutation | ReadOperation) -> int:
+    match operation:
+        case Batch():
+            return len(operation.operations)
+        case Restore():
+            return len(operation.records)
+        case Txn():
+            return max(len(operation.conditions), len(operation.then), len(operation.otherwise))
+        case _:
+            return 1
 
 
 def _stores_data(operation: Mutation | ReadOperation) -> bool:
     if isinstance(operation, Batch):
         return any(map(_stores_data, operation.operations))
+    if isinstance(operation, Txn):
+        return any(map(_stores_data, operation.then + operation.otherwise))
     return isinstance(operation, Put | Restore | Incr) or (isinstance(operation, Cas) and operation.value is not None)
 
 

@@ -1,0 +1,90 @@
+"""Operations that the receiving node carries out itself, because they involve several shards.
+
+Invariant: a handler sees only admitted operations that are alone in their frame, and never a peer's. What it sends to
+           a shard is therefore not intercepted again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from kvstore.base.errors import KVError, Overloaded, Retry, Timeout, Unavailable
+from kvstore.base.limits import DEADLINE_MS_MAX, MIB
+from kvstore.base.operations import Mutation, ReadOperation, Result
+from kvstore.base.stream import Mutate, Read, Refused, Results
+from kvstore.base.versions import Feature
+from kvstore.replica.requests import ReplyTo
+from kvstore.service.authenticator import Caller
+from kvstore.service.shards import Shards
+
+CALLS_MAX = 1_024  # in progress on one node
+CALL_BYTES_MAX = 64 * MIB
+
+
+@dataclass(frozen=True, slots=True)
+class Call:
+    keyspace: int
+    frame: Mutate | Read
+    caller: Caller
+
+    @property
+    def timeout_ms(self) -> int:
+        return max(1, min(self.frame.timeout_ms, DEADLINE_MS_MAX))
+
+
+Handler = Callable[[Call, Any], Awaitable[Result]]
+"""Takes the call and its operation. Returns or raises KVError within the call's timeout."""
+Needed = Callable[[int, Any], bool]
+"""Takes the keyspace and the operation. False sends the operation to its shard as usual."""
+
+
+class Handlers:
+    def __init__(self, shards: Shards) -> None:
+        self._shards = shards
+        self._by_type: dict[type, tuple[Handler, Needed | None]] = {}
+        self._calls = 0
+        self._bytes = 0
+
+    def add(self, kind: type, handler: Handler, *, when: Needed | None = None) -> None:
+        self._by_type[kind] = handler, when
+
+    def takes(self, keyspace: int, operations: Sequence[Mutation | ReadOperation]) -> bool:
+        if len(operations) != 1 or (found := self._by_type.get(type(operations[0]))) is None:
+            return False
+        return found[1] is None or found[1](keyspace, operations[0])
+
+    def start(self, call: Call, operation: Mutation | ReadOperation, reply: ReplyTo) -> None:
+        """Calls `reply` once. The work has its own task, so a caller that disconnects does not interrupt it."""
+        if self._calls >= CALLS_MAX or self._bytes >= CALL_BYTES_MAX:
+            reply(_refused(call, Overloaded("this node is coordinating too many requests that span shards")))
+            return
+        self._calls += 1
+        self._bytes += len(call.frame.operations)
+        answer: Results | Refused = _refused(call, Timeout("the node stopped; the outcome is unknown"))
+
+        async def run() -> None:
+            nonlocal answer
+            try:
+                self._shards.router.require(Feature.HISTORY)
+                answer = Results(call.frame.id, 0, [await self._by_type[type(operation)][0](call, operation)])
+            except KVError as error:
+                answer = _refused(call, error)
+
+        def finish(_: object) -> None:
+            self._calls -= 1
+            self._bytes -= len(call.frame.operations)
+            replica = self._shards.router.replica(call.frame.shard)
+            answer.stamp = self._shards.router.stamp_ms() if replica is None else replica.stamp_now()
+            reply(answer)
+
+        self._shards.spawn(run()).add_done_callback(finish)
+
+
+def _refused(call: Call, error: KVError) -> Refused:
+    if error.info.retry == Retry.REROUTE:  # the routes were this node's, not the caller's
+        error = Unavailable(error.message, definite=error.definite)
+    return Refused(
+        call.frame.id, 0, error.code, error.message, error.definite, error.retry_after_ms, reason=error.reason
+    )

@@ -1,0 +1,96 @@
+"""How this node's own modules reach any shard, and run in the background.
+
+These requests bypass the gate, so grants, quotas and suspension never refuse them. Callers check access first.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import msgspec
+
+from kvstore.base.errors import Code, StaleRoute, error_type
+from kvstore.base.operations import Failure, Mutation, ReadOperation, Result, encode
+from kvstore.base.shards import Route
+from kvstore.base.stream import LINEARIZABLE, Mutate, Read, Results
+from kvstore.host.driver import HostDriver
+from kvstore.replica.environment import Environment
+from kvstore.replica.replica import Replica
+from kvstore.router.router import ShardRouter
+from kvstore.service.watch.tasks import Tasks
+
+ATTEMPT_MS = 1_500  # a paused leader keeps its connections open, so callers try again rather than wait longer
+
+
+class Shards:
+    def __init__(self, host: HostDriver, environment: Environment, router: ShardRouter, tasks: Tasks) -> None:
+        self.host = host
+        self.environment = environment
+        self.router = router
+        self.spawn = tasks.spawn  # the task is cancelled when the node stops, and an exception in it stops the node
+
+    def route(self, keyspace: int, key: bytes) -> Route:
+        """Raises StaleRoute if the key's shard is not known yet."""
+        route = self.router.find(keyspace, key)
+        if route is None:
+            raise StaleRoute("this node has no route for the key yet")
+        return route
+
+    def routes(self, keyspace: int, start: bytes, end: bytes) -> Iterator[Route]:
+        """The shards of [start, end) in key order. An empty `end` is unbounded. Raises StaleRoute."""
+        while True:
+            route = self.route(keyspace, start)
+            yield route
+            if not route.end or b"" < end <= route.end:
+                return
+            start = route.end
+
+    def led(self) -> list[Replica]:
+        """The replicas on this node that lead their shard and have applied all earlier terms."""
+        return [replica for replica in self.host.core.replicas.values() if replica.leads is not None]
+
+    async def write(
+        self,
+        keyspace: int,
+        operation: Mutation,
+        *,
+        timeout_ms: int = ATTEMPT_MS,
+        route: Route | None = None,
+        on_behalf: Mutate | None = None,
+    ) -> Result:
+        """Apply the operation in the shard of its first key. Raises KVError, also for a Failure.
+
+        With `route`, raises StaleRoute if that shard's range has changed. With `on_behalf`, the operation runs under
+        that frame's session, principal and fingerprint. Without a session, an unknown outcome is not retried.
+        """
+        frame = msgspec.structs.replace(
+            on_behalf or _NO_SESSION,
+            version=0,
+            timeout_ms=timeout_ms,
+            operations=msgspec.Raw(encode([operation])),
+            forward=False,
+        )
+        return _only(await self.router.send(keyspace, operation, frame, planned=route))
+
+    async def read(
+        self,
+        keyspace: int,
+        operation: ReadOperation,
+        *,
+        timeout_ms: int = ATTEMPT_MS,
+        route: Route | None = None,
+        principal: str = "",
+    ) -> Result:
+        """A linearizable read, otherwise like `write`."""
+        frame = Read(0, 0, 0, timeout_ms, LINEARIZABLE, msgspec.Raw(encode([operation])), principal=principal)
+        return _only(await self.router.send(keyspace, operation, frame, planned=route))
+
+
+_NO_SESSION = Mutate(0, 0, 0, 0, b"", 0, 0, msgspec.Raw())
+
+
+def _only(answer: Results) -> Result:
+    result = answer.results[0]
+    if isinstance(result, Failure):
+        raise error_type(Code(result.code), getattr(result, "reason", ""))(result.message, definite=result.definite)
+    return result
