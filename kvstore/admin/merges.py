@@ -107,7 +107,9 @@ class MergeAdmin:
     async def _await_result(self, task: asyncio.Task[bool | None], shard: int, target: int) -> dict[str, Any]:
         merged = await asyncio.shield(task)
         if merged is None:
-            raise Unavailable(f"the leader of shard {shard} changed; the new leader will continue the merge")
+            raise Unavailable(
+                f"the leader of shard {shard} changed; the new leader will continue the merge", definite=False
+            )
         if not merged:
             raise Conflict(f"the merge of shard {shard} into shard {target} was rolled back; try again")
         return {"shard": target, "absorbed": shard}

@@ -34,6 +34,7 @@ from kvstore.admin.tenants import TenantAdmin
 from kvstore.base.errors import (
     DamagedRecord,
     Invalid,
+    KVError,
     NotLeader,
     Timeout,
     Unavailable,
@@ -50,6 +51,12 @@ from kvstore.placement.coordinator import Coordinator
 from kvstore.replica.environment import Environment
 from kvstore.replica.replica import Replica
 from kvstore.router.router import ShardRouter
+
+_WITHOUT_EFFECT = frozenset(
+    ("census", "drain_progress", "keyspaces", "merge_target", "new_shard_id", "operators", "policy",
+     "resolve_keyspace", "settings")
+)  # fmt: skip
+"""Operations that change nothing that a caller can observe, so a lost response is a definite failure."""
 
 
 class NodeAdmin:
@@ -157,10 +164,13 @@ class NodeAdmin:
     async def at_leader(
         self, shard: int, operation: str, arguments: dict[str, Any], *, seconds: float = CHANGE_SECONDS_MAX
     ) -> dict[str, Any]:
-        """Run the operation on the shard's leader, following leader changes for a bounded time."""
+        """Run the operation on the shard's leader, following leader changes for a bounded time.
+
+        Invariant: once an attempt may have taken effect, no error is definite. The effect itself may cause the error.
+        """
         loop = asyncio.get_running_loop()
         began = loop.time()
-        why = ""
+        why, unknown = "", False
         while (left := began + seconds - loop.time()) > 0:
             try:
                 if self._host.leads(shard):
@@ -169,12 +179,18 @@ class NodeAdmin:
                 if leader is None:
                     raise Unavailable(f"no leader of shard {shard} is known")
                 return await self._peers.admin(leader, operation, arguments, seconds=left)
-            except (NotLeader, Unavailable) as error:
+            except KVError as error:
+                if not isinstance(error, NotLeader | Unavailable):
+                    if unknown and error.definite:
+                        error.definite = False
+                        error.message += "; an earlier attempt may have taken effect"
+                    raise
                 why = error.message
+                unknown |= not error.definite and operation not in _WITHOUT_EFFECT
                 if loop.time() > began + META_TIMEOUT_MS / 1_000:
                     break
             await asyncio.sleep(self._environment.rng.uniform(0.05, 0.15))
-        raise Unavailable(why)
+        raise Unavailable(why, definite=not unknown)
 
     async def perform(self, operation: str, arguments: Mapping[str, Any]) -> dict[str, Any]:
         """Run the operation on this node, or raise NotLeader. Requests from peers enter here."""

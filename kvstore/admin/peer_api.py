@@ -1,6 +1,7 @@
 """HTTP requests between nodes: bootstrap, join, and administrative operations for a remote leader.
 
-If a cluster secret is set, each request carries an HMAC-SHA-256 of its timestamp, path and body.
+If a cluster secret is set, each request carries an HMAC-SHA-256 of its timestamp, path and body. A second one
+covers the length instead of the body, so that the receiver can verify it before reading.
 
 Invariant: the receiver never forwards a request (except "admit", once, to the leader), so there are no loops.
 """
@@ -28,6 +29,7 @@ from kvstore.transport.peer_dialer import PLAINTEXT, PeerDialer
 FOUNDING_PATH = "/v1/peer/founding"
 ADMIN_PATH = "/v1/peer/admin"
 AUTH_HEADER = "X-Kvstore-Auth"
+LENGTH_AUTH_HEADER = "X-Kvstore-Length-Auth"
 AUTH_AGE_MS_MAX = 30_000
 JOIN_SECONDS = 7.0  # the receiver may spend several seconds following a leader change
 
@@ -49,19 +51,42 @@ def check_signature(secrets: Sequence[bytes], value: str, *, now_ms: int, path: 
     """Accept a signature by any of the secrets, or none if none is required. Raises Unauthenticated."""
     if not secrets or (not value and accepts_unsigned(secrets)):
         return
+    stamp = _recent_stamp(value, now_ms)
+    signed = [sign(secret, stamp_ms=stamp, path=path, body=body) for secret in secrets]
+    if not any([hmac.compare_digest(value, one) for one in signed]):
+        raise Unauthenticated("signed with another cluster secret; check --cluster-secret-file")
+
+
+def check_headers(secrets: Sequence[bytes], headers: Mapping[str, str], *, now_ms: int, path: str) -> bool:
+    """Check a request before its body is read. Raises Unauthenticated.
+
+    Returns False if only the body can prove the sender: 0.2 nodes do not sign the length.
+    """
+    if not secrets or accepts_unsigned(secrets):
+        return True
+    _recent_stamp(headers.get(AUTH_HEADER, ""), now_ms)
+    if LENGTH_AUTH_HEADER not in headers:
+        return False
+    signed = f"{path} {headers.get('Content-Length')}"
+    check_signature(secrets, headers[LENGTH_AUTH_HEADER], now_ms=now_ms, path=signed, body=b"")
+    return True
+
+
+def _recent_stamp(value: str, now_ms: int) -> int:
     shape = _SIGNATURE.fullmatch(value)
     stamp = 0 if shape is None else int(shape.group(1))
     if abs(now_ms - stamp) > AUTH_AGE_MS_MAX:
         raise Unauthenticated(
             "not signed with the cluster secret, or too old; check --cluster-secret-file, --secret-mode and the clocks"
         )
-    signed = [sign(secret, stamp_ms=stamp, path=path, body=body) for secret in secrets]
-    if not any([hmac.compare_digest(value, one) for one in signed]):
-        raise Unauthenticated("signed with another cluster secret; check --cluster-secret-file")
+    return stamp
 
 
 class PeerClient:
-    """Client for the peer API. Methods raise the peer's KVError, or Unavailable if there is no reply."""
+    """Client for the peer API. Methods raise the peer's KVError, or Unavailable if there is no reply.
+
+    A missing reply is definite only if no connection was made.
+    """
 
     def __init__(self, *, secrets: Sequence[bytes], clock: Clock, dialer: PeerDialer = PLAINTEXT) -> None:
         self._dialer = dialer
@@ -108,16 +133,20 @@ class PeerClient:
         assert seconds > 0, "aiohttp treats 0 as no timeout"
         headers = {"Accept": "application/json", "Content-Type": "application/json"}
         if secret := signing_secret(self._secrets):
-            headers[AUTH_HEADER] = sign(secret, stamp_ms=self._clock.wall_ms(), path=path, body=body)
+            now_ms = self._clock.wall_ms()
+            headers[AUTH_HEADER] = sign(secret, stamp_ms=now_ms, path=path, body=body)
+            headers[LENGTH_AUTH_HEADER] = sign(secret, stamp_ms=now_ms, path=f"{path} {len(body)}", body=b"")
         try:
             status, data = await self.send(address, method, path, body, headers=headers, seconds=seconds)
             answer = msgspec.json.decode(data)
         except (TimeoutError, OSError, aiohttp.ClientError, msgspec.DecodeError, UnicodeDecodeError) as error:
-            raise Unavailable(f"no answer from {address}: {str(error) or type(error).__name__}") from None
+            unsent = isinstance(error, aiohttp.ClientConnectorError | ConnectionRefusedError)
+            cause = str(error) or type(error).__name__
+            raise Unavailable(f"no answer from {address}: {cause}", definite=unsent) from None
         if status >= 400:
             raise _error_of(answer)
         if not isinstance(answer, dict):
-            raise Unavailable(f"malformed reply from {address}")
+            raise Unavailable(f"malformed reply from {address}", definite=False)
         return answer
 
     async def send(
@@ -150,9 +179,10 @@ class PeerClient:
 def _error_of(answer: Any) -> KVError:
     """Convert a problem document to an exception."""
     if not isinstance(answer, dict):
-        return Unavailable("the peer returned an error without a problem document")
+        return Unavailable("the peer returned an error without a problem document", definite=False)
     message = str(answer.get("detail") or answer.get("title") or "")
+    definite = False if answer.get("definite") is False else None
     try:
-        return ERRORS[Code[str(answer.get("code"))]](message)
+        return ERRORS[Code[str(answer.get("code"))]](message, definite=definite)
     except KeyError:
-        return Invalid(message)
+        return Invalid(message, definite=definite)

@@ -124,20 +124,28 @@ class PlacementAdmin:
         loop, operator = asyncio.get_running_loop(), 0
         until = loop.time() + CHANGE_SECONDS_MAX - META_SECONDS_MAX
         while True:
-            answer = await self._at_driver(request, **arguments, operator=operator)
+            try:
+                answer = await self._at_driver(request, **arguments, operator=operator)
+            except Unavailable as error:
+                error.definite &= not operator  # a started operator may still finish
+                raise
             if not answer["operator"]:
                 return answer | {"begun": operator > 0}
             operator = answer["operator"]
             if loop.time() > until:
                 raise Unavailable(
-                    f"operator {operator} is still moving shard {arguments['shard']}: see kvctl operators"
+                    f"operator {operator} is still moving shard {arguments['shard']}: see kvctl operators",
+                    definite=False,
                 )
             await asyncio.sleep(self._host.environment.rng.uniform(0.1, 0.3))
 
     async def drain(self, name: str) -> dict[str, Any]:
         """Start moving all leaders and replicas off the node, and return the progress."""
         await self._at_driver("drain", name=name)
-        return await self._at_driver("drain_progress", name=name)
+        try:
+            return await self.drain_progress(name)
+        except Unavailable as error:
+            raise Unavailable(f"the drain has started, but {error.message}", definite=False) from None
 
     async def undrain(self, name: str) -> dict[str, Any]:
         return await self._at_driver("undrain", name=name)

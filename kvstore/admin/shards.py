@@ -83,6 +83,9 @@ class ShardAdmin:
                 if replaced:
                     return {"shard": shard, "removed": node}
                 raise
+            except Unavailable as error:
+                error.definite &= not replaced
+                raise
             except Conflict:
                 attempts += 1
                 if conf is None or attempts == REMOVAL_ATTEMPTS_MAX:

@@ -63,11 +63,13 @@ def describe_os_error(error: OSError) -> str:
 
 
 def exit_code_of(error: KVError) -> int:
+    if not error.definite:
+        return UNKNOWN
     if error.code is Code.NOT_FOUND:
         return NOT_FOUND
     if error.code is Code.CONFLICT:
         return CONFLICT
-    return FAILED if error.definite else UNKNOWN
+    return FAILED
 
 
 def from_error(error: KVError, *, reading: bool = False) -> CommandFailed:

@@ -1,8 +1,9 @@
-"""A keyspace change whose response was lost is not reported as having had no effect."""
+"""An administrative change whose response was lost is not reported as having had no effect."""
 
 import pytest
 
-from kvstore.base.errors import KVError, Unavailable
+from kvstore.admin import node_admin
+from kvstore.base.errors import KVError, NotFound, Unavailable
 from tests.service.secured import secured
 
 
@@ -24,3 +25,27 @@ async def test_limits_and_deletion_report_an_unknown_outcome(monkeypatch):
                 await change()
             assert not raised.value.definite
         assert [row["name"] for row in await admin.keyspaces.all()] == ["default"]
+
+
+async def test_only_a_change_that_may_have_arrived_has_an_unknown_outcome(monkeypatch):
+    async with secured() as api:
+        admin = api.cluster.nodes["n1"].admin
+        monkeypatch.setattr(admin, "leader_address", lambda shard: api.cluster.address("n1"))
+
+        async def definite(operation, *errors):
+            pending = list(errors)
+
+            async def send(*arguments, **options):
+                raise pending.pop(0)
+
+            monkeypatch.setattr(admin._peers, "send", send)
+            monkeypatch.setattr(node_admin, "META_TIMEOUT_MS", 60_000 if len(errors) > 1 else -1)
+            with pytest.raises(KVError) as raised:
+                await admin.at_leader(99, operation, {})
+            return raised.value.definite
+
+        assert await definite("split", ConnectionRefusedError)
+        assert await definite("settings", ConnectionResetError)
+        assert not await definite("split", ConnectionResetError)
+        assert await definite("remove_node", ConnectionRefusedError, NotFound)
+        assert not await definite("remove_node", TimeoutError, NotFound)

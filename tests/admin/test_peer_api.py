@@ -9,7 +9,15 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from kvstore.admin.peer_api import ADMIN_PATH, AUTH_AGE_MS_MAX, PeerClient, check_signature, sign
+from kvstore.admin.peer_api import (
+    ADMIN_PATH,
+    AUTH_AGE_MS_MAX,
+    AUTH_HEADER,
+    PeerClient,
+    check_headers,
+    check_signature,
+    sign,
+)
 from kvstore.base.clock import SystemClock
 from kvstore.base.errors import Unauthenticated
 
@@ -93,3 +101,26 @@ async def test_steps_that_wait_for_a_snapshot_keep_no_other_question_waiting() -
             done.set()
             await asyncio.gather(*asked)
             await peers.close()
+
+
+async def test_the_sender_and_length_are_verified_without_the_body() -> None:
+    clock, sent = SystemClock(), {}
+
+    async def record(request: web.Request) -> web.Response:
+        sent.update(request.headers)
+        return web.json_response({})
+
+    def verified(headers: dict[str, str], secret: bytes = SECRET) -> bool:
+        return check_headers([secret], headers, now_ms=clock.wall_ms(), path=ADMIN_PATH)
+
+    app = web.Application()
+    app.router.add_post(ADMIN_PATH, record)
+    peers = PeerClient(secrets=[SECRET], clock=clock)
+    async with TestServer(app) as server:
+        await peers.admin(f"{server.host}:{server.port}", "pulse", {}, seconds=30)
+        await peers.close()
+    assert verified(sent)
+    assert not verified({AUTH_HEADER: sent[AUTH_HEADER]}), "as 0.2 signs"
+    for arguments in (({},), ({AUTH_HEADER: SIGNED},), (sent | {"Content-Length": "4000000"},), (sent, b"t" * 32)):
+        with pytest.raises(Unauthenticated):
+            verified(*arguments)
