@@ -91,10 +91,14 @@ class AttachKey(OfLease, tag=36, gc=False):
 
 
 class ForgetKeys(OfLease, tag=37, gc=False):
-    """Removes keys from the lease's list, unless they were attached again after `serial`. Only nodes send it."""
+    """Removes keys from the lease's list, unless they were attached again after `serial`. Only nodes send it.
+
+    Returns 1 if the lease has ended and its cleanup is still unfinished, and otherwise 0.
+    """
 
     serial: int  # from the LeaseInfo that listed the keys
     keys: list[bytes]
+    last: bool = False  # the sweep has reached the end of the list
 
 
 class DeleteLeased(msgspec.Struct, array_like=True, tag=38, gc=False):

@@ -88,6 +88,11 @@ class Timers:
         pairs, last = self._store.page(self.plane + start, self.plane + end, limit=limit, bytes_max=limit * 1_024)
         return [(key[1:], Timer.decode(record)) for key, record in pairs], None if last is None else last[1:] + b"\0"
 
+    def next_serial(self) -> int:
+        """Issue a serial number without starting a timer."""
+        self.serial += 1
+        return self.serial
+
     def start(self, key: bytes, duration_ms: int, stamp: int) -> None:
         """Start or restart a key's timer."""
         self.serial = serial = max(self.serial + 1, stamp * SERIALS_PER_MS)
