@@ -241,6 +241,7 @@ class Stream:
         context: contextvars.Context = CONTEXT_OF_NOBODY,
     ) -> None:
         """`source` is the calling link endpoint and `context` the context of its process."""
+        self.source = source
         self._host = host
         self._up = Pipe(network, source, host.node, host.process.context)
         self._down = Pipe(network, host.node, source, context)

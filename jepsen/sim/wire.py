@@ -30,6 +30,7 @@ from kvstore.base.stream import Hello, Welcome
 from kvstore.client.connection import ConnectionLost
 from kvstore.node.http import NodeHttp
 from kvstore.router.forward import Forwarder, Link
+from kvstore.service.authenticator import Caller
 
 
 class SimConnection:
@@ -189,7 +190,8 @@ class SimServer(NodeHttp):
 
         def accept_client(stream: Stream) -> None:
             self._served = [one for one in self._served if not one.session.closed]
-            self._served.append(_Served(stream, session))
+            make = session if stream.source == CLIENTS else partial(session, caller=Caller(peer=True))
+            self._served.append(_Served(stream, make))
 
         self._host.accept = accept_client
 
