@@ -7,8 +7,10 @@ Invariant: changes that exceed a bound are never dropped silently: `complete` tu
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from itertools import groupby
 from operator import attrgetter
+from typing import TypeVar
 
 import msgspec
 
@@ -21,18 +23,32 @@ BLOCK_OVERHEAD_BYTES = 64  # a stored block's key and headers
 REVISION_BYTES_MAX = 12 * MIB  # the old and new values of one revision
 PREVIOUS_BYTES_MAX = 128 * MIB  # the old values of one entry; 1,024 deletes could otherwise hold a gigabyte
 
+T = TypeVar("T")
+Lifetime = tuple[int, int]
+"""A key's remaining TTL in milliseconds, and its lease. 0 = none."""
+
+
+class PinnedChange(Change, gc=False, frozen=True):
+    """A change as stored while the shard has pins. Decoding it as a Change ignores the extra field."""
+
+    lifetime: Lifetime = (0, 0)  # of the previous record
+
+
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(list[Change]).decode
+_decode_pinned = msgspec.msgpack.Decoder(list[PinnedChange]).decode
 
 
 class ChangeLog:
-    __slots__ = ("after", "changes", "complete", "previous_bytes")
+    __slots__ = ("after", "changes", "complete", "lifetimes", "previous_bytes")
 
-    def __init__(self, after: int) -> None:
+    def __init__(self, after: int, *, pinned: bool = False) -> None:
         self.after = after  # the shard's revision before the first change
         self.changes: list[Change] = []
         self.complete = True
         self.previous_bytes = 0
+        self.lifetimes: dict[bytes, Lifetime] | None = {} if pinned else None
+        """By user key, as of `after`. Pins fall between logs, so snapshots need only each key's first change."""
 
     def add(self, change: Change) -> None:
         if change.previous is not None:
@@ -56,7 +72,7 @@ class ChangeLog:
         """(last revision, data) of each block. Check `complete` afterwards."""
         if not self.changes or not self.complete:
             return []
-        if self.previous_bytes <= BLOCK_BYTES and len(data := _encode(self.changes)) <= BLOCK_BYTES:
+        if self.previous_bytes <= BLOCK_BYTES and len(data := self._encode(self.changes)) <= BLOCK_BYTES:
             return [(self.changes[-1].revision, data)]
         parts: list[list[Change]] = []
         room = 0
@@ -71,18 +87,35 @@ class ChangeLog:
                 room = BLOCK_BYTES
             parts[-1] += changes
             room -= size
-        return [(part[-1].revision, _encode(part)) for part in parts]
+        return [(part[-1].revision, self._encode(part)) for part in parts]
+
+    def _encode(self, changes: list[Change]) -> bytes:
+        if lifetimes := self.lifetimes:
+            changes = [
+                PinnedChange(one.key, one.revision, one.record, one.previous, lifetimes.get(one.key, (0, 0)))
+                for one in changes
+            ]
+        return _encode(changes)
 
 
 def change_bytes(change: Change) -> int:
     """An upper bound on the encoded size."""
     record, previous = change.record, change.previous
-    return 84 + len(change.key) + (len(record.value) if record else 0) + (len(previous.value) if previous else 0)
+    return 104 + len(change.key) + (len(record.value) if record else 0) + (len(previous.value) if previous else 0)
 
 
 def decode_block(data: bytes) -> list[Change]:
     """Raises DamagedRecord."""
+    return _decoded(_decode, data)
+
+
+def decode_pinned_block(data: bytes) -> list[PinnedChange]:
+    """Raises DamagedRecord."""
+    return _decoded(_decode_pinned, data)
+
+
+def _decoded(decode: Callable[[bytes], T], data: bytes) -> T:
     try:
-        return _decode(data)
+        return decode(data)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise DamagedRecord(f"a history block cannot be decoded: {error}") from None

@@ -6,6 +6,7 @@ deletes the blocks that no shard lists. All keys here are user keys.
 
 Invariant: every change of a key above the key's floor is in a span.
 Invariant: spans are sorted by `after`. A key's revision only rises, so this is the order of each key's changes.
+Invariant: no pin is below the floor of its range. Compaction that has to pass a pin drops it.
 """
 
 from __future__ import annotations
@@ -15,13 +16,16 @@ from collections.abc import Sequence
 import msgspec
 from msgspec.structs import replace
 
+from kvstore.base.limits import MIB
 from kvstore.base.position import Piece, Position, overlap
 from kvstore.base.shards import ShardDescriptor, user_bounds
+from kvstore.state.pins import Pins, clipped
 from kvstore.storage.planes import BlockRange
 
 SPANS_PER_LIMIT = 16  # history is compacted in steps of this fraction of its time or size limit
 SPANS_MAX = 256  # reached only by many splits and merges within the retention time
 FLOORS_MAX = 256
+PINNED_BYTES_MAX = 256 * MIB  # what pins may keep beyond the size limit
 GAP_MAX = 1 << 32  # recovery skips more revisions; a span must not cover blocks that lost entries left there
 
 
@@ -57,6 +61,7 @@ class History(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unk
     end: bytes
     spans: tuple[Span, ...] = ()
     size: int = 0
+    pins: Pins = ()
 
     @classmethod
     def empty(cls, shard: ShardDescriptor, revision: int) -> History:
@@ -79,48 +84,68 @@ class History(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unk
             last is not None
             and (last.origin, last.version) == (shard.id, shard.version)
             and after - last.upto < GAP_MAX
-            and SPANS_PER_LIMIT * last.size < settings.history_bytes
-            and SPANS_PER_LIMIT * (stamp - last.first_stamp) < settings.history_ms
+            and not self._is_complete(last, settings, stamp)
         ):
             spans = (*spans[:-1], replace(last, upto=upto, last_stamp=stamp, size=last.size + size))
         else:
             spans = (*spans, Span(after, upto, shard.id, shard.version, *user_bounds(shard), stamp, stamp, size))
-        history = History(self.floors, self.end, spans, self.size + size)
+        history = History(self.floors, self.end, spans, self.size + size, self.pins)
         if history.size > settings.history_bytes or len(spans) > SPANS_MAX:
             return history.compacted(settings, stamp)
         return history
 
-    def due_at(self, settings: Settings) -> int | None:
-        """The timestamp from which `compacted` drops a span for its age."""
-        return min([span.last_stamp + settings.history_ms for span in self.spans], default=None)
+    def _is_complete(self, span: Span, settings: Settings, stamp: int) -> bool:
+        if self.pins and (not settings.retains or 2 * len(self.spans) > SPANS_MAX):  # pins must not run out of spans
+            return SPANS_MAX // 4 * span.size >= settings.history_bytes + PINNED_BYTES_MAX
+        return (
+            SPANS_PER_LIMIT * span.size >= settings.history_bytes
+            or SPANS_PER_LIMIT * (stamp - span.first_stamp) >= settings.history_ms
+        )
 
-    def compacted(self, settings: Settings, stamp: int) -> History:
-        """Drop the oldest spans until the rest is within the limits."""
+    def _is_pinned(self, span: Span) -> bool:
+        return any(pin.revision < span.upto and overlap(pin.start, pin.end, span.start, span.end) for pin in self.pins)
+
+    def due_at(self, settings: Settings) -> int | None:
+        """The timestamp from which `compacted` drops a span or a pin for its age."""
+        times = [pin.until for pin in self.pins]
+        if self.spans and not self._is_pinned(oldest := min(self.spans, key=_age)):
+            times.append(oldest.last_stamp + settings.history_ms)
+        return min(times, default=None)
+
+    def compacted(self, settings: Settings, stamp: int, *, disk_full: bool = False) -> History:
+        """Drop expired pins, and the oldest spans until the rest is within the limits."""
+        live = replace(self, pins=tuple(pin for pin in self.pins if pin.until > stamp))
+        size_max = settings.history_bytes + (0 if disk_full else PINNED_BYTES_MAX)
         floor, size = self.floor(), self.size
-        spans = sorted(self.spans, key=lambda span: (span.last_stamp, span), reverse=True)
-        while spans and (
-            size > settings.history_bytes
-            or len(spans) > SPANS_MAX
-            or spans[-1].last_stamp + settings.history_ms <= stamp
-        ):
-            span = spans.pop()
-            size -= span.size
+        spans = sorted(self.spans, key=_age, reverse=True)
+        while spans:
+            span = spans[-1]
+            due = size > settings.history_bytes or span.last_stamp + settings.history_ms <= stamp
+            if size <= size_max and len(spans) <= SPANS_MAX and (not due or live._is_pinned(span)):
+                break
+            size -= spans.pop().size
             floor.advance(span.start, span.end, span.upto)
-        return _history(floor, spans)
+        return live if len(spans) == len(self.spans) else _history(floor, spans, live.pins)
 
     def narrowed(self, shard: ShardDescriptor) -> History:
         """The history of one half of a split."""
         start, end = user_bounds(shard)
         floor = Position([(low, revision) for low, _, revision in self.floor().within(start, end)], end)
-        return _history(floor, [span for span in self.spans if overlap(start, end, span.start, span.end)])
+        spans = [span for span in self.spans if overlap(start, end, span.start, span.end)]
+        return _history(floor, spans, clipped(self.pins, start, end))
 
     def joined(self, right: History) -> History:
         """The history after a merge. The halves of an earlier split have spans in common."""
-        return _history(Position(self.floors + right.floors, right.end), list({*self.spans, *right.spans}))
+        floor = Position(self.floors + right.floors, right.end)
+        return _history(floor, list({*self.spans, *right.spans}), self.pins + right.pins)
 
 
-def _history(floor: Position, spans: Sequence[Span]) -> History:
-    pieces = floor.pieces()
-    if len(pieces) > FLOORS_MAX:
-        pieces = [(floor.start, max(revision for _, revision in pieces))]
-    return History(tuple(pieces), floor.end, tuple(sorted(spans)), sum(span.size for span in spans))
+def _age(span: Span) -> tuple[int, Span]:
+    return span.last_stamp, span
+
+
+def _history(floor: Position, spans: Sequence[Span], pins: Pins) -> History:
+    if len(floor) > FLOORS_MAX:
+        floor = Position([(floor.start, max(revision for _, revision in floor.pieces()))], floor.end)
+    pins = tuple(pin for pin in pins if all(at <= pin.revision for _, _, at in floor.within(pin.start, pin.end)))
+    return History(tuple(floor.pieces()), floor.end, tuple(sorted(spans)), sum(span.size for span in spans), pins)

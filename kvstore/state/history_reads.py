@@ -28,6 +28,7 @@ from kvstore.base.position import Position, overlap
 from kvstore.state.change_log import decode_block
 from kvstore.state.data import ShardData
 from kvstore.state.history import History, Span
+from kvstore.state.overlay import Overlay
 from kvstore.storage.planes import block_bounds
 
 READ_BYTES_MAX = MIB
@@ -92,12 +93,8 @@ class HistoryReader:
     def get_at(self, read: GetAt) -> Found | int | Failure | None:
         """The key's first change after the revision holds the answer."""
         key, revision = read.key, read.revision
-        if revision > self._revision:
-            return Failure(
-                int(Code.INVALID), f"Revision {revision} is in the future; the shard is at {self._revision}."
-            )
-        if revision < self._floor.at(key):
-            return compacted(revision, self._floor.at(key))
+        if (refused := self.refusal(key, key + b"\0", revision)) is not None:
+            return refused
         current = self._store.get(self._prefix + key)
         if current is not None and current.mod_revision <= revision:
             return current
@@ -108,6 +105,24 @@ class HistoryReader:
                         return change.previous
                 revision = last
         return current if self._budget > 0 else revision
+
+    def refusal(self, start: bytes, end: bytes, revision: int) -> Failure | None:
+        """Why the range cannot be read at this revision."""
+        if revision > self._revision:
+            message = f"Revision {revision} is in the future; the shard is at {self._revision}."
+            return Failure(int(Code.INVALID), message)
+        floor = max([floor for _, _, floor in self._floor.within(start, end)], default=0)
+        return compacted(revision, floor) if revision < floor else None
+
+    def extend(self, overlay: Overlay, focus: bytes, *, reverse: bool) -> bool:
+        """Add the blocks that the overlay lacks, and return whether it is now up to date."""
+        for span in self._spans:
+            for last, data in self._blocks(span, overlay.read_upto(span)):
+                self._budget -= len(data)
+                overlay.add(span, last, data, focus, reverse=reverse)
+            if self._budget <= 0 and overlay.read_upto(span) < span.upto:
+                return False
+        return True
 
     def key_history(self, read: KeyHistory) -> HistoryPage:
         key, floor = read.key, self._floor.at(read.key)

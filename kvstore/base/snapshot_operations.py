@@ -1,0 +1,114 @@
+"""Snapshot operations and tokens. A snapshot is a Position whose history is pinned.
+
+Callers send TakeSnapshot or RenewSnapshot as a read, alone in its frame, and the receiving node carries it out. They
+then read with GetAt and ScanAt at the position's revisions.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Literal, NamedTuple
+
+import msgspec
+
+from kvstore.base.errors import Invalid, InvalidResumeToken, TooLarge
+from kvstore.base.limits import LONG_KEY_BYTES_MAX
+from kvstore.base.position import Position
+from kvstore.base.resume_token import decode_token, encode_token
+
+SNAPSHOT_TTL_MS = 60_000
+SNAPSHOT_TTL_MS_MIN = 1_000
+SNAPSHOT_TTL_MS_MAX = 600_000
+PIN_ID_BYTES = 16
+_TOKEN_HEAD = re.compile(rf"s([0-9a-f]{{{2 * PIN_ID_BYTES}}})")
+
+
+class OfRange(msgspec.Struct, array_like=True, gc=False):
+    seq: int
+    start: bytes
+    end: bytes  # b"" = the end of the keyspace
+    ttl_ms: int
+
+    @property
+    def key(self) -> bytes:
+        return self.start
+
+
+class TakeSnapshot(OfRange, tag=40, gc=False):
+    """Returns SnapshotTaken."""
+
+
+class RenewSnapshot(OfRange, tag=41, gc=False):
+    """Restarts the TTL, or releases the snapshot with 0, and returns `ttl_ms`. The range must be the token's."""
+
+    token: str
+
+
+PinAction = Literal["pin", "lock", "unlock", "renew", "release"]
+
+
+class ChangePin(OfRange, tag=42, gc=False):
+    """One step of a snapshot, for a range within one shard (state/pins.py). Only nodes send it."""
+
+    pin: bytes
+    action: PinAction
+    revision: int = 0  # the snapshot's, for "unlock" and "renew"
+
+
+class SnapshotTaken(msgspec.Struct, array_like=True, tag=21, gc=False, frozen=True):
+    token: str
+
+
+class SnapshotToken(NamedTuple):
+    pin: bytes
+    origin: bytes  # see `resume_token.origin_of`
+    position: Position
+
+    def encode(self) -> str:
+        return f"s{self.pin.hex()}{encode_token(self.origin, self.position)}"
+
+    @classmethod
+    def decode(cls, text: str, origin: bytes | None = None) -> SnapshotToken:
+        """Raises Invalid, also if the token does not have the given origin."""
+        head = _TOKEN_HEAD.match(text)
+        try:
+            token = head and cls(bytes.fromhex(head[1]), *decode_token(text[head.end() :]))
+        except InvalidResumeToken:
+            token = None
+        if token is None or any(revision < 0 for _, revision in token.position.pieces()):
+            raise Invalid("the snapshot token is malformed")
+        if origin not in (None, token.origin):
+            raise Invalid("the snapshot belongs to another cluster or keyspace")
+        return token
+
+    def revision_of(self, key: bytes) -> int:
+        """Raises Invalid."""
+        if key < self.position.start or b"" < self.position.end <= key:
+            raise Invalid("the key is outside the snapshot's range")
+        return self.position.at(key)
+
+    def bounds(self, start: bytes, end: bytes) -> tuple[bytes, bytes]:
+        """Replace empty bounds with the snapshot's. Raises Invalid if the range extends beyond it."""
+        first, last = self.position.start, self.position.end
+        start, end = start or first, end or last
+        if start < first or b"" < last < end or b"" < end < start:
+            raise Invalid("the range extends beyond the snapshot's")
+        return start, end
+
+    def first_part(self, start: bytes, end: bytes, *, reverse: bool) -> tuple[bytes, bytes, int]:
+        """(start, end, revision) of the part that a scan reads first. The range is from `bounds`, and not empty."""
+        parts = self.position.within(start, end)
+        return list(parts)[-1] if reverse else next(parts)
+
+
+def check_snapshot_operation(operation: OfRange) -> None:
+    """Raises Invalid or TooLarge."""
+    if max(len(operation.start), len(operation.end)) > LONG_KEY_BYTES_MAX:
+        raise TooLarge(f"a range bound exceeds {LONG_KEY_BYTES_MAX} bytes")
+    if b"" < operation.end <= operation.start:
+        raise Invalid("a snapshot's range start must be less than its end")
+    releases = operation.ttl_ms == 0 and not isinstance(operation, TakeSnapshot)
+    if not releases and not SNAPSHOT_TTL_MS_MIN <= operation.ttl_ms <= SNAPSHOT_TTL_MS_MAX:
+        raise Invalid(f"a snapshot's TTL must be {SNAPSHOT_TTL_MS_MIN // 1000} to {SNAPSHOT_TTL_MS_MAX // 1000} seconds")
+    if isinstance(operation, ChangePin) and len(operation.pin) != PIN_ID_BYTES:
+        raise Invalid(f"a pin id must have {PIN_ID_BYTES} bytes")

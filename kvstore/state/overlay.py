@@ -1,0 +1,111 @@
+"""An overlay turns a shard's current records into those of a past revision.
+
+It holds what each key's first change after that revision replaced. Overlays are local caches, and never affect apply.
+All keys here are user keys.
+
+Invariant: an overlay has every changed key of its range, for the blocks added so far. It stays within its size limit
+           by narrowing the range.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Hashable
+from itertools import accumulate
+from typing import NamedTuple
+
+from kvstore.base.limits import MIB
+from kvstore.base.operations import Found
+from kvstore.base.position import overlap
+from kvstore.state.change_log import Lifetime, decode_pinned_block
+from kvstore.state.history import Span
+
+OVERLAY_BYTES_MAX = 8 * MIB
+CACHE_BYTES_MAX = 64 * MIB  # per node
+CACHE_OVERLAYS_MAX = 256
+ENTRY_BYTES = 256  # Python's overhead
+
+
+class Replaced(NamedTuple):
+    record: Found | None  # None = the key did not exist
+    lifetime: Lifetime
+
+
+class Overlay:
+    def __init__(self, start: bytes, end: bytes, revision: int) -> None:
+        self.start, self.end = start, end
+        self.revision = revision
+        self.replaced: dict[bytes, Replaced] = {}
+        self.size = 0
+        self._keys: list[bytes] = []
+        self._sorted = True
+        self._read: dict[tuple[int, int], int] = {}  # by span: the last revision added
+
+    def read_upto(self, span: Span) -> int:
+        """The revision after which the span's blocks still have to be added."""
+        if overlap(self.start, self.end, span.start, span.end) is None:
+            return span.upto
+        return self._read.get((span.origin, span.after), max(span.after, self.revision))
+
+    def add(self, span: Span, last: int, block: bytes, focus: bytes, *, reverse: bool = False) -> None:
+        """Add the next block, in the order of spans. The range keeps serving `focus`. Raises DamagedRecord."""
+        for change in decode_pinned_block(block):
+            key = change.key
+            if change.revision > self.revision and key not in self.replaced and self.serves(key, reverse=False):
+                self.replaced[key] = Replaced(change.previous, change.lifetime)
+                self.size += self._size_of(key)
+                self._keys.append(key)
+                self._sorted = False
+        self._read[span.origin, span.after] = last
+        if self.size > OVERLAY_BYTES_MAX:
+            self._narrow(focus, reverse=reverse)
+
+    def serves(self, focus: bytes, *, reverse: bool) -> bool:
+        """Whether a scan can begin here: `focus` is its start or, in reverse, its exclusive end."""
+        if reverse:
+            return focus == self.end or (self.start < focus and (not self.end or focus < self.end))
+        return self.start <= focus and (not self.end or focus < self.end)
+
+    def keys(self, start: bytes, end: bytes) -> list[bytes]:
+        keys = self._keys
+        if not self._sorted:
+            keys.sort()
+            self._sorted = True
+        return keys[bisect_left(keys, start) : bisect_left(keys, end) if end else None]
+
+    def _size_of(self, key: bytes) -> int:
+        record = self.replaced[key].record
+        return ENTRY_BYTES + len(key) + (len(record.value) if record else 0)
+
+    def _narrow(self, focus: bytes, *, reverse: bool) -> None:
+        ahead = self.keys(b"", focus)[::-1] if reverse else self.keys(focus, b"")
+        kept = max(1, bisect_left(list(accumulate(map(self._size_of, ahead))), OVERLAY_BYTES_MAX * 3 // 4))
+        if reverse:
+            self.start, self.end = ahead[kept - 1] if kept < len(ahead) else self.start, focus
+        else:
+            self.start, self.end = focus, ahead[kept] if kept < len(ahead) else self.end
+        self._keys = self.keys(self.start, self.end)
+        self.replaced = {key: self.replaced[key] for key in self._keys}
+        self.size = sum(map(self._size_of, self._keys))
+
+
+class OverlayCache:
+    """The most recently used overlays of a node, so that a page reads only the history added since the last one."""
+
+    def __init__(self) -> None:
+        self._shards: dict[Overlay, Hashable] = {}
+
+    def find(self, shard: Hashable, fresh: Overlay, focus: bytes, *, reverse: bool) -> Overlay:
+        """An overlay of the shard at the revision of `fresh` that serves `focus`, or else `fresh`."""
+        found = fresh
+        for one, owner in self._shards.items():
+            if one.revision == fresh.revision and owner == shard and one.serves(focus, reverse=reverse):
+                found = one
+        self._shards.pop(found, None)
+        size = OVERLAY_BYTES_MAX + sum(one.size for one in self._shards)
+        while size > CACHE_BYTES_MAX or len(self._shards) >= CACHE_OVERLAYS_MAX:
+            oldest = next(iter(self._shards))
+            size -= oldest.size
+            del self._shards[oldest]
+        self._shards[found] = shard
+        return found
