@@ -9,14 +9,15 @@ from __future__ import annotations
 
 import logging
 import socket
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 import msgspec
 from aiohttp import web
 
 from kvstore.admin.node_admin import NodeAdmin
-from kvstore.admin.peer_api import ADMIN_PATH, AUTH_HEADER, FOUNDING_PATH, check_signature
+from kvstore.admin.peer_api import ADMIN_PATH, AUTH_HEADER, FOUNDING_PATH, check_headers, check_signature
 from kvstore.api.app import build_app
 from kvstore.api.browser_guard import BrowserGuard
 from kvstore.api.rest.body import BodyReader, decode_json
@@ -91,6 +92,7 @@ class NodeHttp:
         self._secrets = config.cluster_secrets
         self._guard = BrowserGuard(config.allowed_origins, (config.listen, config.advertise_address))
         self._bodies = BodyReader()
+        self._unverified_bodies = BodyReader(bytes_total_max=4 * ADMIN_BODY_BYTES_MAX)  # cannot starve other uploads
         self._runners: list[ApiRunner] = []  # the last one serves
         self._admin: NodeAdmin | None = None
         self._refusal_logged_ms = -REFUSAL_LOG_MS
@@ -184,7 +186,10 @@ class NodeHttp:
         return response
 
     async def _administer(self, request: web.Request) -> web.Response:
-        body = await self._bodies.read(request, ADMIN_BODY_BYTES_MAX, "request")
+        with self._logging_refusal(request):
+            verified = check_headers(self._secrets, request.headers, now_ms=self._clock.wall_ms(), path=ADMIN_PATH)
+        bodies = self._bodies if verified else self._unverified_bodies
+        body = await bodies.read(request, ADMIN_BODY_BYTES_MAX, "request")
         self._check(request, ADMIN_PATH, body)
         assert self._admin is not None
         wanted = decode_json(msgspec.json.Decoder(AdminRequest).decode, body, "request")
@@ -194,9 +199,15 @@ class NodeHttp:
     def _check(self, request: web.Request, path: str, body: bytes) -> None:
         now_ms = self._clock.wall_ms()
         value = request.headers.get(AUTH_HEADER, "")
-        try:
+        with self._logging_refusal(request):
             check_signature(self._secrets, value, now_ms=now_ms, path=path, body=body)
+
+    @contextmanager
+    def _logging_refusal(self, request: web.Request) -> Iterator[None]:
+        try:
+            yield
         except Unauthenticated as error:
+            now_ms = self._clock.wall_ms()
             if now_ms - self._refusal_logged_ms >= REFUSAL_LOG_MS:  # a joining node retries continuously
                 self._refusal_logged_ms = now_ms
                 logger.warning("rejected a peer request from %s: %s", request.remote, error.message)
