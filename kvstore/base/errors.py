@@ -125,6 +125,11 @@ REASONS: Mapping[str, CodeInfo] = {
         meaning="A transaction or snapshot holds a lock on the key.",
         hint="Retry. If the error persists, run `kvctl status`: the transaction may be waiting for another shard.",
     ),
+    "fence_lost": replace(
+        CODES[Code.CONFLICT],
+        meaning="The lock that fences this write is no longer held.",
+        hint="Acquire the lock again, and reread the data that it protects.",
+    ),
     "lease_not_found": replace(
         CODES[Code.NOT_FOUND],
         meaning="The lease does not exist: it has expired or was revoked.",
@@ -239,6 +244,10 @@ class InvalidResumeToken(Invalid):
     reason = "invalid_resume_token"
 
 
+class FenceLost(Conflict):
+    reason = "fence_lost"
+
+
 class Locked(Overloaded):
     reason = "locked"
 
@@ -269,7 +278,7 @@ ERRORS: Mapping[Code, type[KVError]] = {
 assert set(ERRORS) == set(Code)
 _BY_REASON = {
     (kind.code, kind.reason): kind
-    for kind in (RateLimited, QuotaExceeded, KeyspaceSuspended, InvalidResumeToken, Locked, LeaseNotFound)
+    for kind in (RateLimited, QuotaExceeded, KeyspaceSuspended, InvalidResumeToken, Locked, LeaseNotFound, FenceLost)
 }
 
 
