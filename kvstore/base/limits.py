@@ -23,6 +23,10 @@ FORMAT_VERSION_AT_REST = 1  # after a clean shutdown, when older releases can op
 STREAM_PROTOCOL = 1  # of the client stream
 PEER_PROTOCOL = 1  # between nodes
 REVISION_RESTORED_MAX = (1 << 53) - 1  # the largest integer that a JSON number holds exactly
+TXN_VISITED_KEYS_MAX = 25_000  # read by a transaction in one shard; like the next three, it decides results in apply
+TXN_VISITED_BYTES_MAX = 64 * MIB
+PREPARED_BYTES_MAX = 8 * MIB  # locks, pending writes and commit records per shard; a merge can double it
+PREPARED_ATTEMPTS_MAX = 1_024  # transactions that hold locks in one shard
 
 # SOFT: best kept equal on all nodes, but differences are safe.
 VALUE_BYTES_MAX = 1 * MIB  # one value must not stall the loop: 1 MiB takes about 1 ms to copy, check and write
@@ -48,6 +52,9 @@ SERVE_SECONDS_MAX = 0.002  # time for one shard's reads per iteration
 APPLY_SECONDS_MAX = 0.01  # time for applying per iteration; cold keys may need disk reads
 STAGED_BYTES_MAX = 32 * MIB  # commands not yet proposed, per replica; then OVERLOADED
 UNCOMMITTED_BYTES_MAX = 64 * MIB  # proposed but uncommitted, per replica; then OVERLOADED
+LOCK_WAIT_MS = 1_000  # how long a replica holds a frame that met a lock; then the caller retries
+LOCK_WAIT_MIXED_MS = 50  # the same if other operations of the frame already have results
+LOCK_WAITERS_MAX = 1_024  # frames per replica
 PENDING_READS_MAX = 100_000  # reads waiting for a read index, per replica
 MEMTABLE_BYTES_MAX = 192 * MIB  # applied but unflushed, per node; then OVERLOADED
 MEMTABLE_COMMANDS_MAX = 800_000

@@ -92,6 +92,8 @@ _COUNTERS: tuple[tuple[str, str, str], ...] = (
     ("merges", "kvstore_shard_merges", "Merges applied, counted by every replica."),
     ("sessions_expired", "kvstore_sessions_expired", "Mutations rejected with SESSION_EXPIRED."),
     ("keys_expired", "kvstore_keys_expired", "Keys deleted by their TTL, counted by the leader."),
+    ("lock_waits", "kvstore_lock_conflicts", "Operations that met a transaction's lock."),
+    ("lock_refusals", "kvstore_lock_refusals", "Operations refused because of a lock; the caller retries them."),
     ("watch_events", "kvstore_watch_events", "Events sent to watchers."),
     ("watch_catchups", "kvstore_watch_catchups", "Times a watch read history to catch up."),
     ("clock_jumps", "kvstore_clock_jumps",
@@ -236,6 +238,8 @@ class Metrics:
         self.merges = 0
         self.sessions_expired = 0
         self.keys_expired = 0
+        self.lock_waits = 0
+        self.lock_refusals = 0
         self.watch_events = 0
         self.watch_catchups = 0
         self.clock_jumps = 0

@@ -19,7 +19,8 @@ from kvstore.replica.replica import Replica
 from kvstore.replica.splits import PendingChild, apply_split
 from kvstore.state.apply import STALE_ROUTE
 from kvstore.state.command import DecodedWrite, Split, decode_payload
-from kvstore.state.shard import SESSION_EXPIRED, ShardState
+from kvstore.state.exactly_once import SESSION_EXPIRED
+from kvstore.state.shard import ShardState
 from raft import Entry, EntryKind, Ready, decode_change
 
 logger = logging.getLogger(__name__)
@@ -51,6 +52,7 @@ class Applier:
                 if held := not self._apply_entry(replica, committed[0]):
                     break
                 replica.raw.applied_to(committed.popleft().index)
+                replica.follow_locks()
         except (AssertionError, DamagedRecord) as error:
             applied = replica.state.applied_index if replica.state else 0
             logger.exception("group %d: apply failed after index %d; stopping the replica", replica.group, applied)
@@ -113,7 +115,7 @@ class Applier:
         writes: list[DecodedWrite],
         own: ProposedEntry | None,
     ) -> None:
-        environment = replica.environment
+        environment, releases = replica.environment, state.locks.releases
         try:
             answers = state.apply_entry(entry.index, entry.term, stamp, writes)
         except BaseException:
@@ -139,6 +141,8 @@ class Applier:
                     pass
                 elif results and all(result is STALE_ROUTE for result in results):
                     request.answer(replica.refuse_route(request.frame_id, request.write.operations))
+                elif state.locks.parts or state.locks.releases != releases:
+                    replica.lock_waits.answer(request, Results(request.frame_id, stamp, results))
                 else:
                     request.answer(Results(request.frame_id, stamp, results))
                 request.release()

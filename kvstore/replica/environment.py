@@ -79,6 +79,7 @@ class Environment:
     settings_of: Callable[[int], Settings | None] = lambda keyspace: None
     """What a keyspace's shards should use; None = leave them alone. Replaced whenever the policy changes."""
     upkeep_wanted: dict[int, None] = field(default_factory=dict)  # groups that host/upkeep should visit, in order
+    unresolved: dict[int, None] = field(default_factory=dict)  # groups that may have locks or commit records
     long_work: LongWork = field(default_factory=LongWork)
     slow: SlowLog = field(init=False)
     cluster_time: ClusterTime = field(init=False)

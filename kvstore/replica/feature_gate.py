@@ -12,12 +12,13 @@ from kvstore.base.errors import Code
 from kvstore.base.limits import KEY_BYTES_MAX, LONG_KEY_BYTES_MAX
 from kvstore.base.operations import Batch, DeleteRange, Get, Mutation, Put, ReadChanges, ReadOperation, Restore, Scan
 from kvstore.base.stream import Refused
+from kvstore.base.two_phase import TWO_PHASE, Prepare
 from kvstore.base.versions import Feature
 from kvstore.replica.environment import Environment
 from kvstore.replica.requests import refusal
 from kvstore.state.shard import ShardState
 
-_NEED_ACTIVATION = (ops.TimedPut, ops.TimedCas, ops.TimedRestore, ops.Incr, ops.SetTtl)
+_NEED_ACTIVATION = (ops.TimedPut, ops.TimedCas, ops.TimedRestore, ops.Incr, ops.SetTtl, ops.Txn, *TWO_PHASE)
 
 
 def check_features(
@@ -53,7 +54,7 @@ def _needs_activation(operation: Mutation | ReadOperation) -> bool:
     return isinstance(operation, _NEED_ACTIVATION)
 
 
-def _longest_key(operation: Mutation | ReadOperation) -> int:
+def _longest_key(operation: Mutation | ReadOperation | ops.Condition) -> int:
     match operation:
         case Batch():
             return max([len(one.key) for one in operation.operations], default=0)
@@ -61,6 +62,14 @@ def _longest_key(operation: Mutation | ReadOperation) -> int:
             return max(len(operation.start), len(operation.end))
         case Restore():
             return max([len(operation.key), *[len(one.key) for one in operation.records]])
+        case ops.Txn():
+            return max(map(_longest_key, (*operation.conditions, *operation.then, *operation.otherwise)), default=0)
+        case ops.RangeIs():
+            return max(len(bound.removesuffix(b"\0")) for bound in (operation.start, operation.end))
+        case Prepare():
+            return 0 if operation.txn is None else _longest_key(operation.txn)
+        case _ if isinstance(operation, TWO_PHASE):
+            return 0  # must reach the shard even if the transaction was refused
         case ReadChanges():
             return 0  # the bounds of a position lie between keys
         case _:

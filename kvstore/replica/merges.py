@@ -64,6 +64,7 @@ def apply_merge_step(
 def _retire_source(replica: Replica, target: Replica) -> None:
     """Redirect the requests of a merged source, which the host has already removed, to the target."""
     replica.state = None
+    replica.lock_waits.end_all()
     route = target.route()
     routes = () if route is None else (route,)
     replica.proposals.refuse_all(Code.STALE_ROUTE, MOVED.message, routes)

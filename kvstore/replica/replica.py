@@ -18,7 +18,7 @@ from collections.abc import Callable, Collection, Sequence
 from kvstore.base.config import ReadMode
 from kvstore.base.errors import Code, DamagedRecord
 from kvstore.base.limits import DEADLINE_MS_MAX, SERVE_SECONDS_MAX
-from kvstore.base.operations import Delete, DeleteRange, Mutation, ReadOperation, first_key
+from kvstore.base.operations import Mutation, ReadOperation, first_key
 from kvstore.base.shards import Route, ShardDescriptor
 from kvstore.base.stream import LINEARIZABLE, Mutate, Read, Refused, Results
 from kvstore.base.versions import Feature
@@ -27,15 +27,18 @@ from kvstore.replica.countdown import Countdown
 from kvstore.replica.environment import Environment
 from kvstore.replica.feature_gate import check_features
 from kvstore.replica.healing import Healing
+from kvstore.replica.lock_waits import LockWaits
 from kvstore.replica.maintainer import FULL_DISK, Maintainer
 from kvstore.replica.membership import was_removed
 from kvstore.replica.proposals import Proposals
 from kvstore.replica.read_queue import Reads, Round
-from kvstore.replica.requests import AdminRequest, ReadRequest, ReplyTo, WriteRequest, refusal
+from kvstore.replica.requests import AdminRequest, Answer, ReadRequest, ReplyTo, WriteRequest, refusal
 from kvstore.replica.routes import route_of
 from kvstore.replica.split_hints import SplitHints
 from kvstore.replica.write_command import command_of
+from kvstore.replica.write_kinds import adds_no_data, is_essential
 from kvstore.state.command import AdminCommand, DecodedWrite, PrepareMerge
+from kvstore.state.locks import LOCKED
 from kvstore.state.shard import ShardState
 from kvstore.state.stamp import StampClock
 from kvstore.storage.protocol import GroupLog
@@ -71,6 +74,7 @@ class Replica:
         self.environment = environment
         self.proposals = Proposals()
         self.maintainer = Maintainer(self.proposals, environment)
+        self.lock_waits = LockWaits(self.proposals, environment)
         self.splits = SplitHints()
         self._freezing: AdminRequest | None = None  # a staged or proposed PrepareMerge
         self.reads = Reads(prefix=f"{replica_id}.{environment.boot}.".encode())
@@ -97,6 +101,7 @@ class Replica:
         if state is not None:
             self.countdown = Countdown(state.timers, environment.clock)
             self.learn_membership()
+            self.follow_locks()
 
     # -- status -----------------------------------------------------------------------------------------------------
 
@@ -137,6 +142,8 @@ class Replica:
         """Whether any timer is running. If not, the host stops ticking this replica."""
         if self.failed or self.installing:
             return False
+        if self.state is not None and self.state.locks.parts:
+            return True  # a request may start to wait at any time
         waits = self.reads.rounds or self.reads.waiting or self.healing.damaged or self._deposed_at_ms >= 0
         return not self.raw.asleep or bool(waits) or self._held_at_ms >= 0
 
@@ -242,15 +249,19 @@ class Replica:
         """Check and queue a frame of mutations, or refuse it definitely at once."""
         refused = self._check_frame(frame, operations)
         if refused is None:
-            only_deletes = self.environment.disk_full and all(type(one) in (Delete, DeleteRange) for one in operations)
+            only_deletes = self.environment.disk_full and all(map(adds_no_data, operations))
             code = self.environment.refuses_writes(only_deletes=only_deletes)
-            if code is not None:
+            if code is not None and not is_essential(operations):
                 refused = refusal(frame.id, code)
         if refused is not None:
             self.environment.metrics.proposals_dropped += len(operations) if refused.code == Code.OVERLOADED else 0
             reply(self._known_answer(frame, operations) or refused)
             return None
         assert self.state is not None
+        if self.lock_waits.waiters and self.lock_waits.overtakes(operations):
+            self.environment.metrics.lock_refusals += len(operations)
+            reply(Results(frame.id, self.state.stamp, [LOCKED] * len(operations)))
+            return None
         self.maintainer.configure(self.state, self.raw.term)  # first, so that the settings apply to this write
         write = command_of(frame, self.environment)
         now_ms = self.environment.clock.boot_ms()
@@ -264,9 +275,11 @@ class Replica:
             arrived_ms=now_ms,
         )
         if not self.proposals.stage(request):
-            self.environment.metrics.proposals_dropped += len(operations)
-            reply(refusal(frame.id, Code.OVERLOADED, "too many writes are queued for this shard"))
-            return None
+            if not is_essential(operations):
+                self.environment.metrics.proposals_dropped += len(operations)
+                reply(refusal(frame.id, Code.OVERLOADED, "too many writes are queued for this shard"))
+                return None
+            self.proposals.add(request)
         if self.environment.disk_full and self.state.settings is not None:
             self.maintainer.stage(self.state, FULL_DISK)  # or a flush would store the deleted values as history
         return request
@@ -351,7 +364,7 @@ class Replica:
                     if self._answer_by_lease(request):
                         return None
             elif self._answer_stale(request):
-                return None
+                return None if request.reply is None else request  # it waits for a lock
         except DamagedRecord as error:
             self.mark_corrupt(error)
         if self.failed:
@@ -371,7 +384,7 @@ class Replica:
         if state.applied_index < raw.commit or not raw.lease_valid(clock.boot_ms()):
             return False
         results = state.read(request.version, request.operations)
-        if results is None:
+        if results is None or (state.locks.parts and LOCKED in results):
             return False
         if not raw.lease_valid(clock.boot_ms()):
             return False
@@ -443,7 +456,7 @@ class Replica:
         if request.reply is None:
             return
         results = None if state is None else state.read(request.version, request.operations)
-        if results is None:
+        if state is None or results is None:
             request.answer(self.refuse_route(request.frame_id, request.operations))
             return
         metrics = self.environment.metrics
@@ -452,7 +465,36 @@ class Replica:
             metrics.reads_linearizable += len(request.operations)
         else:
             metrics.reads_stale += len(request.operations)
-        request.answer(Results(request.frame_id, self.stamp_now(), results, applied, age_ms))
+        answer = Results(request.frame_id, self.stamp_now(), results, applied, age_ms)
+        if state.locks.parts:
+            self.lock_waits.answer(request, answer)
+        else:
+            request.answer(answer)
+
+    # -- locks ------------------------------------------------------------------------------------------------------
+
+    def follow_locks(self) -> None:
+        """Resume waiting requests and notify the resolver. Call whenever the state has changed."""
+        state = self.state
+        if state is None:
+            return
+        if state.locks.size:
+            self.environment.unresolved[self.group] = None
+        if self.lock_waits.waiters and state.merging is None:
+            self.lock_waits.wake(state.locks, self._read_again)
+
+    def _read_again(self, request: ReadRequest) -> Answer:
+        """The read could be served before it waited, so any later state is recent enough."""
+        state = self.state
+        results = None if state is None else state.read(request.version, request.operations)
+        if state is None or results is None:
+            return self.refuse_route(request.frame_id, request.operations)
+        if request.max_staleness_ms == LINEARIZABLE:
+            return Results(request.frame_id, self.stamp_now(), results)
+        age_ms = self.environment.clock.boot_ms() - self.reads.fresh_at_ms
+        if age_ms > request.max_staleness_ms:  # count from its arrival, when the bound did hold
+            age_ms = max(0, request.arrived_ms - self.reads.fresh_at_ms)
+        return Results(request.frame_id, self.stamp_now(), results, state.applied_index, age_ms)
 
     # -- Ready loop -------------------------------------------------------------------------------------------------
 
@@ -466,6 +508,8 @@ class Replica:
             self._deposed_at_ms = -1
             self.proposals.give_up_sessions()
         self.reads.retry_lost(self.raw, now_ms)
+        if self.lock_waits.waiters:
+            self.lock_waits.expire()
         self.healing.tick(self.raw)
         if 0 <= self._held_at_ms < now_ms - HELD_TIMEOUTS_MAX * self.environment.config.election_ms:
             self.mark_corrupt(DamagedRecord("the local replica of the merge source is unavailable"))
@@ -540,6 +584,7 @@ class Replica:
         if raw.role == Role.LEADER:
             self._deposed_at_ms = -1
         else:
+            self.lock_waits.end_all()
             self.proposals.refuse_staged(Code.NOT_LEADER, "the leader has changed")
             if self.proposals.proposed and self._deposed_at_ms < 0:
                 self._deposed_at_ms = self.environment.clock.boot_ms()
@@ -550,7 +595,9 @@ class Replica:
         self.proposals.skip_to(state.applied_index)
         self.committed.clear()
         self.note_held(False)
+        self.lock_waits.end_all()
         self.state = state
+        self.follow_locks()
         self.countdown = Countdown(state.timers, self.environment.clock)
         self.environment.upkeep_wanted[self.group] = None
         self.stamps.on_applied(state.stamp, self.environment.clock.boot_ms())
@@ -585,6 +632,7 @@ class Replica:
 
     def end_requests(self, message: str) -> None:
         """End all waiting requests, because this replica will not apply their entries."""
+        self.lock_waits.end_all()
         self.proposals.abandon()
         self.reads.refuse_all(Code.UNAVAILABLE, message)
 

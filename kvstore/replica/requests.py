@@ -92,6 +92,7 @@ class WriteRequest(Request, gc=False, eq=False, kw_only=True):
     operations: int  # count
     bytes: int
     proposed: bool = False  # appended to the leader's log
+    resumed: bool = False  # repeats the operations of another request that waited for a lock
 
     @property
     def command(self) -> Command:

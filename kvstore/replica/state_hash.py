@@ -1,7 +1,7 @@
 """The hash of one replica's state at one log index, computed in short steps.
 
 Invariant: the hash depends only on the applied log, not on flushes, restarts, snapshots or the storage format. It
-           covers the log position, range, epoch, revision, settings, history index, timers, and all data and planes.
+           covers the log position, range, epoch, revision, settings, history index, timers, locks, data and planes.
            Size estimates are local to a replica, and client sessions and history blocks expire, so they are left out.
 Invariant: any change to the hashed bytes needs a new SCHEME. Otherwise a rolling upgrade would rebuild sound replicas.
 """
@@ -37,7 +37,7 @@ class StateHash:
             self.index, state.applied_term, state.revision, shard.version, shard.conf, len(shard.start), len(shard.end)
         )
         self._sha = hashlib.sha256(head + shard.start + shard.end)
-        self._sha.update(msgspec.msgpack.encode((state.settings, state.history, state.timers.meta)))
+        self._sha.update(msgspec.msgpack.encode((state.settings, state.history, state.timers.meta, state.locks.meta)))
         self._view = store.open_view(SnapshotHeader(shard.id, state.image(), shard.start, shard.end))
         self._records = iter(self._view)
 

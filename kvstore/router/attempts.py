@@ -8,7 +8,7 @@ from __future__ import annotations
 from kvstore.base.errors import CODES, Code, KVError, Retry, error_type
 from kvstore.base.operations import Failure
 from kvstore.base.stream import Refused, Results
-from kvstore.state.shard import KEY_REUSED
+from kvstore.state.exactly_once import KEY_REUSED
 
 _GIVEN_UP = frozenset({code for code in Code if CODES[code].retry == Retry.NEVER} | {Code.OVERLOADED, Code.DISK_FULL})
 """Codes for which a retry on this node would fail again or add to the load."""

@@ -26,7 +26,7 @@ from kvstore.base.operations import (
     TxnDone,
     encode,
 )
-from kvstore.state.shard import KEY_REUSED
+from kvstore.state.exactly_once import KEY_REUSED
 
 
 def fingerprint_of(operation: Mutation) -> bytes:

@@ -18,6 +18,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from kvstore.base.errors import Code
+from kvstore.base.footprint import Access, fits
 from kvstore.base.limits import KEY_BYTES_MAX, KEYSPACE_PREFIX_BYTES, LONG_KEY_BYTES_MAX
 from kvstore.base.operations import (
     Batch,
@@ -43,11 +44,14 @@ from kvstore.base.operations import (
     TimedCas,
     TimedPut,
     TimedRestore,
+    Txn,
 )
-from kvstore.base.shards import ShardDescriptor, keyspace_prefix
+from kvstore.base.shards import ShardDescriptor, keyspace_prefix, user_bounds
+from kvstore.base.two_phase import Prepare
 from kvstore.state.change_log import ChangeLog
 from kvstore.state.data import ShardData
 from kvstore.state.history import Settings
+from kvstore.state.locks import Locks
 from kvstore.state.reads import next_key
 from kvstore.state.shard_meta import StateLimits
 from kvstore.state.timers import Timers
@@ -70,33 +74,37 @@ class Executor:
 
     __slots__ = (
         "_fresh_bytes_before",
-        "_limits",
         "_revision_before",
-        "_store",
         "_undo",
         "budget",
         "changes",
         "end",
         "expired",
         "fresh_bytes",
+        "limits",
+        "locks",
         "log",
         "prefix",
         "revision",
         "settings",
         "stamp",
         "start",
+        "store",
         "timers",
         "uncounted",
+        "user_bounds",
+        "version",
     )
 
     def __init__(
         self, store: ShardData, descriptor: ShardDescriptor, limits: StateLimits, revision: int, timers: Timers
     ) -> None:
-        self._store = store
+        self.store = store
         self.timers = timers
+        self.locks = Locks()
         self.stamp = 0  # of the current entry
         self.expired = 0  # keys that expired in the last entry
-        self._limits = limits
+        self.limits = limits
         self.revision = revision
         self.uncounted = revision  # revision minus the writes executed here; for statistics only
         self._revision_before = revision  # at the start of the entry
@@ -119,6 +127,8 @@ class Executor:
         self.prefix = keyspace_prefix(descriptor.keyspace)
         self.start = descriptor.start
         self.end = descriptor.end
+        self.user_bounds = user_bounds(descriptor)
+        self.version = descriptor.version
 
     def raise_revision(self, revision: int) -> None:
         """Skip ahead for a restore or merge. The skipped revisions are not writes."""
@@ -132,18 +142,20 @@ class Executor:
         self.timers.begin_entry()
         self._revision_before = self.revision
         self._fresh_bytes_before = self.fresh_bytes
-        self.budget = self._limits.result_bytes_max
+        self.budget = self.limits.result_bytes_max
 
     def end_entry(self) -> None:
+        self.locks.end_entry()
         self.changes = len(self._undo)
         self._undo.clear()
 
     def roll_back(self) -> None:
         """Restore the state at `begin_entry`."""
         for key, held in reversed(self._undo):
-            self._store.undo(key, held)
+            self.store.undo(key, held)
         self._undo.clear()
         self.timers.roll_back()
+        self.locks.roll_back()
         self.revision = self._revision_before
         self.fresh_bytes = self._fresh_bytes_before
 
@@ -163,6 +175,11 @@ class Executor:
             case DeleteRange() | Scan():
                 start, end = self.bounds(operation.start, operation.end)
                 return self.start <= start <= end <= self.end
+            case Txn():
+                return fits(operation, *self.user_bounds)
+            case Prepare():
+                start, end = self.user_bounds
+                return start <= operation.key and (not end or b"" < operation.end <= end)
             case Restore():
                 keys = (operation.key, *[item.key for item in operation.records])
                 return all(self.start <= self.prefix + key < self.end for key in keys)
@@ -195,12 +212,13 @@ class Executor:
                 return self._incr(operation)
             case SetTtl():
                 return self._set_ttl(operation)
+        raise AssertionError(f"{type(operation).__name__} is executed by state/dispatch.py")
 
     def write(self, key: bytes, value: bytes, revision: int, ttl_ms: int = 0) -> None:
         """Write a full key, which must be in the shard. This is the hot path."""
         if ttl_ms or self.timers.elapsed:
             self._time(key, ttl_ms)
-        store, log = self._store, self.log
+        store, log = self.store, self.log
         if log is None:
             held = store.put_blind(key, value, revision)
         else:
@@ -214,7 +232,7 @@ class Executor:
         """Write a key whose record was just read, at the next revision."""
         self.revision = revision = self.revision + 1
         record = BlindPut(value, revision, revision, 1).on(old)
-        self._note(key, value, self._store.put(key, record))
+        self._note(key, value, self.store.put(key, record))
         if self.log is not None:
             self.log.add(Change(key[KEYSPACE_PREFIX_BYTES:], revision, record, old))
         return record
@@ -228,30 +246,36 @@ class Executor:
 
     def _set_ttl(self, operation: SetTtl) -> int:
         key = self.prefix + operation.key
-        if (record := self._store.get(key)) is None:
+        if (record := self.store.get(key)) is None:
             return 0
         self._time(key, operation.ttl_ms)
         return record.mod_revision
 
     def expire(self, timers: Sequence[tuple[bytes, int]]) -> None:
-        """Delete the keys that still have these timers. Large values end the step early; the leader repeats it."""
-        bytes_left = self._limits.delete_range_bytes_max
+        """Delete the keys that still have these timers. The leader repeats the step for those that are left over."""
+        bytes_left = self.limits.delete_range_bytes_max
         for key, serial in timers:
             assert self.start <= key < self.end
-            if not self.timers.cancel(key, serial):
+            if self.is_locked(key) or not self.timers.cancel(key, serial):
                 continue
-            old = self._store.get(key)
+            old = self.store.get(key)
             assert old is not None, "a timer has outlived its key"
-            self._remove(key, old)
+            self.remove(key, old)
             self.revision += 1
             self.expired += 1
             bytes_left -= len(old.value)
             if bytes_left <= 0:
                 break
 
+    def is_locked(self, key: bytes) -> bool:
+        """Whether any lock prevents a write of this full key."""
+        return bool(self.locks.parts) and self.locks.blocks(
+            [Access.of_key(key[KEYSPACE_PREFIX_BYTES:], exclusive=True)]
+        )
+
     def put_internal(self, key: bytes, record: Record) -> None:
         """Write a record of storage/planes as part of the entry."""
-        self._undo.append((key, self._store.put(key, record)))
+        self._undo.append((key, self.store.put(key, record)))
 
     def _note(self, key: bytes, value: bytes, held: Held) -> None:
         """Account for a put; `held` is the store's undo record."""
@@ -259,9 +283,9 @@ class Executor:
         if held is ABSENT:
             self.fresh_bytes += len(key) + len(value)
 
-    def _remove(self, key: bytes, old: Record) -> None:
+    def remove(self, key: bytes, old: Record) -> None:
         """Delete a key at the next revision, which the caller then takes."""
-        self._undo.append((key, self._store.delete(key)))
+        self._undo.append((key, self.store.delete(key)))
         self._time(key, 0)
         if self.log is not None:
             self.log.add(Change(key[KEYSPACE_PREFIX_BYTES:], self.revision + 1, None, old))
@@ -270,7 +294,7 @@ class Executor:
         if self.budget <= 0:
             return ANSWERS_TOO_LARGE
         key = self.prefix + operation.key
-        old = self._store.get(key)
+        old = self.store.get(key)
         value = b"0" if old is None else old.value
         if _INTEGER.fullmatch(value) and -(1 << 63) <= (total := int(value) + operation.delta) < 1 << 63:
             if old is None:
@@ -281,9 +305,9 @@ class Executor:
 
     def _delete(self, operation: Delete) -> int:
         key = self.prefix + operation.key
-        if (old := self._store.get(key)) is None:
+        if (old := self.store.get(key)) is None:
             return 0
-        self._remove(key, old)
+        self.remove(key, old)
         self.revision += 1
         return self.revision
 
@@ -291,7 +315,7 @@ class Executor:
         if self.budget <= 0:
             return ANSWERS_TOO_LARGE
         key = self.prefix + operation.key
-        old = self._store.get(key)
+        old = self.store.get(key)
         if not _holds(operation, old):
             self.budget -= len(old.value) if old is not None else 0
             return Mismatch(0, old)
@@ -300,7 +324,7 @@ class Executor:
             return self._replace(key, operation.value, old).mod_revision
         if old is None:
             return 0
-        self._remove(key, old)
+        self.remove(key, old)
         self.revision += 1
         return self.revision
 
@@ -321,8 +345,8 @@ class Executor:
             value = None if isinstance(inner, Delete) else inner.value
             if value is not None:
                 self.write(key, value, revision, inner.ttl_ms if isinstance(inner, _TIMED) else 0)
-            elif (old := self._store.get(key)) is not None:
-                self._remove(key, old)
+            elif (old := self.store.get(key)) is not None:
+                self.remove(key, old)
             else:
                 results.append(0)
                 continue
@@ -342,15 +366,15 @@ class Executor:
         for place, inner in enumerate(operation.operations):
             current = None
             if isinstance(inner, Cas):
-                old = self._store.get(self.prefix + inner.key)
+                old = self.store.get(self.prefix + inner.key)
                 if not _holds(inner, old):
                     self.budget -= len(old.value) if old is not None else 0
                     return Mismatch(place, old)
             elif isinstance(inner, Get):
-                current = self._store.get(self.prefix + inner.key)
+                current = self.store.get(self.prefix + inner.key)
                 budget -= len(current.value) if current is not None else 0
                 if budget < 0:
-                    alone = self.budget == self._limits.result_bytes_max
+                    alone = self.budget == self.limits.result_bytes_max
                     return BATCH_TOO_LARGE if alone else ANSWERS_TOO_LARGE
             reads.append(current)
         self.budget = budget
@@ -362,17 +386,17 @@ class Executor:
         The bytes are counted here, not by the store: where the command stops is part of the replicated result.
         """
         start, end = self.bounds(operation.start, operation.end)
-        bytes_max = self._limits.delete_range_bytes_max
+        bytes_max = self.limits.delete_range_bytes_max
         deleted = 0
         bytes_read = 0
         cursor: bytes | None = None
         more = start < end
         while more and deleted < operation.limit and bytes_read < bytes_max:
             limit = operation.limit - deleted
-            pairs, more = self._store.scan(start, end, limit=limit, bytes_max=bytes_max - bytes_read)
+            pairs, more = self.store.scan(start, end, limit=limit, bytes_max=bytes_max - bytes_read)
             assert pairs or not more
             for place, (key, record) in enumerate(pairs):
-                self._remove(key, record)
+                self.remove(key, record)
                 deleted += 1
                 bytes_read += len(key) + len(record.value)
                 if bytes_read >= bytes_max:
@@ -393,11 +417,11 @@ class Executor:
         assert len(ttls_ms) == len(operation.records)
         for item, ttl_ms in zip(operation.records, ttls_ms, strict=True):
             key = self.prefix + item.key
-            old = self._store.get(key)
+            old = self.store.get(key)
             if old is not None and old.mod_revision >= item.mod_revision:
                 continue
             record = Record(item.value, item.mod_revision, item.create_revision, item.version)
-            self._note(key, item.value, self._store.put(key, record))
+            self._note(key, item.value, self.store.put(key, record))
             self._time(key, ttl_ms)
         if self.settings is not None and len(self._undo) > written:
             # Records with old revisions cannot be events. A new revision without history ends every earlier position.

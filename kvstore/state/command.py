@@ -17,8 +17,9 @@ import msgspec
 
 from kvstore.base.errors import DamagedRecord
 from kvstore.base.limits import LONG_KEY_BYTES_MAX, SESSION_BYTES, Limits
-from kvstore.base.operations import Batch, DeleteRange, Mutation, Put, Restore, decode_mutations
+from kvstore.base.operations import Batch, DeleteRange, Mutation, Put, Restore, Txn, decode_mutations
 from kvstore.base.shards import ShardDescriptor
+from kvstore.base.two_phase import TWO_PHASE, Prepare
 from kvstore.state.maintenance import Step
 
 FORMAT = 1
@@ -200,7 +201,12 @@ class DecodedWrite(msgspec.Struct, gc=False, eq=False, frozen=True):
             elif isinstance(operation, DeleteRange):
                 if len(operation.start) > LONG_KEY_BYTES_MAX or len(operation.end) > LONG_KEY_BYTES_MAX:
                     raise DamagedRecord("entry has a range with a bound that is too long")
-            elif not 0 < len(operation.key) <= LONG_KEY_BYTES_MAX:
+            elif isinstance(operation, Txn | Prepare):
+                txn = operation if isinstance(operation, Txn) else operation.txn
+                for step in () if txn is None else (*txn.then, *txn.otherwise):
+                    if isinstance(step, Put):
+                        _check_key(step.key)
+            elif not isinstance(operation, TWO_PHASE):
                 _check_key(operation.key)
         return cls(write, operations)
 

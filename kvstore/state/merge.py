@@ -43,6 +43,8 @@ UNSETTLED: Final = Failure(
     int(Code.CONFLICT),
     "The shard has a membership change in progress or a learner; retry the merge when all its replicas are voters.",
 )
+BUSY: Final = Failure(int(Code.OVERLOADED), "The shard has too many transactions in progress to merge.")
+"""Keeps repeated merges from growing the shard's metadata without bound."""
 FROZEN: Final = Failure(int(Code.CONFLICT), "The shard is being merged into its left neighbour.")
 APART: Final = Failure(int(Code.CONFLICT), "The two shards do not have their replicas on the same nodes.")
 NO_NEIGHBOURS: Final = Failure(int(Code.INVALID), "The two shards are not adjacent in the same keyspace.")

@@ -18,7 +18,8 @@ from itertools import islice
 import msgspec
 
 from kvstore.base.errors import DamagedRecord
-from kvstore.base.operations import BatchDone, Found, Mismatch, Page, RangeDeleted, Restored, Result
+from kvstore.base.operations import BatchDone, Found, Mismatch, Page, RangeDeleted, Restored, Result, TxnDone
+from kvstore.base.two_phase import Committed, Resolved
 
 FORMAT = 1
 _FORMAT_BYTE = bytes([FORMAT])
@@ -194,7 +195,9 @@ def result_weight(result: Result) -> int:
             return _ANSWER_BYTES + len(result.value)
         case Mismatch():
             return _ANSWER_BYTES + result_weight(result.current)
-        case BatchDone():
+        case Committed() | Resolved():
+            return _ANSWER_BYTES + len(_encode(result))
+        case BatchDone() | TxnDone():
             return _ANSWER_BYTES + 16 * len(result.results) + sum(map(result_weight, result.results))
         case RangeDeleted():
             return _ANSWER_BYTES + len(result.cursor or b"")

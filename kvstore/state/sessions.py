@@ -189,6 +189,10 @@ class Sessions:
 
     # -- while a write is applied
 
+    def horizon(self, stamp: int) -> int:
+        """Results issued at or before this time may have expired or been evicted."""
+        return max(self.floor, stamp - self.limits.window_ms)
+
     def enter(self, session_id: bytes, low: int, fingerprint: bytes = b"") -> tuple[Session, list[int]]:
         """Drop results below `low`; return the session and a list for the seqs that the caller adds.
 

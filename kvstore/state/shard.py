@@ -4,55 +4,47 @@ See command.py for how an entry becomes the arguments of `apply_entry`.
 
 Invariant: entries are applied once, in index order; applied_index is the last one applied.
 Invariant: the timestamp never decreases.
-Invariant: range and shard epoch are checked after the stored-result lookup and before execution, in the same step.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Final, cast
+from typing import Final
 
 import msgspec
 
 from kvstore.base.errors import Code
+from kvstore.base.limits import PREPARED_BYTES_MAX
 from kvstore.base.operations import (
     Delta,
     Failure,
     Found,
-    Get,
-    GetAt,
-    GetTtl,
-    KeyHistory,
     Mutation,
     Page,
-    Put,
-    ReadChanges,
     ReadOperation,
     Result,
     Scan,
 )
 from kvstore.base.shards import ShardDescriptor, user_bounds
-from kvstore.state.apply import ANSWERS_TOO_LARGE, STALE_ROUTE, Executor
+from kvstore.state.apply import STALE_ROUTE, Executor
 from kvstore.state.change_log import BLOCK_OVERHEAD_BYTES, ChangeLog
 from kvstore.state.command import (
     BarMerge,
     CommitMerge,
     DecodedWrite,
-    FingerprintedWrite,
     Maintain,
-    OwnedWrite,
     PrepareMerge,
     RollbackMerge,
     Split,
     Write,
 )
 from kvstore.state.data import ShardData
+from kvstore.state.dispatch import dispatch
+from kvstore.state.exactly_once import ExactlyOnce
 from kvstore.state.history import History, Settings
-from kvstore.state.history_reads import HistoryReader
 from kvstore.state.maintenance import Compact, Configure, Expire
-from kvstore.state.merge import FROZEN, MOVED, NOT_FROZEN, joined, merged, refuses_freeze
-from kvstore.state.reads import read_page, scan_result
-from kvstore.state.session import Answer, Session
+from kvstore.state.merge import BUSY, FROZEN, MOVED, NOT_FROZEN, joined, merged, refuses_freeze
+from kvstore.state.reader import read, scan_page
 from kvstore.state.sessions import Sessions
 from kvstore.state.shard_meta import (
     FOUNDING_INDEX,
@@ -71,23 +63,6 @@ from kvstore.state.timers import Timers
 from kvstore.storage.planes import TIMERS, block_key
 from kvstore.storage.protocol import Record, ShardChange, ShardImage
 from raft.types import ConfState
-
-SESSION_EXPIRED: Final = Failure(
-    int(Code.SESSION_EXPIRED),
-    "The shard no longer records whether this mutation was applied; this attempt changed nothing.",
-)
-ISSUED_AHEAD: Final = Failure(
-    int(Code.INVALID),
-    "issued_at is too far ahead of the shard's timestamp; derive it from the stamp field of the latest response.",
-)
-KEY_REUSED: Final = Failure(
-    int(Code.INVALID), "This Idempotency-Key was already used for a different request. Use a new key for each request."
-)
-NOT_ACTIVATED: Final = Failure(
-    int(Code.UNAVAILABLE), "The shard has no history yet: that requires version 0.3.0 or later on every member."
-)
-ANSWER_HELD_BACK: Final = msgspec.structs.replace(ANSWERS_TOO_LARGE, definite=False)
-"""Returned for a retry whose stored result is too large for this response."""
 
 
 class ShardState:
@@ -111,6 +86,7 @@ class ShardState:
         "dirty",
         "group",
         "history",
+        "locks",
         "merging",
         "observer",
         "stamp",
@@ -138,6 +114,8 @@ class ShardState:
         self.timers = Timers(store, TIMERS, meta.timers)
         self._executor = Executor(store, meta.descriptor, meta.limits, meta.revision, self.timers)
         self._executor.settings = meta.settings
+        self.locks = self._executor.locks
+        self.locks.absorb(meta.locks)
         self.history = meta.history
         self.observer: Callable[[Delta | None], None] | None = None
         """Local to this replica. Gets each entry's changes once it is applied, or None if they were not recorded."""
@@ -257,10 +235,10 @@ class ShardState:
             self.stamp = stamp
         self._executor.begin_entry(self.stamp)
         self._begin_changes()
+        once = ExactlyOnce(self._executor, self._sessions)
         try:
             results = [
-                self._apply_once(decoded) if decoded.write.session else self._apply_plainly(decoded)
-                for decoded in writes
+                once.apply(decoded) if decoded.write.session else self._apply_plainly(decoded) for decoded in writes
             ]
             self._end_changes()
         except BaseException:
@@ -366,6 +344,7 @@ class ShardState:
             settings=self.settings,
             history=self.history and self.history.narrowed(right),
             timers=self.timers.meta,
+            locks=self.locks.split(user_bounds(right)[0]),
         )
         members = conf_to_tuple(first_members(right))
         image = ShardImage(FOUNDING_INDEX, FOUNDING_TERM, members, encode_meta(meta))
@@ -384,6 +363,8 @@ class ShardState:
         """Freeze, or return why not. Until a rollback, only the applied index and term change."""
         if not self._begin_admin_command(index, term, stamp):
             return FROZEN
+        if self.locks.size > PREPARED_BYTES_MAX:
+            return BUSY
         refused = refuses_freeze(self.descriptor, self.conf_state, prepare)
         if refused is None:
             self.merging = Merging(
@@ -413,8 +394,11 @@ class ShardState:
         """The reason this shard would currently reject the merge, if any."""
         if self.merging is not None:
             return FROZEN
-        whole = merged(self.descriptor, self.conf_state, commit)
+        whole = self._merged(commit)
         return whole if isinstance(whole, Failure) else None
+
+    def _merged(self, commit: CommitMerge) -> ShardDescriptor | Failure:
+        return BUSY if self.locks.size > PREPARED_BYTES_MAX else merged(self.descriptor, self.conf_state, commit)
 
     def apply_commit_merge(
         self, index: int, term: int, stamp: int, commit: CommitMerge, source: ShardState | None
@@ -426,7 +410,7 @@ class ShardState:
         """
         if not self._begin_admin_command(index, term, stamp):
             return FROZEN
-        whole = merged(self.descriptor, self.conf_state, commit)
+        whole = self._merged(commit)
         if isinstance(whole, Failure):
             return whole
         assert source is not None, f"group {self.group}: merge source {commit.source.id} is missing"
@@ -443,6 +427,7 @@ class ShardState:
         skipped = Delta(*user_bounds(lower.descriptor), lower.revision, higher.revision, [])
         executor.raise_revision(source.revision)
         self.timers.absorb(source.timers)
+        self.locks.absorb(source.locks.meta)
         self._flushed_bytes += source._flushed_bytes
         self._frozen_bytes += source._frozen_bytes
         executor.fresh_bytes += source._executor.fresh_bytes
@@ -498,89 +483,7 @@ class ShardState:
             return [STALE_ROUTE] * len(decoded.operations)
         if type(decoded.write) is Maintain:
             self._maintain(decoded.write)
-        executor = self._executor
-        return [
-            executor.execute(operation) if executor.covers(operation) else STALE_ROUTE
-            for operation in decoded.operations
-        ]
-
-    def _apply_once(self, decoded: DecodedWrite) -> list[Result]:
-        """Apply a write with a session, except for operations that were already applied under its alias."""
-        write = decoded.write
-        alias = self._sessions.table.get(write.alias) if type(write) is OwnedWrite else None
-        if alias is None or self._is_reused(write):
-            return self._apply_in_session(decoded)
-        done = {one.seq for one in decoded.operations if one.seq in alias.answers or one.seq < alias.low}
-        rest = DecodedWrite(write, [one for one in decoded.operations if one.seq not in done])
-        results = iter(self._apply_in_session(rest))
-        return [
-            self._refuse(alias, one.seq, SESSION_EXPIRED) if one.seq in done else next(results)
-            for one in decoded.operations
-        ]
-
-    def _apply_in_session(self, decoded: DecodedWrite) -> list[Result]:
-        """The exactly-once guarantee depends on the order of the checks; see docs/state.md."""
-        write = decoded.write
-        fingerprint = write.fingerprint if isinstance(write, FingerprintedWrite) else b""
-        if fingerprint and self._is_reused(write):
-            return [KEY_REUSED] * len(decoded.operations)
-        session, added = self._sessions.enter(write.session, write.low, fingerprint)
-        refusal = self._refusal(write)
-        if refusal is not None:
-            return [self._refuse(session, operation.seq, refusal) for operation in decoded.operations]
-        executor = self._executor
-        answers = session.answers
-        issued_at = write.issued_at
-        low = session.low
-        results: list[Result] = []
-        for operation in decoded.operations:
-            seq = operation.seq
-            result: Result
-            if seq in answers or seq < low:
-                result = self._refuse(session, seq, SESSION_EXPIRED)
-            elif type(operation) is Put:  # the hot path
-                key = executor.prefix + operation.key
-                if executor.start <= key < executor.end:
-                    result = executor.revision = executor.revision + 1
-                    executor.write(key, operation.value, result)
-                    answers[seq] = Answer(issued_at, result)
-                    added.append(seq)
-                else:
-                    result = STALE_ROUTE
-            else:
-                result = executor.execute(operation) if executor.covers(operation) else STALE_ROUTE
-                if type(result) is not Failure:
-                    answers[seq] = Answer(issued_at, result)
-                    added.append(seq)
-                    if type(result) is not int:
-                        self._sessions.weigh(session, seq, result)
-            results.append(result)
-        if added:
-            self._sessions.keep(write.session, session, issued_at=issued_at, added=added)
-        return results
-
-    def _refusal(self, write: Write) -> Failure | None:
-        """The reason to reject all operations of this write that have no stored result, if any."""
-        limits = self._limits
-        if write.issued_at <= max(self._sessions.floor, self.stamp - limits.window_ms):
-            return SESSION_EXPIRED
-        if write.issued_at > self.stamp + limits.ahead_ms:
-            return ISSUED_AHEAD
-        if write.version != self.descriptor.version:
-            return STALE_ROUTE
-        return None
-
-    def _refuse(self, session: Session, seq: int, refusal: Failure) -> Result:
-        """Return the stored result if there is one, otherwise the failure."""
-        known = session.answers.get(seq)
-        if known is None:
-            return SESSION_EXPIRED if seq < session.low else refusal
-        weight = session.weights.get(seq)
-        if weight is not None:
-            if self._executor.budget <= 0:
-                return ANSWER_HELD_BACK
-            self._executor.budget -= weight
-        return known.result
+        return [dispatch(self._executor, self._sessions, operation) for operation in decoded.operations]
 
     # -- read
 
@@ -593,28 +496,11 @@ class ShardState:
             return Code.STALE_ROUTE
         return None
 
-    def _sessions_of(self, write: Write) -> list[Session]:
-        ids = (write.session, write.alias) if type(write) is OwnedWrite else (write.session,)
-        return [self._sessions.table[one] for one in ids if one in self._sessions.table]
-
-    def _is_reused(self, write: Write) -> bool:
-        """Whether a different request created the session. Its results must never be returned for this one."""
-        if not isinstance(write, FingerprintedWrite) or not write.fingerprint:
-            return False
-        return any(one.fingerprint not in (b"", write.fingerprint) for one in self._sessions_of(write))
-
     def known_answers(self, write: Write, seqs: Sequence[int]) -> list[Result] | None:
-        """The stored results of these operations, if all have one.
-
-        A result never changes, so it may be returned outside the log, even for keys that a split has since moved.
-        """
-        sessions = [] if self._is_reused(write) else self._sessions_of(write)
-        known = {seq: one.answers[seq].result for one in sessions for seq in seqs if seq in one.answers}
-        return [known[seq] for seq in seqs] if known.keys() == set(seqs) else None
+        return ExactlyOnce(self._executor, self._sessions).known_answers(write, seqs)
 
     def knows_any(self, write: Write, seqs: Sequence[int]) -> bool:
-        """Whether any of these operations has a stored result."""
-        return any(not one.answers.keys().isdisjoint(seqs) for one in self._sessions_of(write))
+        return ExactlyOnce(self._executor, self._sessions).knows_any(write, seqs)
 
     def get(self, key: bytes) -> Found | None:
         """Read a user key. The caller must call `check_keys` in the same synchronous step."""
@@ -629,52 +515,11 @@ class ShardState:
         """
         if version != self.descriptor.version:
             return None
-        executor = self._executor
-        prefix, start, end = executor.prefix, executor.start, executor.end
-        keys = [prefix + operation.key for operation in operations if type(operation) is Get]
-        for key in keys:
-            if not start <= key < end:
-                return None
-        found = self._store.get_many(keys)
-        if len(keys) == len(operations):  # the hot path
-            return cast(list[Result], found)
-        gets = iter(found)
-        past: HistoryReader | None = None
-        results: list[Result] = []
-        for operation in operations:
-            if type(operation) is Get:
-                results.append(next(gets))
-            elif not executor.covers(operation):
-                return None
-            elif isinstance(operation, Scan):
-                results.append(scan_result(operation, self.scan(operation), prefix, self.timers))
-            elif isinstance(operation, GetTtl):
-                results.append(None if self.get(operation.key) is None else self.timers.left_ms(prefix + operation.key))
-            elif self.history is None:
-                results.append(NOT_ACTIVATED)
-            else:
-                past = past or HistoryReader(self._store, self.history, prefix, executor.revision)
-                if isinstance(operation, ReadChanges):
-                    results.append(past.changes(operation))
-                elif isinstance(operation, GetAt):
-                    results.append(past.get_at(operation))
-                else:
-                    assert isinstance(operation, KeyHistory)
-                    results.append(past.key_history(operation))
-        return results
+        return read(self._executor, self.history, operations)
 
     def scan(self, operation: Scan) -> Page:
         """The caller has checked range and epoch in the same step (check_keys)."""
-        assert self._executor.covers(operation)
-        start, end = self._executor.bounds(operation.start, operation.end)
-        return read_page(
-            self._store,
-            operation,
-            start=start,
-            end=end,
-            revision=self.revision,
-            key_bytes_max=self._executor.key_bytes_max,
-        )
+        return scan_page(self._executor, operation)
 
     # -- flush
 
@@ -694,6 +539,7 @@ class ShardState:
             self.settings,
             self.history,
             self.timers.meta,
+            locks=self.locks.meta,
         )
         conf_state = conf_to_tuple(self.conf_state)
         blocks = () if self.history is None else self.history.blocks()

@@ -26,7 +26,7 @@ from kvstore.base.limits import MIB
 from kvstore.transport.frames import Assembler, FrameError, cut
 from kvstore.transport.hello import WebSocket, fault_of
 
-HEADER_BYTES_MAX = 2 * MIB  # a shard image; the history of many merged ranges can take 500 KiB
+HEADER_BYTES_MAX = 32 * MIB  # a shard image; after a merge, its prepared transactions can take 16 MiB
 MESSAGE_BYTES_MAX = 64 * MIB
 """A chunk holds whole records, and one client's stored results are one record.
 

@@ -42,7 +42,7 @@ from kvstore.router.forward import Forwarder
 from kvstore.router.router import ShardRouter
 from kvstore.router.shard_map import ShardMap
 from kvstore.service.service import Service
-from kvstore.state.shard import ISSUED_AHEAD
+from kvstore.state.exactly_once import ISSUED_AHEAD
 
 OK = Results(0, 0, [7])
 MOVED = Results(0, 0, [Failure(int(Code.STALE_ROUTE), "moved")])

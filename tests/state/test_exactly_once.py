@@ -17,8 +17,8 @@ from hypothesis import strategies as st
 from kvstore.base.errors import Code
 from kvstore.base.operations import Cas, Failure, Mismatch, Put, Result
 from kvstore.state.command import Write
+from kvstore.state.exactly_once import ISSUED_AHEAD, SESSION_EXPIRED
 from kvstore.state.sessions import SLICE_MS
-from kvstore.state.shard import ISSUED_AHEAD, SESSION_EXPIRED
 from kvstore.state.shard_meta import StateLimits
 from tests.state.machine import GROUP, OTHER, SESSION, STAMP, Machine, codes, descriptor, write
 

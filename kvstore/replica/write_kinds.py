@@ -1,0 +1,23 @@
+"""Which mutations a node still accepts when it is short of disk space or memory."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from kvstore.base.operations import Delete, DeleteRange, Mutation, Put, Txn
+from kvstore.base.two_phase import FINISHING, Prepare
+
+
+def adds_no_data(operation: Mutation) -> bool:
+    match operation:
+        case Prepare():
+            return operation.txn is None or adds_no_data(operation.txn)
+        case Txn():
+            return not any(isinstance(one, Put) for one in (*operation.then, *operation.otherwise))
+        case _:
+            return isinstance(operation, Delete | DeleteRange)
+
+
+def is_essential(operations: Sequence[Mutation]) -> bool:
+    """Whether a frame is never refused for lack of resources."""
+    return all(isinstance(one, FINISHING) for one in operations)

@@ -1,0 +1,245 @@
+"""Evaluates a Txn without changing anything, and applies the writes that the evaluation planned.
+
+A single entry does both at once. A two-phase commit evaluates at Prepare and writes at Resolve.
+
+Invariant: every reason to refuse a transaction is found by the evaluation; `apply_intents` cannot fail.
+Invariant: keys and bytes are counted here, not by the store, so results do not depend on what has been flushed.
+"""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Iterator, Sequence
+from heapq import merge
+from itertools import islice
+from typing import Final, NamedTuple
+
+from kvstore.base.errors import Code
+from kvstore.base.footprint import contains
+from kvstore.base.lease_operations import AttachKey, home_key
+from kvstore.base.limits import KEYSPACE_PREFIX_BYTES, MIB, TXN_VISITED_BYTES_MAX, TXN_VISITED_KEYS_MAX
+from kvstore.base.operations import (
+    Condition,
+    Delete,
+    DeleteRange,
+    Failure,
+    Found,
+    Get,
+    Item,
+    LeasedPut,
+    Page,
+    Put,
+    RangeDeleted,
+    RangeIs,
+    Scan,
+    TimedPut,
+    Txn,
+    TxnDone,
+    TxnOperation,
+)
+from kvstore.base.two_phase import BranchResults
+from kvstore.state.apply import ANSWERS_TOO_LARGE, Executor
+from kvstore.state.locks import Intent
+from kvstore.state.reads import next_key
+
+READS_TOO_MUCH: Final = Failure(
+    int(Code.TOO_LARGE),
+    f"A transaction may read or delete at most {TXN_VISITED_KEYS_MAX} keys and {TXN_VISITED_BYTES_MAX // MIB} MiB "
+    "in one shard.",
+)
+RESULTS_TOO_LARGE: Final = Failure(
+    int(Code.TOO_LARGE), "The values that this transaction reads are too large for one response."
+)
+DELETES_TOO_MUCH: Final = Failure(int(Code.TOO_LARGE), "A range that this transaction deletes exceeds its key limit.")
+_OPERATORS: Final = {"==": operator.eq, "!=": operator.ne, "<": operator.lt, ">": operator.gt}
+_ITEM_BYTES: Final = 40  # an encoded Item without its key and value
+
+
+class Plan(NamedTuple):
+    """What a branch returns and writes."""
+
+    results: BranchResults | Failure
+    intents: list[Intent]
+    result_bytes: int = 0
+
+
+class _Refused(Exception):
+    def __init__(self, failure: Failure) -> None:
+        self.failure = failure
+
+
+def execute_txn(executor: Executor, txn: Txn) -> TxnDone | Failure:
+    """Run a transaction that lies in the shard and meets no lock."""
+    evaluation = Evaluation(executor, executor.revision + 1)
+    failed = evaluation.first_failed(txn.conditions)
+    if isinstance(failed, Failure):
+        return failed
+    results, intents, size = evaluation.plan(txn.then if failed is None else txn.otherwise)
+    if isinstance(results, Failure):
+        return results
+    if size and (refused := charge(executor, size)):
+        return refused
+    apply_intents(executor, intents)
+    return TxnDone(failed, results)
+
+
+def charge(executor: Executor, result_bytes: int) -> Failure | None:
+    """Deduct results from the entry's budget, or return why they do not fit."""
+    if result_bytes > max(0, executor.budget):
+        return RESULTS_TOO_LARGE if result_bytes > executor.limits.result_bytes_max else ANSWERS_TOO_LARGE
+    executor.budget -= result_bytes
+    return None
+
+
+def apply_intents(executor: Executor, intents: Sequence[Intent]) -> int:
+    """Write at one new revision and return it, or 0 if no key changes."""
+    revision, changed = executor.revision + 1, False
+    for intent in intents:
+        key = executor.prefix + intent.key
+        if isinstance(intent, Put):
+            executor.write(key, intent.value, revision, intent.ttl_ms if isinstance(intent, TimedPut) else 0)
+            if isinstance(intent, LeasedPut):
+                executor.leases.attach(key, intent.lease, revision)
+            changed = True
+        elif isinstance(intent, AttachKey):
+            executor.leases.enlist(intent.lease, intent.attached)
+        elif (old := executor.store.get(key)) is not None:
+            executor.remove(key, old)
+            changed = True
+    if not changed:
+        return 0
+    executor.revision = revision
+    if executor.log is not None:
+        executor.log.combine(revision)
+    return revision
+
+
+class Evaluation:
+    """Evaluates the part of one transaction in [start, end). Its writes appear in results with `revision`."""
+
+    __slots__ = ("_bounds", "_executor", "_intents", "_left", "_result_bytes", "_revision", "_room", "_written")
+
+    def __init__(self, executor: Executor, revision: int, start: bytes = b"", end: bytes = b"") -> None:
+        self._executor = executor
+        self._revision = revision
+        self._bounds = start, end
+        self._left = self._room = TXN_VISITED_KEYS_MAX, TXN_VISITED_BYTES_MAX  # now, and at the start of a branch
+        self._written: dict[bytes, Found | None] = {}
+        self._intents: list[Intent] = []
+        self._result_bytes = 0
+
+    def first_failed(self, conditions: Sequence[Condition]) -> int | Failure | None:
+        """The index of the first condition that does not hold. Call before `plan`."""
+        try:
+            failed = next((index for index, one in enumerate(conditions) if not self._holds(one)), None)
+        except _Refused as refused:
+            return refused.failure
+        self._room = self._left
+        return failed
+
+    def plan(self, branch: Sequence[TxnOperation]) -> Plan:
+        self._written, self._intents, self._result_bytes, self._left = {}, [], 0, self._room
+        blind = all([isinstance(one, Put) for one in branch])  # nothing can see the writes, so they need no reads
+        try:
+            results = [self._put(one, blind=blind) if isinstance(one, Put) else self._run(one) for one in branch]
+        except _Refused as refused:
+            return Plan(refused.failure, [])
+        if self._result_bytes > self._executor.limits.result_bytes_max:
+            return Plan(RESULTS_TOO_LARGE, [])
+        return Plan(results, self._intents, self._result_bytes)
+
+    def _holds(self, condition: Condition) -> bool:
+        if isinstance(condition, RangeIs):
+            pairs = self._range(condition.start, condition.end, len(condition.keys) + 1)
+            return [(key, record.mod_revision) for key, record in pairs] == condition.keys
+        actual: bytes | int
+        if condition.target == "lease":
+            attached = self._executor.leases.of_key(self._executor.prefix + condition.key)
+            actual = 0 if attached is None else attached.lease
+        else:
+            record = self._get(condition.key)
+            actual = 0 if record is None else getattr(record, condition.target)
+        # The types differ when a missing key's value is compared.
+        return type(actual) is type(condition.operand) and _OPERATORS[condition.operator](actual, condition.operand)
+
+    def _put(self, put: Put, *, blind: bool) -> int | None:
+        if isinstance(put, LeasedPut):
+            if contains(*self._bounds, home_key(put.lease)):
+                if (refused := self._executor.leases.refusal(put.lease, put.owner)) is not None:
+                    raise _Refused(refused)
+                self._intents.append(AttachKey(0, put.lease, put.key))  # a split may yet separate key and home
+            if not contains(*self._bounds, put.key):
+                return None
+        self._intents.append(put)
+        revision = self._revision
+        if not blind:
+            old = self._get(put.key)
+            created, version = (revision, 0) if old is None else (old.create_revision, old.version)
+            self._written[put.key] = Found(put.value, revision, created, version + 1)
+        return revision
+
+    def _run(self, operation: Get | Scan | Delete | DeleteRange) -> int | Found | Page | RangeDeleted | None:
+        match operation:
+            case Get():
+                record = self._get(operation.key)
+                self._result_bytes += 0 if record is None else len(record.value)
+                return record
+            case Scan():
+                return self._scan(operation)
+            case Delete():
+                return self._delete([] if self._get(operation.key) is None else [operation.key])
+            case DeleteRange():
+                keys = [key for key, _ in self._range(operation.start, operation.end, operation.limit + 1)]
+                if len(keys) > operation.limit:
+                    raise _Refused(DELETES_TOO_MUCH)
+                return RangeDeleted(len(keys), self._delete(keys), None)
+
+    def _delete(self, keys: list[bytes]) -> int:
+        self._written.update(dict.fromkeys(keys))
+        self._intents += [Delete(0, key) for key in keys]
+        return self._revision if keys else 0
+
+    def _scan(self, scan: Scan) -> Page:
+        items: list[Item] = []
+        size, cursor = 0, None
+        for key, record in self._range(scan.start, scan.end, scan.limit + 1, reverse=scan.reverse):
+            if items and (len(items) >= scan.limit or size >= scan.bytes_max):
+                cursor = items[-1].key if scan.reverse else next_key(items[-1].key, self._executor.key_bytes_max)
+                break
+            items.append(Item(key, record.value, record.mod_revision, record.create_revision, record.version))
+            size += len(key) + len(record.value)
+        self._result_bytes += size + _ITEM_BYTES * len(items)
+        return Page(items, cursor, self._executor.revision)
+
+    def _get(self, key: bytes) -> Found | None:
+        if key in self._written:
+            return self._written[key]
+        record = self._executor.store.get(self._executor.prefix + key)
+        self._visit(0 if record is None else len(record.value))
+        return record
+
+    def _range(self, start: bytes, end: bytes, limit: int, *, reverse: bool = False) -> Iterator[tuple[bytes, Found]]:
+        """The first records of a range, as the branch's earlier writes left it."""
+        own = [(key, record) for key, record in self._written.items() if record and contains(start, end, key)]
+        self._visit(0, len(own))
+        stored = self._stored(start, end, limit, reverse=reverse)
+        return islice(merge(stored, sorted(own, reverse=reverse), reverse=reverse), limit)
+
+    def _stored(self, start: bytes, end: bytes, step: int, *, reverse: bool) -> Iterator[tuple[bytes, Found]]:
+        executor = self._executor
+        low, high = executor.bounds(start, end)
+        more = True
+        while more and low < high:
+            pairs, more = executor.store.scan(low, high, limit=step, bytes_max=MIB, reverse=reverse)
+            for full_key, record in pairs:
+                key = full_key[KEYSPACE_PREFIX_BYTES:]
+                self._visit(len(key) + len(record.value))
+                if key not in self._written:
+                    yield key, record
+            if more:
+                low, high = (low, pairs[-1][0]) if reverse else (pairs[-1][0] + b"\0", high)
+
+    def _visit(self, size: int, keys: int = 1) -> None:
+        self._left = self._left[0] - keys, self._left[1] - size
+        if min(self._left) < 0:
+            raise _Refused(READS_TOO_MUCH)

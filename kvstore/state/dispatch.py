@@ -1,0 +1,28 @@
+"""Checks a mutation against the shard's range and locks, and passes it to the code that executes its kind."""
+
+from __future__ import annotations
+
+from kvstore.base.footprint import footprint
+from kvstore.base.operations import (
+    Mutation,
+    Result,
+    Txn,
+)
+from kvstore.base.two_phase import TWO_PHASE
+from kvstore.state.apply import STALE_ROUTE, Executor
+from kvstore.state.conditional import execute_txn
+from kvstore.state.locks import LOCKED
+from kvstore.state.participant import Participant
+from kvstore.state.sessions import Sessions
+
+
+def dispatch(executor: Executor, sessions: Sessions, operation: Mutation) -> Result:
+    if not executor.covers(operation):
+        return STALE_ROUTE
+    if executor.locks.parts and executor.locks.blocks(footprint(operation)):
+        return LOCKED
+    if isinstance(operation, Txn):
+        return execute_txn(executor, operation)
+    if isinstance(operation, TWO_PHASE):
+        return Participant(executor, sessions).execute(operation)
+    return executor.execute(operation)

@@ -1,0 +1,153 @@
+"""The rules for writes with a session: when to execute, when to return a stored result, and when to refuse.
+
+Invariant: range, shard epoch and locks are checked after the stored-result lookup and before execution, in one step.
+Invariant: a Failure is never stored, so a retry runs the operation again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+import msgspec
+
+from kvstore.base.errors import Code
+from kvstore.base.operations import (
+    Failure,
+    Put,
+    Result,
+)
+from kvstore.state.apply import ANSWERS_TOO_LARGE, STALE_ROUTE, Executor
+from kvstore.state.command import (
+    DecodedWrite,
+    FingerprintedWrite,
+    OwnedWrite,
+    Write,
+)
+from kvstore.state.dispatch import dispatch
+from kvstore.state.session import Answer, Session
+from kvstore.state.sessions import Sessions
+
+SESSION_EXPIRED: Final = Failure(
+    int(Code.SESSION_EXPIRED),
+    "The shard no longer records whether this mutation was applied; this attempt changed nothing.",
+)
+ISSUED_AHEAD: Final = Failure(
+    int(Code.INVALID),
+    "issued_at is too far ahead of the shard's timestamp; derive it from the stamp field of the latest response.",
+)
+KEY_REUSED: Final = Failure(
+    int(Code.INVALID), "This Idempotency-Key was already used for a different request. Use a new key for each request."
+)
+ANSWER_HELD_BACK: Final = msgspec.structs.replace(ANSWERS_TOO_LARGE, definite=False)
+"""Returned for a retry whose stored result is too large for this response."""
+
+
+class ExactlyOnce:
+    __slots__ = ("_executor", "_sessions")
+
+    def __init__(self, executor: Executor, sessions: Sessions) -> None:
+        self._executor = executor
+        self._sessions = sessions
+
+    def apply(self, decoded: DecodedWrite) -> list[Result]:
+        """Apply a write with a session, except for operations that were already applied under its alias."""
+        write = decoded.write
+        alias = self._sessions.table.get(write.alias) if type(write) is OwnedWrite else None
+        if alias is None or self._is_reused(write):
+            return self._apply_in_session(decoded)
+        done = {one.seq for one in decoded.operations if one.seq in alias.answers or one.seq < alias.low}
+        rest = DecodedWrite(write, [one for one in decoded.operations if one.seq not in done])
+        results = iter(self._apply_in_session(rest))
+        return [
+            self._refuse(alias, one.seq, SESSION_EXPIRED) if one.seq in done else next(results)
+            for one in decoded.operations
+        ]
+
+    def _apply_in_session(self, decoded: DecodedWrite) -> list[Result]:
+        """The exactly-once guarantee depends on the order of the checks; see docs/state.md."""
+        write = decoded.write
+        fingerprint = write.fingerprint if isinstance(write, FingerprintedWrite) else b""
+        if fingerprint and self._is_reused(write):
+            return [KEY_REUSED] * len(decoded.operations)
+        session, added = self._sessions.enter(write.session, write.low, fingerprint)
+        refusal = self._refusal(write)
+        if refusal is not None:
+            return [self._refuse(session, operation.seq, refusal) for operation in decoded.operations]
+        executor = self._executor
+        answers = session.answers
+        issued_at = write.issued_at
+        low = session.low
+        locked = executor.locks.parts
+        results: list[Result] = []
+        for operation in decoded.operations:
+            seq = operation.seq
+            result: Result
+            if seq in answers or seq < low:
+                result = self._refuse(session, seq, SESSION_EXPIRED)
+            elif type(operation) is Put and not locked:  # the hot path
+                key = executor.prefix + operation.key
+                if executor.start <= key < executor.end:
+                    result = executor.revision = executor.revision + 1
+                    executor.write(key, operation.value, result)
+                    answers[seq] = Answer(issued_at, result)
+                    added.append(seq)
+                else:
+                    result = STALE_ROUTE
+            else:
+                result = dispatch(executor, self._sessions, operation)
+                if type(result) is not Failure:
+                    answers[seq] = Answer(issued_at, result)
+                    added.append(seq)
+                    if type(result) is not int:
+                        self._sessions.weigh(session, seq, result)
+            results.append(result)
+        if added:
+            self._sessions.keep(write.session, session, issued_at=issued_at, added=added)
+        return results
+
+    def _refusal(self, write: Write) -> Failure | None:
+        """The reason to reject all operations of this write that have no stored result, if any."""
+        limits = self._sessions.limits
+        if write.issued_at <= self._sessions.horizon(self._executor.stamp):
+            return SESSION_EXPIRED
+        if write.issued_at > self._executor.stamp + limits.ahead_ms:
+            return ISSUED_AHEAD
+        if write.version != self._executor.version:
+            return STALE_ROUTE
+        return None
+
+    def _refuse(self, session: Session, seq: int, refusal: Failure) -> Result:
+        """Return the stored result if there is one, otherwise the failure."""
+        known = session.answers.get(seq)
+        if known is None:
+            return SESSION_EXPIRED if seq < session.low else refusal
+        weight = session.weights.get(seq)
+        if weight is not None:
+            if self._executor.budget <= 0:
+                return ANSWER_HELD_BACK
+            self._executor.budget -= weight
+        return known.result
+
+    def _sessions_of(self, write: Write) -> list[Session]:
+        ids = (write.session, write.alias) if type(write) is OwnedWrite else (write.session,)
+        return [self._sessions.table[one] for one in ids if one in self._sessions.table]
+
+    def _is_reused(self, write: Write) -> bool:
+        """Whether a different request created the session. Its results must never be returned for this one."""
+        if not isinstance(write, FingerprintedWrite) or not write.fingerprint:
+            return False
+        return any(one.fingerprint not in (b"", write.fingerprint) for one in self._sessions_of(write))
+
+    def known_answers(self, write: Write, seqs: Sequence[int]) -> list[Result] | None:
+        """The stored results of these operations, if all have one.
+
+        A result never changes, so it may be returned outside the log, even for keys that a split has since moved.
+        """
+        sessions = [] if self._is_reused(write) else self._sessions_of(write)
+        known = {seq: one.answers[seq].result for one in sessions for seq in seqs if seq in one.answers}
+        return [known[seq] for seq in seqs] if known.keys() == set(seqs) else None
+
+    def knows_any(self, write: Write, seqs: Sequence[int]) -> bool:
+        """Whether any of these operations has a stored result."""
+        return any(not one.answers.keys().isdisjoint(seqs) for one in self._sessions_of(write))

@@ -1,0 +1,104 @@
+"""Executes a frame of reads on a shard's applied state.
+
+Invariant: no read returns current data under an exclusive lock: its transaction may be visible in another shard.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, cast
+
+import msgspec
+
+from kvstore.base.errors import Code
+from kvstore.base.footprint import Access, footprint
+from kvstore.base.operations import (
+    Counted,
+    Failure,
+    Get,
+    GetAt,
+    GetTtl,
+    KeyHistory,
+    Page,
+    ReadChanges,
+    ReadOperation,
+    Result,
+    Scan,
+)
+from kvstore.state.apply import Executor
+from kvstore.state.history import History
+from kvstore.state.history_reads import HistoryReader
+from kvstore.state.locks import LOCKED
+from kvstore.state.reads import read_page, scan_result
+
+NOT_ACTIVATED: Final = Failure(
+    int(Code.UNAVAILABLE), "The shard has no history yet: that requires version 0.3.0 or later on every member."
+)
+
+
+def read(executor: Executor, history: History | None, operations: Sequence[ReadOperation]) -> list[Result] | None:
+    """None if a key or range is outside the shard. A read that has to wait gets LOCKED. Raises DamagedRecord."""
+    results = _execute(executor, history, operations)
+    if results is None or not executor.locks.parts:
+        return results
+    pairs = zip(operations, results, strict=True)
+    return [LOCKED if executor.locks.blocks(_observed(one, result)) else result for one, result in pairs]
+
+
+def _observed(operation: ReadOperation, result: Result) -> list[Access]:
+    """A page depends only on the keys up to its cursor."""
+    if isinstance(operation, Scan) and isinstance(result, Page | Counted) and result.cursor:
+        operation = msgspec.structs.replace(operation, **{"start" if operation.reverse else "end": result.cursor})
+    return footprint(operation)
+
+
+def _execute(executor: Executor, history: History | None, operations: Sequence[ReadOperation]) -> list[Result] | None:
+    prefix, start, end = executor.prefix, executor.start, executor.end
+    keys = [prefix + operation.key for operation in operations if type(operation) is Get]
+    for key in keys:
+        if not start <= key < end:
+            return None
+    found = executor.store.get_many(keys)
+    if len(keys) == len(operations):  # the hot path
+        return cast(list[Result], found)
+    gets = iter(found)
+    past: HistoryReader | None = None
+    results: list[Result] = []
+    for operation in operations:
+        if type(operation) is Get:
+            results.append(next(gets))
+        elif not executor.covers(operation):
+            return None
+        elif isinstance(operation, Scan):
+            results.append(scan_result(operation, scan_page(executor, operation), prefix, executor.timers))
+        elif isinstance(operation, GetTtl):
+            results.append(
+                None
+                if executor.store.get(prefix + operation.key) is None
+                else executor.timers.left_ms(prefix + operation.key)
+            )
+        elif history is None:
+            results.append(NOT_ACTIVATED)
+        else:
+            past = past or HistoryReader(executor.store, history, prefix, executor.revision)
+            if isinstance(operation, ReadChanges):
+                results.append(past.changes(operation))
+            elif isinstance(operation, GetAt):
+                results.append(past.get_at(operation))
+            else:
+                assert isinstance(operation, KeyHistory)
+                results.append(past.key_history(operation))
+    return results
+
+
+def scan_page(executor: Executor, operation: Scan) -> Page:
+    assert executor.covers(operation)
+    start, end = executor.bounds(operation.start, operation.end)
+    return read_page(
+        executor.store,
+        operation,
+        start=start,
+        end=end,
+        revision=executor.revision,
+        key_bytes_max=executor.key_bytes_max,
+    )
