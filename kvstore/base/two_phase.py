@@ -49,9 +49,24 @@ class Prepared(msgspec.Struct, array_like=True, tag=13, gc=False, frozen=True):
     """What each branch would return. A branch with a Failure must not be committed."""
 
     failed: int | None  # the first condition of the part that does not hold; `then` is empty in that case
-    then: BranchResults | Failure
-    otherwise: BranchResults | Failure
+    branches: list[TxnDone | Failure]  # then and otherwise; the encoding cannot tell a bare list from a Failure
     revision: int  # the shard's
+
+    @classmethod
+    def of(
+        cls, failed: int | None, then: BranchResults | Failure, otherwise: BranchResults | Failure, revision: int
+    ) -> Prepared:
+        return cls(
+            failed, [TxnDone(None, one) if isinstance(one, list) else one for one in (then, otherwise)], revision
+        )
+
+    @property
+    def then(self) -> BranchResults | Failure:
+        return one if isinstance(one := self.branches[0], Failure) else one.results
+
+    @property
+    def otherwise(self) -> BranchResults | Failure:
+        return one if isinstance(one := self.branches[1], Failure) else one.results
 
 
 class Decide(msgspec.Struct, array_like=True, tag=24, gc=False):

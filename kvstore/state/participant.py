@@ -109,7 +109,7 @@ class Participant:
         before = narrowed(earlier, b"", part.start) if part.start else []
         after = narrowed(earlier, part.end, b"") if part.end else []
         locks.update(attempt.id, (*before, part, *after), None)
-        return Prepared(failed, then.results, otherwise.results, self._executor.revision)
+        return Prepared.of(failed, then.results, otherwise.results, self._executor.revision)
 
     def _refusal(self, part: Part) -> Failure | None:
         size, locks = stored_bytes(part), self._locks
