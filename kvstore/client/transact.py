@@ -1,0 +1,120 @@
+"""One call of `transact`: its deadline, its requests to the store, and the decision to run the function again.
+
+Invariant: the function runs again only after the store has responded that a condition failed. An error from the commit,
+           whose outcome may be unknown, always ends the call.
+Invariant: neither a result nor an exception that the function computed from stale reads reaches the caller.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from kvstore.base.errors import Conflict, KVError, Locked, Unavailable
+from kvstore.base.operations import Compare, Condition, Found, Page, Scan, Txn
+from kvstore.base.stream import LINEARIZABLE
+from kvstore.client import ranges
+from kvstore.client.answers import unexpected
+from kvstore.client.conditional import Fence, fence_conditions, fence_lost, send
+from kvstore.client.submitter import Submitter
+from kvstore.client.workspace import Workspace
+
+ATTEMPT_SECONDS_MIN = 0.001
+PAUSE_SECONDS_MAX = 2.0
+PAUSE_GROWTH = 4.0
+
+
+class Contention(Conflict):
+    """Other writers invalidated a transaction's reads until its time ran out. Nothing was written."""
+
+
+def pause_seconds(conflicts: int, attempt: float, elapsed: float, timeout: float, rng: random.Random) -> float:
+    """The pause after a conflict. `attempt` is how long the failed attempt took.
+
+    Pauses first grow, which thins out the competition. They shrink again towards half of the timeout: with exponential
+    backoff alone, the callers that have waited longest would try least often, and starve.
+    """
+    attempt = max(attempt, ATTEMPT_SECONDS_MIN)
+    ceiling = max((timeout / 2 - elapsed) / 2, min(attempt, (timeout - elapsed) / 16))
+    return rng.random() * min(attempt * PAUSE_GROWTH ** min(conflicts, 10), ceiling, PAUSE_SECONDS_MAX)
+
+
+class Call:
+    """Created on any thread. Its coroutines run on the client's event loop."""
+
+    def __init__(self, submitter: Submitter, fence: Fence | None, timeout: float | None) -> None:
+        self.submitter = submitter
+        self._fence = fence_conditions(fence)
+        self._timeout = submitter.seconds(timeout)
+        self._began = self._attempt_began = submitter.loop.time()
+        self._age = 0
+        self._conflicts = 0
+        self._stale: Condition | None = None  # the latest condition that failed
+        self._error: KVError | None = None  # the latest error of a request
+
+    async def fetch(self, keys: list[bytes]) -> list[Found | None]:
+        submitter = self.submitter
+        with self._request():
+            results = await submitter.many((submitter.get(key, self._time_left()), 64) for key in keys)
+            for result in results:
+                if result is not None and type(result) is not Found:
+                    raise result if isinstance(result, KVError) else unexpected(result)
+        return results
+
+    async def fetch_page(self, scan: Scan) -> Page:
+        with self._request():
+            page: Page = await ranges.step(self.submitter, scan, LINEARIZABLE, self._time_left())
+        return page
+
+    async def finish(self, workspace: Workspace, raised: Exception | None = None) -> bool:
+        """Commit, or only validate the reads if the function raised. Returns False, after a pause, to try again."""
+        if isinstance(raised, KVError) and (raised is self._error or not raised.definite):
+            return True
+        txn = Txn(0, [*self._fence, *workspace.conditions()], workspace.operations() if raised is None else [])
+        if not txn.conditions and not txn.then:
+            return True
+        txn.age = self._age
+        with self._request():
+            done = await send(self.submitter, txn, self._time_left(), began=self._began)
+        if done.failed is None:
+            return True
+        if done.failed < len(self._fence):
+            raise fence_lost(self._fence[0])
+        self._age, self._stale = txn.age, txn.conditions[done.failed]
+        self._conflicts += 1
+        now = self.submitter.loop.time()
+        attempt, elapsed = now - self._attempt_began, now - self._began
+        pause = pause_seconds(self._conflicts, attempt, elapsed, self._timeout, self.submitter.runtime.rng)
+        # A commit that is in flight at the deadline has an unknown outcome, so stop while failure is certain.
+        if elapsed + pause + min(2 * attempt, self._timeout / 10) >= self._timeout:
+            raise self._timed_out()
+        await asyncio.sleep(pause)
+        if self.submitter.dispatcher.closed:
+            raise Unavailable("the client was closed")
+        self._attempt_began = self.submitter.loop.time()
+        return False
+
+    @contextmanager
+    def _request(self) -> Iterator[None]:
+        try:
+            yield
+        except Locked as error:
+            self._error = Contention(f"the transaction did not commit within {self._timeout:g} s: {error.message}")
+            raise self._error from error
+        except KVError as error:
+            self._error = error
+            raise
+
+    def _time_left(self) -> float:
+        if (left := self._began + self._timeout - self.submitter.loop.time()) <= 0:
+            raise self._timed_out()
+        return left
+
+    def _timed_out(self) -> KVError:
+        text, stale = f"the transaction did not commit within {self._timeout:g} s", self._stale
+        if stale is None:
+            return Unavailable(f"{text}: shorten it, or pass a longer timeout=")
+        place = repr(stale.key) if isinstance(stale, Compare) else f"the range [{stale.start!r}, {stale.end!r})"
+        return Contention(f"{text}: other writers changed what it read; attempt {self._conflicts} failed on {place}")

@@ -1,0 +1,253 @@
+"""The objects that a transaction function receives, and the loops that run it.
+
+Invariant: each attempt has its own object, which refuses all use once the function has returned.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterable, Iterator
+from operator import index
+from typing import Any, NoReturn, Self, TypeVar, cast
+
+from kvstore.base.operations import Delete, Found, Item
+from kvstore.client.batch import check_size
+from kvstore.client.conditional import make_put
+from kvstore.client.keys import Key, Value, checked_key, keys_of, range_of, range_to_delete, to_bytes
+from kvstore.client.loop_thread import LoopThread
+from kvstore.client.quantities import LeaseRef
+from kvstore.client.transact import Call
+from kvstore.client.workspace import Cursor, Workspace, check_read_count
+
+T = TypeVar("T")
+
+ENDED = "the transaction has ended: use it, and its scans, only inside the function that was passed to transact()"
+NOT_AWAITED = "a read was not awaited: with Client, use `async def` and `await txn.get(...)`, or use SyncClient"
+NOT_BLOCKING = "SyncClient.transact needs a plain function: remove `async`, or use Client"
+
+
+class _Attempt:
+    def __init__(self, call: Call) -> None:
+        self._call = call
+        self._workspace = Workspace()
+        self._ended = False
+
+    def put(self, key: Key, value: Value, *, ttl: float | None = None, lease: LeaseRef | None = None) -> None:
+        """Store the value when the transaction commits. `ttl` and `lease` are as in `Client.put`."""
+        operation = make_put(checked_key(key), to_bytes(value), ttl, lease)
+        check_size(operation.value, self._call.submitter.dispatcher.value_bytes_max)
+        self._active().write(operation)
+
+    def delete(self, key: Key) -> None:
+        """Delete the key when the transaction commits."""
+        self._active().write(Delete(0, checked_key(key)))
+
+    def delete_range(
+        self, start: Key | None = None, end: Key | None = None, *, prefix: Key | None = None, all: bool = False
+    ) -> None:
+        """Delete a range, named as in `Client.delete_range`. The commit raises TooLarge if it has over 1,000 keys."""
+        self._active().delete_range(*range_to_delete(prefix, start, end, everything=all))
+
+    def _active(self) -> Workspace:
+        if self._ended:
+            raise RuntimeError(ENDED)
+        return self._workspace
+
+    def _missing(self, keys: list[bytes]) -> list[bytes]:
+        missing = list(filter(self._active().needs, dict.fromkeys(keys)))
+        check_read_count(len(missing))
+        return missing
+
+    def _read(self, keys: list[bytes], missing: list[bytes], fetched: list[Found | None]) -> list[Found | None]:
+        workspace = self._active()
+        for key, record in zip(missing, fetched, strict=True):
+            workspace.learn(key, record)
+        return [workspace.read(key) for key in keys]
+
+    def _cursor(self, bounds: tuple[bytes, bytes], limit: int | None, reverse: bool) -> Cursor:
+        return Cursor(self._active(), *bounds, None if limit is None else index(limit), reverse=bool(reverse))
+
+
+class Transaction(_Attempt):
+    """One attempt of `Client.transact`. Reads are awaited and see earlier writes; writes are plain calls."""
+
+    def __init__(self, call: Call) -> None:
+        super().__init__(call)
+        self._unawaited: set[Coroutine[Any, Any, Any]] = set()
+
+    def get(self, key: Key) -> Coroutine[Any, Any, bytes | None]:
+        """Return the value, or None."""
+        return self._begin([key], lambda records: _values(records)[0])
+
+    def get_record(self, key: Key) -> Coroutine[Any, Any, Found | None]:
+        """Return the value with its revisions and version, which are 0 if this transaction wrote it."""
+        return self._begin([key], lambda records: records[0])
+
+    def get_many(self, keys: Iterable[Key]) -> Coroutine[Any, Any, list[bytes | None]]:
+        """Return a value or None for each key, in order. The keys are fetched concurrently."""
+        return self._begin(keys, _values)
+
+    def scan(
+        self,
+        *,
+        prefix: Key | None = None,
+        start: Key | None = None,
+        end: Key | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+    ) -> TransactionScan:
+        """Iterate over a range with `async for`, or await it for a list. Only the part that is read can conflict."""
+        return TransactionScan(self, self._cursor(range_of(prefix, start, end), limit, reverse))
+
+    def _begin(self, keys: Iterable[Key], convert: Callable[[list[Found | None]], T]) -> Coroutine[Any, Any, T]:
+        checked = list(map(checked_key, keys_of(keys)))
+        self._active()
+
+        async def read() -> T:
+            self._unawaited.discard(work)
+            missing = self._missing(checked)
+            return convert(self._read(checked, missing, await self._call.fetch(missing) if missing else []))
+
+        work = read()
+        self._unawaited.add(work)
+        return work
+
+    async def _run(self, function: Callable[[Transaction], Awaitable[T] | T]) -> T:
+        try:
+            result = function(self)
+            if inspect.isawaitable(result):
+                result = await result
+        except (TypeError, AttributeError):  # typical of a coroutine that was used as a value
+            self._check_awaited()
+            raise
+        finally:
+            self._ended = True
+        self._check_awaited()
+        return _checked_result(cast(T, result))
+
+    def _check_awaited(self) -> None:
+        """`if txn.get(key):` is always true, so a function that forgot `await` must not commit."""
+        forgotten = [work for work in self._unawaited if inspect.getcoroutinestate(work) == inspect.CORO_CREATED]
+        for work in forgotten:
+            work.close()
+        if forgotten:
+            raise TypeError(NOT_AWAITED)
+
+
+class TransactionScan(AsyncIterator[Item]):
+    """The result of `Transaction.scan`."""
+
+    def __init__(self, txn: Transaction, cursor: Cursor) -> None:
+        self._txn = txn
+        self._cursor = cursor
+        self._page: Iterator[Item] = iter(())
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Item:
+        while True:
+            self._txn._active()
+            if (item := next(self._page, None)) is not None:
+                return item
+            if (request := self._cursor.request()) is None:
+                raise StopAsyncIteration
+            self._page = self._cursor.items(await self._txn._call.fetch_page(request))
+
+    def __await__(self) -> Generator[Any, None, list[Item]]:
+        async def collect() -> list[Item]:
+            return [item async for item in self]
+
+        return collect().__await__()
+
+    def __iter__(self) -> NoReturn:
+        raise TypeError(NOT_AWAITED)
+
+    def __bool__(self) -> NoReturn:
+        raise TypeError(NOT_AWAITED)
+
+
+class SyncTransaction(_Attempt):
+    """A blocking `Transaction`, from `SyncClient.transact`. Use it from one thread."""
+
+    def __init__(self, call: Call, thread: LoopThread) -> None:
+        super().__init__(call)
+        self._thread = thread
+
+    def get(self, key: Key) -> bytes | None:
+        return self.get_many([key])[0]
+
+    def get_record(self, key: Key) -> Found | None:
+        return self._records([key])[0]
+
+    def get_many(self, keys: Iterable[Key]) -> list[bytes | None]:
+        return _values(self._records(keys))
+
+    def scan(
+        self,
+        *,
+        prefix: Key | None = None,
+        start: Key | None = None,
+        end: Key | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+    ) -> Iterator[Item]:
+        return self._items(self._cursor(range_of(prefix, start, end), limit, reverse))
+
+    def _items(self, cursor: Cursor) -> Iterator[Item]:
+        self._active()
+        while (request := cursor.request()) is not None:
+            for item in cursor.items(self._thread.call(self._call.fetch_page(request))):
+                yield item
+                self._active()
+
+    def _records(self, keys: Iterable[Key]) -> list[Found | None]:
+        checked = list(map(checked_key, keys_of(keys)))
+        missing = self._missing(checked)
+        return self._read(checked, missing, self._thread.call(self._call.fetch(missing)) if missing else [])
+
+    def _run(self, function: Callable[[SyncTransaction], T]) -> T:
+        try:
+            result = function(self)
+        finally:
+            self._ended = True
+        if inspect.iscoroutine(result):
+            result.close()
+            raise TypeError(NOT_BLOCKING)
+        return _checked_result(result)
+
+
+async def run(call: Call, function: Callable[[Transaction], Awaitable[T] | T]) -> T:
+    while True:
+        txn = Transaction(call)
+        try:
+            result = await txn._run(function)
+        except Exception as error:
+            if await call.finish(txn._workspace, error):
+                raise
+        else:
+            if await call.finish(txn._workspace):
+                return result
+
+
+def run_blocking(call: Call, thread: LoopThread, function: Callable[[SyncTransaction], T]) -> T:
+    while True:
+        txn = SyncTransaction(call, thread)
+        try:
+            result = txn._run(function)
+        except Exception as error:
+            if thread.call(call.finish(txn._workspace, error)):
+                raise
+        else:
+            if thread.call(call.finish(txn._workspace)):
+                return result
+
+
+def _checked_result(result: T) -> T:
+    if inspect.isgenerator(result) or inspect.isasyncgen(result) or isinstance(result, TransactionScan):
+        raise TypeError("the function returned a generator or scan, which would run after the commit: return a list")
+    return result
+
+
+def _values(records: list[Found | None]) -> list[bytes | None]:
+    return [None if record is None else record.value for record in records]

@@ -1,0 +1,181 @@
+"""What one attempt of a transaction has read and written. No I/O happens here.
+
+Invariant: the first state that is fetched for a key, absence included, is kept, so reads are repeatable.
+Invariant: `conditions` covers everything that a read has returned or skipped, but not the unread rest of a page.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right, insort
+from collections.abc import Iterator
+
+from kvstore.base.errors import TooLarge
+from kvstore.base.limits import KEY_BYTES_MAX, SCAN_KEYS_MAX, TXN_OPERATIONS_MAX, TXN_READ_KEYS_MAX
+from kvstore.base.operations import (
+    Compare,
+    Condition,
+    Delete,
+    DeleteRange,
+    Found,
+    Item,
+    Page,
+    Put,
+    RangeIs,
+    Scan,
+    TxnOperation,
+)
+from kvstore.base.position import key_after
+
+
+class RangeSet:
+    """A union of key ranges [start, end), in which an empty end means no bound."""
+
+    def __init__(self) -> None:
+        self._bounds: list[bytes] = []  # starts and ends alternate; the last end is missing if it is unbounded
+
+    def add(self, start: bytes, end: bytes) -> None:
+        if end and start >= end:
+            return
+        bounds = self._bounds
+        low, high = bisect_left(bounds, start), bisect_right(bounds, end) if end else len(bounds)
+        bounds[low:high] = ([] if low % 2 else [start]) + ([] if high % 2 or not end else [end])
+
+    def __contains__(self, key: bytes) -> bool:
+        return bisect_right(self._bounds, key) % 2 == 1
+
+    def __iter__(self) -> Iterator[tuple[bytes, bytes]]:
+        return zip(self._bounds[::2], [*self._bounds[1::2], b""], strict=False)
+
+
+class Workspace:
+    def __init__(self) -> None:
+        self._records: dict[bytes, Found | None] = {}  # as fetched
+        self._present: list[bytes] = []  # the fetched keys that exist, sorted
+        self._fetched = RangeSet()  # in these ranges, a key without a record is absent
+        self._read: dict[bytes, None] = {}
+        self.scanned = RangeSet()
+        self._writes: dict[bytes, Put | Delete] = {}  # each is later than any range delete that covers it
+        self.range_deletes: list[DeleteRange] = []
+        self._deleted = RangeSet()
+
+    # -- fetching
+    def needs(self, key: bytes) -> bool:
+        """Whether the key must be fetched before it is read."""
+        return not (key in self._records or key in self._writes or key in self._fetched or key in self._deleted)
+
+    def learn(self, key: bytes, record: Found | None) -> None:
+        if key not in self._records and key not in self._fetched:
+            self._records[key] = record
+            if record is not None:
+                insort(self._present, key)
+
+    def learn_range(self, start: bytes, end: bytes, items: list[Item]) -> list[bytes]:
+        """Record all items of a range, and return the stored keys that this attempt sees in it."""
+        for item in items:
+            self.learn(item.key, Found(item.value, item.mod_revision, item.create_revision, item.version))
+        self._fetched.add(start, end)
+        return _between(self._present, start, end)
+
+    # -- reading and writing
+    def read(self, key: bytes) -> Found | None:
+        if (write := self._writes.get(key)) is not None:
+            return Found(write.value, 0, 0, 0) if isinstance(write, Put) else None
+        if key in self._deleted:
+            return None
+        if key not in self._read:
+            check_read_count(len(self._read) + 1)
+            self._read[key] = None
+        return self._records.get(key)
+
+    def write(self, operation: Put | Delete) -> None:
+        if operation.key not in self._writes:
+            self._check_room()
+        self._writes[operation.key] = operation
+
+    def delete_range(self, start: bytes, end: bytes) -> None:
+        if end and start == end:
+            return
+        for key in _between(self.written(), start, end):
+            del self._writes[key]
+        self._check_room()
+        self.range_deletes.append(DeleteRange(0, start, end))
+        self._deleted.add(start, end)
+
+    def written(self) -> list[bytes]:
+        return sorted(self._writes)
+
+    def _check_room(self) -> None:
+        if len(self._writes) + len(self.range_deletes) >= TXN_OPERATIONS_MAX:
+            raise TooLarge(f"a transaction may write at most {TXN_OPERATIONS_MAX} keys and ranges")
+
+    # -- committing
+    def operations(self) -> list[TxnOperation]:
+        return [*self.range_deletes, *self._writes.values()]
+
+    def conditions(self) -> list[Condition]:
+        keys = [key for key in self._read if key not in self.scanned]
+        ranges: list[Condition] = []
+        for start, bound in self.scanned:
+            end = bound
+            if len(end) > KEY_BYTES_MAX and end.endswith(b"\0"):  # the bound after a longest key is over the limit
+                end = end[:-1]
+                keys.append(end)
+            if not end or start < end:
+                found = _between(self._present, start, end)
+                ranges.append(RangeIs(start, end, [(key, self._revision(key)) for key in found]))
+        return [*(Compare(key, "mod_revision", "==", self._revision(key)) for key in keys), *ranges]
+
+    def _revision(self, key: bytes) -> int:
+        record = self._records.get(key)
+        return 0 if record is None else record.mod_revision
+
+
+class Cursor:
+    """One scan of a workspace. It skips keys created after it began, so a loop that inserts keys terminates."""
+
+    def __init__(self, workspace: Workspace, start: bytes, end: bytes, limit: int | None, *, reverse: bool) -> None:
+        self._workspace = workspace
+        self._rest = None if end and start == end else (start, end)
+        self._left = limit
+        self._reverse = reverse
+        self._written = workspace.written()
+
+    def request(self) -> Scan | None:
+        """The next page to fetch, or None at the end."""
+        if self._rest is None or (self._left is not None and self._left <= 0):
+            return None
+        limit = SCAN_KEYS_MAX
+        if self._left is not None and not self._workspace.range_deletes:
+            limit = min(limit, self._left + len(self._written))  # each write may hide one key
+        return Scan(0, *self._rest, limit, reverse=self._reverse)
+
+    def items(self, page: Page) -> Iterator[Item]:
+        """Merge the requested page with earlier reads and writes. Only what is consumed counts as read."""
+        assert self._rest is not None
+        workspace, (start, end) = self._workspace, self._rest
+        if page.cursor is None:
+            self._rest = None
+        elif self._reverse:
+            self._rest, start = (start, page.cursor), page.cursor
+        else:
+            self._rest, end = (page.cursor, end), page.cursor
+        keys = {*workspace.learn_range(start, end, page.items), *_between(self._written, start, end)}
+        for key in sorted(keys, reverse=self._reverse):
+            if (record := workspace.read(key)) is None:
+                continue
+            workspace.scanned.add(*((key, end) if self._reverse else (start, key_after(key))))
+            yield Item(key, record.value, record.mod_revision, record.create_revision, record.version)
+            if self._left is not None:
+                self._left -= 1
+                if self._left == 0:
+                    return
+        workspace.scanned.add(start, end)
+
+
+def check_read_count(count: int) -> None:
+    if count > TXN_READ_KEYS_MAX:
+        raise TooLarge(f"a transaction may read at most {TXN_READ_KEYS_MAX} keys; use snapshot() to read more")
+
+
+def _between(keys: list[bytes], start: bytes, end: bytes) -> list[bytes]:
+    return keys[bisect_left(keys, start) : bisect_left(keys, end) if end else None]
