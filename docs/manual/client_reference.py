@@ -15,7 +15,17 @@ HEAD = """# Client reference
 
 Generated from the signatures and docstrings of `kvstore.client`. Read [the client guide](client.md) first.
 """
-METHODS_OF = ("Client", "SyncClient", "BatchBuilder", "Watch", "SyncWatch")
+METHODS_OF = (
+    "Client",
+    "SyncClient",
+    "BatchBuilder",
+    "Watch",
+    "SyncWatch",
+    "Transaction",
+    "SyncTransaction",
+    "Lease",
+    "SyncLease",
+)
 """Classes listed first, in this order and with their methods."""
 _ANNOTATION = re.compile(r"(: |-> )'([^']*)'")  # matches quoted annotations, but not quoted defaults
 

@@ -1,7 +1,8 @@
 """The Python client: `Client` for asyncio, and `SyncClient` with the same methods for blocking code.
 
 Read first: client (public API), dispatcher (routing, retries, deadlines), batcher (framing), link (one connection),
-subscription (one watch). See docs/client.md for usage and docs/protocol.md for the wire format.
+subscription (one watch), transact (transaction retries), renewer (leases).
+See docs/client.md for usage and docs/protocol.md for the wire format.
 
 Invariant: this package imports only kvstore.base from the rest of the store.
 Invariant: an operation costs one future and one `Pending`, never a task or a timer.
@@ -20,6 +21,8 @@ from kvstore.base.errors import (
     InvalidResumeToken,
     KeyspaceSuspended,
     KVError,
+    LeaseNotFound,
+    Locked,
     NotFound,
     Overloaded,
     QuotaExceeded,
@@ -31,7 +34,26 @@ from kvstore.base.errors import (
     Unavailable,
 )
 from kvstore.base.events import Event
-from kvstore.base.operations import BatchDone, Cas, Change, Delete, Found, Get, Item, Page, Put, TimedPage
+from kvstore.base.operations import (
+    BatchDone,
+    Cas,
+    Change,
+    Compare,
+    Delete,
+    DeleteRange,
+    Found,
+    Get,
+    Item,
+    LeasedPut,
+    Page,
+    Put,
+    RangeDeleted,
+    RangeIs,
+    Scan,
+    TimedPage,
+    TimedPut,
+    TxnDone,
+)
 from kvstore.base.shards import Route
 from kvstore.client.answers import StaleRead
 from kvstore.client.batch import BatchBuilder, BatchConflict
@@ -39,8 +61,13 @@ from kvstore.client.client import Client, ReadMode
 from kvstore.client.connection import Connection, ConnectionLost, Connector, InvalidEndpoint, WebSocketConnector
 from kvstore.client.credentials import InvalidCredentials, TLSError
 from kvstore.client.event_buffer import WatchClosed
+from kvstore.client.fence import Fence, FenceLost
+from kvstore.client.lease import Lease, SyncLease
+from kvstore.client.lease_calls import LeaseInfo
 from kvstore.client.retry import NodeTooOld
 from kvstore.client.sync import SyncClient
+from kvstore.client.transact import Contention
+from kvstore.client.transaction import SyncTransaction, Transaction
 from kvstore.client.watch import SyncWatch, Watch
 
 __all__ = [
@@ -51,13 +78,18 @@ __all__ = [
     "Change",
     "Client",
     "Compacted",
+    "Compare",
     "Conflict",
     "Connection",
     "ConnectionLost",
     "Connector",
+    "Contention",
     "Delete",
+    "DeleteRange",
     "DiskFull",
     "Event",
+    "Fence",
+    "FenceLost",
     "Forbidden",
     "Found",
     "Get",
@@ -68,23 +100,36 @@ __all__ = [
     "Item",
     "KVError",
     "KeyspaceSuspended",
+    "Lease",
+    "LeaseInfo",
+    "LeaseNotFound",
+    "LeasedPut",
+    "Locked",
     "NodeTooOld",
     "NotFound",
     "Overloaded",
     "Page",
     "Put",
     "QuotaExceeded",
+    "RangeDeleted",
+    "RangeIs",
     "RateLimited",
     "ReadMode",
     "Route",
+    "Scan",
     "SessionExpired",
     "StaleRead",
     "SyncClient",
+    "SyncLease",
+    "SyncTransaction",
     "SyncWatch",
     "TLSError",
     "TimedPage",
+    "TimedPut",
     "Timeout",
     "TooLarge",
+    "Transaction",
+    "TxnDone",
     "Unauthenticated",
     "Unavailable",
     "Watch",

@@ -1,4 +1,4 @@
-"""An atomic batch: several operations on keys of one shard, done together or not at all."""
+"""An atomic batch: several operations, done together or not at all."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from typing import Any, Protocol, Self
 
 from kvstore.base.errors import Conflict, Invalid, TooLarge
 from kvstore.base.operations import Batch, BatchDone, Cas, Delete, Found, Get, Put, TimedCas, TimedPut, check_key
+from kvstore.client.fence import Fence
 from kvstore.client.keys import Key, Value, to_bytes
 from kvstore.client.quantities import ttl_ms
 
@@ -63,20 +64,21 @@ class BatchOperations:
 
 class CommitBatch(Protocol):
     def __call__(
-        self, operations: Iterable[BatchOperation], *, timeout: float | None = None
+        self, operations: Iterable[BatchOperation], *, fence: Fence | None = None, timeout: float | None = None
     ) -> Awaitable[BatchDone]: ...
 
 
 class BatchBuilder(BatchOperations):
     """`await kv.batch().cas("a", None, expected="1").put("b", "1").commit()`"""
 
-    def __init__(self, commit: CommitBatch) -> None:
+    def __init__(self, commit: CommitBatch, fence: Fence | None = None) -> None:
         super().__init__()
         self._commit = commit
+        self._fence = fence
 
-    async def commit(self, *, timeout: float | None = None) -> BatchDone:
-        """Apply the batch atomically. Raises BatchConflict if a condition fails, or Invalid if it spans shards."""
-        return await self._commit(self.operations, timeout=timeout)
+    async def commit(self, *, fence: Fence | None = None, timeout: float | None = None) -> BatchDone:
+        """Apply the batch atomically. Raises BatchConflict if a condition fails, or FenceLost."""
+        return await self._commit(self.operations, fence=self._fence if fence is None else fence, timeout=timeout)
 
 
 def make_cas(

@@ -17,15 +17,18 @@ from typing import Protocol
 import msgspec
 
 from kvstore.base.errors import Invalid, KVError, TooLarge
-from kvstore.base.operations import encode
+from kvstore.base.lease_operations import RenewLease
+from kvstore.base.operations import Txn, encode
 from kvstore.base.shards import Route
 from kvstore.base.stream import FRAME_ENVELOPE_BYTES, LINEARIZABLE, Mutate, Read
 from kvstore.client.held import key_of
 from kvstore.client.link import Flight, Link, timeout_ms
 from kvstore.client.nodes import needs_forwarding
-from kvstore.client.pending import MUTATION, UNSTAMPED, Pending, is_extended
+from kvstore.client.pending import MUTATION, UNSTAMPED, KeySet, Pending, is_extended
 from kvstore.client.routes import RouteTable
 from kvstore.client.session import SeqBlock, Session
+
+ONE_SHARD_ONLY = "the keys are in different shards, and must stay within one shard until every node runs version 0.3"
 
 
 class Placer(Protocol):
@@ -155,18 +158,15 @@ class Batcher:
                 unrouted.append(pending)
                 continue
             if shape is not None:
-                error = shape.fit(pending.operation, route, uncertain=pending.uncertain)
-                if error is not None and not pending.rechecked:
-                    pending.rechecked = True
-                    unrouted.append(pending)
-                    continue
-                if error is not None:
-                    self._placer.fail(pending, error)
+                shape.fit(pending.operation, route, uncertain=pending.uncertain)
+                if type(shape) is KeySet and shape.spans:
+                    self._send_spanning(route, pending, shape, now)
                     continue
             # Retries stay apart: their frame may have to be smaller, and a stale read falls back to the leader.
             # During an upgrade, an extended operation may be the reason why its whole frame was refused.
             apart = (pending.crowd_max, is_extended(pending.operation)) if pending.attempts else None
-            group_key = (route.id, pending.mode, pending.issued_at, apart)
+            # Renewals have their own frames, which locks, quotas and a full disk do not hold up.
+            group_key = (route.id, pending.mode, pending.issued_at, (apart, type(pending.operation) is RenewLease))
             if (group := groups.get(group_key)) is not None:
                 group[1].append(pending)
             else:
@@ -175,6 +175,22 @@ class Batcher:
             self._send(route, group_pendings, mode, issued_at, now)
         if unrouted:
             self._placer.on_unrouted(unrouted)
+
+    def _send_spanning(self, route: Route, pending: Pending, shape: KeySet, now: float) -> None:
+        """An operation that spans shards travels alone, and the node coordinates its commit."""
+        if (link := self._placer.place(route, [pending], MUTATION, now, fresh=False)) is None:
+            return
+        assert link.welcome is not None
+        operation = pending.operation
+        if type(operation) is Txn and not operation.age:
+            operation.age = max(1, link.stamp_ms(now) - (0 if shape.began is None else int((now - shape.began) * 1000)))
+        if link.welcome.history:
+            self._frame(link, route, [pending], MUTATION, pending.issued_at, now, fresh=False)
+        elif not pending.rechecked:  # the shards may have merged
+            pending.rechecked = True
+            self._placer.on_unrouted([pending])
+        else:
+            self._placer.fail(pending, Invalid(ONE_SHARD_ONLY))
 
     def _send(
         self, route: Route, pendings: list[Pending], mode: int, issued_at: int, now: float, *, fresh: bool = False

@@ -18,24 +18,27 @@ from __future__ import annotations
 import asyncio
 import random
 import sys
-from collections.abc import AsyncIterator, Coroutine, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
 from operator import index
 from types import TracebackType
-from typing import Any, Literal, Self, Unpack, overload
+from typing import Any, Literal, Self, TypeVar, Unpack, overload
 
 from kvstore.base import stream
 from kvstore.base.errors import Conflict, Invalid, KVError, NotFound
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
+from kvstore.base.lease_operations import KeyLease
 from kvstore.base.limits import KEY_BYTES_MAX, SCAN_BYTES_MAX, SCAN_KEYS_MAX
 from kvstore.base.operations import (
     BatchDone,
     Change,
+    Condition,
     Delete,
     Found,
     Get,
     GetTtl,
     Incr,
     Item,
+    LeasedPut,
     Mismatch,
     Page,
     Put,
@@ -45,11 +48,13 @@ from kvstore.base.operations import (
     SetTtl,
     TimedPage,
     TimedPut,
+    TxnDone,
+    TxnOperation,
     check_key,
 )
 from kvstore.base.shards import Route
 from kvstore.base.stream import LINEARIZABLE
-from kvstore.client import ranges
+from kvstore.client import conditional, lease_calls, ranges
 from kvstore.client.answers import StaleRead, conflict_text, unexpected, value_of
 from kvstore.client.batch import (
     BatchBuilder,
@@ -63,19 +68,27 @@ from kvstore.client.batch import (
 from kvstore.client.connection import Connector, WebSocketConnector, parse_endpoints, split_endpoints
 from kvstore.client.credentials import Credentials, File
 from kvstore.client.dispatcher import Dispatcher
+from kvstore.client.fence import Fence
 from kvstore.client.history import HistoryReader, read_at
 from kvstore.client.keys import Key, Pairs, Value, checked_key, keys_of, pairs_of, range_of, range_to_delete, to_bytes
+from kvstore.client.lease import Lease
+from kvstore.client.lease_calls import LeaseInfo
 from kvstore.client.pending import MUTATION, KeySet
-from kvstore.client.quantities import int64, ttl_ms
+from kvstore.client.quantities import LeaseRef, int64, lease_id, ttl_ms
 from kvstore.client.ranges import PageOptions
+from kvstore.client.renewer import Renewer
 from kvstore.client.runtime import NOT_OPEN, Runtime
 from kvstore.client.submitter import Submitter, staleness_ms
+from kvstore.client.transact import Call
+from kvstore.client.transaction import Transaction, run
 from kvstore.client.watch import Watch, watched_range
 
 TIMEOUT_SECONDS = 5.0
 WAITING_MAX = 100_000  # pending operations per client; further calls raise Overloaded
+LEASE_SECONDS = 10.0
 STALENESS_SECONDS = 10.0  # default for stale reads
 
+T = TypeVar("T")
 ReadMode = Literal["linearizable", "stale"]
 
 
@@ -134,6 +147,7 @@ class Client:
         self._rng = rng
         self._runtime: Runtime | None = None
         self._submitter: Submitter | None = None
+        self._renewer: Renewer | None = None
 
     # -- lifecycle
     async def open(self) -> Self:
@@ -148,6 +162,7 @@ class Client:
             waiting_max=self._waiting_max,
         )
         self._submitter = Submitter(self._runtime, timeout=self._timeout, read_mode_ms=self._read_mode_ms)
+        self._renewer = Renewer(self._submitter)
         return self
 
     async def close(self) -> None:
@@ -164,7 +179,7 @@ class Client:
         """A pickle or deep copy holds the settings, never the session: the result is a client that is not open."""
         if self._connector is not None:
             raise TypeError("a client with a custom connector cannot be pickled or copied")
-        return {**self.__dict__, "_runtime": None, "_submitter": None, "_rng": None}
+        return {**self.__dict__, "_runtime": None, "_submitter": None, "_renewer": None, "_rng": None}
 
     def __copy__(self) -> Self:
         """A shallow copy of an open client is that client."""
@@ -183,10 +198,20 @@ class Client:
         await self.close()
 
     # -- one key
-    async def put(self, key: Key, value: Value, *, ttl: float | None = None, timeout: float | None = None) -> int:
+    async def put(
+        self,
+        key: Key,
+        value: Value,
+        *,
+        ttl: float | None = None,
+        lease: LeaseRef | None = None,
+        fence: Fence | None = None,
+        timeout: float | None = None,
+    ) -> int:
         """Store the value and return the revision of the write.
 
-        The key expires after `ttl` seconds. Without `ttl`, any previous TTL is removed.
+        The key expires after `ttl` seconds, or when `lease` ends. Any previous TTL or lease is removed. Raises
+        LeaseNotFound if the lease has ended, and FenceLost if `fence` no longer holds.
         """
         if type(key) is not bytes:
             key = to_bytes(key)
@@ -197,8 +222,11 @@ class Client:
         submitter = self._submitter or self._opened()
         if len(value) > submitter.dispatcher.value_bytes_max:
             check_size(value, submitter.dispatcher.value_bytes_max)
-        operation = Put(0, key, value) if ttl is None else TimedPut(0, key, value, ttl_ms(ttl))
-        result = await submitter.change(operation, key, timeout)
+        if lease is None and fence is None:
+            operation = Put(0, key, value) if ttl is None else TimedPut(0, key, value, ttl_ms(ttl))
+            result = await submitter.change(operation, key, timeout)
+        else:
+            result = await conditional.change(submitter, conditional.make_put(key, value, ttl, lease), fence, timeout)
         if type(result) is int:
             return result
         raise unexpected(result)
@@ -244,10 +272,13 @@ class Client:
         """Read from any replica, and return the record with the replica's applied index and the data's age."""
         return await self._opened().read_stale(checked_key(key), max_staleness, timeout)
 
-    async def delete(self, key: Key, *, timeout: float | None = None) -> bool:
+    async def delete(self, key: Key, *, fence: Fence | None = None, timeout: float | None = None) -> bool:
         """Delete the key and return whether it existed."""
         key = checked_key(key)
-        result = await self._opened().change(Delete(0, key), key, timeout)
+        if fence is None:
+            result = await self._opened().change(Delete(0, key), key, timeout)
+        else:
+            result = await conditional.change(self._opened(), Delete(0, key), fence, timeout)
         if type(result) is int:
             return result > 0
         raise unexpected(result)
@@ -261,18 +292,23 @@ class Client:
         expected: Value | None = None,
         absent: bool = False,
         ttl: float | None = None,
+        lease: LeaseRef | None = None,
+        fence: Fence | None = None,
         timeout: float | None = None,
     ) -> int:
         """Compare and set: store the value (None deletes the key) and return the revision of the write.
 
         Give exactly one condition: the key's mod `revision`, its `expected` value, or `absent=True`. If it fails,
-        raises Conflict with the current Found (or None) as `detail`. `ttl` is as in `put`.
+        raises Conflict with the current Found (or None) as `detail`. `ttl`, `lease` and `fence` are as in `put`.
         """
         operation = make_cas(key, value, revision=revision, expected=expected, absent=absent, ttl=ttl)
         check_key(operation.key)
         submitter = self._opened()
         check_cas(operation, submitter.dispatcher.value_bytes_max)
-        result = await submitter.change(operation, operation.key, timeout)
+        if lease is None and fence is None:
+            result = await submitter.change(operation, operation.key, timeout)
+        else:
+            result = await conditional.change(submitter, operation, fence, timeout, lease)
         if type(result) is int:
             return result
         if type(result) is Mismatch:
@@ -296,7 +332,11 @@ class Client:
     async def ttl(self, key: Key, *, timeout: float | None = None) -> float | None:
         """Return the seconds until the key expires, or None if it has no TTL. Raises NotFound if it is missing."""
         key = checked_key(key)
-        result = await self._opened().submit(GetTtl(0, key), key, LINEARIZABLE, None, timeout)
+        submitter = self._opened()
+        deadline = submitter.deadline(timeout)
+        result = await submitter.submit(GetTtl(0, key), key, LINEARIZABLE, None, timeout)
+        if type(result) is KeyLease:
+            return await lease_calls.seconds_left(submitter, result.lease, deadline - submitter.loop.time())
         if result is None:
             raise NotFound(f"there is no key {key!r}")
         if type(result) is int:
@@ -325,31 +365,40 @@ class Client:
 
     # -- several keys
     @overload
-    def batch(self) -> BatchBuilder: ...
+    def batch(self, *, fence: Fence | None = None) -> BatchBuilder: ...
     @overload
     def batch(
-        self, operations: Iterable[BatchOperation], *, timeout: float | None = None
+        self, operations: Iterable[BatchOperation], *, fence: Fence | None = None, timeout: float | None = None
     ) -> Coroutine[Any, Any, BatchDone]: ...
     def batch(
-        self, operations: Iterable[BatchOperation] | None = None, *, timeout: float | None = None
+        self,
+        operations: Iterable[BatchOperation] | None = None,
+        *,
+        fence: Fence | None = None,
+        timeout: float | None = None,
     ) -> BatchBuilder | Coroutine[Any, Any, BatchDone]:
-        """Apply operations atomically within one shard. Without arguments, return a builder to `commit()`.
+        """Apply operations atomically, in any shards. Without arguments, return a builder to `commit()`.
 
-        Raises BatchConflict if a condition fails, or Invalid if the keys span shards.
+        Raises BatchConflict if a condition fails, or FenceLost.
         """
         if operations is None:
-            return BatchBuilder(self.batch)
-        return self._commit(operations, timeout)
+            return BatchBuilder(self.batch, fence)
+        return self._commit(operations, fence, timeout)
 
-    async def _commit(self, operations: Iterable[BatchOperation], timeout: float | None) -> BatchDone:
+    async def _commit(
+        self, operations: Iterable[BatchOperation], fence: Fence | None, timeout: float | None
+    ) -> BatchDone:
         dispatcher = self._opened().dispatcher
         batch = make_batch(
             operations,
             operations_max=dispatcher.batch_operations_max,
             value_bytes_max=dispatcher.value_bytes_max,
         )
-        keys = [operation.key for operation in batch.operations]
-        result = await self._opened().submit(batch, keys[0], MUTATION, KeySet(keys), timeout)
+        if fence is None and LeasedPut not in map(type, batch.operations):
+            keys = [operation.key for operation in batch.operations]
+            result = await self._opened().submit(batch, keys[0], MUTATION, KeySet(keys), timeout)
+        else:
+            result = await conditional.batch(self._opened(), batch.operations, fence, timeout)
         if type(result) is BatchDone:
             return result
         if type(result) is Mismatch:
@@ -387,6 +436,70 @@ class Client:
 
         results = await submitter.many(submit())
         return [result if isinstance(result, (int, KVError)) else unexpected(result) for result in results]
+
+    # -- transactions
+    @overload
+    async def transact(
+        self, fn: Callable[[Transaction], Awaitable[T]], *, fence: Fence | None = None, timeout: float | None = None
+    ) -> T: ...
+    @overload
+    async def transact(
+        self, fn: Callable[[Transaction], T], *, fence: Fence | None = None, timeout: float | None = None
+    ) -> T: ...
+    async def transact(
+        self, fn: Callable[[Transaction], Any], *, fence: Fence | None = None, timeout: float | None = None
+    ) -> Any:
+        """Run `fn(txn)` as a strictly serializable transaction, and return its result.
+
+        `fn` runs again whenever its reads turn out to be stale, so it should have no other effects. If it raises,
+        nothing is written. `timeout` covers all attempts, but does not interrupt `fn`. Raises Contention if conflicts
+        use up that time, and FenceLost if `fence` no longer holds.
+        """
+        return await run(Call(self._opened(), fence, timeout), fn)
+
+    async def txn(
+        self,
+        conditions: Iterable[Condition] = (),
+        then: Iterable[TxnOperation] = (),
+        otherwise: Iterable[TxnOperation] = (),
+        *,
+        timeout: float | None = None,
+    ) -> TxnDone:
+        """Atomically apply `then` if all conditions hold, and `otherwise` if not. Each operation sees earlier ones.
+
+        The result's `failed` is the index of the first condition that did not hold, or None.
+        """
+        return await conditional.send(self._opened(), conditional.make_txn(conditions, then, otherwise), timeout)
+
+    # -- leases
+    def lease(self, ttl: float = LEASE_SECONDS, *, timeout: float | None = None) -> Lease:
+        """A lease that is granted on entry, renewed in the background, and revoked on exit."""
+        if self._renewer is None:
+            raise RuntimeError(NOT_OPEN)
+        return Lease(self, self._renewer, ttl, timeout)
+
+    async def grant_lease(self, ttl: float, *, timeout: float | None = None) -> int:
+        """Grant a lease of `ttl` seconds, and return its id. The caller must renew it."""
+        return await lease_calls.grant(self._opened(), ttl_ms(ttl), timeout)
+
+    async def renew_lease(self, lease: LeaseRef, *, timeout: float | None = None) -> float:
+        """Restart the lease's TTL, and return it in seconds. Raises LeaseNotFound."""
+        return await lease_calls.renew(self._opened(), lease_id(lease), timeout)
+
+    async def lease_info(self, lease: LeaseRef, keys: bool = False, *, timeout: float | None = None) -> LeaseInfo:
+        """Describe a lease, optionally with its keys. `timeout` applies to each page. Raises LeaseNotFound."""
+        return await lease_calls.info(self._opened(), lease_id(lease), timeout, keys=bool(keys))
+
+    async def revoke_lease(self, lease: LeaseRef, *, timeout: float | None = None) -> bool:
+        """End a lease, wait until its keys are deleted, and return whether it was alive."""
+        self._opened().runtime.checked()
+        assert self._renewer is not None
+        self._renewer.drop(lease_id(lease))
+        return await lease_calls.revoke(self._opened(), lease_id(lease), timeout)
+
+    async def leases(self, *, timeout: float | None = None) -> list[LeaseInfo]:
+        """List the live leases that the caller may use, ordered by id. `timeout` applies to each page."""
+        return await lease_calls.list_all(self._opened(), timeout)
 
     # -- ranges
     async def scan(

@@ -14,7 +14,7 @@ import random
 from collections.abc import Callable, Coroutine
 from typing import Any, Protocol
 
-from kvstore.base.errors import Code, Forbidden, KVError, NotFound, Overloaded, Unavailable
+from kvstore.base.errors import Code, Forbidden, KVError, Locked, NotFound, Overloaded, Unavailable
 from kvstore.base.limits import BATCH_OPERATIONS_MAX, REQUEST_BYTES_MAX
 from kvstore.base.operations import Failure
 from kvstore.base.shards import Route
@@ -25,7 +25,16 @@ from kvstore.client.held import Key, key_of
 from kvstore.client.link import Flight, Link
 from kvstore.client.nodes import Nodes
 from kvstore.client.pending import MUTATION, UNSTAMPED, Pending, is_extended
-from kvstore.client.retry import NodeTooOld, Pace, Verdict, backoff_seconds, error_of, final_error, judge
+from kvstore.client.retry import (
+    NodeTooOld,
+    Pace,
+    Verdict,
+    backoff_seconds,
+    error_of,
+    final_error,
+    judge,
+    lock_wait_seconds,
+)
 from kvstore.client.route_keeper import RouteKeeper
 from kvstore.client.routes import RouteTable
 from kvstore.client.session import Session
@@ -341,7 +350,7 @@ class Dispatcher:
         for pending, failure in failures:
             groups.setdefault(failure, []).append(pending)
         for failure, pendings in groups.items():
-            error = error_of(failure.code, failure.message, definite=failure.definite)
+            error = error_of(failure.code, failure.message, definite=failure.definite, reason=failure.reason)
             if failure.code in (Code.NOT_LEADER, Code.STALE_ROUTE):
                 self.refresh()  # a single operation's refusal carries no routes
             self._on_refusal(flight, pendings, error, news=False, crowd=0)
@@ -410,7 +419,11 @@ class Dispatcher:
         """Retry after the backoff. If that would pass the deadline, fail now, unless the outcome is uncertain: then try
         again before the deadline.
         """
-        delay = backoff_seconds(max(pending.attempts for pending in pendings), error.retry_after_ms, self._rng)
+        attempts = max(pending.attempts for pending in pendings)
+        if isinstance(error, Locked):
+            delay = lock_wait_seconds(attempts, self._rng)
+        else:
+            delay = backoff_seconds(attempts, error.retry_after_ms, self._rng)
         patient: list[Pending] = []
         for pending in pendings:
             remaining = pending.deadline - now

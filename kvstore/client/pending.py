@@ -14,7 +14,7 @@ from typing import Any, Protocol
 
 import msgspec
 
-from kvstore.base.errors import Invalid, KVError
+from kvstore.base.errors import KVError
 from kvstore.base.limits import KEY_BYTES_MAX
 from kvstore.base.operations import Batch, Cas, Delete, DeleteRange, Get, Mutation, Put, ReadOperation, Scan
 from kvstore.base.shards import Route
@@ -33,8 +33,8 @@ class Shape(Protocol):
 
     def find(self, routes: RouteTable) -> Route | None: ...
 
-    def fit(self, operation: Any, route: Route, *, uncertain: bool) -> KVError | None:
-        """Clip the operation to the shard's range, or return an error if that is impossible."""
+    def fit(self, operation: Any, route: Route, *, uncertain: bool) -> None:
+        """Clip the operation to the shard's range, if it has a range of its own."""
 
 
 class Pending(msgspec.Struct, eq=False):
@@ -77,11 +77,10 @@ class ScanSpan:
     def find(self, routes: RouteTable) -> Route | None:
         return routes.find_below(self.end) if self.reverse else routes.find(self.start)
 
-    def fit(self, operation: Scan, route: Route, *, uncertain: bool) -> KVError | None:
+    def fit(self, operation: Scan, route: Route, *, uncertain: bool) -> None:
         self.route = route
         operation.start = max(self.start, route.start)
         operation.end = lower_end(self.end, route.end)
-        return None
 
     def rest(self, cursor: bytes | None) -> tuple[bytes, bytes] | None:
         """The range still to be read after a page; None = all is done."""
@@ -117,15 +116,14 @@ class DeleteSpan:
     def find(self, routes: RouteTable) -> Route | None:
         return routes.find(self.start)
 
-    def fit(self, operation: DeleteRange, route: Route, *, uncertain: bool) -> KVError | None:
+    def fit(self, operation: DeleteRange, route: Route, *, uncertain: bool) -> None:
         if not uncertain:
             self.sent_end = operation.end = lower_end(self.end, route.end)
-            return None
+            return
         assert self.sent_end is not None
         if lower_end(self.sent_end, route.end) != self.sent_end:
             self.only_asks = True
             operation.end = self.start or b"\0"  # no key is before that, and b"" would be the shard's end
-        return None
 
     def rest(self, cursor: bytes | None) -> tuple[bytes, bytes] | None:
         """The range still to be deleted after a page; None = all is done."""
@@ -137,24 +135,24 @@ class DeleteSpan:
 
 
 class KeySet:
-    """A batch: all keys must lie in one shard."""
+    """A batch or transaction. Every attempt goes to the shard of the first key, which stores the result."""
 
-    __slots__ = ("keys",)
+    __slots__ = ("began", "ends", "keys", "spans")
 
-    def __init__(self, keys: Sequence[bytes]) -> None:
+    def __init__(self, keys: Sequence[bytes], ends: Sequence[bytes] = (), began: float | None = None) -> None:
         assert keys
-        self.keys = keys
+        self.keys = keys  # including the starts of ranges
+        self.ends = ends  # of ranges
+        self.began = began  # the loop time from which a transaction's age counts; None = when it is sent
+        self.spans = False  # it did not fit the shard of the last attempt
 
     def find(self, routes: RouteTable) -> Route | None:
         return routes.find(self.keys[0])
 
-    def fit(self, operation: Any, route: Route, *, uncertain: bool) -> KVError | None:
-        for key in self.keys:
-            if key < route.start or (route.end and key >= route.end):
-                return Invalid(
-                    f"a batch must stay within one shard, but {self.keys[0]!r} and {key!r} are in different shards"
-                )
-        return None
+    def fit(self, operation: Any, route: Route, *, uncertain: bool) -> None:
+        self.spans = min(self.keys) < route.start
+        if route.end and not self.spans:
+            self.spans = max(self.keys) >= route.end or any(not end or end > route.end for end in self.ends)
 
 
 def lower_end(one: bytes, other: bytes) -> bytes:

@@ -1,13 +1,28 @@
-"""Validates TTLs, revisions and increments, and converts them to their wire form."""
+"""Validates TTLs, revisions, increments and lease ids, and converts them to their wire form."""
 
 from __future__ import annotations
 
 import math
 from numbers import Real
 from operator import index
+from typing import Any, Protocol
 
 from kvstore.base.errors import Invalid
 from kvstore.base.limits import TTL_MS_MAX
+
+
+class _HasId(Protocol):
+    @property
+    def id(self) -> int: ...
+
+
+LeaseRef = int | _HasId
+"""A lease or its id."""
+
+
+def lease_id(lease: LeaseRef) -> int:
+    number: Any = getattr(lease, "id", lease)
+    return int64("a lease id", number, 1)
 
 
 def ttl_ms(seconds: float) -> int:

@@ -35,7 +35,7 @@ class PageOptions(TypedDict, total=False):
 async def read_page(submitter: Submitter, scan: Scan, max_staleness: float | None, timeout: float | None) -> Page:
     if not 0 < scan.limit <= SCAN_KEYS_MAX or not 0 < scan.bytes_max <= SCAN_BYTES_MAX:
         raise Invalid(f"a page must have 1 to {SCAN_KEYS_MAX} keys and 1 to {SCAN_BYTES_MAX} bytes")
-    page: Page = await _step(submitter, scan, max_staleness, timeout)
+    page: Page = await step(submitter, scan, submitter.mode(max_staleness), timeout)
     return page
 
 
@@ -44,17 +44,17 @@ async def count(
 ) -> int:
     total = 0
     while True:
-        page: Counted = await _step(submitter, Count(0, start, end), max_staleness, timeout)
+        page: Counted = await step(submitter, Count(0, start, end), submitter.mode(max_staleness), timeout)
         total += page.count
         if page.cursor is None:
             return total
         start = page.cursor
 
 
-async def _step(submitter: Submitter, scan: Scan, max_staleness: float | None, timeout: float | None) -> Any:
+async def step(submitter: Submitter, scan: Scan, mode: int, timeout: float | None) -> Any:
     """One shard's result, with a cursor that continues into the next shard."""
     span = ScanSpan(scan.start, scan.end, reverse=scan.reverse)
-    mode, deadline = submitter.mode(max_staleness), submitter.deadline(timeout)
+    deadline = submitter.deadline(timeout)
     try:
         page = unwrap(await submitter.submit(scan, scan.start, mode, span, timeout))
     except NodeTooOld:

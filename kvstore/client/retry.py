@@ -16,6 +16,8 @@ BACKOFF_SECONDS_MIN = 0.02
 BACKOFF_SECONDS_MAX = 1.0
 HUNT_SECONDS_MIN = 0.01  # delay between attempts to find a leader
 HUNT_SECONDS_MAX = 0.1  # attempts are cheap, and a new leader should be found quickly
+LOCK_WAIT_SECONDS_MIN = 0.005  # a lock is normally held for two log entries
+LOCK_WAIT_SECONDS_MAX = 0.1
 
 _KNOWN = {int(code): code for code in Code}
 
@@ -91,6 +93,10 @@ def backoff_seconds(attempts: int, retry_after_ms: int, rng: random.Random) -> f
     base = max(retry_after_ms / 1000, BACKOFF_SECONDS_MIN)
     grown = base * 2.0 ** min(attempts - 1, 10)
     return max(base, min(grown, BACKOFF_SECONDS_MAX)) * rng.uniform(1.0, 1.5)
+
+
+def lock_wait_seconds(attempts: int, rng: random.Random) -> float:
+    return min(LOCK_WAIT_SECONDS_MIN * 2.0 ** min(attempts - 1, 10), LOCK_WAIT_SECONDS_MAX) * rng.uniform(1.0, 1.5)
 
 
 class Pace:

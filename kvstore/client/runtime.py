@@ -14,6 +14,7 @@ from contextlib import suppress
 from threading import get_ident
 from typing import Any
 
+from kvstore.base.clock import SystemClock
 from kvstore.base.errors import Unavailable
 from kvstore.client import forks
 from kvstore.client.connection import Connector, WebSocketConnector
@@ -59,6 +60,10 @@ class Runtime:
         )
         forks.register(self)
         self.dispatcher.refresh()
+
+    def boot_time(self) -> float:
+        """Seconds, including the time that the machine was suspended. A simulation has only its loop's time."""
+        return SystemClock().boot_ms() / 1000 if isinstance(self._connector, WebSocketConnector) else self.loop.time()
 
     def checked(self) -> Dispatcher:
         """The dispatcher, if the caller may use it. Raises RuntimeError.

@@ -12,26 +12,42 @@ from __future__ import annotations
 import copy
 import sys
 import weakref
-from collections.abc import Coroutine, Iterable, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from types import TracebackType
 from typing import Any, Literal, Self, TypeVar, Unpack, overload
 
 from kvstore.base.errors import KVError
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
 from kvstore.base.limits import SCAN_BYTES_MAX, SCAN_KEYS_MAX
-from kvstore.base.operations import BatchDone, Change, Found, Item, Page, TimedPage
+from kvstore.base.operations import (
+    BatchDone,
+    Change,
+    Condition,
+    Found,
+    Item,
+    Page,
+    TimedPage,
+    TxnDone,
+    TxnOperation,
+)
 from kvstore.base.shards import Route
 from kvstore.client.answers import StaleRead
 from kvstore.client.batch import BatchOperation, BatchOperations
-from kvstore.client.client import STALENESS_SECONDS, TIMEOUT_SECONDS, WAITING_MAX, Client, ReadMode
+from kvstore.client.client import LEASE_SECONDS, STALENESS_SECONDS, TIMEOUT_SECONDS, WAITING_MAX, Client, ReadMode
 from kvstore.client.connection import Connector
 from kvstore.client.credentials import File
+from kvstore.client.fence import Fence
 from kvstore.client.forks import process_key
 from kvstore.client.history import HistoryReader
 from kvstore.client.keys import Key, Pairs, Value, keys_of, pairs_of, range_of, range_to_delete
+from kvstore.client.lease import SyncLease
+from kvstore.client.lease_calls import LeaseInfo
 from kvstore.client.loop_thread import SHUTTING_DOWN, LoopThread
+from kvstore.client.quantities import LeaseRef
 from kvstore.client.ranges import PageOptions
 from kvstore.client.submitter import MANY_BYTES, MANY_WINDOW
+from kvstore.client.transact import Call
+from kvstore.client.transaction import SyncTransaction, run_blocking
 from kvstore.client.watch import SyncWatch
 
 T = TypeVar("T")
@@ -40,13 +56,14 @@ T = TypeVar("T")
 class SyncBatchBuilder(BatchOperations):
     """`kv.batch().put("a", "1").put("b", "2").commit()`"""
 
-    def __init__(self, client: SyncClient) -> None:
+    def __init__(self, client: SyncClient, fence: Fence | None = None) -> None:
         super().__init__()
         self._client = client
+        self._fence = fence
 
-    def commit(self, *, timeout: float | None = None) -> BatchDone:
+    def commit(self, *, fence: Fence | None = None, timeout: float | None = None) -> BatchDone:
         """As BatchBuilder.commit."""
-        return self._client.batch(self.operations, timeout=timeout)
+        return self._client.batch(self.operations, fence=self._fence if fence is None else fence, timeout=timeout)
 
 
 class SyncClient:
@@ -111,8 +128,17 @@ class SyncClient:
         self.close()
 
     # -- one key
-    def put(self, key: Key, value: Value, *, ttl: float | None = None, timeout: float | None = None) -> int:
-        return self._wait(self._client.put(key, value, ttl=ttl, timeout=timeout))
+    def put(
+        self,
+        key: Key,
+        value: Value,
+        *,
+        ttl: float | None = None,
+        lease: LeaseRef | None = None,
+        fence: Fence | None = None,
+        timeout: float | None = None,
+    ) -> int:
+        return self._wait(self._client.put(key, value, ttl=ttl, lease=lease, fence=fence, timeout=timeout))
 
     def get(
         self, key: Key, *, revision: int | None = None, max_staleness: float | None = None, timeout: float | None = None
@@ -129,8 +155,8 @@ class SyncClient:
     ) -> StaleRead:
         return self._wait(self._client.get_stale(key, max_staleness=max_staleness, timeout=timeout))
 
-    def delete(self, key: Key, *, timeout: float | None = None) -> bool:
-        return self._wait(self._client.delete(key, timeout=timeout))
+    def delete(self, key: Key, *, fence: Fence | None = None, timeout: float | None = None) -> bool:
+        return self._wait(self._client.delete(key, fence=fence, timeout=timeout))
 
     def cas(
         self,
@@ -141,10 +167,22 @@ class SyncClient:
         expected: Value | None = None,
         absent: bool = False,
         ttl: float | None = None,
+        lease: LeaseRef | None = None,
+        fence: Fence | None = None,
         timeout: float | None = None,
     ) -> int:
         return self._wait(
-            self._client.cas(key, value, revision=revision, expected=expected, absent=absent, ttl=ttl, timeout=timeout)
+            self._client.cas(
+                key,
+                value,
+                revision=revision,
+                expected=expected,
+                absent=absent,
+                ttl=ttl,
+                lease=lease,
+                fence=fence,
+                timeout=timeout,
+            )
         )
 
     def incr(self, key: Key, delta: int = 1, ttl: float | None = None, *, timeout: float | None = None) -> int:
@@ -163,15 +201,21 @@ class SyncClient:
 
     # -- several keys
     @overload
-    def batch(self) -> SyncBatchBuilder: ...
+    def batch(self, *, fence: Fence | None = None) -> SyncBatchBuilder: ...
     @overload
-    def batch(self, operations: Iterable[BatchOperation], *, timeout: float | None = None) -> BatchDone: ...
     def batch(
-        self, operations: Iterable[BatchOperation] | None = None, *, timeout: float | None = None
+        self, operations: Iterable[BatchOperation], *, fence: Fence | None = None, timeout: float | None = None
+    ) -> BatchDone: ...
+    def batch(
+        self,
+        operations: Iterable[BatchOperation] | None = None,
+        *,
+        fence: Fence | None = None,
+        timeout: float | None = None,
     ) -> SyncBatchBuilder | BatchDone:
         if operations is None:
-            return SyncBatchBuilder(self)
-        return self._wait(self._client.batch(list(operations), timeout=timeout))
+            return SyncBatchBuilder(self, fence)
+        return self._wait(self._client.batch(list(operations), fence=fence, timeout=timeout))
 
     def get_many(
         self, keys: Iterable[Key], *, max_staleness: float | None = None, timeout: float | None = None
@@ -190,6 +234,42 @@ class SyncClient:
                 results += self._wait(self._client.put_many(part, ttl=ttl, timeout=timeout))
                 part, size = [], 0
         return results + self._wait(self._client.put_many(part, ttl=ttl, timeout=timeout))
+
+    # -- transactions
+    def transact(
+        self, fn: Callable[[SyncTransaction], T], *, fence: Fence | None = None, timeout: float | None = None
+    ) -> T:
+        """`fn` is a plain function, and runs in the calling thread."""
+        return run_blocking(Call(self._client._opened(), fence, timeout), self._open()[1], fn)
+
+    def txn(
+        self,
+        conditions: Iterable[Condition] = (),
+        then: Iterable[TxnOperation] = (),
+        otherwise: Iterable[TxnOperation] = (),
+        *,
+        timeout: float | None = None,
+    ) -> TxnDone:
+        return self._wait(self._client.txn(list(conditions), list(then), list(otherwise), timeout=timeout))
+
+    # -- leases
+    def lease(self, ttl: float = LEASE_SECONDS, *, timeout: float | None = None) -> SyncLease:
+        return SyncLease(self, self._client.lease(ttl, timeout=timeout), self._open()[1])
+
+    def grant_lease(self, ttl: float, *, timeout: float | None = None) -> int:
+        return self._wait(self._client.grant_lease(ttl, timeout=timeout))
+
+    def renew_lease(self, lease: LeaseRef, *, timeout: float | None = None) -> float:
+        return self._wait(self._client.renew_lease(lease, timeout=timeout))
+
+    def lease_info(self, lease: LeaseRef, keys: bool = False, *, timeout: float | None = None) -> LeaseInfo:
+        return self._wait(self._client.lease_info(lease, keys, timeout=timeout))
+
+    def revoke_lease(self, lease: LeaseRef, *, timeout: float | None = None) -> bool:
+        return self._wait(self._client.revoke_lease(lease, timeout=timeout))
+
+    def leases(self, *, timeout: float | None = None) -> list[LeaseInfo]:
+        return self._wait(self._client.leases(timeout=timeout))
 
     # -- ranges
     def scan(
@@ -318,6 +398,13 @@ class SyncClient:
         return SyncWatch(self, watch, self._open()[1])
 
     # -- the thread
+    def run(self, function: Callable[[Client], Coroutine[Any, Any, T]]) -> T:
+        """Run a coroutine function with the underlying Client on its event loop, and wait for the result.
+
+        The function must not block: that would hold up other calls and lease renewals.
+        """
+        return self._wait(function(self._client))
+
     @property
     def _client(self) -> Client:
         if self._closed:

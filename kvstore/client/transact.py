@@ -17,7 +17,8 @@ from kvstore.base.operations import Compare, Condition, Found, Page, Scan, Txn
 from kvstore.base.stream import LINEARIZABLE
 from kvstore.client import ranges
 from kvstore.client.answers import unexpected
-from kvstore.client.conditional import Fence, fence_conditions, fence_lost, send
+from kvstore.client.conditional import send
+from kvstore.client.fence import Fence, fence_conditions, fence_lost
 from kvstore.client.submitter import Submitter
 from kvstore.client.workspace import Workspace
 

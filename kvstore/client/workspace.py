@@ -10,7 +10,7 @@ from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterator
 
 from kvstore.base.errors import TooLarge
-from kvstore.base.limits import KEY_BYTES_MAX, SCAN_KEYS_MAX, TXN_OPERATIONS_MAX, TXN_READ_KEYS_MAX
+from kvstore.base.limits import SCAN_KEYS_MAX, TXN_OPERATIONS_MAX, TXN_READ_KEYS_MAX
 from kvstore.base.operations import (
     Compare,
     Condition,
@@ -114,15 +114,10 @@ class Workspace:
 
     def conditions(self) -> list[Condition]:
         keys = [key for key in self._read if key not in self.scanned]
-        ranges: list[Condition] = []
-        for start, bound in self.scanned:
-            end = bound
-            if len(end) > KEY_BYTES_MAX and end.endswith(b"\0"):  # the bound after a longest key is over the limit
-                end = end[:-1]
-                keys.append(end)
-            if not end or start < end:
-                found = _between(self._present, start, end)
-                ranges.append(RangeIs(start, end, [(key, self._revision(key)) for key in found]))
+        ranges = [
+            RangeIs(start, end, [(key, self._revision(key)) for key in _between(self._present, start, end)])
+            for start, end in self.scanned
+        ]
         return [*(Compare(key, "mod_revision", "==", self._revision(key)) for key in keys), *ranges]
 
     def _revision(self, key: bytes) -> int:

@@ -1,0 +1,36 @@
+"""Fences: conditions that make a write depend on still holding a lock."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from kvstore.base.errors import Conflict
+from kvstore.base.operations import Compare
+from kvstore.client.keys import Key, checked_key
+from kvstore.client.quantities import int64
+
+
+class Fence(Protocol):
+    """The argument of `fence=`, such as a held lock. It holds while the create revision of `key` equals `token`."""
+
+    @property
+    def key(self) -> Key: ...
+    @property
+    def token(self) -> int: ...
+
+
+class FenceLost(Conflict):
+    """The fence no longer holds, so nothing was written."""
+
+
+def fence_conditions(fence: Fence | None) -> list[Compare]:
+    if fence is None:
+        return []
+    if not (hasattr(fence, "key") and hasattr(fence, "token")):
+        raise TypeError(f"a fence needs `key` and `token` attributes, as a held Lock has, not {type(fence).__name__}")
+    # A token of 0 would hold exactly when the key is missing.
+    return [Compare(checked_key(fence.key), "create_revision", "==", int64("a fencing token", fence.token, 1))]
+
+
+def fence_lost(condition: Compare) -> FenceLost:
+    return FenceLost(f"the fence {condition.key!r} with token {condition.operand!r} was released or has expired")
