@@ -33,6 +33,7 @@ LAYERS = (
     "kvstore.api",
     "kvstore.node",
     "kvstore.client",
+    "kvstore.recipes",
     "kvstore.testing",
     "kvstore.pytest_plugin",
     "kvstore.cli",
@@ -139,6 +140,7 @@ def test_scheduling_is_pure() -> None:
         ("jepsen/checker", r"kvstore|raft|jepsen\.(?!checker)"),
         ("jepsen", "tests"),
         ("benchmarks", "tests"),
+        ("kvstore/recipes", r"raft|kvstore(?!\.client$|\.recipes)"),  # only the client's public names
         ("kvstore/api", r"kvstore\.(host|replica|router\.(?!attempts|forward))"),  # front ends go through service/
     ],
 )

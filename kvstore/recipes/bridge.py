@@ -1,0 +1,106 @@
+"""Makes asynchronous recipes usable with both clients.
+
+Invariant: a recipe's coroutines run on its client's event loop. Other threads only read attributes.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, overload
+
+from kvstore.client import Client, SyncClient
+
+C = TypeVar("C", bound=Client | SyncClient)
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class Recipe(Generic[C]):
+    def __init__(self, kv: C) -> None:
+        if not isinstance(kv, Client | SyncClient):
+            raise TypeError(f"expected a Client or SyncClient, not {type(kv).__name__}")
+        self._kv: C = kv
+        self._opened_by: int | None = None  # a process id
+
+    def _blocking(self) -> SyncClient:
+        if not isinstance(self._kv, SyncClient):
+            raise TypeError("with a Client, use `async with` and `async for`")
+        return self._kv
+
+    def _asynchronous(self) -> Client:
+        if not isinstance(self._kv, Client):
+            raise TypeError("with a SyncClient, use `with` and `for`, without `async`")
+        return self._kv
+
+    def _run(self, work: Callable[[Client], Coroutine[Any, Any, Any]], *, opens: bool = False) -> Any:
+        if not isinstance(self._kv, SyncClient):
+            return work(self._asynchronous())
+        if self._opened_by not in (None, os.getpid()):
+            raise RuntimeError(f"this {type(self).__name__} was used before the fork: create a new one in this process")
+        if opens:
+            self._opened_by = os.getpid()
+        try:
+            return self._kv.run(work)
+        except (KeyboardInterrupt, SystemExit):
+            if opens and isinstance(self, Resource):  # the interrupt may have come too late to cancel the work
+                self._kv.run(self._close)
+            raise
+
+
+class Resource(Recipe[C], ABC):
+    """A context manager. `_open` cleans up if it fails, and `_close` may be called at any time."""
+
+    @abstractmethod
+    async def _open(self, kv: Client) -> None: ...
+
+    @abstractmethod
+    async def _close(self, kv: Client) -> None: ...
+
+    def __enter__(self) -> Self:
+        self._blocking()
+        self._run(self._open, opens=True)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        with suppress(RuntimeError):  # the client is closed, or this is a forked child
+            self._run(self._close)
+
+    async def __aenter__(self) -> Self:
+        await self._open(self._asynchronous())
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self._close(self._asynchronous())
+
+
+class bridged(Generic[P, T]):
+    """Decorates `async def method(self, kv, ...)`. Callers omit `kv`, and await the result only with a Client."""
+
+    opens = False
+
+    def __init__(self, method: Callable[Concatenate[Any, Client, P], Coroutine[Any, Any, T]]) -> None:
+        self._method = method
+
+    @overload
+    def __get__(self, recipe: Recipe[Client], owner: type) -> Callable[P, Coroutine[Any, Any, T]]: ...
+    @overload
+    def __get__(self, recipe: Recipe[SyncClient], owner: type) -> Callable[P, T]: ...
+    def __get__(self, recipe: Recipe[Any] | None, owner: type) -> Callable[..., Any]:
+        if recipe is None:
+            return self._method
+
+        @functools.wraps(self._method)
+        def call(*arguments: Any, **options: Any) -> Any:
+            return recipe._run(lambda kv: self._method(recipe, kv, *arguments, **options), opens=self.opens)
+
+        return call
+
+
+class bridged_open(bridged[P, T]):
+    """As `bridged`, for a method that opens a Resource. Ctrl-C closes the resource again."""
+
+    opens = True

@@ -1,0 +1,118 @@
+"""A fair lock with fencing tokens.
+
+Invariant: `key` and `token` come only from a ticket that was granted, since a waiter's key would pass a fence too.
+"""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+from kvstore.client import Client, Lease, SyncClient, SyncLease, TooLarge
+from kvstore.recipes.arguments import checked_name, checked_timeout, encoded
+from kvstore.recipes.bridge import C, Resource, bridged, bridged_open
+from kvstore.recipes.ticket import Ticket
+
+VALUE_BYTES_MAX = 1024  # waiters read each other's values
+
+
+class Contender(Resource[C]):
+    """What Lock and Election share. One object serves one task or thread at a time, and can be reused."""
+
+    _GROUP: ClassVar[bytes]  # ends a key group, unless the name already has one
+
+    def __init__(
+        self,
+        kv: C,
+        name: bytes | str,
+        ttl: float = 10,
+        *,
+        value: bytes | str = b"",
+        lease: Lease | SyncLease | None = None,
+        timeout: float | None = None,
+    ) -> None:
+        """All keys start with `name`. `value` describes this contender, and `timeout` is the default limit of a wait.
+
+        Each acquisition has its own lease of `ttl` seconds, unless `lease` is an open lease of the same client.
+        """
+        super().__init__(kv)
+        if lease is not None and not isinstance(lease, SyncLease if isinstance(kv, SyncClient) else Lease):
+            raise TypeError(f"lease must come from this client's lease(), but its type is {type(lease).__name__}")
+        self._prefix = checked_name(name) + self._GROUP
+        self._value = encoded(value)
+        if len(self._value) > VALUE_BYTES_MAX:
+            raise TooLarge(f"the value has more than {VALUE_BYTES_MAX} bytes")
+        self._ttl = ttl
+        self._lease = lease.aio if isinstance(lease, SyncLease) else lease
+        self._timeout = checked_timeout(timeout)
+        self._ticket: Ticket | None = None  # waiting or holding
+        self._granted: Ticket | None = None  # kept after a release, so that late fenced writes raise FenceLost
+
+    @property
+    def key(self) -> bytes:
+        """The holder's key. `fence=` checks that it still exists."""
+        return self._last_granted().key
+
+    @property
+    def token(self) -> int:
+        """The fencing token, which is greater than that of every earlier holder."""
+        return self._last_granted().token
+
+    @property
+    def lost(self) -> bool:
+        """Whether the last acquisition has ended, by loss or release. True before the first one."""
+        return self._granted is None or self._granted.lost
+
+    @bridged
+    async def wait_lost(self, kv: Client, timeout: float | None = None) -> bool:
+        """Wait until `lost` is true or `timeout` seconds have passed, and return `lost`."""
+        ticket = self._last_granted()
+        await ticket.wait_lost(checked_timeout(timeout))
+        return ticket.lost
+
+    def _last_granted(self) -> Ticket:
+        if self._granted is None:
+            raise RuntimeError(f"this {type(self).__name__} has not been acquired")
+        return self._granted
+
+    async def _open(self, kv: Client, timeout: float | None = None) -> None:
+        timeout = self._timeout if timeout is None else checked_timeout(timeout)
+        if self._ticket is not None:
+            raise RuntimeError(f"this {type(self).__name__} is in use: create one for each task or thread")
+        ticket = self._ticket = Ticket(kv, self._prefix, self._value, self._ttl, self._lease)
+        try:
+            await ticket.wait_granted(timeout)
+        except BaseException:
+            await self._leave(ticket)
+            raise
+        self._granted = ticket
+
+    async def _close(self, kv: Client) -> None:
+        if self._ticket is not None:
+            await self._leave(self._ticket)
+
+    async def _leave(self, ticket: Ticket) -> None:
+        try:
+            await ticket.leave()
+        finally:
+            if self._ticket is ticket:
+                self._ticket = None
+
+
+class Lock(Contender[C]):
+    """A lock that waiters acquire in order of arrival. It is not reentrant.
+
+    A holder can lose it at any time, so pass it as `fence=` to the writes that it protects.
+    """
+
+    _GROUP = b"/{lock}/"
+
+    @bridged_open
+    async def acquire(self, kv: Client, timeout: float | None = None) -> int:
+        """Wait for the lock and return the token. `timeout=0` tries once. Raises LockTimeout or LockLost."""
+        await self._open(kv, timeout)
+        return self.token
+
+    @bridged
+    async def release(self, kv: Client) -> None:
+        """Release the lock, or stop waiting for it. Does nothing if it was already released."""
+        await self._close(kv)

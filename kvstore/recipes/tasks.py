@@ -1,0 +1,49 @@
+"""Background tasks of the recipes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine
+from typing import Any, TypeVar
+
+from kvstore.client import Lease
+
+T = TypeVar("T")
+
+_running: set[asyncio.Task[Any]] = set()  # a loop holds its tasks only weakly
+
+
+def spawn(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    """Start a task whose error matters only to those who ask for its result."""
+    task = asyncio.create_task(work)
+    _running.add(task)
+    task.add_done_callback(_finished)
+    return task
+
+
+def _finished(task: asyncio.Task[Any]) -> None:
+    _running.discard(task)
+    if not task.cancelled():
+        task.exception()
+
+
+async def first(*futures: asyncio.Future[Any], timeout: float | None = None) -> None:
+    """Wait until one of the futures is done, or for the timeout. Never cancels them."""
+    if not any(future.done() for future in futures):
+        await asyncio.wait(futures, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
+
+
+async def stop(*tasks: asyncio.Task[Any]) -> None:
+    for task in tasks:
+        task.cancel()
+    await asyncio.wait(tasks)
+
+
+async def while_leased(lease: Lease, work: Coroutine[Any, Any, T]) -> T | None:
+    """Return the result of `work`, or cancel it and return None when the lease is lost."""
+    task, lost = spawn(work), spawn(lease.wait_lost())
+    try:
+        await first(task, lost)
+        return task.result() if task.done() else None
+    finally:
+        await stop(task, lost)

@@ -1,0 +1,103 @@
+"""A value that is computed from the keys of a prefix and kept current in the background."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+from typing import Generic, Self
+
+from kvstore.client import Client, Event
+from kvstore.recipes.arguments import checked_timeout
+from kvstore.recipes.bridge import C, Resource, T, bridged
+from kvstore.recipes.mirror import Records, follow
+from kvstore.recipes.tasks import spawn, stop
+
+
+class View(Resource[C], Generic[C, T]):
+    """Enter it, then read `current` or iterate.
+
+    Iteration yields the current value and then each new one. A slow reader skips to the latest.
+    """
+
+    _value: T
+
+    def __init__(self, kv: C, prefix: bytes, compute: Callable[[Iterable[Event]], T]) -> None:
+        super().__init__(kv)
+        self._prefix = prefix
+        self._compute = compute
+        self._task: asyncio.Task[Records] | None = None
+        self._changed = asyncio.Event()
+        self._version = self._yielded = 0
+
+    @property
+    def current(self) -> T:
+        """The last known value, without a request. Raises the KVError that ended the watch, if any."""
+        if not self._running() or not self._version:
+            raise RuntimeError("the view is closed")
+        return self._value
+
+    @bridged
+    async def wait_for(self, kv: Client, condition: Callable[[T], object], timeout: float | None = None) -> T:
+        """Return the value once it satisfies `condition`, which must not block. Raises TimeoutError."""
+        async with asyncio.timeout(checked_timeout(timeout)):
+            while not condition(self.current):
+                await self._changed.wait()
+        return self._value
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> T:
+        try:
+            return self._blocking().run(self._next)
+        except StopAsyncIteration:
+            raise StopIteration from None
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> T:
+        return await self._next(self._asynchronous())
+
+    async def _next(self, kv: Client) -> T:
+        while self._running():
+            if self._yielded != self._version:
+                self._yielded = self._version
+                return self._value
+            await self._changed.wait()
+        raise StopAsyncIteration
+
+    def _running(self) -> bool:
+        if self._task is None:
+            raise RuntimeError("the view is not open: use it in a `with` or `async with` block")
+        if self._task.done() and not self._task.cancelled():
+            self._task.result()
+        return not self._task.done()
+
+    async def _open(self, kv: Client) -> None:
+        if self._task is not None:
+            raise RuntimeError("a view can be opened only once")
+        self._task = spawn(follow(kv, self._update, prefix=self._prefix, timeout=None))
+        self._task.add_done_callback(lambda _: self._notify())
+        try:
+            await self._changed.wait()
+            self._running()
+        except BaseException:
+            await self._close(kv)
+            raise
+
+    async def _close(self, kv: Client) -> None:
+        if self._task is not None:
+            await stop(self._task)
+
+    def _update(self, records: Records) -> bool:
+        value = self._compute(records.values())
+        if not self._version or value != self._value:
+            self._value = value
+            self._version += 1
+            self._notify()
+        return False
+
+    def _notify(self) -> None:
+        self._changed.set()
+        self._changed.clear()
