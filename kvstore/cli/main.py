@@ -26,6 +26,7 @@ KVCTL = {
     "watch": "watch:watch",
     "history": "history:history",
     "delete-range": "data:delete_range",
+    "lock": "lock:lock",
     "import": "bulk:import_command",
     "export": "bulk:export_command",
     "backup": "backup:backup",
