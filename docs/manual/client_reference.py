@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from typing import Any, get_args
 
 from kvstore import client
-from kvstore.base.errors import CODES, KVError
+from kvstore.base.errors import CODES, REASONS, KVError
 from kvstore.testing import LocalCluster
 
 HEAD = """# Client reference
@@ -84,7 +84,7 @@ def _class_text(found: type[Any]) -> str:
     """Return the class's own docstring, never an inherited one. For an error, also describe its code."""
     parts = [_text(found)] if vars(found).get("__doc__") else []
     if issubclass(found, KVError) and found is not KVError:
-        info = CODES[found.code]
+        info = REASONS.get(found.reason) or CODES[found.code]
         outcome = "failed" if info.definite else "unknown"
         parts.append(
             f"`{info.code.name}`: {info.meaning} {info.hint} Outcome: {outcome}, unless the error says otherwise."

@@ -16,6 +16,7 @@ from kvstore.base.errors import (
     Compacted,
     Conflict,
     DiskFull,
+    FenceLost,
     Forbidden,
     Invalid,
     InvalidResumeToken,
@@ -61,7 +62,7 @@ from kvstore.client.client import Client, ReadMode
 from kvstore.client.connection import Connection, ConnectionLost, Connector, InvalidEndpoint, WebSocketConnector
 from kvstore.client.credentials import InvalidCredentials, TLSError
 from kvstore.client.event_buffer import WatchClosed
-from kvstore.client.fence import Fence, FenceLost
+from kvstore.client.fence import Fence
 from kvstore.client.lease import Lease, SyncLease
 from kvstore.client.lease_calls import LeaseInfo
 from kvstore.client.retry import NodeTooOld

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from kvstore.base.errors import Conflict
+from kvstore.base.errors import FenceLost
 from kvstore.base.operations import Compare
 from kvstore.client.keys import Key, checked_key
 from kvstore.client.quantities import int64
@@ -17,10 +17,6 @@ class Fence(Protocol):
     def key(self) -> Key: ...
     @property
     def token(self) -> int: ...
-
-
-class FenceLost(Conflict):
-    """The fence no longer holds, so nothing was written."""
 
 
 def fence_conditions(fence: Fence | None) -> list[Compare]:

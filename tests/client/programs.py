@@ -48,6 +48,18 @@ def write(kv, number):
     return revision
 
 
+def inherited_lease():
+    with SyncClient(ENDPOINT, timeout=60) as kv, kv.lease(ttl=900) as lease:
+        kv.put(NAME, "parent", lease=lease)
+        if (child := os.fork()) == 0:
+            assert lease.wait_lost()
+            lease.revoke()
+            sys.exit()  # leaves the block
+        assert os.waitpid(child, 0)[1] == 0
+        assert not lease.lost
+        print(kv.get(NAME).decode())
+
+
 def prefork_workers():
     with SyncClient(ENDPOINT, timeout=60) as kv:
         write(kv, 0)

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import runpy
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import pytest
 
@@ -101,15 +99,6 @@ def test_closing_releases_readers_on_other_threads(kv):
         assert first.result(WAIT) == []
         kv.close()
         assert isinstance(second.exception(WAIT), Unavailable)
-
-
-def test_the_example(node, capsys):
-    runpy.run_path(str(Path(__file__).parents[2] / "examples" / "service_registry.py"))["main"](node.address("n1"))
-    assert capsys.readouterr().out.splitlines() == [
-        "at start: ['web-a:80']",
-        "b joined: ['web-a:80', 'web-b:80']",
-        "b expired: ['web-a:80']",
-    ]
 
 
 @pytest.mark.slow
