@@ -13,10 +13,10 @@ from typing import NamedTuple, TypeVar
 from msgspec.structs import replace
 
 from kvstore.base import operations as ops
-from kvstore.base.lease_operations import DeleteLeased, RevokeLease, home_key
+from kvstore.base.lease_operations import DeleteLeased, home_key
 from kvstore.base.operations import Condition, DeleteRange, LeasedPut, RangeIs, Scan, Txn, TxnOperation
 
-_WRITES = (ops.Put, ops.Delete, ops.Cas, ops.Incr, ops.SetTtl, RevokeLease, DeleteLeased)
+_WRITES = (ops.Put, ops.Delete, ops.Cas, ops.Incr, ops.SetTtl, DeleteLeased)
 _READS = (ops.Get, ops.Compare, ops.GetTtl)
 _RANGES = (Scan, DeleteRange, RangeIs)
 _Step = TypeVar("_Step", bound=Condition | TxnOperation)

@@ -14,6 +14,7 @@ from kvstore.base.errors import Invalid, TooLarge
 from kvstore.base.limits import LONG_KEY_BYTES_MAX, TTL_MS_MAX
 
 LEASE_KEYS_MAX = 100_000  # per lease
+SHARD_LEASES_MAX = 1_000_000
 LEASE_PAGE_MAX = 1_000  # keys or leases per page
 OWNER_LENGTH_MAX = 64
 _CURSOR_BYTES_MAX = 32
@@ -84,10 +85,9 @@ class ListLeases(msgspec.Struct, array_like=True, tag=35, gc=False):
 
 
 class AttachKey(OfLease, tag=36, gc=False):
-    """The home shard's half of a LeasedPut, in a two-phase commit. Only a coordinator creates it."""
+    """The home shard's half of a LeasedPut, as a prepared transaction stores it. It is never sent."""
 
     attached: bytes
-    owner: str = ""
 
 
 class ForgetKeys(OfLease, tag=37, gc=False):
@@ -151,7 +151,7 @@ def check_lease_id(lease: int) -> None:
         raise Invalid("a lease id must be 1 to 2^63 - 1")
 
 
-def check_lease_operation(operation: LeaseMutation | LeaseRead | AttachKey) -> None:
+def check_lease_operation(operation: LeaseMutation | LeaseRead) -> None:
     """Raises Invalid or TooLarge."""
     if not isinstance(operation, ListLeases):
         check_lease_id(operation.lease)
@@ -172,8 +172,8 @@ def check_lease_operation(operation: LeaseMutation | LeaseRead | AttachKey) -> N
         case ForgetKeys():
             _check_page(len(operation.keys), 0)
             keys = operation.keys
-        case AttachKey(attached=key) | DeleteLeased(key=key):
-            keys = [key]
+        case DeleteLeased():
+            keys = [operation.key]
     if not all(keys):
         raise Invalid("the key is empty")
     if any(len(key) > LONG_KEY_BYTES_MAX for key in keys):

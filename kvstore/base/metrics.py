@@ -94,6 +94,7 @@ _COUNTERS: tuple[tuple[str, str, str], ...] = (
     ("keys_expired", "kvstore_keys_expired", "Keys deleted by their TTL, counted by the leader."),
     ("lock_waits", "kvstore_lock_conflicts", "Operations that met a transaction's lock."),
     ("lock_refusals", "kvstore_lock_refusals", "Operations refused because of a lock; the caller retries them."),
+    ("leases_expired", "kvstore_leases_expired", "Leases that were not renewed in time, counted by the leader."),
     ("watch_events", "kvstore_watch_events", "Events sent to watchers."),
     ("watch_catchups", "kvstore_watch_catchups", "Times a watch read history to catch up."),
     ("clock_jumps", "kvstore_clock_jumps",
@@ -169,6 +170,7 @@ _GAUGES: Mapping[str, tuple[str, str]] = {
     "kvstore_keyspace_used_bytes": ("keyspace", "Cluster-wide size of keys and values, without replication."),
     "kvstore_watches": ("", "Open watches."),
     "kvstore_ttl_keys": ("", "Keys with a TTL in local replicas."),
+    "kvstore_lease_timers": ("", "Live leases and pending lease cleanups in local replicas."),
     "kvstore_history_bytes": ("", "History retained by local replicas."),
     "kvstore_members": ("state", "Cluster members: alive, suspect, dead, left."),
     "kvstore_operators": ("state", "Running and recent operators. Placement driver only."),
@@ -240,6 +242,7 @@ class Metrics:
         self.keys_expired = 0
         self.lock_waits = 0
         self.lock_refusals = 0
+        self.leases_expired = 0
         self.watch_events = 0
         self.watch_catchups = 0
         self.clock_jumps = 0

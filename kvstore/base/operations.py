@@ -56,6 +56,7 @@ from kvstore.base.key_operations import (
     TxnDone,
     TxnOperation,
 )
+from kvstore.base.lease_operations import LeaseMutation, LeaseRead, LeaseResult, check_lease_operation
 from kvstore.base.limits import (
     FRAME_OPERATIONS_MAX,
     LONG_KEY_BYTES_MAX,
@@ -75,6 +76,7 @@ from kvstore.base.validation import (
     check_position,
     check_read,
     check_restore,
+    check_seq,
     check_two_phase,
     check_txn,
     check_value,
@@ -103,8 +105,9 @@ Mutation = (
     | Incr
     | SetTtl
     | TwoPhaseOperation
+    | LeaseMutation
 )
-ReadOperation = Get | Scan | GetTtl | GetAt | KeyHistory | ReadChanges | ScanKeys | Count | ScanTtls
+ReadOperation = Get | Scan | GetTtl | GetAt | KeyHistory | ReadChanges | ScanKeys | Count | ScanTtls | LeaseRead
 
 
 Result = (
@@ -126,6 +129,7 @@ Result = (
     | Committed
     | Decision
     | Resolved
+    | LeaseResult
 )
 """int = the revision of the change (0 = nothing to change); None = a Get that found nothing."""
 
@@ -167,6 +171,9 @@ def decode_mutations(data: bytes | msgspec.Raw, limits: Limits) -> list[Mutation
                 check_value(operation.value, limits)
         elif isinstance(operation, TWO_PHASE):
             check_two_phase(operation, limits)
+        elif isinstance(operation, LeaseMutation):
+            check_seq(operation.seq)
+            check_lease_operation(operation)
         else:
             check_mutation(operation, limits)
     return operations
@@ -184,6 +191,8 @@ def decode_reads(data: bytes | msgspec.Raw, limits: Limits) -> list[ReadOperatio
         if type(operation) is Get:
             if not 0 < len(operation.key) <= LONG_KEY_BYTES_MAX:
                 check_key(operation.key)
+        elif isinstance(operation, LeaseRead):
+            check_lease_operation(operation)
         else:
             check_read(operation)
     return operations

@@ -287,6 +287,7 @@ class Lifecycle:
         if state is not None:
             self.environment.state_store.free(state.dismantle())
             self.environment.state_store.free(replica.countdown.queue.dismantle())
+            self.environment.state_store.free(replica.lease_clock.countdown.queue.dismantle())
 
     def _finish_destruction(self, group: int) -> None:
         """Finish a deletion that a crash interrupted."""

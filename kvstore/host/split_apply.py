@@ -103,6 +103,8 @@ class SplitApply:
         replica.starting = write is not None
         replica.countdown = pending.countdown
         replica.countdown.serve_reads()
+        replica.lease_clock = pending.lease_clock
+        replica.lease_clock.countdown.serve_reads()
         replica.stamps = parent.stamps.fork()
         if old is not None:
             old.end_requests("the replica is being reinitialized by a split")

@@ -16,16 +16,19 @@ from heapq import heappop, heappush
 from msgspec.structs import replace
 
 from kvstore.base.errors import DamagedRecord
+from kvstore.replica.countdown import Countdown
 from kvstore.replica.environment import Environment
 from kvstore.replica.maintainer import FULL_DISK, FULL_DISK_HISTORY_MS
 from kvstore.replica.replica import Replica
-from kvstore.state.maintenance import Checkpoint, Compact, Expire
+from kvstore.state.maintenance import Checkpoint, Compact, Expire, ExpireLeases
 from kvstore.state.shard import ShardState
 
 WORK_PER_MS = 50  # the budget, in expired keys; loading a timer counts as half of one
 PROPOSAL_COST = 40
+LEASE_COST = 8
 EXPIRE_KEYS_MAX = 240  # per step, which stays within ENTRY_BYTES_MAX with the longest keys
 EXPIRES_PENDING_MAX = 32  # steps per shard
+LOCKED_RETRY_MS = 100
 FULL_PEER_MS = 15_000  # how long a peer's report of a full disk counts
 SLEEP_MS_MAX = 60_000  # bounds the life of superseded alarms
 
@@ -52,6 +55,9 @@ class Upkeep:
         if state is not None:
             self._wanted[replica.group] = None
             replica.countdown.want_checkpoint()
+            replica.lease_clock.countdown.want_checkpoint()
+            if _may_propose(replica):
+                replica.lease_clock.serve(replica.raw.term)
             if _may_propose(replica) and replica.maintainer.configure(state, replica.raw.term):
                 self._mark(replica)
 
@@ -59,7 +65,7 @@ class Upkeep:
         """The peer may have restarted, and then does not know how long it was down."""
         for replica in self._replicas.values():
             state = replica.state
-            if state is not None and state.timers.elapsed and state.descriptor.replica_on(node) is not None:
+            if state and (state.timers.elapsed or state.leases.timers.elapsed) and state.descriptor.replica_on(node):
                 self.on_change(replica)
 
     def on_peer_full(self, node: str) -> None:
@@ -95,7 +101,7 @@ class Upkeep:
                     replica.mark_corrupt(error)
 
     def _visit(self, replica: Replica, state: ShardState, now_ms: int) -> None:
-        countdown = replica.countdown
+        countdown, leases = replica.countdown, replica.lease_clock
         if _may_propose(replica):
             staged = len(replica.proposals.staged)
             replica.maintainer.configure(state, replica.raw.term)
@@ -103,15 +109,22 @@ class Upkeep:
             if state.timers.elapsed:
                 countdown.refresh()
                 self._expire(replica, state, now_ms)
-                self._checkpoint(replica, state, now_ms)
+                self._checkpoint(replica, state, countdown, now_ms)
+            leases.serve(replica.raw.term)
+            if state.leases.timers.elapsed:
+                leases.countdown.refresh()
+                self._expire_leases(replica, state, now_ms)
+                self._checkpoint(replica, state, leases.countdown, now_ms)
             if len(replica.proposals.staged) > staged:
                 self._work_left -= PROPOSAL_COST
                 self._mark(replica)
         elif replica.is_leader and replica.holds_requests:
             self._is_due(replica, now_ms + 1, now_ms)  # a dropped PrepareMerge leaves no other trace
-        if countdown.loading:
-            self._work_left -= countdown.load_step(state.descriptor.start, state.descriptor.end) // 2 + 2
-            self._wanted[replica.group] = None
+            leases.interrupt()
+        for one in (countdown, leases.countdown):
+            if one.loading:
+                self._work_left -= one.load_step(state.descriptor.start, state.descriptor.end) // 2 + 2
+                self._wanted[replica.group] = None
 
     def _is_due(self, replica: Replica, at: int | None, now_ms: int) -> bool:
         """Whether that time has come. If not, visit the replica again by then."""
@@ -143,14 +156,25 @@ class Upkeep:
         if maintainer.pending(Expire) < EXPIRES_PENDING_MAX and self._is_due(replica, queue.earliest(), now_ms):
             due = queue.take(now_ms, EXPIRE_KEYS_MAX)
             step = Expire(state.timers.plane, [(key, serial) for _, key, serial in due])
-            maintainer.stage(state, step, partial(queue.put_back, due))
+            retry_at = now_ms + LOCKED_RETRY_MS if state.locks.parts else None  # expiry skips locked keys
+            maintainer.stage(state, step, partial(queue.put_back, due, retry_at))
             self._work_left -= len(due)
             self._wanted[replica.group] = None  # continue after the other shards
 
-    def _checkpoint(self, replica: Replica, state: ShardState, now_ms: int) -> None:
-        countdown, maintainer = replica.countdown, replica.maintainer
+    def _expire_leases(self, replica: Replica, state: ShardState, now_ms: int) -> None:
+        queue, maintainer = replica.lease_clock.countdown.queue, replica.maintainer
+        if maintainer.pending(ExpireLeases) < EXPIRES_PENDING_MAX and self._is_due(replica, queue.earliest(), now_ms):
+            due = queue.take(now_ms, EXPIRE_KEYS_MAX)
+            for grace_ms, timers in replica.lease_clock.dispatch(due, now_ms).items():
+                step = ExpireLeases([(key, serial) for _, key, serial in timers], grace_ms)
+                maintainer.stage(state, step, partial(queue.put_back, timers))
+            self._work_left -= LEASE_COST * len(due)
+            self._wanted[replica.group] = None
+
+    def _checkpoint(self, replica: Replica, state: ShardState, countdown: Countdown, now_ms: int) -> None:
+        maintainer = replica.maintainer
         if not maintainer.pending(Checkpoint) and self._is_due(replica, countdown.checkpoint_at(), now_ms):
-            maintainer.stage(state, Checkpoint(state.timers.plane, *countdown.measure()))
+            maintainer.stage(state, Checkpoint(countdown.plane, *countdown.measure()))
 
 
 def _may_propose(replica: Replica) -> bool:

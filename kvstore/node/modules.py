@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from kvstore.service.gate import Gate
 from kvstore.service.handlers import Handlers
+from kvstore.service.lease_sweeper import LeaseSweeper
 from kvstore.service.shards import Shards
 
 
@@ -12,6 +13,7 @@ def start_modules(shards: Shards, gate: Gate) -> Handlers:
     # Transactions
 
     # Leases
+    shards.spawn(LeaseSweeper(shards).run())
 
     # Snapshots
 

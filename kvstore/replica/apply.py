@@ -126,11 +126,14 @@ class Applier:
         environment.upkeep_wanted[replica.group] = None
         if state.timers.changed or state.timers.measured:
             replica.countdown.follow()
+        if state.leases.timers.changed or state.leases.timers.measured:
+            replica.lease_clock.follow(leads=own is not None)
         environment.metrics.applies += (operations := sum(map(len, answers)))
         environment.apply_left -= max(operations, state.changes)
         if own is not None:
             environment.metrics.commit_seconds.observe(environment.clock.perf() - own.proposed_at)
             environment.metrics.keys_expired += state.expired
+            environment.metrics.leases_expired += state.leases.expired
             environment.slow.on_write(replica.group, own)
             replica.proposals.on_done(own, environment.slow.iteration_ms)
             stamp = state.stamp

@@ -37,6 +37,10 @@ class Countdown:
         self._measured_at: int | None = None  # the last checkpoint; None = one is wanted now
         self.serve_reads()
 
+    @property
+    def plane(self) -> bytes:
+        return self._timers.plane
+
     def serve_reads(self) -> None:
         """Make this the count that reads of the remaining time see."""
         self._timers.remaining = self._remaining

@@ -80,6 +80,8 @@ class Environment:
     """What a keyspace's shards should use; None = leave them alone. Replaced whenever the policy changes."""
     upkeep_wanted: dict[int, None] = field(default_factory=dict)  # groups that host/upkeep should visit, in order
     unresolved: dict[int, None] = field(default_factory=dict)  # groups that may have locks or commit records
+    sweep_lease: Callable[[int, int, Callable[[], None]], None] = lambda keyspace, lease, done: done()
+    """`LeaseSweeper.request`, once the node's service has started."""
     long_work: LongWork = field(default_factory=LongWork)
     slow: SlowLog = field(init=False)
     cluster_time: ClusterTime = field(init=False)

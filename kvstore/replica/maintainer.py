@@ -17,7 +17,7 @@ from kvstore.replica.proposals import Proposals
 from kvstore.replica.requests import Answer, WriteRequest
 from kvstore.state.command import DecodedWrite, Maintain
 from kvstore.state.history import Settings
-from kvstore.state.maintenance import Compact, Configure, Expire, Step
+from kvstore.state.maintenance import Compact, Configure, Expire, ExpireLeases, Step
 from kvstore.state.shard import ShardState
 
 FULL_DISK_HISTORY_MS = 2_000  # enough for a watch to continue after a split or a leader change
@@ -51,7 +51,7 @@ class Maintainer:
             reply=reply,
             deadline_ms=0,  # not enforced
             write=DecodedWrite(command, []),
-            operations=len(step.timers) if isinstance(step, Expire) else 0,
+            operations=len(step.timers) if isinstance(step, Expire | ExpireLeases) else 0,
             bytes=len(command.operations) + 64,
             arrived_ms=self._environment.clock.boot_ms(),
         )

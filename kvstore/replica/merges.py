@@ -53,6 +53,7 @@ def apply_merge_step(
             outcome = state.apply_commit_merge(index, term, stamp, step, source.state if source is not None else None)
             if source is not None:
                 replica.countdown.absorb(step.source.start, source.countdown)
+                replica.lease_clock.absorb(step.source.start, source.lease_clock)
                 _retire_source(source, replica)
     replica.stamps.on_applied(state.stamp, replica.environment.clock.boot_ms())
     result = "refused" if outcome is not None else "done"

@@ -27,6 +27,7 @@ from kvstore.replica.countdown import Countdown
 from kvstore.replica.environment import Environment
 from kvstore.replica.feature_gate import check_features
 from kvstore.replica.healing import Healing
+from kvstore.replica.lease_clock import LeaseClock
 from kvstore.replica.lock_waits import LockWaits
 from kvstore.replica.maintainer import FULL_DISK, Maintainer
 from kvstore.replica.membership import was_removed
@@ -55,6 +56,7 @@ class Replica:
     """A replica of one shard on this node. `state` is None until its first snapshot is installed."""
 
     countdown: Countdown  # exists once there is a state
+    lease_clock: LeaseClock  # likewise
 
     def __init__(
         self,
@@ -100,6 +102,7 @@ class Replica:
         self._deposed_at_ms = -1  # when leadership was lost with proposals pending; -1 = none, or already handled
         if state is not None:
             self.countdown = Countdown(state.timers, environment.clock)
+            self.lease_clock = LeaseClock(state, environment)
             self.learn_membership()
             self.follow_locks()
 
@@ -314,6 +317,8 @@ class Replica:
             return self._refuse_as_follower(frame, operations)
         if state.check_keys(frame.version, operations) is not None:
             return self.refuse_route(frame.id, operations)
+        if self.lease_clock.lacks_room(operations):
+            return refusal(frame.id, Code.TOO_LARGE, "the shard has reached its maximum number of leases")
         return check_features(frame.id, operations, state, self.environment)
 
     def _known_answer(self, frame: Mutate, operations: Sequence[Mutation]) -> Results | None:
@@ -599,6 +604,7 @@ class Replica:
         self.state = state
         self.follow_locks()
         self.countdown = Countdown(state.timers, self.environment.clock)
+        self.lease_clock = LeaseClock(state, self.environment)
         self.environment.upkeep_wanted[self.group] = None
         self.stamps.on_applied(state.stamp, self.environment.clock.boot_ms())
         self.learn_membership()

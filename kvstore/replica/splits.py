@@ -17,6 +17,7 @@ from kvstore.base.operations import Failure
 from kvstore.base.shards import ReplicaRole, ShardDescriptor
 from kvstore.replica import admin_command
 from kvstore.replica.countdown import Countdown
+from kvstore.replica.lease_clock import LeaseClock
 from kvstore.replica.proposals import ProposedEntry
 from kvstore.replica.replica import Replica
 from kvstore.replica.requests import AdminRequest
@@ -34,6 +35,7 @@ class PendingChild:
     parent: Replica
     state: ShardState  # the child's
     countdown: Countdown
+    lease_clock: LeaseClock
     index: int  # of the split in the parent's log
     leads: bool  # the local replica leads the child's first term without an election
 
@@ -51,7 +53,8 @@ def apply_split(
         return
     leads = own is not None and _inherits(replica, entry, own, outcome.descriptor)
     countdown = replica.countdown.split(split.key, outcome.timers)
-    children.append(PendingChild(replica, outcome, countdown, entry.index, leads=leads))
+    lease_clock = replica.lease_clock.split(split.key, outcome)
+    children.append(PendingChild(replica, outcome, countdown, lease_clock, entry.index, leads=leads))
     replica.splits.note_child(outcome.descriptor, leads=leads)
     environment.metrics.splits += 1
     logger.info("group %d: split at %r; the right half is shard %d", replica.group, split.key, split.child)

@@ -37,7 +37,11 @@ class StateHash:
             self.index, state.applied_term, state.revision, shard.version, shard.conf, len(shard.start), len(shard.end)
         )
         self._sha = hashlib.sha256(head + shard.start + shard.end)
-        self._sha.update(msgspec.msgpack.encode((state.settings, state.history, state.timers.meta, state.locks.meta)))
+        self._sha.update(
+            msgspec.msgpack.encode(
+                (state.settings, state.history, state.timers.meta, state.locks.meta, state.leases.meta)
+            )
+        )
         self._view = store.open_view(SnapshotHeader(shard.id, state.image(), shard.start, shard.end))
         self._records = iter(self._view)
 

@@ -91,11 +91,18 @@ class TimerQueue:
             partition.prune()
         return taken
 
-    def put_back(self, timers: Iterable[Running]) -> None:
-        """Undo `take` for those that are still taken."""
+    def take_key(self, key: bytes) -> Running | None:
+        """Take this key's timer, whether or not it is due."""
+        if (timer := self.get(key)) is not None:
+            self.remove(key)
+            self._taken[key] = timer
+        return timer
+
+    def put_back(self, timers: Iterable[Running], deadline: int | None = None) -> None:
+        """Undo `take` for those that are still taken, optionally with a later deadline."""
         for timer in timers:
             if self._taken.get(timer[1]) is timer:
-                self.set(timer)
+                self.set(timer if deadline is None else (deadline, *timer[1:]))
 
     def split(self, key: bytes) -> TimerQueue:
         """Move the timers from `key` on to a new queue."""

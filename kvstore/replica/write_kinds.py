@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from kvstore.base.lease_operations import DeleteLeased, ForgetKeys, RenewLease, RevokeLease
 from kvstore.base.operations import Delete, DeleteRange, Mutation, Put, Txn
 from kvstore.base.two_phase import FINISHING, Prepare
 
@@ -15,7 +16,7 @@ def adds_no_data(operation: Mutation) -> bool:
         case Txn():
             return not any(isinstance(one, Put) for one in (*operation.then, *operation.otherwise))
         case _:
-            return isinstance(operation, Delete | DeleteRange)
+            return isinstance(operation, Delete | DeleteRange | RenewLease | RevokeLease | DeleteLeased | ForgetKeys)
 
 
 def is_essential(operations: Sequence[Mutation]) -> bool:

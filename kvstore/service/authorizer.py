@@ -15,6 +15,7 @@ from kvstore.base.operations import Mutation, ReadOperation
 from kvstore.base.stream import Routes
 from kvstore.meta.policy import Access, Tenant
 from kvstore.service.authenticator import NO_GRANT, Authenticator, Caller
+from kvstore.service.lease_owners import owned_operations, set_owner
 from kvstore.service.principal import Principal, has_restore
 
 
@@ -40,6 +41,15 @@ class Authorizer:
             self._authenticator.denied(caller, action, error)
             raise
         self._authenticator.count_anonymous(caller)
+
+    def bind_leases(self, caller: Caller, keyspace: int, operations: Sequence[Mutation | ReadOperation]) -> bool:
+        """Restrict lease operations to the caller's leases, in place. Return whether there were any."""
+        if caller.peer or not (owned := owned_operations(operations)):  # a peer has done this already
+            return False
+        principal = self._authenticator.principal(caller)
+        admin = principal.role == "admin" or principal.covers(self._known(keyspace), "admin")
+        set_owner(owned, principal.name, admin=admin)
+        return True
 
     def check_range(self, caller: Caller, keyspace: str, access: Access, start: bytes, end: bytes) -> None:
         try:

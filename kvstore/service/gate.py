@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from kvstore.base import lease_operations as leases
 from kvstore.base import operations as ops
 from kvstore.base.errors import Forbidden
 from kvstore.base.ids import SYSTEM_KEYSPACE
@@ -23,6 +24,7 @@ PUBLIC_OPERATIONS: frozenset[type] = frozenset({
     ops.Batch, ops.Txn, ops.Restore, ops.TimedRestore,
     ops.Get, ops.GetTtl, ops.Scan, ops.ScanKeys, ops.ScanTtls, ops.Count,
     ops.GetAt, ops.KeyHistory, ops.ReadChanges,
+    leases.GrantLease, leases.RenewLease, leases.RevokeLease, leases.InspectLease, leases.LeaseTtl, leases.ListLeases,
 })  # fmt: skip
 
 

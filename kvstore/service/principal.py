@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import get_args
 
+from kvstore.base.lease_operations import GrantLease, LeaseRead, RenewLease, RevokeLease
 from kvstore.base.operations import (
     Batch,
     Cas,
@@ -90,6 +91,10 @@ class Principal:
                 allowed = self.covers(keyspace, "read", operation.start, operation.end)
             elif type(operation) is DeleteRange:
                 allowed = self.covers(keyspace, "write", operation.start, operation.end)
+            elif isinstance(operation, GrantLease | RenewLease | RevokeLease):  # the shard checks the owner
+                allowed = bool(writable)
+            elif isinstance(operation, LeaseRead):
+                allowed = bool(readable)
             elif type(operation) is Txn:
                 parts: list[Mutation | ReadOperation | Condition]
                 parts = [*operation.conditions, *operation.then, *operation.otherwise]

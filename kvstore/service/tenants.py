@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 
 from kvstore.admin.tenant_usage import Meter, Meters
 from kvstore.base.errors import KeyspaceSuspended, KVError, NotFound, QuotaExceeded, RateLimited, TooLarge
+from kvstore.base.lease_operations import GrantLease
 from kvstore.base.operations import Batch, Cas, Incr, Mutation, Put, ReadOperation, Restore, TimedRestore, Txn
 from kvstore.meta.policy import Tenant
 from kvstore.meta.policy_cache import PolicyCache
@@ -131,7 +132,9 @@ def _stores_data(operation: Mutation | ReadOperation) -> bool:
         return any(map(_stores_data, operation.operations))
     if isinstance(operation, Txn):
         return any(map(_stores_data, operation.then + operation.otherwise))
-    return isinstance(operation, Put | Restore | Incr) or (isinstance(operation, Cas) and operation.value is not None)
+    return isinstance(operation, Put | Restore | Incr | GrantLease) or (
+        isinstance(operation, Cas) and operation.value is not None
+    )
 
 
 def _require_deletes(operations: Sequence[Mutation | ReadOperation], tenant: Tenant) -> None:

@@ -51,6 +51,7 @@ from kvstore.base.two_phase import Prepare
 from kvstore.state.change_log import ChangeLog
 from kvstore.state.data import ShardData
 from kvstore.state.history import Settings
+from kvstore.state.leases import Leases
 from kvstore.state.locks import Locks
 from kvstore.state.reads import next_key
 from kvstore.state.shard_meta import StateLimits
@@ -81,6 +82,7 @@ class Executor:
         "end",
         "expired",
         "fresh_bytes",
+        "leases",
         "limits",
         "locks",
         "log",
@@ -102,6 +104,7 @@ class Executor:
         self.store = store
         self.timers = timers
         self.locks = Locks()
+        self.leases = Leases(store, self, None)
         self.stamp = 0  # of the current entry
         self.expired = 0  # keys that expired in the last entry
         self.limits = limits
@@ -140,6 +143,7 @@ class Executor:
         assert not self._undo
         self.stamp, self.expired = stamp, 0
         self.timers.begin_entry()
+        self.leases.begin_entry()
         self._revision_before = self.revision
         self._fresh_bytes_before = self.fresh_bytes
         self.budget = self.limits.result_bytes_max
@@ -155,6 +159,7 @@ class Executor:
             self.store.undo(key, held)
         self._undo.clear()
         self.timers.roll_back()
+        self.leases.roll_back()
         self.locks.roll_back()
         self.revision = self._revision_before
         self.fresh_bytes = self._fresh_bytes_before
@@ -216,7 +221,7 @@ class Executor:
 
     def write(self, key: bytes, value: bytes, revision: int, ttl_ms: int = 0) -> None:
         """Write a full key, which must be in the shard. This is the hot path."""
-        if ttl_ms or self.timers.elapsed:
+        if ttl_ms or self.timers.elapsed or self.leases.has_keys:
             self._time(key, ttl_ms)
         store, log = self.store, self.log
         if log is None:
@@ -238,7 +243,9 @@ class Executor:
         return record
 
     def _time(self, key: bytes, ttl_ms: int) -> None:
-        """Restart a key's TTL, or remove it with 0."""
+        """Restart a key's TTL, or remove it with 0. Either detaches the key from its lease."""
+        if self.leases.has_keys:
+            self.leases.detach(key)
         if ttl_ms:
             self.timers.start(key, ttl_ms, self.stamp)
         elif self.timers.elapsed:
@@ -266,6 +273,20 @@ class Executor:
             bytes_left -= len(old.value)
             if bytes_left <= 0:
                 break
+
+    def delete_keys(self, keys: Sequence[bytes]) -> int:
+        """Delete existing full keys in ascending order at one revision, and return it. Large values end this early."""
+        if not keys:
+            return 0
+        bytes_left = self.limits.delete_range_bytes_max
+        for key in keys:
+            old = self.store.get(key)
+            assert old is not None, "an attachment has outlived its key"
+            self.remove(key, old)
+            if (bytes_left := bytes_left - len(old.value)) < 0:
+                break
+        self.revision += 1
+        return self.revision
 
     def is_locked(self, key: bytes) -> bool:
         """Whether any lock prevents a write of this full key."""

@@ -165,7 +165,7 @@ class Evaluation:
     def _put(self, put: Put, *, blind: bool) -> int | None:
         if isinstance(put, LeasedPut):
             if contains(*self._bounds, home_key(put.lease)):
-                if (refused := self._executor.leases.refusal(put.lease, put.owner)) is not None:
+                if (refused := self._executor.leases.refusal(put.lease, put.owner, put.key)) is not None:
                     raise _Refused(refused)
                 self._intents.append(AttachKey(0, put.lease, put.key))  # a split may yet separate key and home
             if not contains(*self._bounds, put.key):

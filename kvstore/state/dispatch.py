@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from kvstore.base.footprint import footprint
+from kvstore.base.lease_operations import LeaseMutation
 from kvstore.base.operations import (
     Mutation,
     Result,
@@ -25,4 +26,6 @@ def dispatch(executor: Executor, sessions: Sessions, operation: Mutation) -> Res
         return execute_txn(executor, operation)
     if isinstance(operation, TWO_PHASE):
         return Participant(executor, sessions).execute(operation)
+    if isinstance(operation, LeaseMutation):
+        return executor.leases.execute(operation)
     return executor.execute(operation)

@@ -36,4 +36,11 @@ class Checkpoint(msgspec.Struct, array_like=True, tag=4, frozen=True, forbid_unk
     elapsed: Timeline  # their start times, relative to the proposal; empty if none of them is left
 
 
-Step = Configure | Compact | Expire | Checkpoint
+class ExpireLeases(msgspec.Struct, array_like=True, tag=10, frozen=True, forbid_unknown_fields=True):
+    """Ends leases that have run out, except those that were renewed since."""
+
+    timers: list[tuple[bytes, int]]  # (full home key, serial number)
+    grace_ms: int = 0  # extends them instead, unless they have used up their grace periods
+
+
+Step = Configure | Compact | Expire | Checkpoint | ExpireLeases

@@ -12,6 +12,7 @@ import msgspec
 
 from kvstore.base.errors import Code
 from kvstore.base.footprint import Access, footprint
+from kvstore.base.lease_operations import LeaseRead
 from kvstore.base.operations import (
     Counted,
     Failure,
@@ -28,6 +29,7 @@ from kvstore.base.operations import (
 from kvstore.state.apply import Executor
 from kvstore.state.history import History
 from kvstore.state.history_reads import HistoryReader
+from kvstore.state.lease_reads import read_leases
 from kvstore.state.locks import LOCKED
 from kvstore.state.reads import read_page, scan_result
 
@@ -75,8 +77,10 @@ def _execute(executor: Executor, history: History | None, operations: Sequence[R
             results.append(
                 None
                 if executor.store.get(prefix + operation.key) is None
-                else executor.timers.left_ms(prefix + operation.key)
+                else executor.leases.of_key(prefix + operation.key) or executor.timers.left_ms(prefix + operation.key)
             )
+        elif isinstance(operation, LeaseRead):
+            results.append(read_leases(executor.store, executor, executor.leases, operation))
         elif history is None:
             results.append(NOT_ACTIVATED)
         else:

@@ -42,7 +42,8 @@ from kvstore.state.data import ShardData
 from kvstore.state.dispatch import dispatch
 from kvstore.state.exactly_once import ExactlyOnce
 from kvstore.state.history import History, Settings
-from kvstore.state.maintenance import Compact, Configure, Expire
+from kvstore.state.leases import Leases
+from kvstore.state.maintenance import Compact, Configure, Expire, ExpireLeases
 from kvstore.state.merge import BUSY, FROZEN, MOVED, NOT_FROZEN, joined, merged, refuses_freeze
 from kvstore.state.reader import read, scan_page
 from kvstore.state.sessions import Sessions
@@ -86,6 +87,7 @@ class ShardState:
         "dirty",
         "group",
         "history",
+        "leases",
         "locks",
         "merging",
         "observer",
@@ -114,6 +116,7 @@ class ShardState:
         self.timers = Timers(store, TIMERS, meta.timers)
         self._executor = Executor(store, meta.descriptor, meta.limits, meta.revision, self.timers)
         self._executor.settings = meta.settings
+        self.leases = self._executor.leases = Leases(store, self._executor, meta.leases)
         self.locks = self._executor.locks
         self.locks.absorb(meta.locks)
         self.history = meta.history
@@ -288,12 +291,15 @@ class ShardState:
         for step in command.steps():
             if isinstance(step, Configure | Compact):
                 self._retain(step)
-                continue
-            assert step.plane == TIMERS
-            if isinstance(step, Expire):
+            elif isinstance(step, ExpireLeases):
+                self.leases.expire(step.timers, step.grace_ms)
+            elif isinstance(step, Expire):
+                assert step.plane == TIMERS
                 self._executor.expire(step.timers)
             else:
-                self.timers.checkpoint(step.upto, step.elapsed)
+                timers = self.timers if step.plane == TIMERS else self.leases.timers
+                assert step.plane == timers.plane
+                timers.checkpoint(step.upto, step.elapsed)
 
     def _retain(self, step: Configure | Compact) -> None:
         self._end_changes()  # earlier writes of the entry fall under the earlier settings
@@ -344,6 +350,7 @@ class ShardState:
             settings=self.settings,
             history=self.history and self.history.narrowed(right),
             timers=self.timers.meta,
+            leases=self.leases.split(),
             locks=self.locks.split(user_bounds(right)[0]),
         )
         members = conf_to_tuple(first_members(right))
@@ -427,6 +434,7 @@ class ShardState:
         skipped = Delta(*user_bounds(lower.descriptor), lower.revision, higher.revision, [])
         executor.raise_revision(source.revision)
         self.timers.absorb(source.timers)
+        self.leases.absorb(source.leases)
         self.locks.absorb(source.locks.meta)
         self._flushed_bytes += source._flushed_bytes
         self._frozen_bytes += source._frozen_bytes
@@ -539,6 +547,7 @@ class ShardState:
             self.settings,
             self.history,
             self.timers.meta,
+            leases=self.leases.meta,
             locks=self.locks.meta,
         )
         conf_state = conf_to_tuple(self.conf_state)

@@ -15,6 +15,7 @@ from kvstore.base.errors import DamagedRecord
 from kvstore.base.limits import MIB, SESSION_ANSWERS_MAX, SESSION_WINDOW_MS, STAMP_AHEAD_MS_MAX
 from kvstore.base.shards import ShardDescriptor
 from kvstore.state.history import History, Settings
+from kvstore.state.leases import LeasesMeta
 from kvstore.state.locks import LocksMeta
 from kvstore.state.timers import TimersMeta
 from raft.types import ConfState
@@ -90,6 +91,7 @@ class ShardMeta(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fie
     history: History | None = None
     timers: TimersMeta | None = None  # of the keys' TTLs; None until the first
     locks: LocksMeta | None = None  # None while no transaction is in progress
+    leases: LeasesMeta | None = None  # None until the first
 
 
 _FIELDS_ALWAYS = ShardMeta.__struct_fields__.index("merging")

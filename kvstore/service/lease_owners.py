@@ -1,0 +1,32 @@
+"""Writes the caller's name into lease operations, so that apply can check ownership without knowing the policy.
+
+Invariant: the owner that a caller supplies is replaced, unless the caller administers the whole keyspace.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from kvstore.base.lease_operations import GrantLease, InspectLease, ListLeases, RenewLease, RevokeLease
+from kvstore.base.operations import LeasedPut, Mutation, ReadOperation, Txn
+
+Owned = GrantLease | RenewLease | RevokeLease | InspectLease | ListLeases | LeasedPut
+_KINDS = frozenset({GrantLease, RenewLease, RevokeLease, InspectLease, ListLeases, Txn})
+
+
+def owned_operations(operations: Sequence[Mutation | ReadOperation]) -> list[Owned]:
+    if _KINDS.isdisjoint(map(type, operations)):
+        return []
+    found: list[Owned] = []
+    for operation in operations:
+        if isinstance(operation, Txn):
+            found += [one for one in operation.then + operation.otherwise if isinstance(one, LeasedPut)]
+        elif isinstance(operation, Owned):
+            found.append(operation)
+    return found
+
+
+def set_owner(operations: Sequence[Owned], name: str, *, admin: bool) -> None:
+    for operation in operations:
+        if not admin or (isinstance(operation, GrantLease) and not operation.owner):
+            operation.owner = name

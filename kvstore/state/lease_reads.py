@@ -1,0 +1,53 @@
+"""Reads of a shard's leases. They take bounded time, so a page may be short or empty."""
+
+from __future__ import annotations
+
+from kvstore.base.key_groups import group_end
+from kvstore.base.lease_operations import InspectLease, LeaseInfo, LeasePage, LeaseRead, LeaseTtl, ListLeases
+from kvstore.base.limits import KEYSPACE_PREFIX_BYTES, SCAN_BYTES_MAX
+from kvstore.base.operations import Result
+from kvstore.state.data import ShardData
+from kvstore.state.lease_records import SWEEP, parse_entry
+from kvstore.state.leases import NOT_OWNER, Keys, Leases
+from kvstore.storage.planes import LEASES
+
+
+def read_leases(store: ShardData, shard: Keys, leases: Leases, operation: LeaseRead) -> Result:
+    if isinstance(operation, LeaseTtl):
+        return leases.timers.left_ms(shard.prefix + operation.key)
+    if isinstance(operation, ListLeases):
+        return _list(shard, leases, operation)
+    return _inspect(store, shard.prefix, leases, operation)
+
+
+def _inspect(store: ShardData, prefix: bytes, leases: Leases, operation: InspectLease) -> Result:
+    home = prefix + operation.key
+    if (lease := leases.at(home)) is None:
+        return None
+    if not lease.admits(operation.owner):
+        return NOT_OWNER
+    keys: list[bytes] = []
+    unverified: list[bytes] = []
+    cursor = None
+    if operation.limit and lease.listed:
+        start, end = LEASES + home + operation.cursor + b"\0", LEASES + group_end(home)
+        pairs, last = store.page(start, end, limit=operation.limit, bytes_max=SCAN_BYTES_MAX)
+        cursor = None if last is None else last.removeprefix(LEASES + home)
+        for _, record in pairs:
+            _, key = parse_entry(record)
+            (keys if leases.holds(lease.id, prefix + key) else unverified).append(key)
+    timers = leases.timers
+    return LeaseInfo(lease.id, lease.ttl_ms, timers.left_ms(home), lease.owner, timers.serial, keys, unverified, cursor)
+
+
+def _list(shard: Keys, leases: Leases, operation: ListLeases) -> LeasePage:
+    """Scans the timers, which exist for exactly the live leases and are not interleaved with key lists."""
+    timers = leases.timers
+    page, following = timers.page(shard.prefix + operation.key, shard.end, operation.limit)
+    found = [
+        LeaseInfo(lease.id, lease.ttl_ms, timers.remaining(home, timer), lease.owner, timers.serial)
+        for home, timer in page
+        if not home.endswith(SWEEP) and (lease := leases.at(home)) is not None and lease.admits(operation.owner)
+    ]
+    following = following or shard.end
+    return LeasePage(found, following[KEYSPACE_PREFIX_BYTES:] if following.startswith(shard.prefix) else None)
