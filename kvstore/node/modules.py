@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from kvstore.base.operations import Batch, Txn
+from kvstore.service.commit.coordinator import Coordinator
+from kvstore.service.commit.finisher import Finisher
+from kvstore.service.commit.resolver import Resolver
 from kvstore.service.gate import Gate
 from kvstore.service.handlers import Handlers
 from kvstore.service.lease_sweeper import LeaseSweeper
@@ -11,6 +15,12 @@ from kvstore.service.shards import Shards
 def start_modules(shards: Shards, gate: Gate) -> Handlers:
     handlers = Handlers(shards)
     # Transactions
+    finisher = Finisher(shards)
+    coordinator = Coordinator(shards, finisher)
+    for kind in (Txn, Batch):
+        handlers.add(kind, coordinator.commit, when=coordinator.is_needed)
+    handlers.complete = coordinator.complete
+    shards.spawn(Resolver(shards, finisher).run())
 
     # Leases
     shards.spawn(LeaseSweeper(shards).run())

@@ -5,7 +5,7 @@ Invariant: an attempt that may have taken effect is retried only if repeating it
 
 from __future__ import annotations
 
-from kvstore.base.errors import CODES, Code, KVError, Retry, error_type
+from kvstore.base.errors import CODES, Code, KVError, Locked, Retry, error_type
 from kvstore.base.operations import Failure
 from kvstore.base.stream import Refused, Results
 from kvstore.state.exactly_once import KEY_REUSED
@@ -24,6 +24,13 @@ def moved(answer: Results) -> bool:
     return all([type(one) is Failure and one.code == Code.STALE_ROUTE for one in answer.results])
 
 
+def locked(answer: Results | Refused) -> bool:
+    """Whether every operation was refused because of a lock, which is safe to retry."""
+    if isinstance(answer, Refused):
+        return answer.reason == Locked.reason
+    return all([type(one) is Failure and one.reason == Locked.reason for one in answer.results])
+
+
 def misdated(answer: Results) -> bool:
     """Whether every operation was refused for its `issued_at`. (Its form was checked before it was proposed.)"""
     if KEY_REUSED in answer.results:
@@ -35,9 +42,13 @@ def misdated(answer: Results) -> bool:
 def settles(answer: Results | Refused, *, repeatable: bool) -> bool:
     """Whether the response is final."""
     if type(answer) is Results:
-        return not moved(answer)
+        return type(answer.results[0]) is not Failure or not (moved(answer) or locked(answer))
     assert type(answer) is Refused
-    return not may_retry(answer.code, definite=answer.definite, repeatable=repeatable)
+    return not locked(answer) and not may_retry(answer.code, definite=answer.definite, repeatable=repeatable)
+
+
+def error_of_failure(failure: Failure) -> KVError:
+    return error_type(Code(failure.code), failure.reason)(failure.message, definite=failure.definite)
 
 
 def error_of(refused: Refused) -> KVError:

@@ -11,9 +11,12 @@ from kvstore.base.operations import (
     ReadOperation,
 )
 from kvstore.base.stream import LINEARIZABLE, Mutate, Read, Refused
+from kvstore.base.two_phase import FINISHING
 from kvstore.host.driver import HostDriver
 from kvstore.replica.replica import Replica
 from kvstore.replica.requests import ReplyTo, refusal
+
+_FINISHING_TAGS = frozenset({kind.__struct_config__.tag for kind in FINISHING})
 
 
 def stage_write(host: HostDriver, replica: Replica, frame: Mutate, operations: list[Mutation], reply: ReplyTo) -> None:
@@ -45,5 +48,13 @@ def overloaded(replica: Replica, frame: Mutate | Read) -> Refused | None:
     if not replica.is_leader or (isinstance(frame, Read) and frame.max_staleness_ms != LINEARIZABLE):
         return None  # a redirect is more useful, and a stale read may not need the queue
     if writes:
+        if _is_finishing(frame):
+            return None
         replica.environment.metrics.proposals_dropped += ops.array_length(frame.operations)
     return refusal(frame.id, Code.OVERLOADED, f"too many {'writes' if writes else 'reads'} are queued")
+
+
+def _is_finishing(frame: Mutate | Read) -> bool:
+    """Whether the frame holds one step that ends a transaction: two short array headers precede its tag."""
+    head = memoryview(frame.operations)[:3]
+    return len(head) == 3 and head[0] == 0x91 and head[2] in _FINISHING_TAGS

@@ -18,6 +18,7 @@ from kvstore.base.errors import (
     Code,
     Invalid,
     KVError,
+    Locked,
     NotFound,
     Retry,
     SessionExpired,
@@ -25,6 +26,7 @@ from kvstore.base.errors import (
     Timeout,
     Unavailable,
 )
+from kvstore.base.footprint import fits
 from kvstore.base.ids import SYSTEM_KEYSPACE
 from kvstore.base.operations import (
     Batch,
@@ -34,16 +36,18 @@ from kvstore.base.operations import (
     Restore,
     Result,
     Scan,
+    Txn,
 )
 from kvstore.base.shards import Route
 from kvstore.base.stream import Mutate, Poll, Read, Refused, Results, Routes
+from kvstore.base.two_phase import Prepare
 from kvstore.base.versions import Feature
 from kvstore.host.driver import HostDriver
 from kvstore.replica.environment import Environment
 from kvstore.replica.replica import Replica
 from kvstore.replica.requests import ReplyTo, answered, refusal
 from kvstore.replica.routes import routes_of_keys
-from kvstore.router.attempts import error_of, may_retry, misdated, moved
+from kvstore.router.attempts import error_of, locked, may_retry, misdated, moved
 from kvstore.router.forward import Forwarder
 from kvstore.router.local import overloaded, queue_read, stage_write
 from kvstore.router.relay import Relay
@@ -218,6 +222,8 @@ class ShardRouter:
                     if undated:
                         frame.issued_at, undated = answer.stamp, False
                         continue
+                if locked(answer):
+                    raise Locked
                 if not moved(answer):
                     return answer
                 raise StaleRoute
@@ -226,12 +232,13 @@ class ShardRouter:
                     if unknown and isinstance(frame, Mutate):
                         raise Timeout("an earlier attempt may have taken effect") from error
                     raise
-                if error.code == Code.STALE_ROUTE and isinstance(first, Batch):
-                    error = self._spans_shards(number, first) or error
+                if error.code == Code.STALE_ROUTE and isinstance(first, Batch | Txn) and self.spans(number, first):
+                    error = self._spanning_error()
                 last = error
                 unknown = unknown or not error.definite
                 repeatable = isinstance(frame, Read) or bool(frame.session)
-                if not may_retry(error.code, definite=error.definite, repeatable=repeatable):
+                waits = isinstance(error, Locked) and not isinstance(first, Prepare)  # that could deadlock
+                if not waits and not may_retry(error.code, definite=error.definite, repeatable=repeatable):
                     break
             await asyncio.sleep(min(pause * self._environment.rng.uniform(0.5, 1.0), max(0.0, deadline - loop.time())))
             pause = min(2 * pause, RETRY_SECONDS_MAX)
@@ -241,15 +248,22 @@ class ShardRouter:
             raise Unavailable(f"no leader was found in time: {last.message}") from last
         raise last
 
-    def _spans_shards(self, keyspace: int, batch: Batch) -> Invalid | None:
-        """The error for a batch that spans shards. It is sent first, since it may have been applied before a split."""
-        first = batch.operations[0].key
-        for operation in batch.operations[1:]:
-            if self._map.find(keyspace, operation.key) != self._map.find(keyspace, first):
-                return Invalid(
-                    f"a batch must stay within one shard, but {first!r} and {operation.key!r} are in different shards"
-                )
-        return None
+    def spans(self, keyspace: int, operation: Txn | Batch) -> bool:
+        """Whether the operation reaches beyond the shard of its first key, as far as this node knows."""
+        route = self._map.find(keyspace, ops.first_key(operation))
+        if route is None or not (route.start or route.end):
+            return False
+        start, end = route.start, route.end
+        if isinstance(operation, Batch):
+            return any([one.key < start or b"" < end <= one.key for one in operation.operations])
+        return not fits(operation, start, end)
+
+    def _spanning_error(self) -> KVError:
+        """The operation was sent regardless, since it may have been applied before a split."""
+        version = self._environment.cluster_version
+        if not version.allows(Feature.HISTORY):
+            return Unavailable(f"the keys are in different shards: {version.refusal(Feature.HISTORY)}")
+        return Invalid("a batch or transaction whose keys are in different shards must be sent alone")
 
     async def _attempt(self, keyspace: int, key: bytes, frame: Mutate | Read, *, timeout_ms: int) -> Results | Refused:
         route = self._map.find(keyspace, key)

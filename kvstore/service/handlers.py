@@ -12,8 +12,9 @@ from typing import Any
 
 from kvstore.base.errors import KVError, Overloaded, Retry, Timeout, Unavailable
 from kvstore.base.limits import DEADLINE_MS_MAX, MIB
-from kvstore.base.operations import Mutation, ReadOperation, Result
+from kvstore.base.operations import Batch, Mutation, ReadOperation, Result, Txn
 from kvstore.base.stream import Mutate, Read, Refused, Results
+from kvstore.base.two_phase import Committed
 from kvstore.base.versions import Feature
 from kvstore.replica.requests import ReplyTo
 from kvstore.service.authenticator import Caller
@@ -21,6 +22,7 @@ from kvstore.service.shards import Shards
 
 CALLS_MAX = 1_024  # in progress on one node
 CALL_BYTES_MAX = 64 * MIB
+ATOMIC = frozenset({Txn, Batch})
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +43,9 @@ Needed = Callable[[int, Any], bool]
 
 
 class Handlers:
+    complete: Callable[[Call, Any, Committed], Awaitable[Result]]
+    """Turns the stored decision of a two-phase commit into the result of its Txn or Batch."""
+
     def __init__(self, shards: Shards) -> None:
         self._shards = shards
         self._by_type: dict[type, tuple[Handler, Needed | None]] = {}
@@ -57,6 +62,32 @@ class Handlers:
 
     def start(self, call: Call, operation: Mutation | ReadOperation, reply: ReplyTo) -> None:
         """Calls `reply` once. The work has its own task, so a caller that disconnects does not interrupt it."""
+
+        async def work() -> list[Result]:
+            self._shards.router.require(Feature.HISTORY)
+            return [await self._by_type[type(operation)][0](call, operation)]
+
+        self._start(call, work, reply)
+
+    def pass_on(self, call: Call, operations: Sequence[Mutation], reply: ReplyTo, answer: Results | Refused) -> None:
+        """Reply with a shard's response. A retry finds a Committed there if its shards have merged since."""
+        if not isinstance(answer, Results) or Committed not in map(type, answer.results):
+            return reply(answer)
+
+        async def work() -> list[Result]:
+            return [
+                await self.complete(call, one, result) if type(result) is Committed and type(one) in ATOMIC else result
+                for one, result in zip(operations, answer.results, strict=True)
+            ]
+
+        def completed(final: Results | Refused) -> None:
+            if isinstance(final, Refused):
+                final.definite = False  # the frame was applied
+            reply(final)
+
+        return self._start(call, work, completed)
+
+    def _start(self, call: Call, work: Callable[[], Awaitable[list[Result]]], reply: ReplyTo) -> None:
         if self._calls >= CALLS_MAX or self._bytes >= CALL_BYTES_MAX:
             reply(_refused(call, Overloaded("this node is coordinating too many requests that span shards")))
             return
@@ -67,16 +98,14 @@ class Handlers:
         async def run() -> None:
             nonlocal answer
             try:
-                self._shards.router.require(Feature.HISTORY)
-                answer = Results(call.frame.id, 0, [await self._by_type[type(operation)][0](call, operation)])
+                answer = Results(call.frame.id, 0, await work())
             except KVError as error:
                 answer = _refused(call, error)
 
         def finish(_: object) -> None:
             self._calls -= 1
             self._bytes -= len(call.frame.operations)
-            replica = self._shards.router.replica(call.frame.shard)
-            answer.stamp = self._shards.router.stamp_ms() if replica is None else replica.stamp_now()
+            answer.stamp = self._shards.stamp_ms(call.frame.shard)
             reply(answer)
 
         self._shards.spawn(run()).add_done_callback(finish)

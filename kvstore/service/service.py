@@ -6,6 +6,7 @@ Invariant: a frame's `principal` is set here. Only a verified peer's claim is ke
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Sequence
 from functools import partial
 
@@ -38,8 +39,9 @@ from kvstore.router.attempts import error_of
 from kvstore.router.local import overloaded
 from kvstore.router.router import ShardRouter
 from kvstore.service.authenticator import ANONYMOUS, Caller
+from kvstore.service.commit.finisher import after, left_ms
 from kvstore.service.gate import Gate
-from kvstore.service.handlers import Call, Handlers
+from kvstore.service.handlers import ATOMIC, Call, Handlers
 from kvstore.service.idempotency import checked_result, fingerprint_of
 from kvstore.service.watch.hub import WatchHub
 from kvstore.service.watch.subscription import CREDIT_BYTES, Subscription
@@ -108,6 +110,8 @@ class Service:
             return reply(_refusal(frame, error))
         if self._handlers is not None and self._handlers.takes(keyspace, operations):
             return self._handlers.start(Call(keyspace, frame, self._caller), operations[0], reply)
+        if self._handlers is not None and not ATOMIC.isdisjoint(map(type, operations)):
+            reply = partial(self._handlers.pass_on, Call(keyspace, frame, self._caller), operations, reply)
         return self._router.mutate(frame, operations, reply)
 
     def read(self, frame: Read, reply: ReplyTo, operations: list[ReadOperation] | None = None) -> None:
@@ -179,18 +183,38 @@ class Service:
         )
 
     async def _send(self, keyspace: int, operations: Sequence[Mutation], frame: Mutate) -> Results:
-        if self._handlers is not None and self._handlers.takes(keyspace, operations):
-            return await self._handle(keyspace, operations[0], frame)
-        return await self._router.send(keyspace, operations[0], frame)
+        handlers, first = self._handlers, operations[0]
+        if handlers is not None and handlers.takes(keyspace, operations):
+            return await self._handle(keyspace, first, frame)
+        if handlers is None or ATOMIC.isdisjoint(map(type, operations)):
+            return await self._router.send(keyspace, first, frame)
+        deadline = after(frame.timeout_ms / 1_000)
+        try:
+            answer = await self._router.send(keyspace, first, frame)
+        except (Invalid, Timeout) as error:
+            if not ((error.definite or frame.session) and handlers.takes(keyspace, operations)):
+                raise
+            frame.timeout_ms = left_ms(deadline, frame.timeout_ms)
+            return await self._handle_after_split(keyspace, first, frame, error)
+        frame.timeout_ms = left_ms(deadline, frame.timeout_ms)
+        call = Call(keyspace, frame, self._caller)
+        return _results(await answered(partial(handlers.pass_on, call, operations, answer=answer)))
+
+    async def _handle_after_split(self, keyspace: int, operation: Mutation, frame: Mutate, earlier: KVError) -> Results:
+        """If the try in one shard may have taken effect, a refusal of this one does not mean that it failed."""
+        if earlier.definite:
+            return await self._handle(keyspace, operation, frame)
+        with contextlib.suppress(KVError):
+            answer = await self._handle(keyspace, operation, frame)
+            if not isinstance(answer.results[0], ops.Failure):
+                return answer
+        raise earlier
 
     async def _handle(self, keyspace: int, operation: Mutation | ReadOperation, frame: Mutate | Read) -> Results:
         assert self._handlers is not None
         decode = ops.decode_mutations if isinstance(frame, Mutate) else ops.decode_reads
         (checked,) = decode(ops.encode([operation]), self._limits)  # no shard validates it as a whole
-        answer = await answered(partial(self._handlers.start, Call(keyspace, frame, self._caller), checked))
-        if isinstance(answer, Refused):
-            raise error_of(answer)
-        return answer
+        return _results(await answered(partial(self._handlers.start, Call(keyspace, frame, self._caller), checked)))
 
     def _check_version(self, operations: Sequence[Mutation | ReadOperation]) -> None:
         """The leader checks this too, but an older one would only report a malformed request."""
@@ -341,6 +365,12 @@ def _write_frame(
     if session:
         frame.fingerprint = fingerprint_of(request or operations[0])
     return frame
+
+
+def _results(answer: Results | Refused) -> Results:
+    if isinstance(answer, Refused):
+        raise error_of(answer)
+    return answer
 
 
 def _refusal(frame: Mutate | Read, error: KVError) -> Refused:

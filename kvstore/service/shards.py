@@ -5,21 +5,23 @@ These requests bypass the gate, so grants, quotas and suspension never refuse th
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 import msgspec
 
-from kvstore.base.errors import Code, StaleRoute, error_type
+from kvstore.base.errors import StaleRoute, TooLarge
 from kvstore.base.operations import Failure, Mutation, ReadOperation, Result, encode
 from kvstore.base.shards import Route
-from kvstore.base.stream import LINEARIZABLE, Mutate, Read, Results
+from kvstore.base.stream import FRAME_ENVELOPE_BYTES, LINEARIZABLE, Mutate, Read, Results
 from kvstore.host.driver import HostDriver
 from kvstore.replica.environment import Environment
 from kvstore.replica.replica import Replica
+from kvstore.router.attempts import error_of_failure
 from kvstore.router.router import ShardRouter
 from kvstore.service.watch.tasks import Tasks
 
 ATTEMPT_MS = 1_500  # a paused leader keeps its connections open, so callers try again rather than wait longer
+OFFSETS_MAX = 16_384
 
 
 class Shards:
@@ -28,6 +30,14 @@ class Shards:
         self.environment = environment
         self.router = router
         self.spawn = tasks.spawn  # the task is cancelled when the node stops, and an exception in it stops the node
+        self._offsets: dict[int, int] = {}  # by shard: the timestamp of its last response, less the boot clock
+
+    def stamp_ms(self, shard: int) -> int:
+        """The shard's time, as far as this node knows. Under clock skew, shards differ."""
+        if (replica := self.router.replica(shard)) is not None:
+            return replica.stamp_now()
+        offset = self._offsets.get(shard)
+        return self.router.stamp_ms() if offset is None else self.environment.clock.boot_ms() + offset
 
     def route(self, keyspace: int, key: bytes) -> Route:
         """Raises StaleRoute if the key's shard is not known yet."""
@@ -70,7 +80,20 @@ class Shards:
             operations=msgspec.Raw(encode([operation])),
             forward=False,
         )
-        return _only(await self.router.send(keyspace, operation, frame, planned=route))
+        size = len(frame.operations) + len(frame.principal.encode()) + FRAME_ENVELOPE_BYTES
+        if size > (most := self.environment.config.limits.request_bytes_max):  # a peer would close the connection
+            raise TooLarge(f"one shard's part of the request, or its result, has {size} bytes; at most {most} fit")
+        answer = await self.router.send(keyspace, operation, frame, planned=route)
+        if route is not None and answer.stamp:
+            if len(self._offsets) >= OFFSETS_MAX:
+                self._offsets.clear()
+            self._offsets[route.id] = answer.stamp - self.environment.clock.boot_ms()
+        return _only(answer)
+
+    async def write_many(self, keyspace: int, operations: Sequence[Mutation]) -> list[Result]:
+        """Send small operations of one shard in one frame. Raises KVError, but returns Failures."""
+        frame = Mutate(0, 0, 0, ATTEMPT_MS, b"", 0, 0, msgspec.Raw(encode(operations)))
+        return (await self.router.send(keyspace, operations[0], frame)).results
 
     async def read(
         self,
@@ -92,5 +115,5 @@ _NO_SESSION = Mutate(0, 0, 0, 0, b"", 0, 0, msgspec.Raw())
 def _only(answer: Results) -> Result:
     result = answer.results[0]
     if isinstance(result, Failure):
-        raise error_type(Code(result.code), getattr(result, "reason", ""))(result.message, definite=result.definite)
+        raise error_of_failure(result)
     return result

@@ -192,8 +192,8 @@ def _below(at: int, end: bytes) -> bool:
     return not end or key_of(at).encode() < end
 
 
-async def test_batch_by_rest_across_shards_is_refused_at_once() -> None:
-    """And one that was done before the split is answered as it was, by its Idempotency-Key."""
+async def test_batch_by_rest_across_shards_is_committed() -> None:
+    """A retry of one that was applied before the split gets its first result."""
     async with running() as (cluster, http), cluster.client() as client:
         await client.put("a", b"0")
         operations = [{"op": "put", "key": "a", "value": "1"}, {"op": "put", "key": "z", "value": "1"}]
@@ -210,8 +210,8 @@ async def test_batch_by_rest_across_shards_is_refused_at_once() -> None:
                 assert (response.status, await response.json()) == (200, done)
             async with http.post(url(cluster, name, path), json={"operations": operations}) as response:
                 answer = await response.json()
-                assert (response.status, answer["code"]) == (400, "INVALID")
-                assert "are in different shards" in answer["detail"]
+                assert response.status == 200, answer
+                assert answer != done
 
 
 async def test_a_key_group_that_has_outgrown_a_shard_is_told(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,203 @@
+"""Commits a Txn or Batch that spans shards: Prepare everywhere, Decide at the anchor, Resolve elsewhere.
+
+An attempt that meets a lock, a stale route or a silent shard before its decision is aborted as a whole. The next one
+divides the request anew, and keeps its age, so it eventually wins every lock conflict.
+
+Invariant: Decide runs under the caller's session at the caller's first key, like the same request in one shard. Of
+           all attempts on all nodes, at most one therefore commits. A failed condition is decided in the same way.
+Invariant: once Decide was sent, only the anchor's response tells the outcome. Without one, the error is indefinite
+           and the locks are left to the resolver.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+
+from kvstore.base.errors import DiskFull, KVError, NotFound, Retry, SessionExpired, Timeout, Unavailable
+from kvstore.base.limits import SESSION_BYTES
+from kvstore.base.operations import Batch, Failure, Result, Txn, first_key
+from kvstore.base.stream import Mutate
+from kvstore.base.two_phase import Attempt, Committed, Decide, KeyRange, Prepare, Prepared, Recall
+from kvstore.base.versions import Feature
+from kvstore.service.commit.batches import as_txn, batch_result
+from kvstore.service.commit.finisher import Finisher, after, left_ms
+from kvstore.service.commit.parts import Part, divide
+from kvstore.service.commit.revisions import MissingReceipt, Revisions
+from kvstore.service.commit.votes import combine
+from kvstore.service.handlers import Call
+from kvstore.service.shards import ATTEMPT_MS, Shards
+
+PREPARE_MS = 2_000  # includes waiting for the locks of younger transactions
+CLEANUP_SECONDS = 1.0  # the resolver does what takes longer
+PAUSE_SECONDS_MIN = 0.002
+PAUSE_SECONDS_MAX = 0.1
+
+
+class Coordinator:
+    def __init__(self, shards: Shards, finisher: Finisher) -> None:
+        self._shards = shards
+        self._finisher = finisher
+
+    def is_needed(self, keyspace: int, operation: Txn | Batch) -> bool:
+        """During an upgrade the request goes to its shard, which may have its result from before a split."""
+        shards = self._shards
+        return shards.router.spans(keyspace, operation) and shards.environment.cluster_version.allows(Feature.HISTORY)
+
+    async def commit(self, call: Call, operation: Txn | Batch) -> Result:
+        commit = _Commit(self._shards, self._finisher, call, operation)
+        return await commit.complete(await commit.run())
+
+    async def complete(self, call: Call, operation: Txn | Batch, stored: Committed) -> Result:
+        """The result for a retry that went to one shard, and found the decision of a two-phase commit."""
+        return await _Commit(self._shards, self._finisher, call, operation).complete(stored)
+
+
+class _Commit:
+    """One request, through all its attempts."""
+
+    def __init__(self, shards: Shards, finisher: Finisher, call: Call, operation: Txn | Batch) -> None:
+        assert isinstance(call.frame, Mutate)
+        self._shards = shards
+        self._finisher = finisher
+        self._keyspace = call.keyspace
+        self._frame = call.frame
+        self._operation = operation
+        self._anchor = first_key(operation)
+        self._txn = as_txn(operation) if isinstance(operation, Batch) else operation
+        self._age = self._txn.age or min(max(0, call.frame.issued_at), 1 << 62) or shards.router.stamp_ms()
+        self._deadline = after(call.timeout_ms / 1_000)
+
+    async def run(self) -> Result:
+        """The result that the anchor has stored, or a permanent Failure. Raises KVError."""
+        pause = PAUSE_SECONDS_MIN
+        while True:
+            try:
+                return await self._attempt()
+            except KVError as error:
+                if not error.definite:
+                    raise
+                if error.info.retry == Retry.NEVER or isinstance(error, DiskFull):
+                    return await self._recall(error)
+                if after(pause) >= self._deadline:
+                    raise
+            await asyncio.sleep(pause * self._shards.environment.rng.uniform(0.5, 1.0))
+            pause = min(2 * pause, PAUSE_SECONDS_MAX)
+
+    async def _attempt(self) -> Result:
+        shards, operation = self._shards, self._operation
+        parts = await divide(shards, self._keyspace, self._txn)
+        issued_at = max(shards.stamp_ms(part.route.id) for part in parts)
+        attempt = Attempt(shards.environment.rng.randbytes(SESSION_BYTES), self._anchor, self._age, issued_at)
+        ranges = [(part.route.start, part.route.end) for part in parts]
+        try:
+            done = combine(self._txn, parts, await self._prepare(attempt, parts, ranges))
+            if after(0) >= self._deadline:  # a Decide without time for its response would leave the outcome unknown
+                raise Timeout
+        except KVError as error:
+            await self._release(attempt, ranges)
+            raise _aborted(error) from None
+        result = batch_result(operation, done) if isinstance(operation, Batch) else done
+        return await self._decide(
+            Decide(operation.seq, self._anchor, attempt, "then" if done.failed is None else "otherwise", ranges, result)
+        )
+
+    async def _prepare(self, attempt: Attempt, parts: list[Part], locked: list[KeyRange]) -> list[Prepared]:
+        """Raises the first error at once. Removes the ranges from `locked` that certainly hold no lock."""
+        timeout_ms = left_ms(self._deadline, PREPARE_MS)
+
+        async def prepare(part: Part) -> Prepared:
+            route = part.route
+            operation = Prepare(0, route.start, route.end, attempt, part.clipped.txn)
+            try:
+                vote = await self._shards.write(self._keyspace, operation, timeout_ms=timeout_ms, route=route)
+            except KVError as error:
+                if error.definite:
+                    locked.remove((route.start, route.end))
+                raise
+            assert isinstance(vote, Prepared)
+            return vote
+
+        tasks = [asyncio.create_task(prepare(part)) for part in parts]
+        try:
+            return await asyncio.gather(*tasks)
+        except BaseException:
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)
+            raise
+
+    async def _decide(self, decide: Decide) -> Result:
+        attempt = decide.attempt
+        try:
+            stored = await self._ask_anchor(decide)
+        except KVError as error:
+            if await self._is_committed(attempt):
+                return Committed(attempt, decide.branch, decide.ranges, decide.result, [])
+            await self._release(attempt, decide.ranges)
+            raise _aborted(error) from None
+        if not isinstance(stored, Committed) or stored.attempt.id != attempt.id:  # a duplicate was decided first
+            await self._release(attempt, decide.ranges)
+        return stored
+
+    async def _is_committed(self, attempt: Attempt) -> bool:
+        """Raises Timeout. After False, a Decide that is still on its way is refused."""
+        with contextlib.suppress(KVError):
+            decision = await self._finisher.settle(self._keyspace, attempt, self._deadline)
+            if decision.branch is not None or decision.certain:
+                return decision.branch is not None
+        raise Timeout("the shard that decides the transaction did not respond; the outcome is unknown")
+
+    async def _release(self, attempt: Attempt, ranges: list[KeyRange]) -> None:
+        """Unlock an attempt that can no longer commit. This continues beyond the caller's deadline."""
+
+        async def release() -> None:
+            await self._finisher.resolve(self._keyspace, attempt, None, ranges, after(CLEANUP_SECONDS))
+
+        await asyncio.wait([self._shards.spawn(release())], timeout=max(0, self._deadline - after(0)))
+
+    async def _recall(self, error: KVError) -> Result:
+        """An earlier try may have committed before the cause of this error arose, such as the end of a lease."""
+        if self._frame.session:
+            try:
+                return await self._ask_anchor(Recall(self._operation.seq, self._anchor))
+            except NotFound:
+                pass
+            except KVError as other:
+                error = _aborted(other)
+        if error.info.retry != Retry.NEVER:
+            raise error
+        return Failure(error.code, error.message, reason=error.reason)
+
+    async def _ask_anchor(self, operation: Decide | Recall) -> Result:
+        timeout_ms = left_ms(self._deadline, ATTEMPT_MS)
+        return await self._shards.write(self._keyspace, operation, timeout_ms=timeout_ms, on_behalf=self._frame)
+
+    async def complete(self, stored: Result) -> Result:
+        """Resolve a commit. The caller waits only if its result needs the revisions of other shards."""
+        if not isinstance(stored, Committed):
+            return stored
+        with contextlib.suppress(MissingReceipt):
+            result = Revisions(stored.receipts).fill(self._operation, stored)
+            self._shards.spawn(self._clean_up(stored))
+            return result
+        receipts = await self._finisher.finish(self._keyspace, stored, self._deadline)
+        if receipts is None:
+            self._shards.spawn(self._clean_up(stored))
+            raise Timeout("the transaction is committed, but a shard has not reported its revision yet")
+        try:
+            return Revisions(receipts).fill(self._operation, stored)
+        except MissingReceipt:
+            message = "the transaction was committed, but a shard no longer has its result"
+            return Failure(SessionExpired.code, message, definite=False)
+
+    async def _clean_up(self, stored: Committed) -> None:
+        await self._finisher.finish(self._keyspace, stored, after(CLEANUP_SECONDS))
+
+
+def _aborted(error: KVError) -> KVError:
+    """The error of an attempt that cannot commit, whatever became of the step that failed."""
+    if isinstance(error, Timeout):
+        return Unavailable("a shard of the transaction did not respond in time; nothing was changed")
+    error.definite = True
+    return error
