@@ -96,6 +96,12 @@ class Service:
         frame.principal = caller.name
         return caller
 
+    def _admit(self, keyspace: int, operations: Sequence[Mutation | ReadOperation], frame: Mutate | Read) -> None:
+        gate, caller = self._gate, self._bind_caller(frame)
+        gate.admit(keyspace, operations, write=isinstance(frame, Mutate), caller=caller)
+        if gate.authorizer is not None and gate.authorizer.bind_leases(caller, keyspace, operations):
+            frame.operations = msgspec.Raw(ops.encode(operations))
+
     # -- frames that name their shard ------------------------------------------------------------------------------
 
     def mutate(self, frame: Mutate, reply: ReplyTo, operations: list[Mutation] | None = None) -> None:
@@ -105,7 +111,7 @@ class Service:
             if isinstance(keyspace, Refused):
                 return reply(keyspace)
             operations = operations or ops.decode_mutations(frame.operations, self._limits)
-            self._gate.admit(keyspace, operations, write=True, caller=self._bind_caller(frame))
+            self._admit(keyspace, operations, frame)
         except KVError as error:
             return reply(_refusal(frame, error))
         if self._handlers is not None and self._handlers.takes(keyspace, operations):
@@ -120,7 +126,7 @@ class Service:
             if isinstance(keyspace, Refused):
                 return reply(keyspace)
             operations = operations or ops.decode_reads(frame.operations, self._limits)
-            self._gate.admit(keyspace, operations, write=False, caller=self._bind_caller(frame))
+            self._admit(keyspace, operations, frame)
         except KVError as error:
             return reply(_refusal(frame, error))
         if self._handlers is not None and self._handlers.takes(keyspace, operations):
@@ -164,7 +170,7 @@ class Service:
     ) -> list[Result]:
         number = await self._router.keyspace_number(keyspace)
         frame = _write_frame(operations, timeout_ms, session, low, issued_at, request)
-        self._gate.admit(number, operations, write=True, caller=self._bind_caller(frame))
+        self._admit(number, operations, frame)
         self._check_version(operations)
         answer = await self._send(number, operations, frame)
         return list(map(checked_result, operations, answer.results)) if session else answer.results
@@ -174,6 +180,8 @@ class Service:
     ) -> tuple[list[Result], int, int]:
         number = await self._router.keyspace_number(keyspace)
         self._gate.admit(number, operations, write=False, caller=self._caller)
+        if self._gate.authorizer is not None:
+            self._gate.authorizer.bind_leases(self._caller, number, operations)
         self._check_version(operations)
         if self._handlers is not None and self._handlers.takes(number, operations):
             frame = Read(0, 0, 0, timeout_ms, max_staleness_ms, NO_OPERATIONS, principal=self._caller.name)
