@@ -53,6 +53,9 @@ RESULTS_TOO_LARGE: Final = Failure(
 DELETES_TOO_MUCH: Final = Failure(int(Code.TOO_LARGE), "A range that this transaction deletes exceeds its key limit.")
 _OPERATORS: Final = {"==": operator.eq, "!=": operator.ne, "<": operator.lt, ">": operator.gt}
 _ITEM_BYTES: Final = 40  # an encoded Item without its key and value
+_VISIT_DISCOUNT: Final = (
+    8  # reading also draws on the entry's result budget, which bounds the work of many transactions
+)
 
 
 class Plan(NamedTuple):
@@ -77,18 +80,10 @@ def execute_txn(executor: Executor, txn: Txn) -> TxnDone | Failure:
     results, intents, size = evaluation.plan(txn.then if failed is None else txn.otherwise)
     if isinstance(results, Failure):
         return results
-    if size and (refused := charge(executor, size)):
+    if size and (refused := evaluation.charge(size)):
         return refused
     apply_intents(executor, intents)
     return TxnDone(failed, results)
-
-
-def charge(executor: Executor, result_bytes: int) -> Failure | None:
-    """Deduct results from the entry's budget, or return why they do not fit."""
-    if result_bytes > max(0, executor.budget):
-        return RESULTS_TOO_LARGE if result_bytes > executor.limits.result_bytes_max else ANSWERS_TOO_LARGE
-    executor.budget -= result_bytes
-    return None
 
 
 def apply_intents(executor: Executor, intents: Sequence[Intent]) -> int:
@@ -117,11 +112,22 @@ def apply_intents(executor: Executor, intents: Sequence[Intent]) -> int:
 class Evaluation:
     """Evaluates the part of one transaction in [start, end). Its writes appear in results with `revision`."""
 
-    __slots__ = ("_bounds", "_executor", "_intents", "_left", "_result_bytes", "_revision", "_room", "_written")
+    __slots__ = (
+        "_bounds",
+        "_budget",
+        "_executor",
+        "_intents",
+        "_left",
+        "_result_bytes",
+        "_revision",
+        "_room",
+        "_written",
+    )
 
     def __init__(self, executor: Executor, revision: int, start: bytes = b"", end: bytes = b"") -> None:
         self._executor = executor
         self._revision = revision
+        self._budget = executor.budget
         self._bounds = start, end
         self._left = self._room = TXN_VISITED_KEYS_MAX, TXN_VISITED_BYTES_MAX  # now, and at the start of a branch
         self._written: dict[bytes, Found | None] = {}
@@ -130,6 +136,8 @@ class Evaluation:
 
     def first_failed(self, conditions: Sequence[Condition]) -> int | Failure | None:
         """The index of the first condition that does not hold. Call before `plan`."""
+        if self._budget <= 0:
+            return ANSWERS_TOO_LARGE
         try:
             failed = next((index for index, one in enumerate(conditions) if not self._holds(one)), None)
         except _Refused as refused:
@@ -147,6 +155,13 @@ class Evaluation:
         if self._result_bytes > self._executor.limits.result_bytes_max:
             return Plan(RESULTS_TOO_LARGE, [])
         return Plan(results, self._intents, self._result_bytes)
+
+    def charge(self, result_bytes: int) -> Failure | None:
+        """Deduct results from the entry's budget, or return why they do not fit."""
+        if result_bytes > max(0, self._budget):
+            return RESULTS_TOO_LARGE if result_bytes > self._executor.limits.result_bytes_max else ANSWERS_TOO_LARGE
+        self._executor.budget -= result_bytes
+        return None
 
     def _holds(self, condition: Condition) -> bool:
         if isinstance(condition, RangeIs):
@@ -240,6 +255,7 @@ class Evaluation:
                 low, high = (low, pairs[-1][0]) if reverse else (pairs[-1][0] + b"\0", high)
 
     def _visit(self, size: int, keys: int = 1) -> None:
+        self._executor.budget -= keys * _ITEM_BYTES + size // _VISIT_DISCOUNT
         self._left = self._left[0] - keys, self._left[1] - size
         if min(self._left) < 0:
             raise _Refused(READS_TOO_MUCH)

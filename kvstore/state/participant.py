@@ -39,7 +39,7 @@ from kvstore.base.two_phase import (
     TwoPhaseOperation,
 )
 from kvstore.state.apply import Executor
-from kvstore.state.conditional import Evaluation, Plan, apply_intents, charge
+from kvstore.state.conditional import Evaluation, Plan, apply_intents
 from kvstore.state.locks import LOCKED, Part, narrowed, stored_bytes, wanted_by
 from kvstore.state.session import Answer
 from kvstore.state.sessions import Sessions
@@ -91,8 +91,8 @@ class Participant:
         if any(holder.id != attempt.id for holder in locks.holders(wanted)):
             return LOCKED
         failed, then, otherwise = None, Plan([], []), Plan([], [])
+        evaluation = Evaluation(self._executor, PENDING, prepare.key, prepare.end)
         if txn is not None:
-            evaluation = Evaluation(self._executor, PENDING, prepare.key, prepare.end)
             verdict = evaluation.first_failed(txn.conditions)
             if isinstance(verdict, Failure):
                 return verdict
@@ -102,7 +102,7 @@ class Participant:
             else:
                 wanted = wanted_by(replace(prepare, txn=replace(txn, then=[])))
         part = Part(attempt, prepare.key, prepare.end, wanted, then.intents, otherwise.intents)
-        if refused := self._refusal(part) or charge(self._executor, then.result_bytes + otherwise.result_bytes):
+        if refused := self._refusal(part) or evaluation.charge(then.result_bytes + otherwise.result_bytes):
             return refused
         # A repeated Prepare replaces its range. The locks have kept what it reads unchanged.
         earlier = locks.parts.get(attempt.id, ())

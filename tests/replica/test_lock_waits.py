@@ -1,0 +1,122 @@
+"""Requests that meet a lock wait at the replica: briefly, fairly, and without running anything twice."""
+
+from __future__ import annotations
+
+import asyncio
+
+import msgspec
+import pytest
+
+from kvstore.base.config import ReadMode
+from kvstore.base.errors import Code
+from kvstore.base.limits import LOCK_WAIT_MS
+from kvstore.base.operations import Get, Incr, Mutation, Put, Txn, encode
+from kvstore.base.stream import Mutate
+from kvstore.base.two_phase import Attempt, Prepare, Prepared, Resolve
+from kvstore.router.local import stage_write
+from kvstore.state.locks import LOCKED
+from tests.replica.world import SHARD, SimNode, World, simulated
+
+
+def send(node: SimNode, *operations: Mutation) -> asyncio.Future:
+    future = asyncio.get_running_loop().create_future()
+    frame = Mutate(1, SHARD, 1, 10_000, b"", 0, 0, msgspec.Raw(encode(operations)))
+    stage_write(node.host, node.replica, frame, list(operations), future.set_result)
+    return future
+
+
+def attempt(node: SimNode, age: int) -> Attempt:
+    return Attempt(bytes([age]) * 16, b"k", age, node.router.stamp_ms())
+
+
+def lock(node: SimNode, age: int, *operations) -> asyncio.Future:
+    return send(node, Prepare(0, b"", b"", attempt(node, age), Txn(0, [], list(operations) or [Put(0, b"k", b"10")])))
+
+
+def commit(node: SimNode, age: int) -> asyncio.Future:
+    return send(node, Resolve(0, b"", b"", attempt(node, age), "then"))
+
+
+@pytest.mark.parametrize("mode", list(ReadMode))
+@simulated
+async def test_reads_wait_for_the_commit(mode: ReadMode) -> None:
+    async with World(read_mode=mode) as world:
+        leader = await world.leader()
+        follower = world.others(leader)[0]
+        await lock(leader, 5)
+        await follower.get(b"other", max_staleness_ms=5_000)
+        reads = [leader.get(b"k"), follower.get(b"k", max_staleness_ms=5_000)]
+        await asyncio.sleep(0.3)
+        assert not any(read.done() for read in reads)
+        await commit(leader, 5)
+        assert [(await read).results[0].value for read in reads] == [b"10", b"10"]
+
+
+@simulated
+async def test_only_the_blocked_operations_of_a_frame_run_again() -> None:
+    async with World() as world:
+        leader = await world.leader()
+        await lock(leader, 5)
+        mixed = send(leader, Incr(0, b"other", 1), Incr(0, b"k", 1))
+        await commit(leader, 5)  # in the same entry
+        assert [one.value for one in (await mixed).results] == [b"1", b"11"]
+        assert (await leader.get(b"other")).results[0].value == b"1"
+
+
+@simulated
+async def test_waits_are_bounded_and_shorter_if_other_results_are_ready() -> None:
+    async with World() as world:
+        leader = await world.leader()
+        await lock(leader, 5)
+        await asyncio.sleep(20)
+        waiting = [leader.get(b"k"), leader.put(b"k", b"")]
+        mixed = send(leader, Put(0, b"other", b""), Put(0, b"k", b""))
+        await asyncio.sleep(0.2)
+        assert mixed.result().results == [1, LOCKED]
+        assert not any(one.done() for one in waiting)
+        await asyncio.sleep(LOCK_WAIT_MS / 1_000)
+        assert [one.result().results for one in waiting] == [[LOCKED]] * 2
+
+
+@simulated
+async def test_an_older_attempt_waits_and_a_younger_one_is_refused() -> None:
+    async with World() as world:
+        leader = await world.leader()
+        await lock(leader, 5)
+        younger, older, oldest = lock(leader, 6), lock(leader, 4), lock(leader, 3)
+        await asyncio.sleep(0.1)
+        assert (younger.result().results, older.done(), oldest.done()) == ([LOCKED], False, False)
+        await commit(leader, 5)
+        await asyncio.sleep(0.1)
+        assert isinstance(oldest.result().results[0], Prepared)
+        assert older.result().results == [LOCKED]
+
+
+@simulated
+async def test_overlapping_shared_locks_do_not_starve_a_put() -> None:
+    async with World() as world:
+        leader = await world.leader()
+        await lock(leader, 5, Get(0, b"k"))
+        put = leader.put(b"k", b"")
+        await asyncio.sleep(0.1)
+        assert (await lock(leader, 4, Get(0, b"k"))).results == [LOCKED]
+        await commit(leader, 5)
+        assert (await put).results == [1]
+
+
+@simulated
+async def test_a_new_leader_has_the_locks_and_resolves_them_on_a_full_disk() -> None:
+    async with World() as world:
+        old = await world.leader()
+        await lock(old, 5)
+        put = old.put(b"k", b"")
+        await asyncio.sleep(0.1)
+        old.replica.transfer_away()
+        old.host.mark(old.replica)
+        leader = await world.leader(among=world.others(old))
+        assert put.result().results == [LOCKED]
+        assert SHARD in leader.environment.unresolved
+        leader.environment.disk_full = True
+        refused, resolved = lock(leader, 4), commit(leader, 5)
+        assert ((await refused).code, len((await resolved).results[0].receipts)) == (Code.DISK_FULL, 1)
+        assert (await leader.get(b"k")).results[0].value == b"10"
