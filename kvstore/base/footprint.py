@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from kvstore.base import operations as ops
 from kvstore.base.lease_operations import DeleteLeased, home_key
 from kvstore.base.operations import Condition, DeleteRange, LeasedPut, RangeIs, Scan, Txn, TxnOperation
+from kvstore.base.snapshot_operations import ScanAt
 
 _WRITES = (ops.Put, ops.Delete, ops.Cas, ops.Incr, ops.SetTtl, DeleteLeased)
 _READS = (ops.Get, ops.Compare, ops.GetTtl)
@@ -61,7 +62,7 @@ def footprint(operation: ops.Mutation | ops.ReadOperation | Condition) -> list[A
         return [written]
     if isinstance(operation, _READS):
         return [Access(operation.key, operation.key + b"\0", False)]
-    if isinstance(operation, _RANGES):
+    if isinstance(operation, _RANGES) and not isinstance(operation, ScanAt):
         if operation.end and operation.start >= operation.end:
             return [Access.of_key(operation.start, exclusive=False)]
         return [Access(operation.start, operation.end, isinstance(operation, DeleteRange))]

@@ -62,6 +62,15 @@ from kvstore.base.limits import (
     LONG_KEY_BYTES_MAX,
     Limits,
 )
+from kvstore.base.snapshot_operations import (
+    ChangePin,
+    OfRange,
+    PageAt,
+    ScanAt,
+    SnapshotRead,
+    SnapshotTaken,
+    check_snapshot_operation,
+)
 from kvstore.base.two_phase import (
     TWO_PHASE,
     Committed,
@@ -105,9 +114,12 @@ Mutation = (
     | Incr
     | SetTtl
     | TwoPhaseOperation
+    | ChangePin
     | LeaseMutation
 )
-ReadOperation = Get | Scan | GetTtl | GetAt | KeyHistory | ReadChanges | ScanKeys | Count | ScanTtls | LeaseRead
+ReadOperation = (
+    Get | Scan | GetTtl | GetAt | KeyHistory | ReadChanges | ScanKeys | Count | ScanTtls | SnapshotRead | LeaseRead
+)
 
 
 Result = (
@@ -129,6 +141,8 @@ Result = (
     | Committed
     | Decision
     | Resolved
+    | SnapshotTaken
+    | PageAt
     | LeaseResult
 )
 """int = the revision of the change (0 = nothing to change); None = a Get that found nothing."""
@@ -174,6 +188,8 @@ def decode_mutations(data: bytes | msgspec.Raw, limits: Limits) -> list[Mutation
         elif isinstance(operation, LeaseMutation):
             check_seq(operation.seq)
             check_lease_operation(operation)
+        elif isinstance(operation, ChangePin):
+            check_snapshot_operation(operation)
         else:
             check_mutation(operation, limits)
     return operations
@@ -193,6 +209,8 @@ def decode_reads(data: bytes | msgspec.Raw, limits: Limits) -> list[ReadOperatio
                 check_key(operation.key)
         elif isinstance(operation, LeaseRead):
             check_lease_operation(operation)
+        elif isinstance(operation, OfRange | ScanAt):
+            check_snapshot_operation(operation)
         else:
             check_read(operation)
     return operations

@@ -7,20 +7,26 @@ then read with GetAt and ScanAt at the position's revisions.
 from __future__ import annotations
 
 import re
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
 from kvstore.base.errors import Invalid, InvalidResumeToken, TooLarge
+from kvstore.base.key_operations import Page, Scan
 from kvstore.base.limits import LONG_KEY_BYTES_MAX
 from kvstore.base.position import Position
 from kvstore.base.resume_token import decode_token, encode_token
+from kvstore.base.validation import check_read
 
 SNAPSHOT_TTL_MS = 60_000
 SNAPSHOT_TTL_MS_MIN = 1_000
 SNAPSHOT_TTL_MS_MAX = 600_000
 PIN_ID_BYTES = 16
+UNSETTLED = -1
 _TOKEN_HEAD = re.compile(rf"s([0-9a-f]{{{2 * PIN_ID_BYTES}}})")
+
+Lifetime = tuple[int, int]
+"""A key's remaining TTL in milliseconds, and its lease. 0 = none."""
 
 
 class OfRange(msgspec.Struct, array_like=True, gc=False):
@@ -44,19 +50,33 @@ class RenewSnapshot(OfRange, tag=41, gc=False):
     token: str
 
 
-PinAction = Literal["pin", "lock", "unlock", "renew", "release"]
-
-
 class ChangePin(OfRange, tag=42, gc=False):
-    """One step of a snapshot, for a range within one shard (state/pins.py). Only nodes send it."""
+    """Creates, renews or (with a TTL of 0) removes a pin within one shard. Only nodes send it.
+
+    Returns the shard's revision, or UNSETTLED if a transaction has an exclusive lock in the range.
+    """
 
     pin: bytes
-    action: PinAction
-    revision: int = 0  # the snapshot's, for "unlock" and "renew"
+    create: bool = False
+
+
+class ScanAt(Scan, tag=43, gc=False):
+    """A Scan at a past revision. Returns PageAt, or None if the shard has more history to read: send it again."""
+
+    revision: int = 0
+    keys_only: bool = False
+    lifetimes: bool = False  # requires a pin
+
+
+class PageAt(Page, tag=22, gc=False, frozen=True):
+    lifetimes: list[Lifetime]  # one per item, if requested
 
 
 class SnapshotTaken(msgspec.Struct, array_like=True, tag=21, gc=False, frozen=True):
     token: str
+
+
+SnapshotRead = TakeSnapshot | RenewSnapshot | ScanAt
 
 
 class SnapshotToken(NamedTuple):
@@ -101,14 +121,21 @@ class SnapshotToken(NamedTuple):
         return list(parts)[-1] if reverse else next(parts)
 
 
-def check_snapshot_operation(operation: OfRange) -> None:
+def check_snapshot_operation(operation: OfRange | ScanAt) -> None:
     """Raises Invalid or TooLarge."""
+    if isinstance(operation, ScanAt):
+        check_read(operation)
+        if not 0 <= operation.revision < 1 << 63:
+            raise Invalid("a revision must be 0 to 2^63 - 1")
+        return
     if max(len(operation.start), len(operation.end)) > LONG_KEY_BYTES_MAX:
         raise TooLarge(f"a range bound exceeds {LONG_KEY_BYTES_MAX} bytes")
     if b"" < operation.end <= operation.start:
         raise Invalid("a snapshot's range start must be less than its end")
     releases = operation.ttl_ms == 0 and not isinstance(operation, TakeSnapshot)
     if not releases and not SNAPSHOT_TTL_MS_MIN <= operation.ttl_ms <= SNAPSHOT_TTL_MS_MAX:
-        raise Invalid(f"a snapshot's TTL must be {SNAPSHOT_TTL_MS_MIN // 1000} to {SNAPSHOT_TTL_MS_MAX // 1000} seconds")
+        raise Invalid(
+            f"a snapshot's TTL must be {SNAPSHOT_TTL_MS_MIN // 1000} to {SNAPSHOT_TTL_MS_MAX // 1000} seconds"
+        )
     if isinstance(operation, ChangePin) and len(operation.pin) != PIN_ID_BYTES:
         raise Invalid(f"a pin id must have {PIN_ID_BYTES} bytes")

@@ -12,6 +12,7 @@ from kvstore.base.errors import Code
 from kvstore.base.lease_operations import LeaseMutation
 from kvstore.base.limits import KEY_BYTES_MAX, LONG_KEY_BYTES_MAX
 from kvstore.base.operations import Batch, DeleteRange, Get, Mutation, Put, ReadChanges, ReadOperation, Restore, Scan
+from kvstore.base.snapshot_operations import ChangePin
 from kvstore.base.stream import Refused
 from kvstore.base.two_phase import TWO_PHASE, Prepare
 from kvstore.base.versions import Feature
@@ -52,14 +53,14 @@ def check_features(
 def _needs_activation(operation: Mutation | ReadOperation) -> bool:
     if isinstance(operation, Batch):
         return any(map(_needs_activation, operation.operations))
-    return isinstance(operation, (*_NEED_ACTIVATION, LeaseMutation))
+    return isinstance(operation, (*_NEED_ACTIVATION, LeaseMutation, ChangePin))
 
 
 def _longest_key(operation: Mutation | ReadOperation | ops.Condition) -> int:
     match operation:
         case Batch():
             return max([len(one.key) for one in operation.operations], default=0)
-        case DeleteRange() | Scan():
+        case DeleteRange() | Scan() | ChangePin():
             return max(len(operation.start), len(operation.end))
         case Restore():
             return max([len(operation.key), *[len(one.key) for one in operation.records]])

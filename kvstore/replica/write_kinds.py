@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from kvstore.base.lease_operations import DeleteLeased, ForgetKeys, RenewLease, RevokeLease
 from kvstore.base.operations import Delete, DeleteRange, Mutation, Put, Txn
+from kvstore.base.snapshot_operations import ChangePin
 from kvstore.base.two_phase import FINISHING, Prepare
 
 
@@ -13,6 +14,8 @@ def adds_no_data(operation: Mutation) -> bool:
     match operation:
         case Prepare():
             return operation.txn is None or adds_no_data(operation.txn)
+        case ChangePin():
+            return True
         case Txn():
             return not any(isinstance(one, Put) for one in (*operation.then, *operation.otherwise))
         case _:

@@ -12,9 +12,10 @@ from collections.abc import Sequence
 
 from kvstore.base import lease_operations as leases
 from kvstore.base import operations as ops
-from kvstore.base.errors import Forbidden
+from kvstore.base.errors import Forbidden, KeyspaceSuspended
 from kvstore.base.ids import SYSTEM_KEYSPACE
 from kvstore.base.operations import Mutation, ReadOperation
+from kvstore.base.snapshot_operations import RenewSnapshot, ScanAt, TakeSnapshot
 from kvstore.service.authenticator import ANONYMOUS, Caller
 from kvstore.service.authorizer import Authorizer
 from kvstore.service.tenants import Tenants
@@ -23,7 +24,7 @@ PUBLIC_OPERATIONS: frozenset[type] = frozenset({
     ops.Put, ops.TimedPut, ops.Delete, ops.Cas, ops.TimedCas, ops.Incr, ops.SetTtl, ops.DeleteRange,
     ops.Batch, ops.Txn, ops.Restore, ops.TimedRestore,
     ops.Get, ops.GetTtl, ops.Scan, ops.ScanKeys, ops.ScanTtls, ops.Count,
-    ops.GetAt, ops.KeyHistory, ops.ReadChanges,
+    ops.GetAt, ops.KeyHistory, ops.ReadChanges, ScanAt, TakeSnapshot, RenewSnapshot,
     leases.GrantLease, leases.RenewLease, leases.RevokeLease, leases.InspectLease, leases.LeaseTtl, leases.ListLeases,
 })  # fmt: skip
 
@@ -48,4 +49,9 @@ class Gate:
         if keyspace == SYSTEM_KEYSPACE:
             raise Forbidden("the system keyspace is reserved for the store")
         if not forwarded:
-            self.tenants.admit(keyspace, operations, write=write)
+            try:
+                self.tenants.admit(keyspace, operations, write=write)
+            except KeyspaceSuspended:  # an administrator can still back it up, which needs a snapshot
+                pins_only = all(isinstance(one, TakeSnapshot | RenewSnapshot) for one in operations)
+                if not pins_only or (self.authorizer is not None and not self.authorizer.may_back_up(caller, keyspace)):
+                    raise

@@ -29,6 +29,7 @@ from kvstore.base.operations import (
     TimedRestore,
     Txn,
 )
+from kvstore.base.snapshot_operations import RenewSnapshot, TakeSnapshot
 from kvstore.meta.policy import Access, Grant, Role
 
 _LEVELS: tuple[Access, ...] = get_args(Access)
@@ -87,7 +88,7 @@ class Principal:
                 allowed = operation.key.startswith(writable)
             elif type(operation) is ReadChanges:  # its key only selects a shard
                 allowed = self.covers(keyspace, "read", min(operation.pieces, default=(b"", 0))[0], operation.end)
-            elif isinstance(operation, Scan | RangeIs):
+            elif isinstance(operation, Scan | RangeIs | TakeSnapshot | RenewSnapshot):
                 allowed = self.covers(keyspace, "read", operation.start, operation.end)
             elif type(operation) is DeleteRange:
                 allowed = self.covers(keyspace, "write", operation.start, operation.end)

@@ -47,6 +47,7 @@ from kvstore.base.operations import (
     Txn,
 )
 from kvstore.base.shards import ShardDescriptor, keyspace_prefix, user_bounds
+from kvstore.base.snapshot_operations import ChangePin, Lifetime
 from kvstore.base.two_phase import Prepare
 from kvstore.state.change_log import ChangeLog
 from kvstore.state.data import ShardData
@@ -182,7 +183,7 @@ class Executor:
                 return self.start <= start <= end <= self.end
             case Txn():
                 return fits(operation, *self.user_bounds)
-            case Prepare():
+            case Prepare() | ChangePin():
                 start, end = self.user_bounds
                 return start <= operation.key and (not end or b"" < operation.end <= end)
             case Restore():
@@ -222,6 +223,7 @@ class Executor:
     def write(self, key: bytes, value: bytes, revision: int, ttl_ms: int = 0) -> None:
         """Write a full key, which must be in the shard. This is the hot path."""
         if ttl_ms or self.timers.elapsed or self.leases.has_keys:
+            self._record_lifetime(key, revision)
             self._time(key, ttl_ms)
         store, log = self.store, self.log
         if log is None:
@@ -241,6 +243,19 @@ class Executor:
         if self.log is not None:
             self.log.add(Change(key[KEYSPACE_PREFIX_BYTES:], revision, record, old))
         return record
+
+    def lifetime(self, key: bytes) -> Lifetime:
+        """Depends on this replica's clock, so it is for reads only."""
+        attached = self.leases.of_key(key)
+        return self.timers.left_ms(key), attached.lease if attached else 0
+
+    def _record_lifetime(self, key: bytes, revision: int, *, expired: bool = False) -> None:
+        """Keep a key's TTL or lease for the backups of pinned snapshots, before this revision changes the key."""
+        if self.log is not None and self.log.lifetimes is not None:
+            timer, attached = self.timers.get(key), self.leases.of_key(key)
+            left_ms = int(expired) if timer is None else max(1, timer.deadline(self.timers.elapsed, 0))
+            lifetime = left_ms, attached.lease if attached else 0
+            self.log.lifetimes.setdefault((key[KEYSPACE_PREFIX_BYTES:], revision), lifetime)
 
     def _time(self, key: bytes, ttl_ms: int) -> None:
         """Restart a key's TTL, or remove it with 0. Either detaches the key from its lease."""
@@ -267,6 +282,7 @@ class Executor:
                 continue
             old = self.store.get(key)
             assert old is not None, "a timer has outlived its key"
+            self._record_lifetime(key, self.revision + 1, expired=True)
             self.remove(key, old)
             self.revision += 1
             self.expired += 1
@@ -307,6 +323,7 @@ class Executor:
     def remove(self, key: bytes, old: Record) -> None:
         """Delete a key at the next revision, which the caller then takes."""
         self._undo.append((key, self.store.delete(key)))
+        self._record_lifetime(key, self.revision + 1)
         self._time(key, 0)
         if self.log is not None:
             self.log.add(Change(key[KEYSPACE_PREFIX_BYTES:], self.revision + 1, None, old))
@@ -318,6 +335,7 @@ class Executor:
         old = self.store.get(key)
         value = b"0" if old is None else old.value
         if _INTEGER.fullmatch(value) and -(1 << 63) <= (total := int(value) + operation.delta) < 1 << 63:
+            self._record_lifetime(key, self.revision + 1)
             if old is None:
                 self._time(key, operation.ttl_ms)
             return self._replace(key, b"%d" % total, old)
@@ -341,6 +359,7 @@ class Executor:
             self.budget -= len(old.value) if old is not None else 0
             return Mismatch(0, old)
         if operation.value is not None:
+            self._record_lifetime(key, self.revision + 1)
             self._time(key, operation.ttl_ms if type(operation) is TimedCas else 0)
             return self._replace(key, operation.value, old).mod_revision
         if old is None:

@@ -17,6 +17,7 @@ import msgspec
 from kvstore.base.errors import DamagedRecord
 from kvstore.base.limits import KIB, MIB
 from kvstore.base.operations import Change
+from kvstore.base.snapshot_operations import Lifetime
 
 BLOCK_BYTES = 512 * KIB  # an entry with more is divided
 BLOCK_OVERHEAD_BYTES = 64  # a stored block's key and headers
@@ -24,8 +25,6 @@ REVISION_BYTES_MAX = 12 * MIB  # the old and new values of one revision
 PREVIOUS_BYTES_MAX = 128 * MIB  # the old values of one entry; 1,024 deletes could otherwise hold a gigabyte
 
 T = TypeVar("T")
-Lifetime = tuple[int, int]
-"""A key's remaining TTL in milliseconds, and its lease. 0 = none."""
 
 
 class PinnedChange(Change, gc=False, frozen=True):
@@ -47,8 +46,8 @@ class ChangeLog:
         self.changes: list[Change] = []
         self.complete = True
         self.previous_bytes = 0
-        self.lifetimes: dict[bytes, Lifetime] | None = {} if pinned else None
-        """By user key, as of `after`. Pins fall between logs, so snapshots need only each key's first change."""
+        self.lifetimes: dict[tuple[bytes, int], Lifetime] | None = {} if pinned else None
+        """By user key and revision: the key's lifetime before that change. Only pins need it."""
 
     def add(self, change: Change) -> None:
         if change.previous is not None:
@@ -90,9 +89,11 @@ class ChangeLog:
         return [(part[-1].revision, self._encode(part)) for part in parts]
 
     def _encode(self, changes: list[Change]) -> bytes:
-        if lifetimes := self.lifetimes:
+        if (lifetimes := self.lifetimes) and any(map(any, lifetimes.values())):
             changes = [
-                PinnedChange(one.key, one.revision, one.record, one.previous, lifetimes.get(one.key, (0, 0)))
+                PinnedChange(
+                    one.key, one.revision, one.record, one.previous, lifetimes.get((one.key, one.revision), (0, 0))
+                )
                 for one in changes
             ]
         return _encode(changes)

@@ -9,11 +9,13 @@ from kvstore.base.operations import (
     Result,
     Txn,
 )
+from kvstore.base.snapshot_operations import ChangePin
 from kvstore.base.two_phase import TWO_PHASE
 from kvstore.state.apply import STALE_ROUTE, Executor
 from kvstore.state.conditional import execute_txn
 from kvstore.state.locks import LOCKED
 from kvstore.state.participant import Participant
+from kvstore.state.pins import PIN_IN_SESSION
 from kvstore.state.sessions import Sessions
 
 
@@ -28,4 +30,6 @@ def dispatch(executor: Executor, sessions: Sessions, operation: Mutation) -> Res
         return Participant(executor, sessions).execute(operation)
     if isinstance(operation, LeaseMutation):
         return executor.leases.execute(operation)
+    if isinstance(operation, ChangePin):
+        return PIN_IN_SESSION  # ShardState handles the others
     return executor.execute(operation)

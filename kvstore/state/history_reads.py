@@ -29,6 +29,7 @@ from kvstore.state.change_log import decode_block
 from kvstore.state.data import ShardData
 from kvstore.state.history import History, Span
 from kvstore.state.overlay import Overlay
+from kvstore.state.pins import PIN_LOST, is_pinned
 from kvstore.storage.planes import block_bounds
 
 READ_BYTES_MAX = MIB
@@ -47,6 +48,7 @@ class HistoryReader:
     def __init__(self, store: ShardData, history: History, prefix: bytes, revision: int) -> None:
         self._store = store
         self._spans = history.spans
+        self._pins = history.pins
         self._floor = history.floor()
         self._prefix = prefix
         self._revision = revision
@@ -106,8 +108,10 @@ class HistoryReader:
                 revision = last
         return current if self._budget > 0 else revision
 
-    def refusal(self, start: bytes, end: bytes, revision: int) -> Failure | None:
-        """Why the range cannot be read at this revision."""
+    def refusal(self, start: bytes, end: bytes, revision: int, *, pinned: bool = False) -> Failure | None:
+        """Why the range cannot be read at this revision. `pinned`: the read needs what only pins record."""
+        if pinned and not is_pinned(self._pins, start, end, revision):
+            return PIN_LOST
         if revision > self._revision:
             message = f"Revision {revision} is in the future; the shard is at {self._revision}."
             return Failure(int(Code.INVALID), message)

@@ -17,7 +17,8 @@ from typing import NamedTuple
 from kvstore.base.limits import MIB
 from kvstore.base.operations import Found
 from kvstore.base.position import overlap
-from kvstore.state.change_log import Lifetime, decode_pinned_block
+from kvstore.base.snapshot_operations import Lifetime
+from kvstore.state.change_log import decode_pinned_block
 from kvstore.state.history import Span
 
 OVERLAY_BYTES_MAX = 8 * MIB
@@ -32,7 +33,8 @@ class Replaced(NamedTuple):
 
 
 class Overlay:
-    def __init__(self, start: bytes, end: bytes, revision: int) -> None:
+    def __init__(self, start: bytes, end: bytes, revision: int, *, bytes_max: int | None = None) -> None:
+        self._bytes_max = bytes_max or OVERLAY_BYTES_MAX
         self.start, self.end = start, end
         self.revision = revision
         self.replaced: dict[bytes, Replaced] = {}
@@ -57,7 +59,7 @@ class Overlay:
                 self._keys.append(key)
                 self._sorted = False
         self._read[span.origin, span.after] = last
-        if self.size > OVERLAY_BYTES_MAX:
+        if self.size > self._bytes_max:
             self._narrow(focus, reverse=reverse)
 
     def serves(self, focus: bytes, *, reverse: bool) -> bool:
@@ -79,7 +81,7 @@ class Overlay:
 
     def _narrow(self, focus: bytes, *, reverse: bool) -> None:
         ahead = self.keys(b"", focus)[::-1] if reverse else self.keys(focus, b"")
-        kept = max(1, bisect_left(list(accumulate(map(self._size_of, ahead))), OVERLAY_BYTES_MAX * 3 // 4))
+        kept = max(1, bisect_left(list(accumulate(map(self._size_of, ahead))), self._bytes_max * 3 // 4))
         if reverse:
             self.start, self.end = ahead[kept - 1] if kept < len(ahead) else self.start, focus
         else:

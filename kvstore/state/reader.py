@@ -26,13 +26,16 @@ from kvstore.base.operations import (
     Result,
     Scan,
 )
+from kvstore.base.snapshot_operations import OfRange, ScanAt
 from kvstore.state.apply import Executor
 from kvstore.state.history import History
 from kvstore.state.history_reads import HistoryReader
 from kvstore.state.lease_reads import read_leases
 from kvstore.state.locks import LOCKED
+from kvstore.state.past_scan import scan_at
 from kvstore.state.reads import read_page, scan_result
 
+NOT_ALONE: Final = Failure(int(Code.INVALID), "TakeSnapshot and RenewSnapshot must be alone in their frame.")
 NOT_ACTIVATED: Final = Failure(
     int(Code.UNAVAILABLE), "The shard has no history yet: that requires version 0.3.0 or later on every member."
 )
@@ -71,7 +74,9 @@ def _execute(executor: Executor, history: History | None, operations: Sequence[R
             results.append(next(gets))
         elif not executor.covers(operation):
             return None
-        elif isinstance(operation, Scan):
+        elif isinstance(operation, OfRange):
+            results.append(NOT_ALONE)
+        elif isinstance(operation, Scan) and not isinstance(operation, ScanAt):
             results.append(scan_result(operation, scan_page(executor, operation), prefix, executor.timers))
         elif isinstance(operation, GetTtl):
             results.append(
@@ -87,6 +92,8 @@ def _execute(executor: Executor, history: History | None, operations: Sequence[R
             past = past or HistoryReader(executor.store, history, prefix, executor.revision)
             if isinstance(operation, ReadChanges):
                 results.append(past.changes(operation))
+            elif isinstance(operation, ScanAt):
+                results.append(scan_at(operation, executor, past))
             elif isinstance(operation, GetAt):
                 results.append(past.get_at(operation))
             else:

@@ -14,6 +14,7 @@ from typing import Final
 import msgspec
 
 from kvstore.base.errors import Code
+from kvstore.base.footprint import Access
 from kvstore.base.limits import PREPARED_BYTES_MAX
 from kvstore.base.operations import (
     Delta,
@@ -26,6 +27,8 @@ from kvstore.base.operations import (
     Scan,
 )
 from kvstore.base.shards import ShardDescriptor, user_bounds
+from kvstore.base.snapshot_operations import UNSETTLED, ChangePin
+from kvstore.state import pins
 from kvstore.state.apply import STALE_ROUTE, Executor
 from kvstore.state.change_log import BLOCK_OVERHEAD_BYTES, ChangeLog
 from kvstore.state.command import (
@@ -45,7 +48,7 @@ from kvstore.state.history import History, Settings
 from kvstore.state.leases import Leases
 from kvstore.state.maintenance import Compact, Configure, Expire, ExpireLeases
 from kvstore.state.merge import BUSY, FROZEN, MOVED, NOT_FROZEN, joined, merged, refuses_freeze
-from kvstore.state.reader import read, scan_page
+from kvstore.state.reader import NOT_ACTIVATED, read, scan_page
 from kvstore.state.sessions import Sessions
 from kvstore.state.shard_meta import (
     FOUNDING_INDEX,
@@ -262,8 +265,9 @@ class ShardState:
     def _begin_changes(self) -> None:
         executor = self._executor
         settings = executor.settings
-        wanted = settings is not None and (self.observer is not None or settings.retains)
-        executor.log = ChangeLog(executor.revision) if wanted else None
+        pinned = self.history is not None and bool(self.history.pins)
+        wanted = settings is not None and (self.observer is not None or settings.retains or pinned)
+        executor.log = ChangeLog(executor.revision, pinned=pinned) if wanted else None
 
     def _end_changes(self) -> None:
         """Store the changes since `_begin_changes`. The resulting state must not depend on `observer`."""
@@ -273,7 +277,7 @@ class ShardState:
         if settings is None or history is None:
             return
         blocks = [] if log is None else log.blocks()
-        if log is None or not log.complete or not settings.retains:
+        if log is None or not log.complete or not (settings.retains or history.pins):
             self.history = History.empty(self.descriptor, revision)
         elif blocks:
             size = 0
@@ -311,8 +315,23 @@ class ShardState:
             size = min(settings.history_bytes, step.keep_bytes or settings.history_bytes)
             settings = msgspec.structs.replace(settings, history_ms=step.keep_ms, history_bytes=size)
         if settings is not None:
-            self.history = self._history_or_empty().compacted(settings, self.stamp)
+            disk_full = isinstance(step, Compact) and step.keep_bytes > 0
+            self.history = self._history_or_empty().compacted(settings, self.stamp, disk_full=disk_full)
         self._begin_changes()
+
+    def _change_pin(self, operation: ChangePin) -> int | Failure:
+        if not self._executor.covers(operation):
+            return STALE_ROUTE
+        if self.history is None:
+            return NOT_ACTIVATED
+        self._end_changes()  # pins decide what is recorded
+        changed = pins.changed(self.history.pins, operation, revision=self.revision, stamp=self.stamp)
+        if not isinstance(changed, Failure):
+            self.history = msgspec.structs.replace(self.history, pins=changed)
+        self._begin_changes()
+        if isinstance(changed, Failure):
+            return changed
+        return UNSETTLED if self.locks.blocks([Access(operation.start, operation.end, False)]) else self.revision
 
     def _history_or_empty(self) -> History:
         return self.history or History.empty(self.descriptor, self.revision)
@@ -491,7 +510,10 @@ class ShardState:
             return [STALE_ROUTE] * len(decoded.operations)
         if type(decoded.write) is Maintain:
             self._maintain(decoded.write)
-        return [dispatch(self._executor, self._sessions, operation) for operation in decoded.operations]
+        return [
+            self._change_pin(one) if type(one) is ChangePin else dispatch(self._executor, self._sessions, one)
+            for one in decoded.operations
+        ]
 
     # -- read
 

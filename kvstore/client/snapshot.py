@@ -1,0 +1,256 @@
+"""Read-only views of one moment of a key range.
+
+Invariant: a read returns the data of that moment or raises. Renewal only keeps the data available.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import weakref
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from contextlib import suppress
+from operator import index
+from typing import Any, Self, TypedDict, Unpack
+
+from msgspec.structs import replace
+
+from kvstore.base.errors import Invalid, KVError, Retry
+from kvstore.base.lease_operations import LeaseTtl
+from kvstore.base.limits import SCAN_BYTES_MAX, SCAN_KEYS_MAX
+from kvstore.base.operations import Found, Item
+from kvstore.base.resume_token import encode_token
+from kvstore.base.snapshot_operations import (
+    SNAPSHOT_TTL_MS,
+    PageAt,
+    RenewSnapshot,
+    ScanAt,
+    SnapshotTaken,
+    SnapshotToken,
+    TakeSnapshot,
+    check_snapshot_operation,
+)
+from kvstore.base.stream import LINEARIZABLE
+from kvstore.client.answers import unexpected
+from kvstore.client.history import read_at
+from kvstore.client.keys import Key, checked_key, range_of
+from kvstore.client.pending import ScanSpan
+from kvstore.client.submitter import Submitter
+
+RENEW_SECONDS = SNAPSHOT_TTL_MS / 6_000
+RELEASE_SECONDS = 1.0
+
+
+class RangeOptions(TypedDict, total=False):
+    prefix: Key | None
+    start: Key | None
+    end: Key | None
+    timeout: float | None
+
+
+class ScanOptions(RangeOptions, total=False):
+    limit: int | None
+    reverse: bool
+    keys_only: bool
+    page_keys: int
+    page_bytes: int
+
+
+class Snapshot:
+    """Taken on entry, renewed in the background and released on exit. The methods work like those of `Client`.
+
+    Omitted range bounds are the snapshot's own. Reads raise Invalid outside its range, and Compacted once it is lost.
+    """
+
+    def __init__(self, owner: object, submitter: Submitter, start: bytes, end: bytes, timeout: float | None) -> None:
+        self._owner = owner  # a client that is garbage collected closes
+        self._submitter = submitter
+        self._request = TakeSnapshot(0, start, end, SNAPSHOT_TTL_MS)
+        check_snapshot_operation(self._request)
+        self._timeout = timeout
+        self._token: SnapshotToken | None = None
+        self._renewing: asyncio.Task[None] | None = None
+
+    async def __aenter__(self) -> Self:
+        if self._renewing is not None:
+            raise RuntimeError("a snapshot can be entered only once")
+        taken = await _send(self._submitter, self._request, self._timeout)
+        if type(taken) is not SnapshotTaken:
+            raise unexpected(taken)
+        self._token = SnapshotToken.decode(taken.token)
+        renewals = _renew(weakref.ref(self), self._submitter, self._renewal(SNAPSHOT_TTL_MS))
+        self._renewing = self._submitter.runtime.spawn(renewals)
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        if self._token is not None and self._renewing is not None:
+            release, self._token = self._renewal(0), None
+            self._renewing.cancel()
+            with suppress(KVError, RuntimeError):  # it expires anyway; RuntimeError: the client is closed
+                await _send(self._submitter, release, RELEASE_SECONDS)
+
+    @property
+    def token(self) -> str:
+        """Names this snapshot in the REST API."""
+        return self._opened().encode()
+
+    @property
+    def resume_token(self) -> str:
+        """For a watch of the same range that delivers every change after this snapshot."""
+        return encode_token(self._opened().origin, self._opened().position)
+
+    async def get(self, key: Key, *, timeout: float | None = None) -> bytes | None:
+        record = await self.get_record(key, timeout=timeout)
+        return None if record is None else record.value
+
+    async def get_record(self, key: Key, *, timeout: float | None = None) -> Found | None:
+        key = checked_key(key)
+        return await read_at(self._submitter, key, self._opened().revision_of(key), None, timeout)
+
+    async def scan(self, **options: Unpack[ScanOptions]) -> AsyncIterator[Item]:
+        pages = _Pages(self, **options)
+        while pages.more:
+            for item in (await pages.read()).items:
+                yield item
+
+    async def scan_ttls(self, **options: Unpack[ScanOptions]) -> AsyncIterator[tuple[Item, float | None]]:
+        """Like `scan`, with the seconds that each key's TTL or lease has left, or None."""
+        pages = _Pages(self, lifetimes=True, **options)
+        while pages.more:
+            for pair in await pages.read_timed():
+                yield pair
+
+    async def count(self, **options: Unpack[RangeOptions]) -> int:
+        pages, total = _Pages(self, keys_only=True, **options), 0
+        while pages.more:
+            total += len((await pages.read()).items)
+        return total
+
+    def _opened(self) -> SnapshotToken:
+        if self._token is None:
+            raise RuntimeError("the snapshot is not open: use it inside its `with` block")
+        return self._token
+
+    def _renewal(self, ttl_ms: int) -> RenewSnapshot:
+        return RenewSnapshot(0, self._request.start, self._request.end, ttl_ms, self.token)
+
+
+class SyncSnapshot:
+    """The blocking form of `Snapshot`."""
+
+    def __init__(self, snapshot: Snapshot, wait: Callable[[Coroutine[Any, Any, Any]], Any]) -> None:
+        self._snapshot = snapshot
+        self._wait = wait
+
+    def __enter__(self) -> Self:
+        self._wait(self._snapshot.__aenter__())
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        with suppress(RuntimeError):  # the client is closed
+            self._wait(self._snapshot.__aexit__())
+
+    @property
+    def token(self) -> str:
+        return self._snapshot.token
+
+    @property
+    def resume_token(self) -> str:
+        return self._snapshot.resume_token
+
+    def get(self, key: Key, *, timeout: float | None = None) -> bytes | None:
+        record = self.get_record(key, timeout=timeout)
+        return None if record is None else record.value
+
+    def get_record(self, key: Key, *, timeout: float | None = None) -> Found | None:
+        record: Found | None = self._wait(self._snapshot.get_record(key, timeout=timeout))
+        return record
+
+    def scan(self, **options: Unpack[ScanOptions]) -> Iterator[Item]:
+        pages = _Pages(self._snapshot, **options)
+        while pages.more:
+            yield from self._wait(pages.read()).items
+
+    def scan_ttls(self, **options: Unpack[ScanOptions]) -> Iterator[tuple[Item, float | None]]:
+        pages = _Pages(self._snapshot, lifetimes=True, **options)
+        while pages.more:
+            yield from self._wait(pages.read_timed())
+
+    def count(self, **options: Unpack[RangeOptions]) -> int:
+        return int(self._wait(self._snapshot.count(**options)))
+
+
+class _Pages:
+    """The progress of one scan."""
+
+    def __init__(
+        self,
+        snapshot: Snapshot,
+        *,
+        prefix: Key | None = None,
+        start: Key | None = None,
+        end: Key | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+        keys_only: bool = False,
+        lifetimes: bool = False,
+        page_keys: int = SCAN_KEYS_MAX,
+        page_bytes: int = SCAN_BYTES_MAX,
+        timeout: float | None = None,
+    ) -> None:
+        if not 0 < index(page_keys) <= SCAN_KEYS_MAX or not 0 < index(page_bytes) <= SCAN_BYTES_MAX:
+            raise Invalid(f"a page must have 1 to {SCAN_KEYS_MAX} keys and 1 to {SCAN_BYTES_MAX} bytes")
+        self._snapshot = snapshot
+        start, end = snapshot._opened().bounds(*range_of(prefix, start, end))
+        self._rest = ScanAt(0, start, end, page_keys, page_bytes, bool(reverse), 0, bool(keys_only), lifetimes)
+        self._left = 1 << 63 if limit is None else index(limit)
+        self._timeout = timeout
+        self.more = self._left > 0 and (not end or start < end)
+
+    async def read(self) -> PageAt:
+        rest, submitter = self._rest, self._snapshot._submitter
+        start, end, revision = self._snapshot._opened().first_part(rest.start, rest.end, reverse=rest.reverse)
+        span = ScanSpan(start, end, reverse=rest.reverse)
+        deadline = submitter.deadline(self._timeout)
+        page = None
+        while page is None:  # a shard reads only part of its history per request
+            scan = replace(rest, limit=min(rest.limit, self._left), revision=revision)
+            page = await submitter.submit(scan, start, LINEARIZABLE, span, deadline - submitter.loop.time())
+        if type(page) is not PageAt or (unread := span.rest(page.cursor)) == (start, end):
+            raise unexpected(page)
+        self._left -= len(page.items)
+        self.more = self._left > 0 and (unread is not None or (start, end) != (rest.start, rest.end))
+        if rest.reverse:
+            rest.end = unread[1] if unread else start
+        else:
+            rest.start = unread[0] if unread else end
+        return page
+
+    async def read_timed(self) -> list[tuple[Item, float | None]]:
+        page, submitter = await self.read(), self._snapshot._submitter
+        reads = [LeaseTtl(0, lease) for lease in sorted({lease for _, lease in page.lifetimes if lease})]
+        results = await submitter.many(
+            (submitter.submit(read, read.key, LINEARIZABLE, None, self._timeout), 0) for read in reads
+        )
+        left_ms = {}
+        for read, result in zip(reads, results, strict=True):
+            if type(result) is not int:
+                raise result if isinstance(result, KVError) else unexpected(result)
+            left_ms[read.lease] = max(1, result)
+        pairs = zip(page.items, page.lifetimes, strict=True)
+        return [(item, left_ms.get(lease, ttl_ms) / 1_000 or None) for item, (ttl_ms, lease) in pairs]
+
+
+async def _send(submitter: Submitter, operation: TakeSnapshot | RenewSnapshot, timeout: float | None) -> Any:
+    return await submitter.submit(operation, operation.start, LINEARIZABLE, None, timeout)
+
+
+async def _renew(snapshot: weakref.ref[Snapshot], submitter: Submitter, renewal: RenewSnapshot) -> None:
+    while True:
+        await asyncio.sleep(RENEW_SECONDS)
+        if snapshot() is None or submitter.dispatcher.closed:
+            return
+        try:
+            await _send(submitter, renewal, RENEW_SECONDS)
+        except KVError as error:
+            if error.info.retry == Retry.NEVER:
+                return
