@@ -25,6 +25,8 @@ from kvstore.base.private_files import make_private_directory
 RESUME_MS_MAX = 24 * 3_600_000
 """Older pieces are fetched again, to bound the time span of a backup."""
 PACKED = "packed.tar" + PART
+SNAPSHOTS = "snapshots.json"  # the tokens of an unfinished backup
+_OTHER_FILES = (MANIFEST + PART, PACKED, LOCK_FILE, SNAPSHOTS)
 
 
 class DirectoryRefused(Exception):
@@ -72,7 +74,7 @@ class BackupDirectory:
         if MANIFEST in names:
             raise DirectoryRefused(f"{self.path} already holds a complete backup; choose another directory")
         for name in names:
-            if not PIECE.fullmatch(name.removesuffix(PART)) and name not in (MANIFEST + PART, PACKED, LOCK_FILE):
+            if not PIECE.fullmatch(name.removesuffix(PART)) and name not in _OTHER_FILES:
                 raise DirectoryRefused(f"{self.path} is not empty: it holds {name!r}, which is not part of a backup")
         for name in names:
             if name.endswith(PART):
@@ -118,6 +120,7 @@ class BackupDirectory:
 
     def _drop_unlisted(self, finished: manifest.Manifest) -> None:
         """A backup of one keyspace must not contain another's pieces from an interrupted run."""
+        (self.path / SNAPSHOTS).unlink(missing_ok=True)
         listed = {piece.file for piece in finished.pieces}
         for path in list(self.path.iterdir()):
             if PIECE.fullmatch(path.name) and path.name not in listed:

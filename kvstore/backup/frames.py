@@ -5,6 +5,7 @@
     B       block: a snapshot chunk from kvstore/storage/state/chunks, whose records carry their own checksums
     Z       a block, compressed by zlib
     A       attributes of the next block's records: MessagePack map, see Attributes; omitted if they have none
+    L       leases whose home is in the range: MessagePack [[id, TTL in ms, owner], ...]; only before the first block
     E       end: MessagePack [blocks, records, bytes of keys and values as stored]
     F       failure: the node's error message
 
@@ -45,6 +46,7 @@ class Kind(IntEnum):
     BLOCK = ord("B")
     COMPRESSED = ord("Z")
     ATTRIBUTES = ord("A")
+    LEASES = ord("L")
     END = ord("E")
     FAILED = ord("F")
 
@@ -75,6 +77,13 @@ class Attributes(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
     """
 
     ttls_ms: list[Annotated[int, msgspec.Meta(ge=0, le=TTL_MS_MAX)]]  # the time left per record; 0 = no TTL
+    leases: list[Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]] | None = None  # per record; 0 = none
+
+
+class LeaseGrant(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
+    id: Annotated[int, msgspec.Meta(ge=1, le=(1 << 63) - 1)]
+    ttl_ms: Annotated[int, msgspec.Meta(ge=1, le=TTL_MS_MAX)]
+    owner: str
 
 
 class PieceEnd(msgspec.Struct, array_like=True, frozen=True):
@@ -92,6 +101,7 @@ class Frame:
 _encode = msgspec.msgpack.Encoder().encode
 _headers = msgspec.msgpack.Decoder(PieceHeader)
 _attributes = msgspec.msgpack.Decoder(Attributes)
+_leases = msgspec.msgpack.Decoder(list[LeaseGrant])
 _ends = msgspec.msgpack.Decoder(PieceEnd)
 
 
@@ -107,6 +117,10 @@ def encode_header(header: PieceHeader) -> bytes:
 
 def encode_attributes(attributes: Attributes) -> bytes:
     return encode_frame(Kind.ATTRIBUTES, _encode(attributes))
+
+
+def encode_leases(leases: list[LeaseGrant]) -> bytes:
+    return encode_frame(Kind.LEASES, _encode(leases))
 
 
 def encode_end(end: PieceEnd) -> bytes:
@@ -130,6 +144,14 @@ def decode_attributes(body: bytes) -> Attributes:
         return _attributes.decode(body)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise BackupDamaged(f"its attributes are corrupt or need a newer kvctl: {error}") from None
+
+
+def decode_leases(body: bytes) -> list[LeaseGrant]:
+    """Raises BackupDamaged."""
+    try:
+        return _leases.decode(body)
+    except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+        raise BackupDamaged(f"its leases can't be decoded: {error}") from None
 
 
 def decode_end(body: bytes) -> PieceEnd:

@@ -27,7 +27,9 @@ from kvstore.storage.syscalls import sync_file
 
 # A backup has the lowest format that can hold it, so 0.2 can read one that uses no newer feature.
 POLICY_FORMAT = 2  # adds `policy`
-EXTENDED_FORMAT = 3  # adds keyspace settings, and attribute frames in pieces
+EXTENDED_FORMAT = 3  # adds keyspace settings, and attribute and lease frames in pieces
+PER_SHARD = "backup.per_shard"
+"""Lists the keyspaces that are not one moment. It is in `settings`, because 0.2 refuses unknown fields elsewhere."""
 _NO_POLICY = PolicyDocument()
 
 
@@ -83,7 +85,19 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
     @property
     def is_extended(self) -> bool:
-        return self.expiring > 0 or any(one.settings != _NO_SETTINGS for one in self.keyspaces)
+        return self.expiring + self.leases > 0 or any(one.settings != _NO_SETTINGS for one in self.keyspaces)
+
+    @property
+    def per_shard(self) -> list[str]:
+        """The keyspaces whose shards were captured at different moments, as all were before version 0.3."""
+        if self.program.startswith(("0.1.", "0.2.")):
+            return [one.name for one in self.keyspaces]
+        listed = self.settings.get(PER_SHARD)
+        return [one.name for one in self.keyspaces if isinstance(listed, list) and one.name in listed]
+
+    @property
+    def leases(self) -> int:
+        return sum(piece.leases for piece in self.pieces)
 
     @property
     def expiring(self) -> int:

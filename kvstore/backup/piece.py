@@ -23,12 +23,14 @@ from kvstore.backup.frames import (
     Frame,
     FrameReader,
     Kind,
+    LeaseGrant,
     PieceEnd,
     PieceHeader,
     block_of,
     decode_attributes,
     decode_end,
     decode_header,
+    decode_leases,
     encode_end,
     encode_frame,
     encode_header,
@@ -52,7 +54,8 @@ class PieceInfo(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     records: int
     size: int  # bytes of keys and values as stored
     header: PieceHeader
-    expiring: int = 0  # records with a TTL
+    expiring: int = 0  # records with a TTL or a lease
+    leases: int = 0
 
     @property
     def range(self) -> tuple[bytes, bytes]:
@@ -66,6 +69,8 @@ class PieceCheck:
         self.header: PieceHeader | None = None
         self.end: PieceEnd | None = None
         self.ttls_ms: list[int] = []  # of the latest block's records; 0 = none
+        self.leases: list[int] = []  # likewise
+        self.grants: list[LeaseGrant] = []
         self._attributes: Attributes | None = None  # of the next block
         self._expiring = 0
         self._last_block = False
@@ -92,6 +97,11 @@ class PieceCheck:
             return []
         if frame.kind is Kind.HEADER:
             raise BackupDamaged("it has a second header")
+        if frame.kind is Kind.LEASES:
+            if self._blocks:
+                raise BackupDamaged("it has leases after a block")
+            self.grants += decode_leases(frame.body)
+            return []
         if frame.kind is Kind.ATTRIBUTES:
             if self._attributes is not None or self._last_block:
                 raise BackupDamaged("it has attributes without a block")
@@ -129,8 +139,11 @@ class PieceCheck:
         self.ttls_ms = [0] * len(pairs) if self._attributes is None else self._attributes.ttls_ms
         if len(self.ttls_ms) != len(pairs):
             raise BackupDamaged(f"block {self._blocks} has {len(pairs)} records but {len(self.ttls_ms)} TTLs")
+        self.leases = (self._attributes and self._attributes.leases) or [0] * len(pairs)
+        if len(self.leases) != len(pairs):
+            raise BackupDamaged(f"block {self._blocks} has {len(pairs)} records but {len(self.leases)} leases")
         self._attributes = None
-        self._expiring += len(pairs) - self.ttls_ms.count(0)
+        self._expiring += 2 * len(pairs) - self.ttls_ms.count(0) - self.leases.count(0)
         self._key = last
         self._last_block = chunk.last
         self._blocks += 1
@@ -149,6 +162,7 @@ class PieceCheck:
             size=self.end.size,
             header=self.header,
             expiring=self._expiring,
+            leases=len(self.grants),
         )
 
 
@@ -180,7 +194,7 @@ class PieceWriter:
         elif frame.kind is Kind.END:
             assert self.check.end is not None
             self._write(encode_end(self.check.end))
-        elif frame.kind is Kind.ATTRIBUTES:
+        elif frame.kind in (Kind.ATTRIBUTES, Kind.LEASES):
             self._write(encode_frame(frame.kind, frame.body))
         else:
             self._write(self._compressor.frame(block_of(frame)))
@@ -224,11 +238,16 @@ class PieceReader:
                     yield pairs
         reader.finish()
 
-    def records(self) -> Iterator[tuple[bytes, bytes, int]]:
-        """Stored key, record and remaining milliseconds (0 = no TTL). Raises BackupDamaged, OSError."""
+    def grants(self) -> list[LeaseGrant]:
+        """Raises BackupDamaged, OSError."""
+        next(self.blocks(), None)
+        return self._check.grants
+
+    def records(self) -> Iterator[tuple[bytes, bytes, int, int]]:
+        """Stored key, record, remaining milliseconds and lease (0 = none). Raises BackupDamaged, OSError."""
         for pairs in self.blocks():
-            for (key, record), ttl_ms in zip(pairs, self._check.ttls_ms, strict=True):
-                yield key, record, ttl_ms
+            for (key, record), ttl_ms, lease in zip(pairs, self._check.ttls_ms, self._check.leases, strict=True):
+                yield key, record, ttl_ms, lease
         self.info()  # raises if the piece is truncated
 
     def info(self) -> PieceInfo:

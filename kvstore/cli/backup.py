@@ -74,10 +74,10 @@ def backup() -> None:
 @click.option("--no-compress", is_flag=True, help="Disable compression.")
 @kvctl_command
 async def take(target: Target, path: Path, rate: float, no_compress: bool, only: tuple[str, ...]) -> None:
-    """Write a snapshot of every shard to the directory PATH, or to one file if PATH ends in .tar.
+    """Write a snapshot of each keyspace to the directory PATH, or to one file if PATH ends in .tar.
 
     PATH must be new, empty, or an interrupted backup, which is then resumed. A .tar file is staged in PATH.part and
-    temporarily needs twice its size. Each shard is captured at its own point in time.
+    temporarily needs twice its size. Each keyspace is captured at one moment, or else per shard with a warning.
 
     A full backup includes hashed credentials and tenant limits, and needs the admin role. With --only, a read grant
     on the whole keyspace is enough.
@@ -145,6 +145,8 @@ def _print_summary(target: Target, path: Path, finished: Manifest, *, kept: int,
                 "kept": kept,
                 "records": finished.records,
                 "expiring": finished.expiring,
+                "leases": finished.leases,
+                "per_shard": finished.per_shard,
                 "bytes": finished.size,
                 "file_bytes": finished.file_bytes,
                 "seconds": round(seconds, 3),
@@ -183,6 +185,7 @@ async def verify_command(target: Target, path: Path) -> None:
         pieces = counted(len(found.pieces), "piece")
         click.echo(f"{path} is valid: {counted(found.records, 'key')} in {pieces}")
         note_policy(found)
+        note_per_shard(found)
 
 
 def _summary(found: Manifest | None) -> dict[str, Any]:
@@ -193,6 +196,8 @@ def _summary(found: Manifest | None) -> dict[str, Any]:
         "pieces": len(found.pieces),
         "records": found.records,
         "expiring": found.expiring,
+        "leases": found.leases,
+        "per_shard": found.per_shard,
         "bytes": found.size,
         **policy_counts(found),
     }
@@ -206,6 +211,11 @@ def note_policy(found: Manifest) -> None:
     credentials, tenants = policy_counts(found).values()
     if credentials or tenants:
         note(f"includes {counted(credentials, 'credential')} and the limits of {counted(tenants, 'keyspace')}")
+
+
+def note_per_shard(found: Manifest) -> None:
+    if found.per_shard:
+        note(f"warning: consistent only per shard, not one moment: {', '.join(found.per_shard)}")
 
 
 def checked(files: BackupFiles, what: str) -> tuple[Manifest | None, list[str]]:

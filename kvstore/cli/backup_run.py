@@ -28,8 +28,10 @@ from kvstore.base.limits import SNAPSHOT_CHUNK_BYTES
 from kvstore.base.shards import keyspace_prefix
 from kvstore.cli import failure
 from kvstore.cli.backup_scope import BackupScope
+from kvstore.cli.backup_snapshots import BackupSnapshots
 from kvstore.cli.failure import ACCESS_HINTS, CommandFailed
 from kvstore.cli.progress import Progress
+from kvstore.cli.render import note
 from kvstore.cli.rest import CONNECT_SECONDS, NotReached, Rest, describe
 from kvstore.cli.shard_routes import END, ShardRoute, parse_routes
 from kvstore.transport.rate_limit import TokenBucket
@@ -73,6 +75,7 @@ class BackupRun:
         self._rest = rest
         self._scope = scope
         self._folder = folder
+        self._snapshots = BackupSnapshots(rest, folder)
         self._progress = progress
         self._bucket = TokenBucket(rate=bytes_per_second, burst=SNAPSHOT_CHUNK_BYTES)
         self._compress = compress
@@ -93,25 +96,43 @@ class BackupRun:
         """Raises CommandFailed, OSError (the disk)."""
         timeout = aiohttp.ClientTimeout(total=None, connect=CONNECT_SECONDS, sock_read=READ_SECONDS)
         async with self._rest.session(timeout=timeout, read_bufsize=SNAPSHOT_CHUNK_BYTES) as self._session:
-            last = time.monotonic()
-            while requests := await self._missing_ranges():
-                before = len(self.pieces)
-                await self._take_all(requests)
-                if len(self.pieces) > before:
-                    last = time.monotonic()
-                elif time.monotonic() - last > STUCK_SECONDS:
-                    raise self._stuck()
-                else:
-                    await asyncio.sleep(PAUSE_SECONDS)
+            renewing = asyncio.create_task(self._snapshots.keep_renewing())
+            try:
+                await self._fetch()
+            finally:
+                renewing.cancel()
+                await asyncio.wait([renewing])
         for piece in [one for one in self.pieces if one.header.keyspace not in self.keyspaces.values()]:
             self.pieces.remove(piece)  # its keyspace has been deleted since
             (self._folder.path / piece.file).unlink()
         try:
-            finished = await self._scope.manifest_of(self.cluster, self.keyspaces, self.pieces)
+            finished = await self._scope.manifest_of(self.cluster, self.keyspaces, self.pieces, self._per_shard())
         except BackupDamaged as error:
             raise CommandFailed("DAMAGED", str(error)) from None
         await self._folder.seal(finished)
         return finished
+
+    async def _fetch(self) -> None:
+        last = time.monotonic()
+        while requests := await self._missing_ranges():
+            before = len(self.pieces)
+            await self._take_all(requests)
+            if len(self.pieces) > before:
+                last = time.monotonic()
+            elif time.monotonic() - last > STUCK_SECONDS:
+                raise self._stuck()
+            else:
+                await asyncio.sleep(PAUSE_SECONDS)
+
+    def _per_shard(self) -> list[str]:
+        """Warn of the keyspaces that are not one moment, and return their names."""
+        names = []
+        for name, number in sorted(self.keyspaces.items()):
+            if not self._snapshots.is_consistent(number, self.pieces):
+                reason = self._snapshots.problems.get(number, "the interrupted run left no snapshot")
+                note(f"warning: keyspace {name} is consistent only per shard: {reason}")
+                names.append(name)
+        return names
 
     def _stuck(self) -> CommandFailed:
         return CommandFailed(
@@ -197,6 +218,8 @@ class BackupRun:
             try:
                 self.pieces.append(await self._take_from(endpoint, request))
                 self._unreached.discard(endpoint)
+                if not self._gaps(request.keyspace):
+                    await self._snapshots.release(request.keyspace)
                 return
             except (Failed, NotReached, BackupDamaged) as error:
                 if isinstance(error, NotReached):
@@ -208,6 +231,13 @@ class BackupRun:
         assert self._session is not None
         low, high = request.range
         query = f"start={quote_from_bytes(low, safe='')}"
+        name = next(name for name, number in self.keyspaces.items() if number == request.keyspace)
+        has_pieces = any(piece.header.keyspace == request.keyspace for piece in self.pieces)
+        position = await self._snapshots.position(request.keyspace, name, has_pieces=has_pieces)
+        if position is not None:
+            _, end, revision = next(position.within(low, b""))
+            high = min(high, end or END)
+            query += f"&revision={revision}"
         if high != END:
             query += f"&end={quote_from_bytes(high, safe='')}"
         url = f"{endpoint}/v1/shards/{request.route.shard}/backup?{query}"
@@ -218,7 +248,10 @@ class BackupRun:
                         reason = (await _reason(response)).removeprefix(f"{code}: ")
                         raise CommandFailed(code, reason, hint=ACCESS_HINTS[code])
                     if response.status != 200:
-                        raise Failed(await _reason(response))
+                        reason = await _reason(response)
+                        if reason.startswith("COMPACTED"):
+                            self._snapshots.problems[request.keyspace] = reason
+                        raise Failed(reason)
                     await self._write(response, piece, request)
             except (aiohttp.ClientError, TimeoutError, ConnectionError) as error:
                 raise NotReached(describe(error)) from None

@@ -7,7 +7,7 @@ Invariant: a full backup fails rather than omit credentials that the cluster has
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -62,7 +62,7 @@ class BackupScope:
         return {name: rows[name]["number"] for name in self._only or rows}
 
     async def manifest_of(
-        self, cluster: str, keyspaces: Mapping[str, int], pieces: Iterable[PieceInfo]
+        self, cluster: str, keyspaces: Mapping[str, int], pieces: Iterable[PieceInfo], per_shard: Sequence[str] = ()
     ) -> manifest.Manifest:
         """Omits the pieces of other keyspaces, such as one deleted during the backup. Also raises BackupDamaged."""
         settings: dict[str, Any] = {}
@@ -72,6 +72,8 @@ class BackupScope:
             settings = {row["name"]: row["value"] for row in rows if row["changed"]}
             factors = {name: settings[key] for name in keyspaces if (key := FACTOR_PREFIX + name) in settings}
             policy = await self._policy()
+        if per_shard:
+            settings[manifest.PER_SHARD] = list(per_shard)
         numbers = set(keyspaces.values())
         return manifest.finished(
             cluster=cluster,

@@ -16,7 +16,7 @@ import os
 import sys
 import threading
 import time
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, TypeVar, cast
@@ -27,6 +27,7 @@ from kvstore.base.errors import KVError, Overloaded, TooLarge
 from kvstore.base.limits import KEY_BYTES_MAX, KIB, LONG_KEY_BYTES_MAX
 from kvstore.base.operations import Item
 from kvstore.cli import failure
+from kvstore.cli.backup_snapshots import needs_upgrade
 from kvstore.cli.data import check_range, range_options
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.import_formats import FORMATS, ImportOptions, RecordParser
@@ -336,7 +337,7 @@ async def import_command(target: Target, file: str, from_line: int, skip_bad: bo
 @click.command(
     "export",
     epilog="Records are written in key order, in the format that kvctl import reads. "
-    "The export is read page by page and is not a snapshot.\n\n"
+    "The export is one consistent moment. A leased key gets the time that its lease has left as a TTL.\n\n"
     "\b\nExamples:\n  kvctl export all.ndjson\n  kvctl export --prefix user/ users.ndjson.gz",
 )
 @click.argument("file", metavar="FILE")
@@ -355,8 +356,11 @@ async def export_command(
     try:
         with writing(file, await _in_daemon_thread(lambda: open_in_place(file))) as write:
             code = "IO_ERROR"
-            async with target.client() as client:
-                keys = await _export(_timed_items(client, prefix, start, end), write)
+            async with (
+                target.client() as client,
+                contextlib.aclosing(_timed_items(client, prefix, start, end)) as items,
+            ):
+                keys = await _export(items, write)
     except OSError as error:
         if isinstance(error, BrokenPipeError) and is_stdout(file):
             raise
@@ -370,11 +374,25 @@ async def export_command(
 
 async def _timed_items(
     client: Client, prefix: bytes | None, start: bytes | None, end: bytes | None
-) -> AsyncIterator[tuple[Item, int]]:
+) -> AsyncGenerator[tuple[Item, int], None]:
     """Each key of the range with its remaining milliseconds, or 0."""
+    from kvstore.client import NodeTooOld
     from kvstore.client.keys import range_of
 
     start, end = range_of(prefix, start, end)
+    if end and start == end:
+        return
+    async with contextlib.AsyncExitStack() as stack:
+        try:
+            view = await stack.enter_async_context(client.snapshot(start=start or None, end=end or None))
+        except KVError as error:
+            if not isinstance(error, NodeTooOld) and not needs_upgrade(error.message):
+                raise
+            note("warning: the export is consistent only per page: snapshots need version 0.3 on every node")
+        else:
+            async for item, seconds in view.scan_ttls():
+                yield item, round(1_000 * (seconds or 0))
+            return
     while start is not None:
         page = await client.scan_page(start=start, end=end, ttls=True)
         for pair in zip(page.items, page.ttls_ms, strict=True):

@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import io
 import time
-from collections.abc import AsyncGenerator, Iterator
+from collections.abc import AsyncGenerator, Iterator, Sequence
 from contextlib import aclosing
 from pathlib import Path
 from typing import Any
@@ -27,13 +27,14 @@ import msgspec
 import orjson
 
 from kvstore.backup.files import BackupFiles
-from kvstore.backup.frames import BackupDamaged
-from kvstore.backup.manifest import Keyspace, Manifest
+from kvstore.backup.frames import BackupDamaged, LeaseGrant
+from kvstore.backup.manifest import PER_SHARD, Keyspace, Manifest
 from kvstore.backup.piece import PieceReader
 from kvstore.base.limits import KEYSPACE_PREFIX_BYTES, KIB, RESTORE_RECORDS_MAX, REVISION_RESTORED_MAX, SCAN_KEYS_MAX
 from kvstore.base.operations import Item
+from kvstore.base.snapshot_operations import Lifetime
 from kvstore.cli import failure
-from kvstore.cli.backup import checked, note_policy, policy_counts
+from kvstore.cli.backup import checked, note_per_shard, note_policy, policy_counts
 from kvstore.cli.backup_scope import warn_of_ignored_keyspace
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.progress import Progress
@@ -89,12 +90,24 @@ class KeyspaceRestore:
         self._index = RouteIndex([], keyspace.name)
         self._routes_until = 0.0
         self._unreached: dict[str, float] = {}  # endpoint -> until when it is not tried
+        self._lease_ttls_ms: dict[int, int] = {}  # by id
         self._turn = 0  # round-robin index into the user's endpoints
 
-    async def send(self, key: bytes, revision: int, records: list[Item], ttls_ms: list[int]) -> dict[str, Any]:
+    async def send(
+        self,
+        key: bytes,
+        revision: int,
+        records: list[Item],
+        lifetimes: list[Lifetime],
+        grants: Sequence[LeaseGrant] = (),
+    ) -> dict[str, Any]:
         """Send with retries, halving a batch that spans two shards. Raises CommandFailed."""
-        # A 0.2 node refuses the fourth field.
-        body = msgspec.msgpack.encode((key, revision, records, ttls_ms) if any(ttls_ms) else (key, revision, records))
+        # Until it is attached, a leased key has its lease's TTL. It is thus never permanent, even if that has ended.
+        ttls_ms = [self._lease_ttls_ms.get(lease, 1) if lease else ttl_ms for ttl_ms, lease in lifetimes]
+        leases = [lease for _, lease in lifetimes]
+        fields = (key, revision, records, ttls_ms, leases or None, grants)
+        used = 6 if grants or any(leases) else 4 if any(ttls_ms) else 3  # a 0.2 node accepts only three
+        body = msgspec.msgpack.encode(fields[:used])
         deadline = time.monotonic() + STUCK_SECONDS
         pause = 0.05
         while True:
@@ -103,8 +116,8 @@ class KeyspaceRestore:
                 return answer
             if code == "STALE_ROUTE" and len(records) > 1:
                 middle = len(records) // 2
-                await self.send(records[0].key, revision, records[:middle], ttls_ms[:middle])
-                return await self.send(records[middle].key, revision, records[middle:], ttls_ms[middle:])
+                await self.send(records[0].key, revision, records[:middle], lifetimes[:middle])
+                return await self.send(records[middle].key, revision, records[middle:], lifetimes[middle:])
             message = str(answer.get("detail", ""))
             if code in FINAL or time.monotonic() > deadline:
                 raise CommandFailed(
@@ -181,14 +194,17 @@ class KeyspaceRestore:
 
     async def _holds_only_backup(self) -> bool:
         """Both sides are in key order, so one pass over each is enough."""
-        backup = (item for batch, _, _ in self._batches() for item in batch)
+        backup = (pair for batch, lifetimes, _ in self._batches() for pair in zip(batch, lifetimes, strict=True))
         async with aclosing(self._stored(SCAN_KEYS_MAX)) as stored:
             async for row in stored:
                 key = field_bytes(row, "key")
                 found = Item(
                     key, field_bytes(row, "value"), row["mod_revision"], row["create_revision"], row["version"]
                 )
-                if found != next((item for item in backup if item.key >= key), None):
+                item, (_, lease) = next((pair for pair in backup if pair[0].key >= key), (None, (0, 0)))
+                if item is not None and lease and found.version == item.version + 1:  # attaching it was a write
+                    item = msgspec.structs.replace(item, mod_revision=found.mod_revision, version=found.version)
+                if found != item:
                     return False
         return True
 
@@ -204,7 +220,7 @@ class KeyspaceRestore:
 
     # -- the records
 
-    def _batches(self) -> Iterator[tuple[list[Item], list[int], int]]:
+    def _batches(self) -> Iterator[tuple[list[Item], list[Lifetime], int]]:
         """Raises CommandFailed."""
         try:
             for piece in self._pieces:
@@ -212,12 +228,23 @@ class KeyspaceRestore:
         except BackupDamaged as error:
             raise CommandFailed("DAMAGED", str(error)) from None
 
+    async def grant_leases(self) -> None:
+        """Each lease starts again with its full TTL. Raises CommandFailed."""
+        for piece in self._pieces:
+            try:
+                grants = PieceReader(self._files, piece.file).grants() if piece.leases else []
+            except BackupDamaged as error:
+                raise CommandFailed("DAMAGED", str(error)) from None
+            self._lease_ttls_ms |= {one.id: one.ttl_ms for one in grants}
+            for first in range(0, len(grants), RESTORE_RECORDS_MAX):
+                await self.send(b"", 0, [], [], grants[first : first + RESTORE_RECORDS_MAX])
+
     async def write(self, progress: Progress, position: int) -> int:
         """Restore the keyspace's pieces and return the new progress position. Raises CommandFailed."""
         in_flight: set[asyncio.Task[dict[str, Any]]] = set()
         try:
-            for batch, ttls_ms, size in self._batches():
-                in_flight.add(asyncio.ensure_future(self.send(batch[0].key, self.floor - HEADROOM, batch, ttls_ms)))
+            for batch, lifetimes, size in self._batches():
+                in_flight.add(asyncio.ensure_future(self.send(batch[0].key, self.floor - HEADROOM, batch, lifetimes)))
                 position += size
                 progress.advance(keys=len(batch), position=position)
                 if len(in_flight) >= PARALLEL:
@@ -244,22 +271,22 @@ async def _first_done(tasks: set[asyncio.Task[dict[str, Any]]]) -> set[asyncio.T
     return left
 
 
-def _batches(reader: PieceReader) -> Iterator[tuple[list[Item], list[int], int]]:
-    """(records, their TTLs, bytes) in key order. Raises BackupDamaged."""
+def _batches(reader: PieceReader) -> Iterator[tuple[list[Item], list[Lifetime], int]]:
+    """(records, their lifetimes, bytes) in key order. Raises BackupDamaged."""
     batch: list[Item] = []
-    ttls_ms: list[int] = []
+    lifetimes: list[Lifetime] = []
     size = 0
-    for stored, raw, ttl_ms in reader.records():
+    for stored, raw, ttl_ms, lease in reader.records():
         record = decode_data(stored, raw)
         key = stored[len(DATA) + KEYSPACE_PREFIX_BYTES :]
         batch.append(Item(key, record.value, record.mod_revision, record.create_revision, record.version))
-        ttls_ms.append(ttl_ms)
+        lifetimes.append((ttl_ms, lease))
         size += len(stored) + len(raw)
         if size >= BATCH_BYTES or len(batch) >= RESTORE_RECORDS_MAX:
-            yield batch, ttls_ms, size
-            batch, ttls_ms, size = [], [], 0
+            yield batch, lifetimes, size
+            batch, lifetimes, size = [], [], 0
     if batch:
-        yield batch, ttls_ms, size
+        yield batch, lifetimes, size
 
 
 @click.command(
@@ -298,6 +325,8 @@ async def restore(
     manifest, problems = checked(files, "verifying")
     if problems or manifest is None:
         raise CommandFailed("DAMAGED", f"{path} is not a valid backup: {problems[0]}", fields={"problems": problems})
+    if not target.json:
+        note_per_shard(manifest)
     manifest = select(manifest, only, new_name, credentials=not no_credentials, limits=not no_limits)
     timeout = aiohttp.ClientTimeout(total=TIMEOUT_MS / 1_000 + 5.0, connect=CONNECT_SECONDS)
     async with target.rest(seconds=30.0) as rest, rest.session(timeout=timeout) as session:
@@ -313,6 +342,7 @@ async def restore(
         position = 0
         with Progress("restoring", total_bytes=manifest.size) as progress:
             for part in parts:
+                await part.grant_leases()
                 position = await part.write(progress, position)
                 await part.raise_revisions(part.floor)
         skipped = await _restore_settings(rest, manifest) if with_settings else []
@@ -344,6 +374,8 @@ async def _restore_settings(rest: Rest, manifest: Manifest) -> list[str]:
     """Apply settings singly, because this version may not know them all. Returns the rejected names."""
     skipped = []
     for name, value in manifest.settings.items():
+        if name == PER_SHARD:
+            continue
         try:
             await rest.change("PATCH", "/v1/settings", {name: value})
         except CommandFailed as failed:

@@ -11,74 +11,70 @@ Invariant: at most OPEN_MAX transactions are open, since each keeps LMDB from re
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 
+from kvstore.backup.frames import Attributes, LeaseGrant
 from kvstore.base.errors import ERRORS, Code, DamagedRecord, Forbidden, NotFound, Overloaded, StaleRoute, Unavailable
 from kvstore.base.ids import SYSTEM_KEYSPACE
-from kvstore.base.limits import TTL_MS_MAX
 from kvstore.base.shards import ShardDescriptor, keyspace_prefix, keyspace_range
 from kvstore.base.stream import LINEARIZABLE, Refused, Results
+from kvstore.host.backup_source import PieceSource
 from kvstore.host.driver import HostDriver
 from kvstore.replica.replica import Replica
 from kvstore.replica.requests import ReadRequest, ReplyTo
-from kvstore.state.shard_meta import ShardMeta, decode_meta
-from kvstore.storage.keys import DATA
-from kvstore.storage.planes import TIMERS
-from kvstore.storage.protocol import Record, ShardImage, SnapshotReader
+from kvstore.state.shard_meta import decode_meta
+from kvstore.storage.errors import SnapshotLost
+from kvstore.storage.protocol import ShardImage
 
 OPEN_MAX = 4
 BARRIER_MS = 5_000
 FLUSH_SECONDS_MAX = 30.0
 
 
-@dataclass(frozen=True, slots=True)
-class _Opened:
-    reader: SnapshotReader
-    meta: ShardMeta
-    remaining_ms: Callable[[Record], int]  # of a stored timer, at the time of opening
-
-
 class ShardBackup:
-    """A point-in-time view of [start, end), in full keys. Must be closed."""
+    """A point-in-time view of [start, end), in full keys. Must be closed. `PieceSource` describes the methods."""
 
-    def __init__(self, owner: ShardBackups, replica: Replica, opened: _Opened) -> None:
+    def __init__(self, owner: ShardBackups, replica: Replica, source: PieceSource) -> None:
         self._owner = owner
         self._replica = replica
-        self._reader = opened.reader
-        self._remaining_ms = opened.remaining_ms
-        self.descriptor: ShardDescriptor = opened.meta.descriptor
-        self.revision = opened.meta.revision
-        self.stamp = opened.meta.stamp
-        self.start = opened.reader.header.start
-        self.end = opened.reader.header.end
-        self.image: ShardImage = opened.reader.header.image
+        self._source = source
+        self.descriptor: ShardDescriptor = source.meta.descriptor
+        self.revision = source.revision
+        self.stamp = source.meta.stamp
+        self.start, self.end = source.start, source.end
+        self.image: ShardImage = source.reader.header.image
+
+    @contextmanager
+    def _stopping_if_damaged(self) -> Iterator[None]:
+        try:
+            yield
+        except DamagedRecord as error:
+            self._owner.stop(self._replica, error)
+            raise
+
+    async def rewind(self, revision: int) -> None:
+        try:
+            with self._stopping_if_damaged():
+                await self._source.rewind(revision)
+        except (DamagedRecord, SnapshotLost) as error:
+            raise Unavailable(f"this replica's history cannot be read: {error}") from None
+        self.revision, self.end = self._source.revision, self._source.end
 
     def chunk(self, number: int) -> bytes | None:
-        """See SnapshotReader. Raises SnapshotLost, or stops the replica and raises DamagedRecord."""
-        try:
-            return self._reader.chunk(number)
-        except DamagedRecord as error:
-            self._owner.stop(self._replica, error)
-            raise
+        with self._stopping_if_damaged():
+            return self._source.chunk(number)
 
-    def ttls_ms(self, keys: Sequence[bytes]) -> list[int]:
-        """The time left for each stored key of a chunk; 0 = no TTL. Raises like `chunk`."""
-        if not keys:
-            return []
-        first, last = (TIMERS + key.removeprefix(DATA) for key in (keys[0], keys[-1]))
-        try:
-            left = {
-                DATA + key.removeprefix(TIMERS): min(self._remaining_ms(timer), TTL_MS_MAX)
-                for key, timer in self._reader.records(first, last + b"\0")
-            }
-        except DamagedRecord as error:
-            self._owner.stop(self._replica, error)
-            raise
-        return [left.get(key, 0) for key in keys]
+    def attributes(self, keys: Sequence[bytes]) -> Attributes | None:
+        with self._stopping_if_damaged():
+            return self._source.attributes(keys)
+
+    def leases(self) -> Iterator[list[LeaseGrant]]:
+        with self._stopping_if_damaged():
+            yield from self._source.leases()
 
     def close(self) -> None:
-        self._reader.close()
+        self._source.reader.close()
         self._owner.closed()
 
 
@@ -153,8 +149,8 @@ class ShardBackups:
         assert isinstance(answer, Results)
         return 0 if replica.state is None else replica.state.applied_index
 
-    async def _flushed(self, replica: Replica, barrier: int, start: bytes, end: bytes) -> _Opened:
-        opened: list[_Opened] = []
+    async def _flushed(self, replica: Replica, barrier: int, start: bytes, end: bytes) -> PieceSource:
+        opened: list[PieceSource] = []
 
         def reached() -> bool:
             if not self._lives(replica) or replica.installing:
@@ -173,7 +169,7 @@ class ShardBackups:
             raise Unavailable(f"the shard was not flushed within {FLUSH_SECONDS_MAX:g} s; check disk latency") from None
         return opened[0]
 
-    def _open_at(self, replica: Replica, barrier: int, start: bytes, end: bytes) -> _Opened | None:
+    def _open_at(self, replica: Replica, barrier: int, start: bytes, end: bytes) -> PieceSource | None:
         """Return None if `barrier` is not flushed yet or a flush is just completing. Raises StaleRoute."""
         store = self._host.environment.state_store
         image = store.shards().get(replica.group)
@@ -186,4 +182,4 @@ class ShardBackups:
         if not descriptor.covers(low) or low >= high:
             raise StaleRoute("the range does not belong to this shard; it may have been split or merged")
         reader = store.open_snapshot(replica.group, low, min(high, descriptor.end), sessions=False)
-        return None if reader is None else _Opened(reader, meta, replica.countdown.reader())
+        return None if reader is None else PieceSource(reader, meta, replica.countdown.reader())

@@ -118,4 +118,4 @@ def test_a_backup_of_format_3_stays_readable():
     found, problems = verify(files)
     assert (found.format, found.expiring, problems) == (3, 2, [])
     assert found.keyspaces[0].settings == KeyspaceSettings(history_seconds=0, history_bytes=9, long_keys=True)
-    assert [ttl for _, _, ttl in PieceReader(files, found.pieces[0].file).records()] == [0, 0, 0, 1, 0, DAY_MS, 0]
+    assert [ttl for _, _, ttl, _ in PieceReader(files, found.pieces[0].file).records()] == [0, 0, 0, 1, 0, DAY_MS, 0]

@@ -12,30 +12,40 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+from typing import Annotated
 
 import msgspec
 from aiohttp import web
 
 from kvstore.api.identity import caller_of
 from kvstore.api.rest.admin import shard_of
-from kvstore.api.rest.arguments import decode_name, query_of, segment_of, timeout_of
+from kvstore.api.rest.arguments import INT64_MAX, decode_name, integer_in, query_of, segment_of, timeout_of
+from kvstore.api.rest.backup_leases import plan_leases, restore_leases
 from kvstore.api.rest.backup_relay import FORWARD_HEADER, BackupRelay
 from kvstore.api.rest.body import BodyReader, decode_body
 from kvstore.api.rest.call import single
 from kvstore.api.rest.encoding import bytes_field, document
 from kvstore.api.rest.openapi_schemas import BACKUP
 from kvstore.backup.frames import (
-    Attributes,
     Kind,
+    LeaseGrant,
     PieceEnd,
     PieceHeader,
     encode_attributes,
     encode_end,
     encode_frame,
     encode_header,
+    encode_leases,
 )
 from kvstore.base.errors import DamagedRecord, Invalid, NotFound, TooLarge
-from kvstore.base.limits import KEY_BYTES_MAX, MIB, SNAPSHOT_CHUNK_BYTES, SNAPSHOT_SECONDS_MAX, Limits
+from kvstore.base.limits import (
+    LONG_KEY_BYTES_MAX,
+    MIB,
+    RESTORE_RECORDS_MAX,
+    SNAPSHOT_CHUNK_BYTES,
+    SNAPSHOT_SECONDS_MAX,
+    Limits,
+)
 from kvstore.base.operations import Item, Restore, Restored, TimedRestore, check_restore
 from kvstore.service.protocol import Backups, BackupSource, DataService
 from kvstore.storage.errors import SnapshotLost
@@ -55,6 +65,8 @@ class RestoreBody(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     revision: int
     records: list[Item]
     ttls_ms: list[int] | None = None  # one per record; 0 = no TTL
+    leases: list[int] | None = None  # one per record; 0 = none
+    grants: Annotated[list[LeaseGrant], msgspec.Meta(max_length=RESTORE_RECORDS_MAX)] = []
 
 
 _bodies = msgspec.msgpack.Decoder(RestoreBody)
@@ -84,10 +96,11 @@ class BackupEndpoint:
 
     async def backup(self, request: web.Request) -> web.StreamResponse:
         shard = shard_of(request)
-        query = query_of(request, frozenset({"start", "end"}))
+        query = query_of(request, frozenset({"start", "end", "revision"}))
+        revision = integer_in(query, "revision", 0, low=0, high=INT64_MAX) if "revision" in query else None
         start, end = query.get("start", b""), query.get("end", b"")
-        if len(start) > KEY_BYTES_MAX or len(end) > KEY_BYTES_MAX:
-            raise TooLarge(f"a range bound exceeds {KEY_BYTES_MAX} bytes")
+        if len(start) > LONG_KEY_BYTES_MAX or len(end) > LONG_KEY_BYTES_MAX:
+            raise TooLarge(f"a range bound exceeds {LONG_KEY_BYTES_MAX} bytes")
         if end and start >= end:
             raise Invalid("the range start must be less than its end")
         try:
@@ -97,8 +110,10 @@ class BackupEndpoint:
             addresses = [address for route in routes if route.id == shard for _, address, _ in route.replicas]
             if not addresses:
                 raise
-            return await self._relay.relay(request, addresses, shard, start, end)
+            return await self._relay.relay(request, addresses, shard, start, end, revision)
         try:
+            if revision is not None:
+                await source.rewind(revision)
             response = web.StreamResponse(headers={"Content-Type": BACKUP})
             await response.prepare(request)
             try:
@@ -116,6 +131,10 @@ class BackupEndpoint:
     async def _stream(self, source: BackupSource, response: web.StreamResponse) -> None:
         await response.write(encode_header(self._header(source)))
         loop = asyncio.get_running_loop()
+        for leases in source.leases():
+            if leases:
+                await response.write(encode_leases(leases))
+            await asyncio.sleep(0)
         blocks = records = size = 0
         while (chunk := source.chunk(blocks)) is not None:
             if self._stopping:
@@ -124,8 +143,8 @@ class BackupEndpoint:
             flat = decode_chunk(chunk).flat
             records += len(flat) // 2
             size += sum(map(len, flat))
-            if any(ttls_ms := source.ttls_ms(flat[::2])):
-                await response.write(encode_attributes(Attributes(ttls_ms=ttls_ms)))
+            if (attributes := source.attributes(flat[::2])) is not None:
+                await response.write(encode_attributes(attributes))
             await response.write(encode_frame(Kind.BLOCK, chunk))
             await asyncio.sleep(self._bucket.reserve(len(chunk), now=loop.time()))
         await response.write(encode_end(PieceEnd(blocks, records, size)))
@@ -163,7 +182,9 @@ class BackupEndpoint:
         if given.ttls_ms is not None:
             operation = TimedRestore(0, given.key, given.revision, given.records, given.ttls_ms)
         check_restore(operation, self._limits)
+        lease_steps = plan_leases(given.records, given.leases, given.grants)
         service = self._service.acting_for(caller_of(request))
         result = single(await service.execute(keyspace, [operation], timeout_ms=timeout_ms))
         assert type(result) is Restored, f"a restore was answered by {type(result).__name__}"
+        await restore_leases(service, keyspace, lease_steps, timeout_ms)
         return document(request, {"revision": result.revision, **bytes_field("end", result.end)})

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
+from http import HTTPStatus
 from urllib.parse import quote, quote_from_bytes
 
 import aiohttp
@@ -16,7 +17,7 @@ from aiohttp import web
 
 from kvstore.api.identity import AUTHENTICATOR, PRINCIPAL_HEADER, caller_of
 from kvstore.api.rest.openapi_schemas import BACKUP
-from kvstore.base.errors import Overloaded, Unavailable
+from kvstore.base.errors import Compacted, Overloaded, Unavailable
 from kvstore.base.limits import SNAPSHOT_SECONDS_MAX
 from kvstore.router.forward import CONNECT_SECONDS, SIGNATURE_HEADER
 from kvstore.transport.peer_dialer import PLAINTEXT, PeerDialer
@@ -33,12 +34,19 @@ class BackupRelay:
         self._turn = 0
 
     async def relay(
-        self, request: web.Request, addresses: Sequence[str], shard: int, start: bytes, end: bytes
+        self,
+        request: web.Request,
+        addresses: Sequence[str],
+        shard: int,
+        start: bytes,
+        end: bytes,
+        revision: int | None = None,
     ) -> web.StreamResponse:
-        """From the first address that serves it. Raises Overloaded or Unavailable."""
+        """From the first address that serves it. Raises Compacted, Overloaded or Unavailable."""
         if len(self._sessions) >= STREAMS_MAX:
             raise Overloaded(f"this node is already forwarding {STREAMS_MAX} backups")
         path = f"/v1/shards/{shard}/backup?start={quote_from_bytes(start, '')}&end={quote_from_bytes(end, '')}"
+        path += "" if revision is None else f"&revision={revision}"
         self._turn += 1  # a retry starts at another replica
         first = self._turn % len(addresses)
         problems = []
@@ -60,6 +68,8 @@ class BackupRelay:
                     async with source:
                         if source.status == 200:
                             return await _copy(source, request)
+                        if source.status == HTTPStatus.GONE:
+                            raise Compacted("the snapshot is no longer pinned")
                         problems.append(f"{address}: HTTP {source.status}")
             finally:
                 self._sessions.discard(session)
