@@ -169,6 +169,8 @@ _GAUGES: Mapping[str, tuple[str, str]] = {
     "kvstore_keyspace_refused_operations": ("keyspace", "Operations refused for a rate limit, quota or suspension."),
     "kvstore_keyspace_used_bytes": ("keyspace", "Cluster-wide size of keys and values, without replication."),
     "kvstore_watches": ("", "Open watches."),
+    "kvstore_prepared_transactions": ("", "Transactions and snapshots that hold locks, summed over local replicas."),
+    "kvstore_commit_records": ("", "Commit records in local replicas that are not collected yet."),
     "kvstore_ttl_keys": ("", "Keys with a TTL in local replicas."),
     "kvstore_lease_timers": ("", "Live leases and pending lease cleanups in local replicas."),
     "kvstore_history_bytes": ("", "History retained by local replicas."),

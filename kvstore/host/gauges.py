@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from kvstore.base.metrics import Metrics
 from kvstore.host.driver import HostDriver
+from kvstore.state.locks import Locks
 from raft import NO_REPLICA
 
 
@@ -47,6 +48,12 @@ def add_host_gauges(metrics: Metrics, host: HostDriver) -> None:
     metrics.add_gauge("kvstore_lease_timers", lease_timers)
     metrics.add_gauge("kvstore_history_bytes", history_bytes)
     metrics.add_gauge("kvstore_ttl_keys", ttl_keys)
+    metrics.add_gauge("kvstore_prepared_transactions", lambda: {"": sum(len(one.parts) for one in _locks(host))})
+    metrics.add_gauge("kvstore_commit_records", lambda: {"": sum(len(one.commits) for one in _locks(host))})
     environment = host.environment
     metrics.add_gauge("kvstore_clock_seconds", lambda: {"": environment.clock.wall_ms() / 1_000})
     metrics.add_gauge("kvstore_disk_full", lambda: {"": environment.disk_full})
+
+
+def _locks(host: HostDriver) -> list[Locks]:
+    return [one.state.locks for one in host.core.replicas.values() if one.state is not None]

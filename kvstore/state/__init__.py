@@ -1,12 +1,13 @@
 """The deterministic state machine of one shard: applies committed entries and returns their results.
 
-Read first: shard (the replica's interface), apply (operations), sessions and session (exactly-once), command and
-shard_meta (encodings), split, merge, stamp (entry timestamps). See docs/state.md.
+Read first: shard (the replica's interface), dispatch and apply (mutations), reader (reads), exactly_once and sessions
+(retries), conditional, locks and participant (transactions), recorder (history), command and shard_meta (encodings),
+split, merge, stamp (entry timestamps). See docs/state.md.
 
 Invariant: the state depends only on the log, never on clocks, randomness, node settings or hash order. Replicas at the
            same index hold the same bytes, regardless of restarts, flushes and snapshots.
 Invariant: an operation with a stored result never executes again. The checks run in this order: stored result, expiry,
-           future timestamp, range and shard epoch.
+           future timestamp, range and shard epoch, locks.
 Invariant: user input never fails an assertion; every committed operation gets a result.
 
 To change an encoding, raise its format byte, keep the old decoder and add a sample to tests/state/test_golden.py. Old

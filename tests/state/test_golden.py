@@ -12,6 +12,7 @@ from kvstore.base.operations import (
     Batch,
     BatchDone,
     Cas,
+    Compare,
     Delete,
     DeleteRange,
     Found,
@@ -22,6 +23,7 @@ from kvstore.base.operations import (
     Mutation,
     Put,
     RangeDeleted,
+    RangeIs,
     Restore,
     Restored,
     Result,
@@ -29,9 +31,12 @@ from kvstore.base.operations import (
     TimedCas,
     TimedPut,
     TimedRestore,
+    Txn,
+    TxnDone,
     encode,
 )
 from kvstore.base.shards import Replica, ReplicaRole, ShardDescriptor
+from kvstore.base.two_phase import Abort, Attempt, Decide, Forget, Prepare, Recall, Resolve
 from kvstore.state.command import DecodedWrite, Maintain, Split, Write, decode_payload, encode_payload
 from kvstore.state.history import Settings
 from kvstore.state.maintenance import Checkpoint, Compact, Configure, Expire
@@ -204,8 +209,8 @@ def test_history_and_timers() -> None:
     )
     assert meta.hex() == (
         "019d970201c40400000001c4040000000201019193a26e31010104cf0000018bcfe5687b0096ce000927c0cd1388ce00030d40ce0100"
-        "0000ce00800000ce0040000000c09000009403ce000927c0ce00100000c3949192c40000c400919900040201c400c400cf0000018bcf"
-        "e5687bcf0000018bcfe5687bccbbccbb92cf00060a241820207b9294cf00060a2418202078cf00060a2418202079d3fffffe74301a97"
+        "0000ce00800000ce0040000000c09000009403ce000927c0ce00100000c3959192c40000c400919900040201c400c400cf0000018bcf"
+        "e5687bcf0000018bcfe5687bccbbccbb9092cf00060a241820207b9294cf00060a2418202078cf00060a2418202079d3fffffe74301a97"
         "80f994cf00060a241820207acf00060a241820207bd3fffffe74301a978500"
     )
     assert machine.store.get(TIMERS + PREFIX + b"b").value.hex() == ("00060a241820207b0000000000000028")
@@ -213,3 +218,35 @@ def test_history_and_timers() -> None:
         "9394c40161019501c40131010101c094c40162029501c40132020201c094c40163039501c4022d33030301c0"
     )
     assert encode_meta(decode_meta(meta)) == meta
+
+
+def test_transactions() -> None:
+    first, second = Attempt(b"1" * 16, b"a", 1, 10**6), Attempt(b"2" * 16, None, 2, 10**6)
+    txn = Txn(0, [Compare(b"a", "version", "<", 2), RangeIs(b"b", b"c", [])], [Put(0, b"a", b"1")], [Delete(0, b"a")])
+    operations = [
+        Prepare(0, b"", b"m", first, txn),
+        Decide(1, b"a", first, "then", [(b"", b"")], TxnDone(None, [-1])),
+        Resolve(0, b"m", b"", first, "then"),
+        Abort(0, b"a", first),
+        Forget(0, b"a", second.id),
+        Recall(1, b"a"),
+    ]
+    machine = Machine()
+    machine.plain(*operations, Prepare(0, b"", b"m", second, txn))
+    machine.reload()
+    assert encode(operations).hex() == (
+        "96961700c400c4016d94c41031313131313131313131313131313131c4016101ce000f4240961600929501c40161a776657273696f6e"
+        "a13c029402c40162c401639091940100c40161c4013191930200c4016100971801c4016194c410313131313131313131313131313131"
+        "31c4016101ce000f4240a47468656e9192c400c400930cc091ff961a00c4016dc40094c41031313131313131313131313131313131c4"
+        "016101ce000f4240a47468656e941900c4016194c41031313131313131313131313131313131c4016101ce000f4240941b00c40161c4"
+        "1032323232323232323232323232323232931c01c40161"
+    )
+    assert machine.state.image().meta.hex() == (
+        "019e970201c40400000001c4040000000201019193a26e31010101ce000f42400096ce000927c0cd1388ce00030d40ce01000000ce00"
+        "800000ce0040000006c0900000c0c0c092919694c41032323232323232323232323232323232c002ce000f4240c400c4016d9493c401"
+        "61c4026100c293c40162c40163c293c40161c4026100c393c40161c4026100c391940100c40161c4013191930200c40161919394c410"
+        "31313131313131313131313131313131c4016101ce000f4240a47468656e9192c400c400"
+    )
+    assert machine.store.sessions(2)[first.id].hex() == (
+        "019500ce000f42409201cf004e9b03474eda9c92000092930fa47468656ec393109193c400c4016d01c0"
+    )
