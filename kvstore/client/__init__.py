@@ -66,6 +66,7 @@ from kvstore.client.fence import Fence
 from kvstore.client.lease import Lease, SyncLease
 from kvstore.client.lease_calls import LeaseInfo
 from kvstore.client.retry import NodeTooOld
+from kvstore.client.snapshot import Snapshot, SyncSnapshot
 from kvstore.client.sync import SyncClient
 from kvstore.client.transact import Contention
 from kvstore.client.transaction import SyncTransaction, Transaction
@@ -119,9 +120,11 @@ __all__ = [
     "Route",
     "Scan",
     "SessionExpired",
+    "Snapshot",
     "StaleRead",
     "SyncClient",
     "SyncLease",
+    "SyncSnapshot",
     "SyncTransaction",
     "SyncWatch",
     "TLSError",

@@ -20,6 +20,7 @@ from kvstore.base.errors import Invalid, KVError, TooLarge
 from kvstore.base.lease_operations import RenewLease
 from kvstore.base.operations import Txn, encode
 from kvstore.base.shards import Route
+from kvstore.base.snapshot_operations import OfRange
 from kvstore.base.stream import FRAME_ENVELOPE_BYTES, LINEARIZABLE, Mutate, Read
 from kvstore.client.held import key_of
 from kvstore.client.link import Flight, Link, timeout_ms
@@ -162,6 +163,9 @@ class Batcher:
                 if type(shape) is KeySet and shape.spans:
                     self._send_spanning(route, pending, shape, now)
                     continue
+            elif isinstance(pending.operation, OfRange):  # the node carries it out, and needs it alone
+                self._send(route, [pending], pending.mode, pending.issued_at, now)
+                continue
             # Retries stay apart: their frame may have to be smaller, and a stale read falls back to the leader.
             # During an upgrade, an extended operation may be the reason why its whole frame was refused.
             apart = (pending.crowd_max, is_extended(pending.operation)) if pending.attempts else None

@@ -78,6 +78,7 @@ from kvstore.client.quantities import LeaseRef, int64, lease_id, ttl_ms
 from kvstore.client.ranges import PageOptions
 from kvstore.client.renewer import Renewer
 from kvstore.client.runtime import NOT_OPEN, Runtime
+from kvstore.client.snapshot import Snapshot
 from kvstore.client.submitter import Submitter, staleness_ms
 from kvstore.client.transact import Call
 from kvstore.client.transaction import Transaction, run
@@ -601,6 +602,17 @@ class Client:
         """
         first, last = range_to_delete(prefix, start, end, everything=all)
         return await ranges.delete(self._opened(), first, last, timeout)
+
+    def snapshot(
+        self,
+        *,
+        prefix: Key | None = None,
+        start: Key | None = None,
+        end: Key | None = None,
+        timeout: float | None = None,
+    ) -> Snapshot:
+        """A read-only view of a prefix, [start, end) or the whole keyspace, as of the moment it is entered."""
+        return Snapshot(self, self._opened(), *range_of(prefix, start, end), timeout)
 
     async def routes(self, *, timeout: float | None = None) -> list[Route]:
         """Fetch the keyspace's shards and their leaders from a node, in key order."""

@@ -45,6 +45,7 @@ from kvstore.client.lease_calls import LeaseInfo
 from kvstore.client.loop_thread import SHUTTING_DOWN, LoopThread
 from kvstore.client.quantities import LeaseRef
 from kvstore.client.ranges import PageOptions
+from kvstore.client.snapshot import SyncSnapshot
 from kvstore.client.submitter import MANY_BYTES, MANY_WINDOW
 from kvstore.client.transact import Call
 from kvstore.client.transaction import SyncTransaction, run_blocking
@@ -366,6 +367,16 @@ class SyncClient:
     ) -> int:
         first, last = range_to_delete(prefix, start, end, everything=all)
         return self._wait(self._client.delete_range(first, last, timeout=timeout))
+
+    def snapshot(
+        self,
+        *,
+        prefix: Key | None = None,
+        start: Key | None = None,
+        end: Key | None = None,
+        timeout: float | None = None,
+    ) -> SyncSnapshot:
+        return SyncSnapshot(self._client.snapshot(prefix=prefix, start=start, end=end, timeout=timeout), self._wait)
 
     def routes(self, *, timeout: float | None = None) -> list[Route]:
         return self._wait(self._client.routes(timeout=timeout))

@@ -50,9 +50,10 @@ async def test_renewals_share_frames_and_need_no_tasks(applied):
 async def test_loss_counts_from_the_first_attempt_of_the_last_renewal(applied):
     cluster = Cluster()
     async with client_of(cluster) as kv, kv.lease(10) as lease:
-        cluster.then(Act.DROP_AFTER, Refuse(Code.UNAVAILABLE, retry_after_ms=1_500), None)
+        cluster.then(Act.DROP_AFTER, Refuse(Code.UNAVAILABLE, retry_after_ms=1_500))
+        await asyncio.sleep(6)  # the renewal is applied after 3.3 s, and acknowledged about 2 s later
         cluster.script = lambda node, frame: Act.HANG
-        assert not await lease.wait_lost(11)
+        assert not await lease.wait_lost(5)
         assert await lease.wait_lost()
         (renewed,) = [time for time, kind in applied if kind is RenewLease]
         assert renewed + 9 < now() < renewed + 9.6
