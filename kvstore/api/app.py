@@ -33,11 +33,14 @@ from kvstore.api.rest.history import HistoryEndpoint
 from kvstore.api.rest.incr import IncrEndpoint
 from kvstore.api.rest.keyspaces import KeyspaceEndpoint
 from kvstore.api.rest.kv import KeyEndpoint
+from kvstore.api.rest.leases import LeaseEndpoint
 from kvstore.api.rest.openapi import openapi_document
 from kvstore.api.rest.placement import PlacementEndpoint
 from kvstore.api.rest.ranges import RangeEndpoint
+from kvstore.api.rest.snapshots import SnapshotEndpoint
 from kvstore.api.rest.tokens import TokenEndpoint
 from kvstore.api.rest.ttl import TtlEndpoint
+from kvstore.api.rest.txn import TxnEndpoint
 from kvstore.api.rest.watch import WatchEndpoint
 from kvstore.api.rest.whoami import whoami
 from kvstore.api.stream.socket import REFUSALS, STREAMS, StreamEndpoint
@@ -113,8 +116,8 @@ def build_app(
     )
     app.on_shutdown.extend((events.close, backup.close))
 
-    _add_keys(app, KeyEndpoint(service, limits=limits, bodies=bodies), limits)
-    _add_data_routes(app, service, limits, bodies)
+    _add_keys(app, KeyEndpoint(service, limits=limits, bodies=bodies, cluster_id=cluster_id), limits)
+    _add_data_routes(app, service, limits, bodies, cluster_id)
     for endpoint in _endpoints(
         AdminEndpoint(
             service, admin, limits=limits, metrics=metrics, bodies=bodies, node_name=node_name, cluster_id=cluster_id
@@ -158,9 +161,13 @@ def _add_keys(app: web.Application, endpoint: KeyEndpoint, limits: Limits) -> No
     keys.add_route("DELETE", endpoint.delete)
 
 
-def _add_data_routes(app: web.Application, service: DataService, limits: Limits, bodies: BodyReader) -> None:
-    ranges = RangeEndpoint(service, limits=limits)
+def _add_data_routes(
+    app: web.Application, service: DataService, limits: Limits, bodies: BodyReader, cluster_id: str
+) -> None:
+    ranges = RangeEndpoint(service, limits=limits, cluster_id=cluster_id)
+    snapshots = SnapshotEndpoint(service, limits=limits, bodies=bodies)
     batch = BatchEndpoint(service, limits=limits, bodies=bodies)
+    leases = LeaseEndpoint(service, limits=limits, bodies=bodies)
     ttl = TtlEndpoint(service, limits=limits, bodies=bodies)
     watch = WatchEndpoint(service, limits=limits, bodies=bodies)
     app.on_shutdown.append(watch.close)
@@ -168,6 +175,15 @@ def _add_data_routes(app: web.Application, service: DataService, limits: Limits,
         Endpoint("GET", "/v1/kv/{keyspace}", "scan", ranges.scan),
         Endpoint("DELETE", "/v1/kv/{keyspace}", "deleteRange", ranges.delete),
         Endpoint("POST", "/v1/batch/{keyspace}", "batch", batch.post),
+        Endpoint("POST", "/v1/txn/{keyspace}", "txn", TxnEndpoint(service, limits=limits, bodies=bodies).post),
+        Endpoint("POST", "/v1/leases/{keyspace}", "grantLease", leases.grant),
+        Endpoint("GET", "/v1/leases/{keyspace}", "listLeases", leases.listing),
+        Endpoint("GET", "/v1/leases/{keyspace}/{id}", "inspectLease", leases.inspect),
+        Endpoint("POST", "/v1/leases/{keyspace}/{id}/renew", "renewLease", leases.renew),
+        Endpoint("DELETE", "/v1/leases/{keyspace}/{id}", "revokeLease", leases.revoke),
+        Endpoint("POST", "/v1/snapshots/{keyspace}", "takeSnapshot", snapshots.take),
+        Endpoint("PUT", "/v1/snapshots/{keyspace}", "renewSnapshot", snapshots.renew),
+        Endpoint("DELETE", "/v1/snapshots/{keyspace}", "releaseSnapshot", snapshots.release),
         Endpoint("GET", f"/v1/ttl/{KEY_PATH}", "getTtl", ttl.get),
         Endpoint("PUT", f"/v1/ttl/{KEY_PATH}", "setTtl", ttl.put),
         Endpoint("DELETE", f"/v1/ttl/{KEY_PATH}", "removeTtl", ttl.delete),

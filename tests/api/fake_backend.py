@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 
 from kvstore.admin.event_log import Event
+from kvstore.base import lease_operations as leases
 from kvstore.base.errors import ERRORS, Code, KVError, NotFound, Overloaded, StaleRoute, Unavailable
 from kvstore.base.limits import Limits
 from kvstore.base.operations import (
@@ -46,10 +47,13 @@ from kvstore.base.operations import (
     Scan,
     ScanKeys,
     SetTtl,
+    Txn,
+    TxnDone,
     decode_mutations,
     decode_reads,
 )
 from kvstore.base.shards import Route, ShardDescriptor, keyspace_prefix
+from kvstore.base.snapshot_operations import SnapshotTaken, TakeSnapshot
 from kvstore.base.stream import Mutate, Read, Refused, Results, Routes
 from kvstore.meta.desired_state import check_name, checked_setting
 from kvstore.meta.policy import Tenant
@@ -68,7 +72,10 @@ STALE = Failure(int(Code.STALE_ROUTE), "the range has changed")
 
 
 class DictShards:
-    """The state: revisions as the store counts them, and results by (session, seq). No TTLs or past values."""
+    """The state: revisions as the store counts them, and results by (session, seq). No TTLs or past values.
+
+    Transactions, leases and snapshots only get results of the right type, for the OpenAPI tests.
+    """
 
     def __init__(self, cuts: Sequence[bytes] = ()) -> None:
         self.data: dict[bytes, Found] = {}
@@ -108,6 +115,11 @@ class DictShards:
             return self._delete_range(operation)
         if isinstance(operation, Restore):
             return self._restore(operation)
+        if isinstance(operation, Txn):
+            results = [self.read(one) if isinstance(one, Get | Scan) else self._mutate(one) for one in operation.then]
+            return TxnDone(None, results)
+        if isinstance(operation, leases.OfLease):
+            return leases.LeaseRevoked(True, True, 0) if isinstance(operation, leases.RevokeLease) else 1_000
         current = self.data.get(operation.key)
         if isinstance(operation, SetTtl):
             return current.mod_revision if current else 0
@@ -184,6 +196,11 @@ class DictShards:
     def read(self, operation: ReadOperation) -> Result:
         if isinstance(operation, Get | GetAt):
             return self.data.get(operation.key)
+        if isinstance(operation, leases.InspectLease | leases.ListLeases):
+            info = leases.LeaseInfo(1, 1_000, 500, "", 1, [b"a", b"\xff"])
+            return info if isinstance(operation, leases.InspectLease) else leases.LeasePage([info], None)
+        if isinstance(operation, TakeSnapshot):
+            return SnapshotTaken("token")
         if isinstance(operation, GetTtl):
             return 0 if operation.key in self.data else None
         if isinstance(operation, KeyHistory):
@@ -578,8 +595,11 @@ class FakeBackup:
         stored = [DATA + keyspace_prefix(1) + key for key in self._keys[number : number + 1]]
         return encode_chunk(2, number, [(key, encode_data(key, Record(b"v", 7, 7, 1))) for key in stored], last=last)
 
-    def ttls_ms(self, keys: Sequence[bytes]) -> list[int]:
-        return [0] * len(keys)
+    def attributes(self, keys):
+        return None
+
+    def leases(self):
+        return iter(())
 
     def close(self) -> None:
         self._backups.opened -= 1

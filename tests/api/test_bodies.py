@@ -17,6 +17,8 @@ from tests.api.test_data_path import line
 BATCH = '{"operations": [{"op": "put", "key": "a", "value": "1"}]}'
 JSON_ROUTES = (
     ("POST", "/v1/batch/default"),
+    ("POST", "/v1/txn/default"),
+    ("PUT", "/v1/snapshots/default"),
     ("POST", "/v1/shards/2/split"),
     ("POST", "/v1/shards/scatter"),
     ("PUT", "/v1/keyspaces/other"),

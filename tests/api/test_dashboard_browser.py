@@ -506,6 +506,13 @@ async def test_keys_are_live_after_login_with_their_ttl_and_history(look: Looker
             await page.click(f"#value button:has-text('{button}')")
         await says(page, "#current", "version 3")
         assert await kv.ttl(b"a/1") > 6_000
+        await kv.put(b"a/1", b"leased", lease=(lease := await kv.grant_lease(600)))
+        await says(page, "#current", "leased")
+        await says(page, "#ttl", f"lease {lease}")
+        for button in ("Edit", "Save"):
+            await page.click(f"#value button:has-text('{button}')")
+        await says(page, "#current", "version 5")
+        assert (await kv.lease_info(lease, keys=True)).keys == [b"a/1"]
         await kv.set_ttl(b"a/1", 0.01)
         await says(page, "#history", "deleted")
         assert await page.locator("#found li").count() == 0

@@ -5,9 +5,12 @@ from typing import get_args
 from msgspec.structs import asdict
 
 from kvstore.api.rules import RULES, route_name
+from kvstore.base import lease_operations as leases
 from kvstore.base import operations as ops
-from kvstore.base import stream
+from kvstore.base import snapshot_operations as snapshots
+from kvstore.base import stream, two_phase
 from kvstore.base.errors import Code
+from kvstore.base.position import Position
 from kvstore.service import authenticator
 from tests.api.fake_watch import next_event
 from tests.service.secured import CREDENTIALS, ask, frame, secured
@@ -38,10 +41,21 @@ ALLOWED = {  # any other route is for admins
     "GET /v1/watch/{keyspace}": READERS,
     "POST /v1/watch/{keyspace}": READERS | {"prefix"},
     "POST /v1/batch/{keyspace}": WRITERS,
+    "POST /v1/txn/{keyspace}": WRITERS,
+    "POST /v1/leases/{keyspace}": WRITERS | {"prefix"},
+    "GET /v1/leases/{keyspace}": READERS | {"prefix"},
+    "GET /v1/leases/{keyspace}/{id}": READERS | {"prefix"},
+    "POST /v1/leases/{keyspace}/{id}/renew": WRITERS | {"prefix"},
+    "DELETE /v1/leases/{keyspace}/{id}": WRITERS | {"prefix"},
+    **{f"{method} /v1/snapshots/{{keyspace}}": READERS for method in ("POST", "PUT", "DELETE")},
     "POST /v1/restore/{keyspace}": OWNERS,
     "GET /v1/shards/{id}/backup": READERS,
 }
+SNAPSHOT = snapshots.SnapshotToken(bytes(16), bytes(8), Position([(b"", 1)], b"")).encode()
 OPTIONS = {
+    "POST /v1/txn/{keyspace}": {"json": {"then": [{"op": "delete", "key": "b"}]}},
+    "POST /v1/leases/{keyspace}": {"params": {"ttl": "600"}},
+    **{f"{method} /v1/snapshots/{{keyspace}}": {"json": {"snapshot": SNAPSHOT}} for method in ("PUT", "DELETE")},
     "PUT /v1/ttl/{keyspace}/{key}": {"params": {"ttl": "600"}},
     "POST /v1/watch/{keyspace}": {"params": {"prefix": "a/"}},
     "DELETE /v1/kv/{keyspace}": {"params": {"all": "true"}},
@@ -65,10 +79,35 @@ OPERATIONS = [
     (ops.DeleteRange(0, b"a/", b"a0\0"), WRITERS),
     (ops.Restore(0, b"a/", 1, []), OWNERS),
     (ops.TimedRestore(0, b"a/", 1, [], []), OWNERS),
+    (leases.GrantLease(0, 7, 600_000), WRITERS | {"prefix"}),
+    (leases.RenewLease(0, 7), WRITERS | {"prefix"}),
+    (leases.RevokeLease(0, 7), WRITERS | {"prefix"}),
+    (leases.InspectLease(0, 7), READERS | {"prefix"}),
+    (leases.LeaseTtl(0, 7), READERS | {"prefix"}),
+    (leases.ListLeases(0), READERS | {"prefix"}),
 ]
+ATTEMPT = two_phase.Attempt(bytes(16), b"a/", 0, 0)
+FOR_NODES = [
+    two_phase.Prepare(0, b"a/", b"a0", ATTEMPT, [], [ops.Delete(0, b"a/1")], []),
+    two_phase.Decide(0, b"a/", ATTEMPT, "then", [(b"a/", b"a0")], ops.TxnDone(None, [])),
+    two_phase.Abort(0, b"a/", ATTEMPT),
+    two_phase.Resolve(0, b"a/", b"a0", ATTEMPT, None),
+    two_phase.Forget(0, b"a/", ATTEMPT.id),
+    two_phase.Recall(0, b"a/"),
+    leases.ForgetKeys(0, 7, 1, []),
+    leases.DeleteLeased(0, b"a/1", 7, 1),
+    snapshots.ChangePin(0, b"a/", b"a0", 1_000, bytes(16), "lock"),
+]
+OPERATIONS += [(one, set()) for one in FOR_NODES]
 RANGES = [(b"a0", READERS | {"prefix"}), (b"a0\0", READERS), (b"", READERS)]  # by end; all start at a/
 for end, readers in RANGES:
     OPERATIONS += [(kind(0, b"a/", end), readers) for kind in (ops.ScanKeys, ops.Count, ops.ScanTtls)]
+    OPERATIONS += [
+        (snapshots.ScanAt(0, b"a/", end), readers),
+        (snapshots.TakeSnapshot(0, b"a/", end, 1_000), readers),
+        (snapshots.RenewSnapshot(0, b"a/", end, 0, SNAPSHOT), readers),
+        (ops.Txn(0, [ops.RangeIs(b"a/", end, [])], []), readers),
+    ]
     OPERATIONS += [(ops.ReadChanges(0, b"a/", [(b"a/", 1)], end), readers)]
 for key, also in ((b"a/1", {"prefix"}), (b"b", set())):
     OPERATIONS += [
@@ -78,6 +117,8 @@ for key, also in ((b"a/1", {"prefix"}), (b"b", set())):
         (ops.TimedPut(0, key, b"", 600_000), WRITERS | also),
         (ops.TimedCas(0, key, b"", 0, None, 600_000), WRITERS | also),
         (ops.Batch(0, [ops.TimedPut(0, key, b"", 600_000)]), WRITERS | also),
+        (ops.Txn(0, [ops.Compare(key, "version", ">", 0)], [ops.Get(0, b"a/1")]), READERS | also),
+        (ops.Txn(0, [], [ops.Get(0, b"a/1")], [ops.Delete(0, key)]), WRITERS | also),
         (ops.Incr(0, key, 1), WRITERS | also),
         (ops.SetTtl(0, key, 0), WRITERS | also),
     ]
@@ -95,6 +136,7 @@ async def test_every_route_and_operation_has_a_rule_that_holds_for_every_role(mo
         assert set(get_args(stream.Request)) == frames, "a new frame needs an access rule"
         for who in sorted(KNOWN):
             await check_stream(api, who)
+        await check_lease_owner(api)
         assert [await api.status(who, "GET", "/nowhere") for who in ("", "reader")] == [401, 404]
         monkeypatch.delitem(RULES, "GET /v1/status")
         assert await api.status("root", "GET", "/v1/status") == 403
@@ -118,6 +160,17 @@ async def check_route(api, method, template):
             assert status == (403 if who in KNOWN else 401), (name, who)
 
 
+async def check_lease_owner(api):
+    async with api.request("writer", "POST", "/v1/leases/default?ttl=600") as response:
+        lease = (await response.json())["id"]
+    path = f"/v1/leases/default/{lease}"
+    uses = (("GET", path), ("POST", f"{path}/renew"), ("PUT", f"/v1/kv/default/a/1?lease={lease}"), ("DELETE", path))
+    for who, status in (("prefix", 403), ("owner", 200)):
+        listed = [one["id"] for one in (await api.get(who, "/v1/leases/default"))["leases"]]
+        assert (lease in listed) == (status == 200)
+        assert [await api.status(who, *use) for use in uses] == [status] * 4
+
+
 async def check_stream(api, who):
     async with api.stream(who) as socket:
         assert type(await ask(socket, stream.Ping(1))) is stream.Pong
@@ -126,7 +179,9 @@ async def check_stream(api, who):
         for operation, allowed in OPERATIONS:
             reply = await ask(socket, frame(operation, principal="root"))
             redirect = await ask(socket, frame(operation, shard=999, keyspace=1))
-            if who in allowed:
+            if who in allowed and isinstance(operation, snapshots.OfRange):  # any node serves these
+                assert Code.FORBIDDEN not in (getattr(one, "code", None) for one in (reply, redirect)), (who, operation)
+            elif who in allowed:
                 assert (type(reply), redirect.code) == (stream.Results, Code.STALE_ROUTE), (who, operation)
             else:
                 for refusal in (reply, redirect):

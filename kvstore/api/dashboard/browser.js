@@ -102,18 +102,20 @@ function edit(item) {
   area.value = item ? utf8.decode(bytesOf(item.value)) : "";
   const feedback = el("span", { role: "status" });
   let warned = false;
-  /* A write without a TTL would remove the key's TTL. */
+  /* A plain write would remove the key's TTL or detach it from its lease. */
   const remainingTtl = () => fetchJson(`/v1/ttl/${keyPath(item.key)}`).catch((error) => {
     if (warned) return {};
     warned = true;
-    throw new Error(`Cannot read the TTL: ${error.message}. Save again to store the value without one.`);
+    throw new Error(`Cannot read the TTL: ${error.message}. Save again to store the value without a TTL or lease.`);
   });
   const save = async () => {
     const key = item ? item.key : fromText(keyField.value), value = fromText(area.value), { query } = listing;
     try {
       const condition = item ? { revision: item.mod_revision, ...(await remainingTtl()) } : { absent: true };
       if (listing.query !== query) return;
-      const { revision } = await change({ key_base64: toBase64(key), value_base64: toBase64(value), ...condition });
+      const { revision } = await (condition.lease
+        ? fetchJson(`/v1/kv/${keyPath(key)}?lease=${condition.lease}`, { method: "PUT", body: bytesOf(value), headers: { "If-Match": `"${condition.revision}"` } })
+        : change({ key_base64: toBase64(key), value_base64: toBase64(value), ...condition }));
       const saved = { key, value, mod_revision: revision, create_revision: item?.create_revision ?? revision, version: (item?.version ?? 0) + 1 };
       if (listing.query !== query) return;
       if (key !== browser.chosen?.key) browser.chosen = saved;

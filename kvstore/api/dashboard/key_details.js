@@ -24,8 +24,8 @@ async function followDetails() {
 
 async function loadTtl(path, signal) {
   try {
-    const { ttl } = await fetchJson(`/v1/ttl/${path}`, { signal });
-    return ttl === null ? "no TTL" : `expires in ${duration(ttl * 1_000)}`;
+    const { ttl, lease } = await fetchJson(`/v1/ttl/${path}`, { signal });
+    return ttl === null ? "no TTL" : `expires in ${duration(ttl * 1_000)}${lease ? ` unless lease ${lease} is renewed` : ""}`;
   } catch {
     return "TTL unknown";
   }

@@ -6,17 +6,17 @@ An unknown field is refused: a misspelt condition must not become an uncondition
 
 from __future__ import annotations
 
-from typing import Any
-
 import msgspec
 from aiohttp import web
 
 from kvstore.api.rest.arguments import decode_name, query_of, segment_of, session_of, timeout_of, ttl_ms_of
-from kvstore.api.rest.body import BodyReader, decode_body, decode_json
+from kvstore.api.rest.body import BodyReader, decode_document
 from kvstore.api.rest.call import Call
 from kvstore.api.rest.conditions import refuse_conditions, with_ttl
-from kvstore.api.rest.encoding import Format, document, format_of, found_json, found_msgpack
+from kvstore.api.rest.encoding import Format, document, format_of
+from kvstore.api.rest.fence import fence_in
 from kvstore.api.rest.kv import mismatch
+from kvstore.api.rest.txn_document import result_document
 from kvstore.base.errors import Invalid, TooLarge
 from kvstore.base.limits import Limits
 from kvstore.base.operations import (
@@ -25,7 +25,6 @@ from kvstore.base.operations import (
     BatchOperation,
     Cas,
     Delete,
-    Found,
     Get,
     Mismatch,
     Put,
@@ -34,7 +33,7 @@ from kvstore.base.operations import (
 )
 from kvstore.service.protocol import DataService
 
-BATCH_PARAMETERS = frozenset({"timeout_ms"})
+BATCH_PARAMETERS = frozenset({"fence", "timeout_ms"})
 _REVISION_MAX = (1 << 63) - 1
 
 
@@ -73,10 +72,6 @@ class PackedBatch(msgspec.Struct, forbid_unknown_fields=True):
     operations: list[PackedOperation]
 
 
-_decode_json = msgspec.json.Decoder(JsonBatch).decode
-_decode_msgpack = msgspec.msgpack.Decoder(PackedBatch).decode
-
-
 class BatchEndpoint:
     def __init__(self, service: DataService, *, limits: Limits, bodies: BodyReader) -> None:
         self._service = service
@@ -88,37 +83,26 @@ class BatchEndpoint:
         query = query_of(request, BATCH_PARAMETERS)
         refuse_conditions(request)
         timeout_ms = timeout_of(request, query, self._limits)
-        session = session_of(request, keyspace)
+        session, fence = session_of(request, keyspace), fence_in(query)
         body = await self._bodies.read(request, self._limits.request_bytes_max, "batch")
         operations = decode_batch(body, request.content_type, self._limits)
-        result = await Call(self._service, request, keyspace, timeout_ms).write(Batch(session.seq, operations), session)
+        call, batch = Call(self._service, request, keyspace, timeout_ms), Batch(session.seq, operations)
+        result = await (call.write(batch, session) if fence is None else call.write_as_txn(batch, session, fence))
         if type(result) is Mismatch:
             raise mismatch(result)
         assert type(result) is BatchDone, f"a batch was answered by {type(result).__name__}"
         assert len(result.results) == len(operations)
-        shape = found_json if format_of(request) is Format.JSON else found_msgpack
+        packed = format_of(request) is Format.MSGPACK
         return document(
             request,
-            {"revision": result.revision, "results": [_result(one, shape) for one in result.results]},
+            {"revision": result.revision, "results": [result_document(one, packed=packed) for one in result.results]},
             etag=result.revision,
         )
 
 
-def _result(result: int | Found | None, shape: Any) -> dict[str, Any] | None:
-    if type(result) is int:
-        return {"revision": result}
-    return None if result is None else shape(result)
-
-
 def decode_batch(body: bytes, content_type: str, limits: Limits) -> list[BatchOperation]:
     """Decode and validate a batch. Raises only Invalid or TooLarge."""
-    given: list[JsonOperation | PackedOperation]
-    if content_type in ("application/msgpack", "application/x-msgpack", "application/vnd.msgpack"):
-        given = list(decode_body(_decode_msgpack, body, "batch").operations)
-    elif content_type in ("application/json", "application/octet-stream"):  # the latter: no Content-Type
-        given = list(decode_json(_decode_json, body, "batch").operations)
-    else:
-        raise Invalid(f"Content-Type must be application/json or application/msgpack, not {content_type[:64]!r}")
+    given = decode_document(body, content_type, "batch", json=JsonBatch, packed=PackedBatch).operations
     if not given:
         raise Invalid("the batch is empty")
     if len(given) > limits.batch_operations_max:

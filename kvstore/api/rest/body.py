@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import codecs
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 from aiohttp import web
@@ -45,6 +45,15 @@ def decode_json(decode: Callable[[bytes], _T], data: bytes, what: str) -> _T:
     if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) or 0 in data[:2]:
         raise Invalid(f"malformed {what}: it looks like UTF-16 or UTF-32; send JSON as UTF-8")
     return decode_body(decode, data.removeprefix(codecs.BOM_UTF8), what)
+
+
+def decode_document(data: bytes, content_type: str, what: str, *, json: Any, packed: Any) -> Any:
+    """Decode a body as the type `json` or `packed`, according to its Content-Type."""
+    if content_type in ("application/msgpack", "application/x-msgpack", "application/vnd.msgpack"):
+        return decode_body(msgspec.msgpack.Decoder(packed).decode, data, what)
+    if content_type in ("application/json", "application/octet-stream"):  # the latter: no Content-Type
+        return decode_json(msgspec.json.Decoder(json).decode, data, what)
+    raise Invalid(f"Content-Type must be application/json or application/msgpack, not {content_type[:64]!r}")
 
 
 def permission(bytes_max: int) -> Callable[[web.Request], Awaitable[web.StreamResponse | None]]:

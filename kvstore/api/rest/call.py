@@ -8,10 +8,12 @@ from aiohttp import web
 
 from kvstore.api.identity import caller_of
 from kvstore.api.rest.arguments import Session
+from kvstore.api.rest.fence import Fence, fenced, unfenced
 from kvstore.api.rest.problems import raise_failure
 from kvstore.base.errors import Timeout
-from kvstore.base.operations import Failure, Mutation, ReadOperation, Result
+from kvstore.base.operations import Batch, BatchDone, Failure, LeasedPut, Mismatch, Mutation, Put, ReadOperation, Result
 from kvstore.base.stream import LINEARIZABLE
+from kvstore.service.commit.batches import as_txn, batch_result
 from kvstore.service.protocol import DataService
 
 
@@ -41,7 +43,12 @@ class Call:
             self.headers = {"Kv-Applied-Index": str(applied), "Kv-Age-Ms": str(age_ms)}
         return single(results)
 
+    def half_spent(self) -> bool:
+        now = asyncio.get_running_loop().time()
+        return self._deadline is not None and now > self._deadline - self._timeout_ms / 2_000
+
     async def write(self, operation: Mutation, session: Session) -> Result:
+        self._deadline = self._deadline or asyncio.get_running_loop().time() + self._timeout_ms / 1_000
         results = await self._service.execute(
             self._keyspace,
             [operation],
@@ -51,6 +58,18 @@ class Call:
             issued_at=session.issued_at,
         )
         return single(results)
+
+    async def write_as_txn(
+        self, batch: Batch, session: Session, fence: Fence | None, lease: int = 0
+    ) -> BatchDone | Mismatch:
+        """Apply a batch behind a fence, or with its puts attached to a lease. Only a Txn can express these."""
+        txn = as_txn(batch)
+        if lease:
+            txn.then = [LeasedPut(0, one.key, one.value, lease) if isinstance(one, Put) else one for one in txn.then]
+        done = batch_result(batch, unfenced(await self.write(fenced(txn, fence), session), fence))
+        if isinstance(done, Mismatch):
+            return done
+        return BatchDone(max([one for one in done.results if isinstance(one, int)], default=0), done.results)
 
 
 def single(results: list[Result]) -> Result:

@@ -41,21 +41,24 @@ from kvstore.api.rest.encoding import (
     found_json,
     found_msgpack,
 )
-from kvstore.base.errors import Conflict, NotFound
+from kvstore.api.rest.fence import Fence, fence_in
+from kvstore.api.rest.snapshot_argument import snapshot_in
+from kvstore.base.errors import Conflict, Invalid, NotFound
 from kvstore.base.limits import Limits
-from kvstore.base.operations import Found, Get, GetAt, Mismatch, Mutation
+from kvstore.base.operations import Batch, BatchDone, Cas, Delete, Found, Get, GetAt, Mismatch, Put
 from kvstore.service.protocol import DataService
 
-READ_PARAMETERS = frozenset({"consistency", "max_staleness_ms", "revision", "timeout_ms"})
-WRITE_PARAMETERS = CONDITION_PARAMETERS | {"timeout_ms"}
-PUT_PARAMETERS = WRITE_PARAMETERS | {"ttl"}
+READ_PARAMETERS = frozenset({"consistency", "max_staleness_ms", "revision", "snapshot", "timeout_ms"})
+WRITE_PARAMETERS = CONDITION_PARAMETERS | {"fence", "timeout_ms"}
+PUT_PARAMETERS = WRITE_PARAMETERS | {"ttl", "lease"}
 _encode_json = msgspec.json.Encoder().encode
 
 
 class KeyEndpoint:
     """Single-key handlers."""
 
-    def __init__(self, service: DataService, *, limits: Limits, bodies: BodyReader) -> None:
+    def __init__(self, service: DataService, *, limits: Limits, bodies: BodyReader, cluster_id: str) -> None:
+        self._cluster_id = cluster_id
         self._service = service
         self._limits = limits
         self._bodies = bodies
@@ -66,7 +69,9 @@ class KeyEndpoint:
         staleness = staleness_of(query)
         revision = integer_in(query, "revision", 0, low=1, high=INT64_MAX)
         call = Call(self._service, request, keyspace, timeout_of(request, query, self._limits))
-        found = await call.read(GetAt(0, key, revision) if revision else Get(0, key), staleness)
+        if snapshot := snapshot_in(query, self._service, self._cluster_id, keyspace):
+            revision = snapshot.revision_of(key)
+        found = await call.read(GetAt(0, key, revision) if revision or snapshot else Get(0, key), staleness)
         while type(found) is int:  # a shard searches only part of its history per read
             found = await call.read(GetAt(0, key, found), staleness)
         if found is None:
@@ -87,13 +92,16 @@ class KeyEndpoint:
     async def put(self, request: web.Request) -> web.Response:
         keyspace, key = address_of(request)
         query = query_of(request, PUT_PARAMETERS)
-        ttl_ms = ttl_in(query)
+        ttl_ms, fence = ttl_in(query), fence_in(query)
+        lease = integer_in(query, "lease", 0, low=1, high=INT64_MAX)
+        if lease and ttl_ms:
+            raise Invalid("specify either ttl or lease")
         expected = expected_of(request, query)
         session = session_of(request, keyspace)
-        timeout_ms = timeout_of(request, query, self._limits)
+        call = Call(self._service, request, keyspace, timeout_of(request, query, self._limits))
         value = await self._bodies.read(request, self._limits.value_bytes_max, "value")
         operation = with_ttl(conditional_put(session.seq, key, value, expected), ttl_ms)
-        revision = await self._mutate(request, keyspace, operation, timeout_ms=timeout_ms, session=session)
+        revision = await _write(call, operation, session, fence, lease)
         return document(request, {"revision": revision}, etag=revision)
 
     async def delete(self, request: web.Request) -> web.Response:
@@ -102,19 +110,22 @@ class KeyEndpoint:
         expected = expected_of(request, query)
         session = session_of(request, keyspace)
         operation = conditional_delete(session.seq, key, expected)
-        revision = await self._mutate(
-            request, keyspace, operation, timeout_ms=timeout_of(request, query, self._limits), session=session
-        )
+        call = Call(self._service, request, keyspace, timeout_of(request, query, self._limits))
+        revision = await _write(call, operation, session, fence_in(query))
         return document(request, {"deleted": revision > 0, "revision": revision})
 
-    async def _mutate(
-        self, request: web.Request, keyspace: str, operation: Mutation, *, timeout_ms: int, session: Session
-    ) -> int:
-        result = await Call(self._service, request, keyspace, timeout_ms).write(operation, session)
-        if type(result) is Mismatch:
-            raise mismatch(result)
-        assert type(result) is int, f"a write was answered by {type(result).__name__}"
-        return result
+
+async def _write(call: Call, write: Put | Cas | Delete, session: Session, fence: Fence | None, lease: int = 0) -> int:
+    if fence is None and not lease:
+        result = await call.write(write, session)
+    else:
+        batch = Batch(session.seq, [msgspec.structs.replace(write, seq=0)])
+        done = await call.write_as_txn(batch, session, fence, lease)
+        result = done.revision if isinstance(done, BatchDone) else done
+    if type(result) is Mismatch:
+        raise mismatch(result)
+    assert type(result) is int, f"a write was answered by {type(result).__name__}"
+    return result
 
 
 def mismatch(result: Mismatch) -> Conflict:

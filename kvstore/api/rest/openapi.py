@@ -13,7 +13,9 @@ from kvstore import __version__
 from kvstore.api.rest.arguments import IDEMPOTENCY_KEY_CHARS_MAX, NAME_PATTERN, STALENESS_MS_DEFAULT, STALENESS_MS_MAX
 from kvstore.api.rest.openapi_schemas import BACKUP, JSON, MSGPACK, RAW, TTL, reference, schemas
 from kvstore.base.errors import CODES, Code
+from kvstore.base.lease_operations import LEASE_PAGE_MAX
 from kvstore.base.limits import DEADLINE_MS_DEFAULT, KEY_BYTES_MAX, LONG_KEY_BYTES_MAX, ROUTES_WAIT_MS_MAX, Limits
+from kvstore.base.snapshot_operations import SNAPSHOT_TTL_MS, SNAPSHOT_TTL_MS_MAX, SNAPSHOT_TTL_MS_MIN
 
 Json = dict[str, Any]
 
@@ -78,6 +80,7 @@ def _path_parameters() -> Json:
             "Slashes need no encoding.",
         ),
         "shard": _path("id", {**_POSITIVE, "maximum": _REVISION_MAX}, "Shard id."),
+        "leaseId": _path("id", {**_POSITIVE, "maximum": _REVISION_MAX}, "Lease id."),
         "operator": _path("id", {**_POSITIVE, "maximum": _REVISION_MAX}, "Operator id."),
         "keyspaceName": _path("name", {"type": "string", "pattern": NAME_PATTERN}, "The keyspace's name."),
         "credential": _path("name", {"type": "string", "pattern": NAME_PATTERN}, "A credential's name."),
@@ -144,10 +147,24 @@ def _query_parameters(limits: Limits) -> Json:
 def _data_parameters(limits: Limits) -> Json:
     revision = {**_POSITIVE, "maximum": _REVISION_MAX}
     flag = {"type": "boolean", "default": False}
+    kept = {"minimum": SNAPSHOT_TTL_MS_MIN, "default": SNAPSHOT_TTL_MS, "maximum": SNAPSHOT_TTL_MS_MAX}
+    snapshot_ttl = {"type": "number", **{name: ms // 1_000 for name, ms in kept.items()}}
     return {
+        "snapshot": _query("snapshot", {"type": "string"}, "Read as of the snapshot with this token."),
+        "snapshotTtl": _query("ttl", snapshot_ttl, "Seconds that the snapshot lasts without a renewal."),
+        "backupRevision": _query("revision", {**revision, "minimum": 0}, "Read as of this revision of a snapshot."),
         "ttl": _query("ttl", TTL, "Seconds until the key expires. Without it, the key's TTL is removed."),
         "newTtl": {**_query("ttl", TTL, "Seconds from now until the key expires."), "required": True},
         "incrTtl": _query("ttl", TTL, "Seconds until the key expires, if this request creates it."),
+        "lease": _query("lease", revision, "Delete the key when this lease ends. Without it, the key is detached."),
+        "leaseTtl": {**_query("ttl", TTL, "Seconds that the lease lasts without a renewal."), "required": True},
+        "leaseKeys": _query("keys", flag, "Include a page of the attached keys."),
+        "leaseLimit": _query("limit", {**_POSITIVE, "maximum": LEASE_PAGE_MAX}, "Maximum leases or keys per page."),
+        "fence": _query(
+            "fence",
+            {"type": "string", "pattern": r"^[0-9]{1,19}:[\s\S]"},
+            "TOKEN:KEY. Write only while the create revision of KEY is TOKEN.",
+        ),
         "delta": _query("delta", {**revision, "minimum": -_REVISION_MAX - 1, "default": 1}, "The amount to add."),
         "revision": _query("revision", revision, "Read the key as of this revision."),
         "keysOnly": _query("keys_only", flag, "Omit the values."),
@@ -283,13 +300,24 @@ def _paths(limits: Limits) -> Json:
         "/v1/kv/{keyspace}": _range_operations(),
         "/v1/batch/{keyspace}": {
             "post": _operation(
-                "batch", "data", "Run several operations atomically within one shard.",
-                parameters=("keyspace", "timeout", "idempotencyKey", "issuedAt"),
+                "batch", "data", "Run several operations atomically.",
+                parameters=("keyspace", "fence", "timeout", "idempotencyKey", "issuedAt"),
                 body={JSON: {"schema": reference("Batch")}, MSGPACK: {"schema": {}}},
-                success={"200": _document("All operations were applied at one revision.", "BatchDone", "ETag")},
+                success={"200": _document("All operations were applied.", "BatchDone", "ETag")},
                 codes=_WRITE_CODES,
             )
         },
+        "/v1/txn/{keyspace}": {
+            "post": _operation(
+                "txn", "data", "Atomically apply `then` if all conditions hold, and `else` otherwise.",
+                parameters=("keyspace", "fence", "timeout", "idempotencyKey", "issuedAt"),
+                body={JSON: {"schema": reference("Txn")}, MSGPACK: {"schema": {}}},
+                success={"200": _document("One branch was applied; `succeeded` says which.", "TxnDone")},
+                codes=_WRITE_CODES,
+            )
+        },
+        **_lease_operations(),
+        "/v1/snapshots/{keyspace}": _snapshot_operations(),
         **_ttl_and_counter_operations(),
         **_history_operations(),
         **_backup_operations(),
@@ -300,6 +328,44 @@ def _paths(limits: Limits) -> Json:
     }  # fmt: skip
 
 
+def _lease_operations() -> Json:
+    def operation(identifier: str, summary: str, result: str, *parameters: str) -> Json:
+        return _operation(
+            identifier, "data", summary, parameters=("keyspace", *parameters, "timeout"),
+            success={"200": _document("Done.", result)}, codes=_WRITE_CODES,
+        )  # fmt: skip
+
+    once, page = ("idempotencyKey", "issuedAt"), ("leaseLimit", "cursor")
+    return {
+        "/v1/leases/{keyspace}": {
+            "post": operation("grantLease", "Grant a lease.", "LeaseGranted", "leaseTtl", *once),
+            "get": operation("listLeases", "List one page of the caller's leases.", "LeasePage", *page),
+        },
+        "/v1/leases/{keyspace}/{id}": {
+            "get": operation("inspectLease", "Read a lease.", "Lease", "leaseId", "leaseKeys", *page),
+            "delete": operation("revokeLease", "End a lease and delete its keys.", "LeaseRevoked", "leaseId", *once),
+        },
+        "/v1/leases/{keyspace}/{id}/renew": {
+            "post": operation("renewLease", "Restart a lease's TTL.", "LeaseGranted", "leaseId")
+        },
+    }
+
+
+def _snapshot_operations() -> Json:
+    def operation(identifier: str, summary: str, *parameters: str, new: bool = False) -> Json:
+        return _operation(
+            identifier, "data", summary, parameters=("keyspace", *parameters, "timeout"),
+            body=None if new else {JSON: {"schema": reference("Snapshot")}},
+            success={"200": _document("Done.", "Snapshot" if new else "Ttl")}, codes=(*_WRITE_CODES, Code.COMPACTED),
+        )  # fmt: skip
+
+    return {
+        "post": operation("takeSnapshot", "Take a snapshot.", "prefix", "start", "end", "snapshotTtl", new=True),
+        "put": operation("renewSnapshot", "Restart a snapshot's TTL.", "snapshotTtl"),
+        "delete": operation("releaseSnapshot", "Release a snapshot."),
+    }
+
+
 def _key_operations(limits: Limits) -> Json:
     revisions = ("ETag", "Kv-Mod-Revision", "Kv-Create-Revision", "Kv-Version", "Kv-Applied-Index", "Kv-Age-Ms")
     headers = {name: {"$ref": f"#/components/headers/{name}"} for name in revisions}
@@ -308,9 +374,10 @@ def _key_operations(limits: Limits) -> Json:
         "headers": headers,
         "content": {RAW: {"schema": {}}, JSON: {"schema": reference("KeyValue")}, MSGPACK: {"schema": {}}},
     }
-    read = ("keyspace", "key", "revision", "consistency", "staleness", "timeout", "ifMatchRead", "ifNoneMatchRead")
+    read = ("keyspace", "key", "revision", "consistency", "staleness", "timeout", "ifMatchRead", "ifNoneMatchRead",
+            "snapshot")  # fmt: skip
     write = ("keyspace", "key", "expect", "expectBase64", "timeout", "ifMatch", "ifNoneMatch", "idempotencyKey",
-             "issuedAt")  # fmt: skip
+             "issuedAt", "fence")  # fmt: skip
     not_modified = {"description": "The key's ETag matches If-None-Match.", "headers": headers}
     return {
         "get": _operation(
@@ -326,7 +393,7 @@ def _key_operations(limits: Limits) -> Json:
         ),
         "put": _operation(
             "put", "data", f"Set a key; the body is the value, up to {limits.value_bytes_max} bytes.",
-            parameters=(*write, "ttl"),
+            parameters=(*write, "ttl", "lease"),
             body={RAW: {"schema": {"maxLength": limits.value_bytes_max}}},
             success={"200": _document("The write is durable on a majority of replicas.", "PutDone", "ETag")},
             codes=_WRITE_CODES,
@@ -345,9 +412,9 @@ def _range_operations() -> Json:
         "get": _operation(
             "scan", "data", "List one page of a range in key order. Each page is a separate snapshot.",
             parameters=("keyspace", "prefix", "start", "end", "scanLimit", "cursor", "reverse", "consistency",
-                        "staleness", "keysOnly", "count", "timeout"),
+                        "staleness", "keysOnly", "count", "snapshot", "timeout"),
             success={"200": _document("A page, or a count.", "ScanResult", "Kv-Applied-Index", "Kv-Age-Ms")},
-            codes=_DATA_CODES,
+            codes=(*_DATA_CODES, Code.COMPACTED),
         ),
         "delete": _operation(
             "deleteRange", "data", "Delete one page of a range or prefix. Repeat with the cursor to continue.",
@@ -426,9 +493,9 @@ def _backup_operations() -> Json:
         "/v1/shards/{id}/backup": {
             "get": _operation(
                 "backupShard", "cluster", "Stream a snapshot of a shard or part of it. See docs/backup.md.",
-                parameters=("shard", "start", "end"),
+                parameters=("shard", "start", "end", "backupRevision"),
                 success={"200": {"description": "A stream of frames.", "content": {BACKUP: {"schema": {}}}}},
-                codes=(*_ADMIN_CODES, Code.STALE_ROUTE),
+                codes=(*_ADMIN_CODES, Code.COMPACTED),
             )
         },
     }  # fmt: skip

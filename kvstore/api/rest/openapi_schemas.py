@@ -8,8 +8,9 @@ from typing import Any
 import msgspec
 
 from kvstore.api.rest.arguments import NAME_PATTERN
+from kvstore.api.rest.txn_document import NUMBERS, OPERATORS
 from kvstore.base.errors import REASONS, Code, Retry
-from kvstore.base.limits import LONG_KEY_BYTES_MAX, TTL_MS_MAX, Limits
+from kvstore.base.limits import LONG_KEY_BYTES_MAX, TTL_MS_MAX, TXN_OPERATIONS_MAX, Limits
 from kvstore.base.policy_document import DURATION_SECONDS_MAX, NewCredential, PolicyDocument, Rotation
 from kvstore.meta.desired_state import FACTOR_PREFIX
 from kvstore.meta.settings import Thresholds
@@ -55,6 +56,8 @@ def schemas(limits: Limits) -> Json:
     return {
         **_data_schemas(),
         **_batch_schemas(limits),
+        **_txn_schemas(limits),
+        **_lease_schemas(),
         **_credential_schemas(),
         **_cluster_schemas(limits),
         "Defrag": _object(
@@ -104,7 +107,7 @@ def _data_schemas() -> Json:
         "KeyOnly": {**_object(revisions, key), **_one_of(*key)},
         "Counted": _object({"count": _COUNT, "cursor": cursor}),
         "ScanResult": {"oneOf": [reference("Page"), reference("Counted")]},
-        "Ttl": _object({"ttl": ttl}),
+        "Ttl": _object({"ttl": ttl}, {"lease": _COUNT}),
         "TtlDone": _object({"ttl": ttl, "revision": _COUNT}),
         "IncrDone": _object({"value": {"type": "integer"}, "revision": _COUNT}),
         "HistoryPage": _object(
@@ -114,6 +117,7 @@ def _data_schemas() -> Json:
                 "compacted": {**_COUNT, "description": "Changes up to this revision are no longer retained."},
             }
         ),
+        "Snapshot": _object({"snapshot": _TEXT}),
         "WatchBody": _object({}, {"resume": {"type": ["string", "null"]}}),
         "Restored": _object({"revision": _COUNT}, {"end": _TEXT, "end_base64": _BASE64}),
         "RangeDeleted": _object({"deleted": _COUNT, "revision": _COUNT, "cursor": cursor}),
@@ -168,6 +172,59 @@ def _batch_schemas(limits: Limits) -> Json:
                 },
             }
         ),
+    }
+
+
+def _array(*items: Json) -> Json:
+    return {"type": "array", "items": {"oneOf": list(items)} if len(items) > 1 else items[0]}
+
+
+def _binary(*names: str) -> Json:
+    return {**dict.fromkeys(names, _TEXT), **{f"{name}_base64": _BASE64 for name in names}}
+
+
+def _with_key(required: Json, optional: Json, *rules: Json) -> Json:
+    key = {"key": {**_TEXT, "minLength": 1}, "key_base64": {**_BASE64, "minLength": 4}}
+    return {**_object(required, key | optional), "allOf": [_one_of(*key), *rules]}
+
+
+def _txn_schemas(limits: Limits) -> Json:
+    number, flag = {**_COUNT, "maximum": _REVISION_MAX}, {"type": "boolean"}
+    value, bounds = _binary("value"), _binary("prefix", "start", "end")
+    targets: Json = {**value, **{name: number for name in NUMBERS}, "absent": flag}
+    limit = {**number, "minimum": 1, "maximum": limits.scan_keys_max}
+    operations = map(reference, ("TxnPutOp", "DeleteOp", "GetOp", "ScanOp", "DeleteRangeOp"))
+    branch = {**_array(*operations), "maxItems": TXN_OPERATIONS_MAX}
+    results = _array(
+        {"type": "null"},
+        reference("Found"),
+        _object({"revision": _COUNT}, {"deleted": _COUNT}),
+        _object({"items": _array(reference("KeyValue")), "more": flag}),
+    )
+    failed = {"type": ["integer", "null"], "description": "The index of the first condition that did not hold."}
+    return {
+        "Txn": _object(
+            {}, {"compare": _array(reference("Compare"), reference("RangeIs")), "then": branch, "else": branch}
+        ),
+        "Compare": _with_key({}, {**targets, "op": {"enum": list(OPERATORS)}}, _one_of(*targets)),
+        "RangeIs": _object({"keys": _array(_with_key({"mod_revision": number}, {}))}, bounds),
+        "TxnPutOp": _with_key(
+            {"op": {"const": "put"}}, {**value, "ttl": TTL, "lease": {**number, "minimum": 1}}, _one_of(*value)
+        ),
+        "ScanOp": _object({"op": {"const": "scan"}}, {**bounds, "limit": limit, "reverse": flag}),
+        "DeleteRangeOp": _object({"op": {"const": "delete_range"}}, {**bounds, "all": flag}),
+        "TxnDone": _object({"succeeded": flag, "failed": failed, "results": results}),
+    }
+
+
+def _lease_schemas() -> Json:
+    granted, cursor = {"id": _COUNT, "ttl": TTL}, {"type": ["string", "null"]}
+    lease = {**granted, "remaining": {"type": "number", "description": "Seconds until it expires."}, "owner": _TEXT}
+    return {
+        "LeaseGranted": _object(granted),
+        "Lease": _object(lease, {"keys": _array(_with_key({}, {})), "cursor": cursor}),
+        "LeasePage": _object({"leases": _array(_object(lease)), "cursor": cursor}),
+        "LeaseRevoked": _object({"id": _COUNT, "revoked": {"type": "boolean"}}),
     }
 
 

@@ -11,7 +11,18 @@ import msgspec
 from aiohttp import web
 
 from kvstore.api.rest.encoding import found_json, route_json
-from kvstore.base.errors import CODES, ERRORS, Code, CodeInfo, Conflict, KVError, NotLeader, StaleRoute
+from kvstore.base.errors import (
+    CODES,
+    ERRORS,
+    Code,
+    CodeInfo,
+    Conflict,
+    FenceLost,
+    KVError,
+    NotLeader,
+    StaleRoute,
+    error_type,
+)
 from kvstore.base.operations import Failure, Found, Mismatch
 from kvstore.base.shards import Route
 
@@ -67,7 +78,7 @@ def problem_of(error: KVError) -> ProblemResponse:
     extra: dict[str, Any] = {"reason": error.reason} if error.reason else {}
     headers: dict[str, str] = {}
     detail = error.detail
-    if isinstance(error, Conflict):
+    if isinstance(error, Conflict) and not isinstance(error, FenceLost):
         mismatch = detail if isinstance(detail, Mismatch) else Mismatch(index=0, current=detail)
         extra["index"] = mismatch.index
         extra["current"] = None if mismatch.current is None else found_json(mismatch.current)
@@ -93,7 +104,7 @@ def internal_problem() -> ProblemResponse:
 
 def raise_failure(result: Failure) -> None:
     """Raise the error that a single operation's Failure stands for."""
-    kind = ERRORS.get(Code(result.code)) if result.code in ERRORS else None
+    kind = error_type(Code(result.code), result.reason) if result.code in ERRORS else None
     if kind is None:  # a newer node sent a code that this one does not know
         raise KVError(f"code {result.code}: {result.message}", definite=result.definite)
     raise kind(result.message, definite=result.definite)

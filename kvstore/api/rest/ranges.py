@@ -29,15 +29,17 @@ from kvstore.api.rest.call import single
 from kvstore.api.rest.conditions import refuse_conditions
 from kvstore.api.rest.cursors import Span, encode_cursor, piece_of, prefix_end, rest_of, resume
 from kvstore.api.rest.encoding import Format, document, format_of, item_json, item_msgpack
-from kvstore.base.errors import Invalid, Overloaded, StaleRoute, TooLarge
+from kvstore.api.rest.snapshot_argument import snapshot_in
+from kvstore.base.errors import Invalid, Overloaded, StaleRoute, Timeout, TooLarge
 from kvstore.base.limits import LONG_KEY_BYTES_MAX, Limits
 from kvstore.base.operations import Count, Counted, DeleteRange, Page, RangeDeleted, Scan, ScanKeys
 from kvstore.base.shards import Route
+from kvstore.base.snapshot_operations import ScanAt, SnapshotToken
 from kvstore.base.stream import LINEARIZABLE
 from kvstore.service.protocol import DataService
 
 RANGE_PARAMETERS = frozenset({"prefix", "start", "end", "limit", "cursor", "timeout_ms"})
-SCAN_PARAMETERS = RANGE_PARAMETERS | {"reverse", "keys_only", "count", "consistency", "max_staleness_ms"}
+SCAN_PARAMETERS = RANGE_PARAMETERS | {"reverse", "keys_only", "count", "snapshot", "consistency", "max_staleness_ms"}
 DELETE_PARAMETERS = RANGE_PARAMETERS | {"all"}
 
 FIRST_KEY = b"\0"  # the smallest key; unlike b"", it can be encoded in a cursor
@@ -51,7 +53,8 @@ _Read = tuple[Page | Counted, Span | None, int, int]
 class RangeEndpoint:
     """Paged scans and range deletes."""
 
-    def __init__(self, service: DataService, *, limits: Limits) -> None:
+    def __init__(self, service: DataService, *, limits: Limits, cluster_id: str) -> None:
+        self._cluster_id = cluster_id
         self._service = service
         self._limits = limits
 
@@ -66,6 +69,9 @@ class RangeEndpoint:
         if count and (keys_only or reverse or "limit" in query):
             raise Invalid("count=true cannot be combined with keys_only, reverse or limit")
         span = span_of(query, reverse=reverse)
+        if snapshot := snapshot_in(query, self._service, self._cluster_id, keyspace):
+            start, end = snapshot.bounds(span.start, span.end)
+            span = Span(start=start, end=end)
         service = self._service.acting_for(caller_of(request))
         service.check_range(keyspace, "read", span.start, span.end)
         read = partial(
@@ -76,6 +82,7 @@ class RangeEndpoint:
             limit=limit,
             reverse=reverse,
             staleness=staleness,
+            snapshot=snapshot,
             deadline=_deadline(timeout_ms),
         )
         result: _Read = (Counted(0, None, 0) if count else Page([], None, 0), None, 0, 0)
@@ -136,21 +143,25 @@ class RangeEndpoint:
         limit: int,
         reverse: bool,
         staleness: int,
+        snapshot: SnapshotToken | None,
         deadline: float,
     ) -> _Read:
+        part, revision = span, 0
+        if snapshot:
+            start, end, revision = snapshot.first_part(span.start, span.end, reverse=reverse)
+            part = Span(start=start, end=end)
         for attempt in itertools.count():
-            piece = piece_of(span, self._routes(keyspace), reverse=reverse)
-            scan = kind(0, piece.span.start, piece.span.end, limit, self._limits.scan_bytes_max, reverse)
+            piece = piece_of(part, self._routes(keyspace), reverse=reverse)
+            fields = (0, piece.span.start, piece.span.end, limit, self._limits.scan_bytes_max, reverse)
+            scan = ScanAt(*fields, revision, kind is not Scan) if snapshot else kind(*fields)
             try:
-                results, applied, age_ms = await service.query(
-                    keyspace, [scan], timeout_ms=_left_ms(deadline), max_staleness_ms=staleness
-                )
-                page = single(results)
+                page, applied, age_ms = await _scan(service, keyspace, scan, staleness, deadline)
             except StaleRoute as error:
                 await _replan(attempt, deadline, error)
                 continue
-            assert isinstance(page, Page | Counted), f"a scan was answered by {type(page).__name__}"
-            if not piece.exact(piece_of(span, self._routes(keyspace), reverse=reverse)):
+            if kind is Count and isinstance(page, Page):
+                page = Counted(len(page.items), page.cursor, page.revision)
+            if not piece.exact(piece_of(part, self._routes(keyspace), reverse=reverse)):
                 await _replan(attempt, deadline, StaleRoute())
                 continue
             return page, rest_of(span, piece, page.cursor, reverse=reverse), applied, age_ms
@@ -192,6 +203,20 @@ class RangeEndpoint:
         _, keyspaces, routes = self._service.routes()
         number = keyspaces.get(keyspace)
         return [route for route in routes if route.keyspace == number]
+
+
+async def _scan(
+    service: DataService, keyspace: str, scan: Scan, staleness: int, deadline: float
+) -> tuple[Page | Counted, int, int]:
+    while True:
+        left_ms = _left_ms(deadline)
+        results, applied, age_ms = await service.query(keyspace, [scan], timeout_ms=left_ms, max_staleness_ms=staleness)
+        if (page := single(results)) is not None:  # None: a ScanAt has more history to search
+            assert isinstance(page, Page | Counted), f"a scan was answered by {type(page).__name__}"
+            return page, applied, age_ms
+        if left_ms == 1:
+            raise Timeout("the read did not finish in time; raise timeout_ms", definite=True)
+        await asyncio.sleep(0)
 
 
 async def _count(read: Callable[[Span], Awaitable[_Read]], span: Span, *, until: float) -> _Read:

@@ -10,6 +10,7 @@ from kvstore.api.rest.call import Call
 from kvstore.api.rest.conditions import refuse_conditions
 from kvstore.api.rest.encoding import document
 from kvstore.base.errors import Invalid, NotFound
+from kvstore.base.lease_operations import KeyLease, LeaseTtl
 from kvstore.base.limits import Limits
 from kvstore.base.operations import GetTtl, SetTtl
 from kvstore.service.protocol import DataService
@@ -26,7 +27,13 @@ class TtlEndpoint:
     async def get(self, request: web.Request) -> web.Response:
         keyspace, key = address_of(request)
         timeout_ms = timeout_of(request, query_of(request, _PARAMETERS), self._limits)
-        left_ms = await Call(self._service, request, keyspace, timeout_ms).read(GetTtl(0, key))
+        call = Call(self._service, request, keyspace, timeout_ms)
+        left_ms = await call.read(GetTtl(0, key))
+        if isinstance(left_ms, KeyLease):
+            lease = left_ms.lease
+            left_ms = await call.read(LeaseTtl(0, lease))
+            assert type(left_ms) is int, f"a TTL read returned {type(left_ms).__name__}"
+            return document(request, {"ttl": max(1, left_ms) / 1_000, "lease": lease})
         if left_ms is None:
             raise NotFound("the key does not exist")
         assert type(left_ms) is int, f"a TTL read returned {type(left_ms).__name__}"

@@ -1,0 +1,168 @@
+"""/v1/leases/{keyspace}: grant, list, inspect, renew and revoke."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from base64 import urlsafe_b64encode
+from collections.abc import Mapping
+from hashlib import blake2b
+from typing import Any
+
+from aiohttp import web
+
+from kvstore.api.identity import caller_of
+from kvstore.api.rest.arguments import (
+    INT64_MAX,
+    NO_SESSION,
+    Session,
+    base64_in,
+    decode_name,
+    flag_in,
+    integer,
+    integer_in,
+    query_of,
+    segment_of,
+    session_of,
+    timeout_of,
+    ttl_in,
+)
+from kvstore.api.rest.body import BodyReader
+from kvstore.api.rest.call import Call
+from kvstore.api.rest.conditions import refuse_conditions
+from kvstore.api.rest.encoding import Format, bytes_field, document, format_of
+from kvstore.base.errors import Invalid, KVError, LeaseNotFound, Timeout
+from kvstore.base.lease_operations import (
+    LEASE_PAGE_MAX,
+    GrantLease,
+    InspectLease,
+    KeyLease,
+    LeaseInfo,
+    LeasePage,
+    LeaseRevoked,
+    ListLeases,
+    RenewLease,
+    RevokeLease,
+)
+from kvstore.base.limits import SESSION_BYTES, Limits
+from kvstore.base.operations import GetTtl
+from kvstore.service.protocol import DataService
+
+PAGE_DEFAULT = 100  # each key in another shard than its lease costs one read
+_POLL_SECONDS_MIN, _POLL_SECONDS_MAX = 0.002, 0.1
+
+
+class LeaseEndpoint:
+    def __init__(self, service: DataService, *, limits: Limits, bodies: BodyReader) -> None:
+        self._service = service
+        self._limits = limits
+        self._bodies = bodies
+
+    async def grant(self, request: web.Request) -> web.Response:
+        call, query = await self._begin(request, "ttl")
+        if "ttl" not in query:
+            raise Invalid("?ttl=SECONDS is required")
+        session, ttl_ms = _retryable_session(request), ttl_in(query)
+        # The id selects the shard that stores the result, so a retry must choose the same one.
+        digest = blake2b(session.id + caller_of(request).name.encode(), digest_size=8).digest()
+        lease = 1 + int.from_bytes(digest) % ((1 << 53) - 1)
+        if not await call.write(GrantLease(session.seq, lease, ttl_ms), session):
+            raise Invalid("an earlier request with this Idempotency-Key still has its lease; use a new key")
+        return document(request, {"id": lease, "ttl": ttl_ms / 1_000})
+
+    async def listing(self, request: web.Request) -> web.Response:
+        call, query = await self._begin(request, "limit", "cursor")
+        limit, cursor = _page_in(query)
+        page = LeasePage([], cursor)
+        leases: list[LeaseInfo] = []
+        while page.cursor is not None and len(leases) < limit:
+            result = await call.read(ListLeases(0, page.cursor, limit - len(leases)))
+            assert type(result) is LeasePage, f"a lease listing returned {type(result).__name__}"
+            page = result
+            leases += page.leases
+            if call.half_spent():
+                break
+        return document(request, {"leases": list(map(_lease, leases)), "cursor": _cursor(page.cursor)})
+
+    async def inspect(self, request: web.Request) -> web.Response:
+        call, query = await self._begin(request, "keys", "limit", "cursor")
+        lease, with_keys = _lease_of(request), flag_in(query, "keys")
+        limit, cursor = _page_in(query)
+        info = await call.read(InspectLease(0, lease, limit if with_keys else 0, cursor))
+        if not isinstance(info, LeaseInfo) or not info.left_ms:
+            raise _ended(lease)
+        if not with_keys:
+            return document(request, _lease(info))
+        keys = list(info.keys)
+        for key in info.unverified:
+            attached = await call.read(GetTtl(0, key))
+            if isinstance(attached, KeyLease) and attached.lease == lease:
+                keys.append(key)
+        packed = format_of(request) is Format.MSGPACK
+        listed = [{"key": key} if packed else bytes_field("key", key) for key in sorted(keys)]
+        return document(request, {**_lease(info), "keys": listed, "cursor": _cursor(info.cursor)})
+
+    async def renew(self, request: web.Request) -> web.Response:
+        """Ignores Idempotency-Key: a stored result would report a renewal that did not happen."""
+        call, _ = await self._begin(request)
+        lease = _lease_of(request)
+        ttl_ms = await call.write(RenewLease(0, lease), NO_SESSION)
+        assert type(ttl_ms) is int, f"a renewal returned {type(ttl_ms).__name__}"
+        if not ttl_ms:
+            raise _ended(lease)
+        return document(request, {"id": lease, "ttl": ttl_ms / 1_000})
+
+    async def revoke(self, request: web.Request) -> web.Response:
+        call, _ = await self._begin(request)
+        lease, session = _lease_of(request), _retryable_session(request)
+        revoked = await call.write(RevokeLease(session.seq, lease), session)
+        assert type(revoked) is LeaseRevoked, f"a revocation returned {type(revoked).__name__}"
+        if not revoked.done:
+            await _keys_deleted(call, lease)
+        return document(request, {"id": lease, "revoked": revoked.found})
+
+    async def _begin(self, request: web.Request, *parameters: str) -> tuple[Call, dict[str, bytes]]:
+        query = query_of(request, frozenset({*parameters, "timeout_ms"}))
+        refuse_conditions(request)
+        await self._bodies.require_empty(request)
+        return Call(self._service, request, _keyspace_of(request), timeout_of(request, query, self._limits)), query
+
+
+async def _keys_deleted(call: Call, lease: int) -> None:
+    pause = _POLL_SECONDS_MIN
+    try:
+        while isinstance(info := await call.read(InspectLease(0, lease)), LeaseInfo) and not info.left_ms:
+            await asyncio.sleep(pause)
+            pause = min(2 * pause, _POLL_SECONDS_MAX)
+    except KVError as error:
+        raise Timeout("the lease has ended, but some keys may remain; repeat the request to wait for them") from error
+
+
+def _keyspace_of(request: web.Request) -> str:
+    return decode_name(segment_of(request, 3), "keyspace")
+
+
+def _lease_of(request: web.Request) -> int:
+    return integer(segment_of(request, 4), "a lease id", low=1, high=INT64_MAX)
+
+
+def _retryable_session(request: web.Request) -> Session:
+    session = session_of(request, _keyspace_of(request))
+    return session if session.id else Session(secrets.token_bytes(SESSION_BYTES), seq=1, low=1, issued_at=0)
+
+
+def _page_in(query: Mapping[str, bytes]) -> tuple[int, bytes]:
+    limit = integer_in(query, "limit", PAGE_DEFAULT, low=1, high=LEASE_PAGE_MAX)
+    return limit, base64_in(query, "cursor") if "cursor" in query else b""
+
+
+def _cursor(cursor: bytes | None) -> str | None:
+    return None if cursor is None else urlsafe_b64encode(cursor).rstrip(b"=").decode()
+
+
+def _lease(info: LeaseInfo) -> dict[str, Any]:
+    return {"id": info.lease, "ttl": info.ttl_ms / 1_000, "remaining": info.left_ms / 1_000, "owner": info.owner}
+
+
+def _ended(lease: int) -> LeaseNotFound:
+    return LeaseNotFound(f"there is no lease {lease}")

@@ -1,0 +1,63 @@
+"""POST, PUT and DELETE of /v1/snapshots/{keyspace}: take, renew and release a snapshot."""
+
+from __future__ import annotations
+
+import msgspec
+from aiohttp import web
+
+from kvstore.api.rest.arguments import decode_name, query_of, segment_of, timeout_of, ttl_in
+from kvstore.api.rest.body import BodyReader, decode_json
+from kvstore.api.rest.call import Call
+from kvstore.api.rest.encoding import document
+from kvstore.api.rest.ranges import span_of
+from kvstore.base.limits import Limits
+from kvstore.base.snapshot_operations import (
+    SNAPSHOT_TTL_MS,
+    RenewSnapshot,
+    SnapshotTaken,
+    SnapshotToken,
+    TakeSnapshot,
+    check_snapshot_operation,
+)
+from kvstore.service.protocol import DataService
+
+_PARAMETERS = frozenset({"timeout_ms"})
+
+
+class _Body(msgspec.Struct, forbid_unknown_fields=True):
+    snapshot: str
+
+
+class SnapshotEndpoint:
+    def __init__(self, service: DataService, *, limits: Limits, bodies: BodyReader) -> None:
+        self._service = service
+        self._limits = limits
+        self._bodies = bodies
+
+    async def take(self, request: web.Request) -> web.Response:
+        query = query_of(request, _PARAMETERS | {"prefix", "start", "end", "ttl"})
+        await self._bodies.require_empty(request)
+        span = span_of(query, reverse=False)
+        operation = TakeSnapshot(0, span.start, span.end, ttl_in(query) or SNAPSHOT_TTL_MS)
+        check_snapshot_operation(operation)
+        taken = await self._call(request, query).read(operation)
+        assert type(taken) is SnapshotTaken, f"taking a snapshot returned {type(taken).__name__}"
+        return document(request, {"snapshot": taken.token})
+
+    async def renew(self, request: web.Request) -> web.Response:
+        query = query_of(request, _PARAMETERS | {"ttl"})
+        return await self._keep(request, query, ttl_in(query) or SNAPSHOT_TTL_MS)
+
+    async def release(self, request: web.Request) -> web.Response:
+        return await self._keep(request, query_of(request, _PARAMETERS), 0)
+
+    async def _keep(self, request: web.Request, query: dict[str, bytes], ttl_ms: int) -> web.Response:
+        body = await self._bodies.read(request, self._limits.request_bytes_max, "body")
+        token = decode_json(msgspec.json.Decoder(_Body).decode, body, "body").snapshot
+        position = SnapshotToken.decode(token).position
+        await self._call(request, query).read(RenewSnapshot(0, position.start, position.end, ttl_ms, token))
+        return document(request, {"ttl": ttl_ms / 1_000})
+
+    def _call(self, request: web.Request, query: dict[str, bytes]) -> Call:
+        keyspace = decode_name(segment_of(request, 3), "keyspace")
+        return Call(self._service, request, keyspace, timeout_of(request, query, self._limits))
