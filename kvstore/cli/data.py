@@ -9,11 +9,12 @@ import base64
 import os
 import sys
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
+from urllib.parse import unquote_to_bytes
 
 import click
 
-from kvstore.base.errors import Conflict, KVError
+from kvstore.base.errors import Conflict, FenceLost, KVError
 from kvstore.base.limits import REQUEST_BYTES_MAX
 from kvstore.base.operations import Found, Item, Mismatch
 from kvstore.cli import failure
@@ -22,6 +23,9 @@ from kvstore.cli.failure import CommandFailed
 from kvstore.cli.records import AS_BASE64, field, readable, record, shortened, typed
 from kvstore.cli.render import columns, counted, note, print_json, print_table
 from kvstore.cli.target import Target, kvctl_command, stop, target_of
+
+if TYPE_CHECKING:
+    from kvstore.api.rest.fence import Fence
 
 
 class Bytes(click.ParamType[bytes]):
@@ -55,6 +59,30 @@ BYTES_HELP = "Pass a binary key or value in base64, as in @base64:AAEC."
 ttl_option = click.option(
     "--ttl", type=parse_ttl, metavar="TIME", help="Delete the key after TIME, such as 30, 30s or 5m. [never]"
 )
+LEASE_ID = click.IntRange(1, (1 << 63) - 1)
+lease_option = click.option("--lease", type=LEASE_ID, metavar="ID", help="Delete the key when this lease ends.")
+
+
+def _parse_fence(text: str) -> Fence:
+    from kvstore.api.rest.fence import parse_fence  # deferred, to keep startup fast
+
+    try:
+        return parse_fence(unquote_to_bytes(os.fsencode(text)))
+    except KVError as error:
+        raise ValueError(error.message) from None
+
+
+fence_option = click.option(
+    "--fence",
+    type=_parse_fence,
+    metavar="TOKEN:KEY",
+    help='Write only while this lock is held; otherwise exit with 4. Under kvctl lock, pass "$KVSTORE_FENCE".',
+)
+
+
+def _check_expiry(ttl: float | None, lease: int | None) -> None:
+    if ttl is not None and lease is not None:
+        raise click.UsageError("give either --ttl or --lease")
 
 
 def range_options(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -81,11 +109,16 @@ def check_range(*, prefix: bytes | None, start: bytes | None, end: bytes | None)
 @click.argument("key", type=KEY)
 @click.argument("value", type=VALUE)
 @ttl_option
+@lease_option
+@fence_option
 @kvctl_command
-async def put(target: Target, key: bytes, value: bytes, ttl: float | None) -> None:
+async def put(
+    target: Target, key: bytes, value: bytes, ttl: float | None, lease: int | None, fence: Fence | None
+) -> None:
     """Store VALUE under KEY. If VALUE is -, read it from standard input."""
+    _check_expiry(ttl, lease)
     async with target.client() as client:
-        revision = await client.put(key, value, ttl=ttl)
+        revision = await client.put(key, value, ttl=ttl, lease=lease, fence=fence)
     if target.json:
         print_json({**field("key", key), "revision": revision})
     else:
@@ -127,11 +160,12 @@ async def reading(awaitable: Any) -> Any:
 
 @click.command(epilog=BYTES_HELP)
 @click.argument("key", type=KEY)
+@fence_option
 @kvctl_command
-async def delete(target: Target, key: bytes) -> None:
+async def delete(target: Target, key: bytes, fence: Fence | None) -> None:
     """Delete KEY. Succeeds even if the key does not exist."""
     async with target.client() as client:
-        deleted = await client.delete(key)
+        deleted = await client.delete(key, fence=fence)
     if target.json:
         print_json({**field("key", key), "deleted": deleted})
     else:
@@ -150,6 +184,8 @@ async def delete(target: Target, key: bytes) -> None:
 @click.option("--absent", is_flag=True, help="Only if there is no such key.")
 @click.option("--revision", type=click.IntRange(min=1), metavar="N", help="Only if it was last changed at revision N.")
 @ttl_option
+@lease_option
+@fence_option
 @kvctl_command
 async def cas(
     target: Target,
@@ -159,6 +195,8 @@ async def cas(
     absent: bool,
     revision: int | None,
     ttl: float | None,
+    lease: int | None,
+    fence: Fence | None,
 ) -> None:
     """Compare and set.
 
@@ -166,12 +204,15 @@ async def cas(
     """
     if (expected is not None) + absent + (revision is not None) != 1:
         raise click.UsageError("give exactly one of --expect, --absent and --revision")
+    _check_expiry(ttl, lease)
     condition: dict[str, Any] = {"expected": expected} if expected is not None else {"revision": revision}
     if absent:
         condition = {"absent": True}
     async with target.client() as client:
         try:
-            changed = await client.cas(key, new, ttl=ttl, **condition)
+            changed = await client.cas(key, new, ttl=ttl, lease=lease, fence=fence, **condition)
+        except FenceLost:
+            raise
         except Conflict as conflict:
             raise _conflict(key, conflict) from None
     if target.json:

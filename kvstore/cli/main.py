@@ -21,6 +21,8 @@ KVCTL = {
     "cas": "data:cas",
     "incr": "data:incr",
     "ttl": "ttl:ttl",
+    "txn": "txn:txn",
+    "lease": "lease:lease",
     "scan": "data:scan",
     "count": "data:count",
     "watch": "watch:watch",

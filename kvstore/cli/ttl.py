@@ -31,7 +31,8 @@ if TYPE_CHECKING:
 async def ttl(target: Target, key: bytes, seconds: float | None, remove: bool) -> None:
     """Print, set or remove the time to live of KEY.
 
-    The value and revision do not change. Exits with 3 if the key does not exist.
+    The value and revision do not change. Setting or removing a TTL detaches the key from its lease.
+    Exits with 3 if the key does not exist.
     """
     if remove and seconds is not None:
         raise click.UsageError("give either TIME or --remove")

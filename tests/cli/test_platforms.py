@@ -54,6 +54,7 @@ def test_kvctl_without_uvloop_and_posix(tmp_path: Path) -> None:
         "whoami",
         *("--help", "put a 1", "get a", "cas a 2 --expect 1", "scan", "explain a", "export a.gz", "export ./a.gz"),
         *("incr n", "ttl n 1h", "count", "history a", "watch a --initial --limit 1"),
+        *("txn", "lease grant 1h", "lease list"),
         *("delete a", "import a.gz", "backup folder", "backup b.tar", "backup verify b.tar"),
         *("keyspaces create scratch", "keyspaces delete scratch --yes"),
         *("delete-range --all --yes", "restore b.tar", "top --once", "status", "members", "keyspaces", "shards"),
@@ -70,6 +71,7 @@ def test_kvctl_without_uvloop_and_posix(tmp_path: Path) -> None:
         result = subprocess.run(
             [sys.executable, "-c", WITHOUT_POSIX, *succeeding, *others],
             env=os.environ | {"KVCTL_ENDPOINTS": cluster.endpoints, "KVCTL_TRACEBACK": "1"},
+            input='{"then": [{"op": "get", "key": "a"}]}',
             cwd=tmp_path,
             capture_output=True,
             text=True,
