@@ -94,6 +94,8 @@ _COUNTERS: tuple[tuple[str, str, str], ...] = (
     ("keys_expired", "kvstore_keys_expired", "Keys deleted by their TTL, counted by the leader."),
     ("lock_waits", "kvstore_lock_conflicts", "Operations that met a transaction's lock."),
     ("lock_refusals", "kvstore_lock_refusals", "Operations refused because of a lock; the caller retries them."),
+    ("read_snapshot_retries", "kvstore_read_snapshot_retries", "Failed attempts to lock all shards of a read snapshot."),
+    ("read_snapshots", "kvstore_read_snapshots", "Read snapshots that this node has taken for its callers."),
     ("leases_expired", "kvstore_leases_expired", "Leases that were not renewed in time, counted by the leader."),
     ("watch_events", "kvstore_watch_events", "Events sent to watchers."),
     ("watch_catchups", "kvstore_watch_catchups", "Times a watch read history to catch up."),
@@ -244,6 +246,8 @@ class Metrics:
         self.keys_expired = 0
         self.lock_waits = 0
         self.lock_refusals = 0
+        self.read_snapshot_retries = 0
+        self.read_snapshots = 0
         self.leases_expired = 0
         self.watch_events = 0
         self.watch_catchups = 0

@@ -58,6 +58,7 @@ class Snapshots:
         except KVError:
             keys.clean_up(lambda start, end: ChangePin(0, start, end, 0, pin))
             raise
+        self._shards.environment.metrics.read_snapshots += 1
         return SnapshotTaken(SnapshotToken(pin, origin_of(self._cluster, call.keyspace), position).encode())
 
     async def renew(self, call: Call, request: RenewSnapshot) -> int:
@@ -88,6 +89,7 @@ class _Range:
             try:
                 return await self._lock_together(deadline)
             except Unavailable:
+                self._shards.environment.metrics.read_snapshot_retries += 1
                 pause = max(PAUSE_SECONDS_MAX, self._loop.time() - began)  # writers get at least half of the time
                 if self._loop.time() + pause >= deadline:
                     raise

@@ -19,6 +19,7 @@ from kvstore.base.errors import DamagedRecord
 from kvstore.base.limits import LONG_KEY_BYTES_MAX, SESSION_BYTES, Limits
 from kvstore.base.operations import Batch, DeleteRange, Mutation, Put, Restore, Txn, decode_mutations
 from kvstore.base.shards import ShardDescriptor
+from kvstore.base.snapshot_operations import ChangePin
 from kvstore.base.two_phase import TWO_PHASE, Prepare
 from kvstore.state.maintenance import Step
 
@@ -198,7 +199,7 @@ class DecodedWrite(msgspec.Struct, gc=False, eq=False, frozen=True):
             elif isinstance(operation, Restore):
                 for item in operation.records:
                     _check_key(item.key)
-            elif isinstance(operation, DeleteRange):
+            elif isinstance(operation, DeleteRange | ChangePin):
                 if len(operation.start) > LONG_KEY_BYTES_MAX or len(operation.end) > LONG_KEY_BYTES_MAX:
                     raise DamagedRecord("entry has a range with a bound that is too long")
             elif isinstance(operation, Txn | Prepare):
