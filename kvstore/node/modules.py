@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from kvstore.base.operations import Batch, Txn
+from kvstore.base.snapshot_operations import RenewSnapshot, TakeSnapshot
 from kvstore.service.commit.coordinator import Coordinator
 from kvstore.service.commit.finisher import Finisher
 from kvstore.service.commit.resolver import Resolver
@@ -10,9 +11,10 @@ from kvstore.service.gate import Gate
 from kvstore.service.handlers import Handlers
 from kvstore.service.lease_sweeper import LeaseSweeper
 from kvstore.service.shards import Shards
+from kvstore.service.snapshots import Snapshots
 
 
-def start_modules(shards: Shards, gate: Gate) -> Handlers:
+def start_modules(shards: Shards, gate: Gate, cluster: str) -> Handlers:
     handlers = Handlers(shards)
     # Transactions
     finisher = Finisher(shards)
@@ -26,5 +28,8 @@ def start_modules(shards: Shards, gate: Gate) -> Handlers:
     shards.spawn(LeaseSweeper(shards).run())
 
     # Snapshots
+    snapshots = Snapshots(shards, cluster)
+    handlers.add(TakeSnapshot, snapshots.take)
+    handlers.add(RenewSnapshot, snapshots.renew)
 
     return handlers

@@ -472,7 +472,7 @@ class Node:
         self.exits.push_async_callback(hub.close)
         tasks = Tasks(self.on_fatal)
         self.exits.push_async_callback(tasks.close)
-        handlers = start_modules(Shards(host, environment, router, tasks), gate)
+        handlers = start_modules(Shards(host, environment, router, tasks), gate, cluster)
         return Service(router, self.config.limits, gate, hub=hub, handlers=handlers)
 
     def _make_authorizer(self, router: ShardRouter) -> Authorizer | None:

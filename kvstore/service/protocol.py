@@ -6,9 +6,10 @@ Invariant: `reply` is called exactly once, on the event loop, within the frame's
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Protocol
 
+from kvstore.backup.frames import Attributes, LeaseGrant
 from kvstore.base.events import Event
 from kvstore.base.limits import DEADLINE_MS_DEFAULT
 from kvstore.base.operations import Delete, Get, Mutation, Put, ReadOperation, Result
@@ -218,8 +219,14 @@ class BackupSource(Protocol):
     def chunk(self, number: int) -> bytes | None:
         """Raises SnapshotLost, DamagedRecord."""
 
-    def ttls_ms(self, keys: Sequence[bytes]) -> list[int]:
-        """The time left for each stored key of a chunk; 0 = no TTL. Raises like `chunk`."""
+    async def rewind(self, revision: int) -> None:
+        """Go back to a snapshot's revision before the first read. This may lower `end`. Raises KVError."""
+
+    def attributes(self, keys: Sequence[bytes]) -> Attributes | None:
+        """The TTLs and leases of a chunk's stored keys. Raises like `chunk`."""
+
+    def leases(self) -> Iterator[list[LeaseGrant]]:
+        """The leases whose home is in the range, in steps. Raises like `chunk`."""
 
     def close(self) -> None: ...
 

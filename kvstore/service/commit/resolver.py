@@ -18,7 +18,7 @@ from kvstore.service.shards import Shards
 
 SWEEP_SECONDS = 0.125
 ABANDONED_SECONDS = 2.5  # longer than a coordinator spends on preparing
-UNANCHORED_SECONDS = 0.625  # a snapshot's lock must be gone within a second
+UNANCHORED_SECONDS = 0.75  # a snapshot gives up sooner, and its lock must be gone within a second
 WORK_SECONDS = 2.0  # for one try
 RUNNING_MAX = 1_024
 
