@@ -50,18 +50,16 @@ BUGS = (
         seen="classic (a command that outlives its epoch)",
         patches=(
             Edit(
-                "kvstore.state.shard:ShardState._refusal", "if write.version != self.descriptor.version:", "if False:"
+                "kvstore.state.exactly_once:ExactlyOnce._refusal",
+                "if write.version != self._executor.version:",
+                "if False:",
             ),
             Edit(
-                "kvstore.state.shard:ShardState._apply_in_session",
+                "kvstore.state.exactly_once:ExactlyOnce._apply_in_session",
                 "if executor.start <= key < executor.end:",
                 "if True:",
             ),
-            Edit(
-                "kvstore.state.shard:ShardState._apply_in_session",
-                "executor.execute(operation) if executor.covers(operation) else STALE_ROUTE",
-                "executor.execute(operation)",
-            ),
+            Edit("kvstore.state.dispatch:dispatch", "if not executor.covers(operation):", "if False:"),
         ),
         world=Store("register", ("split", "kill-all", "kill"), {**_BUSY, "flush_ms": 5_000, "nodes": 3}),
     ),
@@ -75,13 +73,13 @@ BUGS = (
                 "if version != self.descriptor.version",
                 "if version != self.descriptor.version and not any(type(one) is Scan for one in operations)",
             ),
-            Edit("kvstore.state.shard:ShardState.read", "not executor.covers(operation)", "False"),
-            Edit("kvstore.state.shard:ShardState.scan", "assert self._executor.covers(operation)", "pass"),
+            Edit("kvstore.state.reader:_execute", "not executor.covers(operation)", "False"),
+            Edit("kvstore.state.reader:scan_page", "assert executor.covers(operation)", "pass"),
             Edit(
-                "kvstore.state.shard:ShardState.scan",
-                "start, end = self._executor.bounds(operation.start, operation.end)",
-                "start, end = self._executor.bounds(operation.start, operation.end)\n"
-                "    start, end = max(start, self._executor.start), min(end, self._executor.end)\n"
+                "kvstore.state.reader:scan_page",
+                "start, end = executor.bounds(operation.start, operation.end)",
+                "start, end = executor.bounds(operation.start, operation.end)\n"
+                "    start, end = max(start, executor.start), min(end, executor.end)\n"
                 "    start = min(start, end)",
             ),
         ),
