@@ -186,8 +186,8 @@ class Batcher:
             return
         assert link.welcome is not None
         operation = pending.operation
-        if type(operation) is Txn and not operation.age:
-            operation.age = max(1, link.stamp_ms(now) - (0 if shape.began is None else int((now - shape.began) * 1000)))
+        if type(operation) is Txn and not operation.age and shape.began is not None:
+            operation.age = max(1, link.stamp_ms(now) - int((now - shape.began) * 1000))
         if link.welcome.history:
             self._frame(link, route, [pending], MUTATION, pending.issued_at, now, fresh=False)
         elif not pending.rechecked:  # the shards may have merged

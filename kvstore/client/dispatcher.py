@@ -24,7 +24,7 @@ from kvstore.client.connection import ConnectionLost, Connector
 from kvstore.client.held import Key, key_of
 from kvstore.client.link import Flight, Link
 from kvstore.client.nodes import Nodes
-from kvstore.client.pending import MUTATION, UNSTAMPED, Pending, is_extended
+from kvstore.client.pending import MUTATION, UNSTAMPED, Pending, is_extended, yields_to_locks
 from kvstore.client.retry import (
     NodeTooOld,
     Pace,
@@ -407,6 +407,8 @@ class Dispatcher:
                     again.append(pending)
                 case Verdict.REROUTE:
                     reroute.append(pending)
+                case Verdict.BACKOFF if isinstance(error, Locked) and yields_to_locks(pending):
+                    self.fail(pending, error)
                 case Verdict.BACKOFF:
                     backoff.append(pending)
         self._again(again)

@@ -53,6 +53,11 @@ class Pending(msgspec.Struct, eq=False):
     error: KVError | None = None  # the latest error
 
 
+def yields_to_locks(pending: Pending) -> bool:
+    """Whether to report a lock instead of resending. Its holder usually invalidates the reads of a `transact` call."""
+    return type(pending.shape) is KeySet and pending.shape.began is not None and not pending.uncertain
+
+
 def is_extended(operation: Any) -> bool:
     """Whether the operation needs version 0.3 on every node."""
     kind = type(operation)
@@ -143,7 +148,7 @@ class KeySet:
         assert keys
         self.keys = keys  # including the starts of ranges
         self.ends = ends  # of ranges
-        self.began = began  # the loop time from which a transaction's age counts; None = when it is sent
+        self.began = began  # the loop time of the `transact` call that this commits, if any
         self.spans = False  # it did not fit the shard of the last attempt
 
     def find(self, routes: RouteTable) -> Route | None:

@@ -19,6 +19,7 @@ from kvstore.client.batch import check_size
 from kvstore.client.dispatcher import StaleAnswer
 from kvstore.client.pending import MUTATION, Pending, Shape
 from kvstore.client.runtime import Runtime
+from kvstore.client.turns import Turns
 
 MANY_WINDOW = 8_192  # operations in flight per get_many or put_many
 MANY_BYTES = 32 * MIB
@@ -30,6 +31,7 @@ class Submitter:
         self.runtime = runtime
         self.dispatcher = runtime.dispatcher
         self.loop = runtime.loop
+        self.turns = Turns(runtime.loop)
         self._timeout = timeout
         self._read_mode_ms = read_mode_ms
 

@@ -1,7 +1,6 @@
 """One call of `transact`: its deadline, its requests to the store, and the decision to run the function again.
 
-Invariant: the function runs again only after the store has responded that a condition failed. An error from the commit,
-           whose outcome may be unknown, always ends the call.
+Invariant: the function runs again only if its commit was not sent or has definitely failed.
 Invariant: neither a result nor an exception that the function computed from stale reads reaches the caller.
 """
 
@@ -13,18 +12,21 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from kvstore.base.errors import Conflict, KVError, Locked, Unavailable
-from kvstore.base.operations import Compare, Condition, Found, Page, Scan, Txn
+from kvstore.base.operations import Compare, Found, Page, Scan, Txn
 from kvstore.base.stream import LINEARIZABLE
 from kvstore.client import ranges
 from kvstore.client.answers import unexpected
 from kvstore.client.conditional import send
 from kvstore.client.fence import Fence, fence_conditions, fence_lost
 from kvstore.client.submitter import Submitter
+from kvstore.client.turns import Turn
 from kvstore.client.workspace import Workspace
 
 ATTEMPT_SECONDS_MIN = 0.001
 PAUSE_SECONDS_MAX = 2.0
 PAUSE_GROWTH = 4.0
+WAIT_SECONDS_MAX = 3_600.0
+PATIENCE = 0.85  # the share of the time left that a call waits for its turn
 
 
 class Contention(Conflict):
@@ -52,7 +54,8 @@ class Call:
         self._began = self._attempt_began = submitter.loop.time()
         self._age = 0
         self._conflicts = 0
-        self._stale: Condition | None = None  # the latest condition that failed
+        self._obstacle = ""  # why the latest attempt did not commit
+        self._turn: Turn | None = None
         self._error: KVError | None = None  # the latest error of a request
 
     async def fetch(self, keys: list[bytes]) -> list[Found | None]:
@@ -71,19 +74,57 @@ class Call:
 
     async def finish(self, workspace: Workspace, raised: Exception | None = None) -> bool:
         """Commit, or only validate the reads if the function raised. Returns False, after a pause, to try again."""
+        queued = False
+        try:
+            queued = raised is None and await self._wait_for_turn(workspace)
+            if not queued and await self._commit(workspace, raised):
+                return True
+        finally:
+            if self._turn is not None and not queued:
+                self.submitter.turns.release(self._turn)
+                self._turn = None
+        if not queued:
+            await self._pause()
+        if self.submitter.dispatcher.closed:
+            raise Unavailable("the client was closed")
+        self._attempt_began = self.submitter.loop.time()
+        return False
+
+    async def _wait_for_turn(self, workspace: Workspace) -> bool:
+        """Returns whether other updates went first. The next attempt then rereads their keys, and does not wait."""
+        if self._turn is not None or not (keys := workspace.updated()):
+            return False
+        turn = self._turn = self.submitter.turns.request(keys, self._began)
+        if turn.granted.done():
+            return False
+        self._obstacle = "other transactions of this client update the same keys"
+        await asyncio.wait([turn.granted], timeout=min(self._time_left() * PATIENCE, WAIT_SECONDS_MAX))
+        return True
+
+    async def _commit(self, workspace: Workspace, raised: Exception | None) -> bool:
         if isinstance(raised, KVError) and (raised is self._error or not raised.definite):
             return True
         txn = Txn(0, [*self._fence, *workspace.conditions()], workspace.operations() if raised is None else [])
         if not txn.conditions and not txn.then:
             return True
         txn.age = self._age
-        with self._request():
+        try:
             done = await send(self.submitter, txn, self._time_left(), began=self._began)
+        except Locked as error:  # definite: after a lost attempt, the dispatcher raises Timeout instead
+            self._obstacle = error.message
+            return False
+        finally:
+            self._age = txn.age
         if done.failed is None:
             return True
         if done.failed < len(self._fence):
             raise fence_lost(self._fence[0])
-        self._age, self._stale = txn.age, txn.conditions[done.failed]
+        stale = txn.conditions[done.failed]
+        place = repr(stale.key) if isinstance(stale, Compare) else f"the range [{stale.start!r}, {stale.end!r})"
+        self._obstacle = f"other writers changed what it read, most recently {place}"
+        return False
+
+    async def _pause(self) -> None:
         self._conflicts += 1
         now = self.submitter.loop.time()
         attempt, elapsed = now - self._attempt_began, now - self._began
@@ -92,17 +133,14 @@ class Call:
         if elapsed + pause + min(2 * attempt, self._timeout / 10) >= self._timeout:
             raise self._timed_out()
         await asyncio.sleep(pause)
-        if self.submitter.dispatcher.closed:
-            raise Unavailable("the client was closed")
-        self._attempt_began = self.submitter.loop.time()
-        return False
 
     @contextmanager
     def _request(self) -> Iterator[None]:
         try:
             yield
         except Locked as error:
-            self._error = Contention(f"the transaction did not commit within {self._timeout:g} s: {error.message}")
+            self._obstacle = error.message
+            self._error = self._timed_out()
             raise self._error from error
         except KVError as error:
             self._error = error
@@ -114,8 +152,7 @@ class Call:
         return left
 
     def _timed_out(self) -> KVError:
-        text, stale = f"the transaction did not commit within {self._timeout:g} s", self._stale
-        if stale is None:
-            return Unavailable(f"{text}: shorten it, or pass a longer timeout=")
-        place = repr(stale.key) if isinstance(stale, Compare) else f"the range [{stale.start!r}, {stale.end!r})"
-        return Contention(f"{text}: other writers changed what it read; attempt {self._conflicts} failed on {place}")
+        text = f"the transaction did not commit within {self._timeout:g} s"
+        if self._obstacle:
+            return Contention(f"{text}: {self._obstacle}")
+        return Unavailable(f"{text}: shorten it, or pass a longer timeout=")

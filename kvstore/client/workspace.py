@@ -109,6 +109,10 @@ class Workspace:
             raise TooLarge(f"a transaction may write at most {TXN_OPERATIONS_MAX} keys and ranges")
 
     # -- committing
+    def updated(self) -> set[bytes]:
+        """The keys that were read and then written."""
+        return self._read.keys() & self._writes.keys()
+
     def operations(self) -> list[TxnOperation]:
         return [*self.range_deletes, *self._writes.values()]
 
