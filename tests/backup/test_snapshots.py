@@ -1,0 +1,237 @@
+"""Snapshots, and the backups and exports that use them, on a running node."""
+
+import asyncio
+import itertools
+import json
+import os
+import random
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+
+import pytest
+
+from kvstore.base.errors import DiskFull, Invalid, Timeout, Unavailable
+from kvstore.base.two_phase import Prepare, Resolve
+from kvstore.cli import backup_run
+from kvstore.cli.failure import CommandFailed
+from kvstore.host import backup_source
+from kvstore.replica.environment import Environment
+from kvstore.service import snapshots
+from kvstore.service.shards import Shards
+from kvstore.testing.local_cluster import ThreadedCluster
+from tests.cli.conftest import Kvctl
+
+NUMBERS = itertools.count()
+ACCOUNTS = [bytes([letter]) for letter in b"abcdefghi"]
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with ThreadedCluster(1) as running:
+        yield running
+
+
+class Bank:
+    """A keyspace of three shards, without history."""
+
+    def __init__(self, cluster, name):
+        self.cluster, self.name, self.ctl = cluster, name, Kvctl(cluster.endpoints[0])
+        self.ctl("keyspaces", "create", name, "--history", "0")
+        self.kv = cluster.sync_client(keyspace=name, timeout=30)
+        self.kv.put_many(dict.fromkeys(ACCOUNTS, "100"))
+        self.split("d")
+        self.split("g")
+
+    def shard_of(self, key):
+        return str([route.id for route in self.kv.routes() if route.start <= key.encode()][-1])
+
+    def split(self, key):
+        self.ctl("shards", "split", self.shard_of(key), "--at", key)
+
+    def back_up(self):
+        return json.loads(self.ctl("backup", "b", "--only", self.name, "-o", "json").stdout)
+
+    def restored(self):
+        self.ctl("restore", "b", "--as", self.name + "-copy")
+        return self.cluster.sync_client(keyspace=self.name + "-copy", timeout=30)
+
+    def transfer(self, source, target):
+        def move(txn):
+            txn.put(source, str(int(txn.get(source)) - 1))
+            txn.put(target, str(int(txn.get(target)) + 1))
+
+        self.kv.transact(move, timeout=30)
+
+    @contextmanager
+    def busy(self):
+        stop = threading.Event()
+
+        def work(rng):
+            while not stop.is_set():
+                self.transfer(*rng.sample(ACCOUNTS, 2))
+
+        with ThreadPoolExecutor(4) as pool:
+            workers = [pool.submit(work, random.Random(seed)) for seed in range(4)]
+            try:
+                yield
+            finally:
+                stop.set()
+        for worker in workers:
+            worker.result()
+
+
+@pytest.fixture
+def bank(cluster, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delattr(os, "nice")  # kvctl runs in the test's process
+    made = Bank(cluster, "k" + str(next(NUMBERS)))
+    with made.kv:
+        yield made
+
+
+@pytest.fixture
+def after_first_piece(monkeypatch):
+    """A list of coroutine functions, which get the backup's run."""
+    actions, take = [], backup_run.BackupRun._take
+
+    async def hooked(run, request):
+        await take(run, request)
+        while actions and run.pieces:
+            await actions.pop()(run)
+
+    monkeypatch.setattr(backup_run, "PARALLEL", 1)
+    monkeypatch.setattr(backup_run.BackupRun, "_take", hooked)
+    return actions
+
+
+def total(reader):
+    return sum(int(item.value) for item in reader.scan())
+
+
+def test_a_view_ignores_later_writes(bank):
+    kv = bank.kv
+    kv.put("e", "100")  # the shards' revisions differ
+    before = list(kv.scan(start="b", end="i"))
+    with kv.snapshot(start="b", end="i") as view:
+        kv.delete_range("c", "h")
+        kv.put("dd", "new")
+        assert (view.get("c"), view.get("dd"), view.count(), view.count(prefix="d")) == (b"100", None, 7, 1)
+        assert list(view.scan(page_keys=2)) == before
+        assert list(view.scan(reverse=True, page_keys=2, limit=6)) == before[:0:-1]
+        with kv.watch(start="b", end="i", resume=view.resume_token) as events:
+            assert next(iter(events)).type == "delete"
+        with pytest.raises(Invalid, match="outside"):
+            view.get("a")
+        with pytest.raises(Invalid, match="beyond"):
+            view.count(end="z")
+    with pytest.raises(RuntimeError, match="not open"):
+        view.get("c")
+
+
+@pytest.mark.slow
+def test_a_backup_during_transfers_splits_and_merges_restores_to_the_same_total(bank, after_first_piece, monkeypatch):
+    async def reshard(run):
+        bank.transfer("a", "i")
+        bank.transfer("b", "h")
+        await run._rest.change("POST", f"/v1/shards/{bank.shard_of('d')}/merge", {})
+        await run._rest.change("POST", f"/v1/shards/{bank.shard_of('e')}/split", {"at": "e"})
+
+    monkeypatch.setattr(backup_source, "OVERLAY_BYTES_MAX", 300)  # pieces end early
+    after_first_piece.append(reshard)
+    with bank.busy():
+        for _ in range(10):
+            with bank.kv.snapshot() as view:
+                assert total(view) == 900
+        exported = bank.ctl("export", "-", "--keyspace", bank.name).stdout
+        assert bank.back_up()["per_shard"] == []
+    assert sum(int(json.loads(line)["value"]) for line in exported.splitlines()) == 900
+    with bank.restored() as copy:
+        assert total(copy) == 900
+
+
+def test_a_resumed_backup_keeps_its_moment_with_ttls_and_leases(bank, after_first_piece):
+    kv, lease = bank.kv, bank.kv.grant_lease(600)
+    kv.put("t", "1", ttl=600)
+    for key in "auv":
+        kv.put(key, "1", lease=lease)
+    rows = map(json.loads, bank.ctl("export", "-", "--keyspace", bank.name).stdout.splitlines())
+    assert [row["key"] for row in rows if row.get("ttl_ms", 0) > 300_000] == list("atuv")
+
+    async def interrupt(run):
+        raise CommandFailed("INTERRUPTED", "stopped")
+
+    after_first_piece.append(interrupt)
+    assert "stopped" in bank.ctl("backup", "b", "--only", bank.name, exit_code=None).stderr
+    kv.put_many({"t": "2", "u": "2"})
+    kv.put("i", "2", ttl=1)
+    bank.ctl("keyspaces", "set", bank.name, "--suspend")
+    summary = bank.back_up()
+    assert (summary["kept"], summary["per_shard"], summary["leases"]) == (1, [], 1)
+    with bank.restored() as copy:
+        assert (copy.get_many(list("itu")), copy.ttl("i")) == ([b"100", b"1", b"1"], None)
+        assert 300 < copy.ttl("t") <= 600
+        copy.revoke_lease(lease)
+        assert copy.get_many(list("atuv")) == [None, b"1", None, None]
+
+
+def test_a_backup_that_loses_its_snapshot_finishes_per_shard(bank, after_first_piece):
+    async def lose(run):
+        await run._snapshots._send("DELETE", run.keyspaces[bank.name])
+        bank.transfer("a", "i")
+
+    after_first_piece.append(lose)
+    assert "only per shard: COMPACTED" in bank.ctl("backup", "b", "--only", bank.name).stderr
+    assert json.loads(bank.ctl("backup", "verify", "b", "-o", "json").stdout)["per_shard"] == [bank.name]
+
+
+def test_a_lock_that_was_not_held_throughout_is_taken_again(bank, monkeypatch):
+    write, attempts, broken = Shards.write, set(), asyncio.Event()
+
+    async def breaking(shards, keyspace, operation, **options):
+        locks = isinstance(operation, Prepare) and operation.txn is None
+        if locks and operation.key:
+            await broken.wait()
+        result = await write(shards, keyspace, operation, **options)
+        if locks:
+            attempts.add(operation.attempt.id)
+            if not broken.is_set():
+                await write(shards, keyspace, Resolve(0, b"", b"d", operation.attempt, None))
+                await asyncio.to_thread(bank.transfer, "a", "i")
+                broken.set()
+        return result
+
+    monkeypatch.setattr(Shards, "write", breaking)
+    monkeypatch.setattr(snapshots, "LOCK_SECONDS", 30)
+    with bank.kv.snapshot() as view:
+        assert (total(view), view.get("a")) == (900, b"99")
+    assert len(attempts) > 1
+
+
+def test_no_lock_is_taken_for_one_shard_or_while_a_shard_is_unavailable(bank, monkeypatch):
+    write, sent = Shards.write, []
+
+    async def failing(shards, keyspace, operation, **options):
+        sent.append(type(operation))
+        if operation.key == b"g":
+            raise Unavailable("no leader is known")
+        return await write(shards, keyspace, operation, **options)
+
+    monkeypatch.setattr(Shards, "write", failing)
+    with bank.kv.snapshot(end="d") as view:
+        assert total(view) == 300
+    with pytest.raises((Unavailable, Timeout)), bank.kv.snapshot(timeout=0.2):
+        pass
+    assert Prepare not in sent
+
+
+def test_a_full_disk_still_allows_a_consistent_backup(bank, after_first_piece, monkeypatch):
+    async def delete(run):
+        bank.kv.delete("i")
+
+    after_first_piece.append(delete)
+    monkeypatch.setattr(Environment, "disk_full", property(lambda _: True, lambda *_: None), raising=False)
+    with pytest.raises(DiskFull):
+        bank.kv.put("a", "1", timeout=4)
+    summary = bank.back_up()
+    assert (summary["records"], summary["per_shard"]) == (len(ACCOUNTS), [])
