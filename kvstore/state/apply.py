@@ -80,6 +80,7 @@ class Executor:
         "_undo",
         "budget",
         "changes",
+        "descriptor",
         "end",
         "expired",
         "fresh_bytes",
@@ -132,6 +133,7 @@ class Executor:
         self.start = descriptor.start
         self.end = descriptor.end
         self.user_bounds = user_bounds(descriptor)
+        self.descriptor = descriptor
         self.version = descriptor.version
 
     def raise_revision(self, revision: int) -> None:

@@ -14,7 +14,6 @@ from typing import Final
 import msgspec
 
 from kvstore.base.errors import Code
-from kvstore.base.footprint import Access
 from kvstore.base.limits import PREPARED_BYTES_MAX
 from kvstore.base.operations import (
     Delta,
@@ -27,10 +26,8 @@ from kvstore.base.operations import (
     Scan,
 )
 from kvstore.base.shards import ShardDescriptor, user_bounds
-from kvstore.base.snapshot_operations import UNSETTLED, ChangePin
-from kvstore.state import pins
+from kvstore.base.snapshot_operations import ChangePin
 from kvstore.state.apply import STALE_ROUTE, Executor
-from kvstore.state.change_log import BLOCK_OVERHEAD_BYTES, ChangeLog
 from kvstore.state.command import (
     BarMerge,
     CommitMerge,
@@ -48,7 +45,8 @@ from kvstore.state.history import History, Settings
 from kvstore.state.leases import Leases
 from kvstore.state.maintenance import Compact, Configure, Expire, ExpireLeases
 from kvstore.state.merge import BUSY, FROZEN, MOVED, NOT_FROZEN, joined, merged, refuses_freeze
-from kvstore.state.reader import NOT_ACTIVATED, read, scan_page
+from kvstore.state.reader import read, scan_page
+from kvstore.state.recorder import Recorder
 from kvstore.state.sessions import Sessions
 from kvstore.state.shard_meta import (
     FOUNDING_INDEX,
@@ -64,8 +62,8 @@ from kvstore.state.shard_meta import (
 )
 from kvstore.state.split import divide, first_members
 from kvstore.state.timers import Timers
-from kvstore.storage.planes import TIMERS, block_key
-from kvstore.storage.protocol import Record, ShardChange, ShardImage
+from kvstore.storage.planes import TIMERS
+from kvstore.storage.protocol import ShardChange, ShardImage
 from raft.types import ConfState
 
 
@@ -78,7 +76,7 @@ class ShardState:
         "_flushed_bytes",
         "_frozen_bytes",
         "_limits",
-        "_observed",
+        "_recorder",
         "_sessions",
         "_store",
         "_taken_in_by",
@@ -89,11 +87,9 @@ class ShardState:
         "descriptor",
         "dirty",
         "group",
-        "history",
         "leases",
         "locks",
         "merging",
-        "observer",
         "stamp",
         "timers",
     )
@@ -122,10 +118,7 @@ class ShardState:
         self.leases = self._executor.leases = Leases(store, self._executor, meta.leases)
         self.locks = self._executor.locks
         self.locks.absorb(meta.locks)
-        self.history = meta.history
-        self.observer: Callable[[Delta | None], None] | None = None
-        """Local to this replica. Gets each entry's changes once it is applied, or None if they were not recorded."""
-        self._observed: list[Delta | None] = []  # of the entry being applied
+        self._recorder = Recorder(self._executor, meta.history)
         self._sessions = Sessions(
             meta.limits, meta.floor, answers_over=meta.answers_over, answer_bytes_over=meta.answer_bytes_over
         )
@@ -172,6 +165,18 @@ class ShardState:
     def settings(self) -> Settings | None:
         """None until the shard is activated."""
         return self._executor.settings
+
+    @property
+    def history(self) -> History | None:
+        return self._recorder.history
+
+    @property
+    def observer(self) -> Callable[[Delta | None], None] | None:
+        return self._recorder.observer
+
+    @observer.setter
+    def observer(self, observer: Callable[[Delta | None], None] | None) -> None:
+        self._recorder.observer = observer
 
     @property
     def writes(self) -> int:
@@ -240,61 +245,29 @@ class ShardState:
         if stamp > self.stamp:
             self.stamp = stamp
         self._executor.begin_entry(self.stamp)
-        self._begin_changes()
+        self._recorder.begin_changes()
         once = ExactlyOnce(self._executor, self._sessions)
         try:
             results = [
                 once.apply(decoded) if decoded.write.session else self._apply_plainly(decoded) for decoded in writes
             ]
-            self._end_changes()
+            self._recorder.end_changes()
         except BaseException:
             self._executor.roll_back()
             self._sessions.roll_back()
-            self._observed.clear()
-            self.stamp, self.history, self._executor.settings = before
+            self.stamp, history, self._executor.settings = before
+            self._recorder.roll_back(history)
             raise
         self._executor.end_entry()
         self._advance(index, term)  # before the irreversible step, so that data and index always agree
         self._sessions.end_entry(self.stamp)
-        while self._observed:
-            delta = self._observed.pop(0)
-            if self.observer is not None:
-                self.observer(delta)
+        self._recorder.publish()
         return results
-
-    def _begin_changes(self) -> None:
-        executor = self._executor
-        settings = executor.settings
-        pinned = self.history is not None and bool(self.history.pins)
-        wanted = settings is not None and (self.observer is not None or settings.retains or pinned)
-        executor.log = ChangeLog(executor.revision, pinned=pinned) if wanted else None
-
-    def _end_changes(self) -> None:
-        """Store the changes since `_begin_changes`. The resulting state must not depend on `observer`."""
-        executor, history = self._executor, self.history
-        log, executor.log = executor.log, None
-        settings, revision = executor.settings, executor.revision
-        if settings is None or history is None:
-            return
-        blocks = [] if log is None else log.blocks()
-        if log is None or not log.complete or not (settings.retains or history.pins):
-            self.history = History.empty(self.descriptor, revision)
-        elif blocks:
-            size = 0
-            for last, data in blocks:
-                executor.put_internal(block_key(self.group, last), Record(data, last, 0, 0))
-                size += len(data) + BLOCK_OVERHEAD_BYTES
-            self.history = history.extended(
-                self.descriptor, settings, after=log.after, upto=revision, stamp=self.stamp, size=size
-            )
-        if log is not None and self.observer is not None and revision > log.after:
-            delta = Delta(history.floors[0][0], history.end, log.after, revision, log.changes)
-            self._observed.append(delta if log.complete else None)
 
     def _maintain(self, command: Maintain) -> None:
         for step in command.steps():
             if isinstance(step, Configure | Compact):
-                self._retain(step)
+                self._recorder.retain(step)
             elif isinstance(step, ExpireLeases):
                 self.leases.expire(step.timers, step.grace_ms)
             elif isinstance(step, Expire):
@@ -304,37 +277,6 @@ class ShardState:
                 timers = self.timers if step.plane == TIMERS else self.leases.timers
                 assert step.plane == timers.plane
                 timers.checkpoint(step.upto, step.elapsed)
-
-    def _retain(self, step: Configure | Compact) -> None:
-        self._end_changes()  # earlier writes of the entry fall under the earlier settings
-        settings = self.settings
-        if isinstance(step, Configure):
-            if settings is None or step.settings.version >= settings.version:
-                self._executor.settings = settings = step.settings
-        elif settings is not None and step.keep_ms is not None:
-            size = min(settings.history_bytes, step.keep_bytes or settings.history_bytes)
-            settings = msgspec.structs.replace(settings, history_ms=step.keep_ms, history_bytes=size)
-        if settings is not None:
-            disk_full = isinstance(step, Compact) and step.keep_bytes > 0
-            self.history = self._history_or_empty().compacted(settings, self.stamp, disk_full=disk_full)
-        self._begin_changes()
-
-    def _change_pin(self, operation: ChangePin) -> int | Failure:
-        if not self._executor.covers(operation):
-            return STALE_ROUTE
-        if self.history is None:
-            return NOT_ACTIVATED
-        self._end_changes()  # pins decide what is recorded
-        changed = pins.changed(self.history.pins, operation, revision=self.revision, stamp=self.stamp)
-        if not isinstance(changed, Failure):
-            self.history = msgspec.structs.replace(self.history, pins=changed)
-        self._begin_changes()
-        if isinstance(changed, Failure):
-            return changed
-        return UNSETTLED if self.locks.blocks([Access(operation.start, operation.end, False)]) else self.revision
-
-    def _history_or_empty(self) -> History:
-        return self.history or History.empty(self.descriptor, self.revision)
 
     def apply_empty(self, index: int, term: int) -> None:
         """Apply a new leader's no-op entry."""
@@ -381,7 +323,7 @@ class ShardState:
         self._flushed_bytes -= right_bytes
         child._frozen_bytes, child._executor.fresh_bytes = self._take_away(right_part)
         self._cut_off.append((child, right_part))
-        self.history = self.history and self.history.narrowed(left)
+        self._recorder.history = self.history and self.history.narrowed(left)
         self._follow(left)
         return child
 
@@ -447,8 +389,8 @@ class ShardState:
         executor = self._executor
         executor.settings = max(filter(None, (self.settings, source.settings)), default=None)
         if executor.settings is not None:
-            history = self._history_or_empty().joined(source._history_or_empty())
-            self.history = history.compacted(executor.settings, max(self.stamp, source.stamp))
+            history = self._recorder.history_or_empty().joined(source._recorder.history_or_empty())
+            self._recorder.history = history.compacted(executor.settings, max(self.stamp, source.stamp))
         lower, higher = sorted((self, source), key=lambda half: half.revision)
         skipped = Delta(*user_bounds(lower.descriptor), lower.revision, higher.revision, [])
         executor.raise_revision(source.revision)
@@ -493,7 +435,7 @@ class ShardState:
         self._check_next(index, term)
         self._advance(index, term)
         self.conf_state = conf_state
-        self.descriptor = descriptor
+        self._follow(descriptor)
 
     def _check_next(self, index: int, term: int) -> None:
         assert index == self.applied_index + 1, f"group {self.group}: entry {index} after {self.applied_index}"
@@ -511,7 +453,7 @@ class ShardState:
         if type(decoded.write) is Maintain:
             self._maintain(decoded.write)
         return [
-            self._change_pin(one) if type(one) is ChangePin else dispatch(self._executor, self._sessions, one)
+            self._recorder.change_pin(one) if type(one) is ChangePin else dispatch(self._executor, self._sessions, one)
             for one in decoded.operations
         ]
 

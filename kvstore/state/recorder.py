@@ -1,0 +1,117 @@
+"""Turns each entry's changes into history, under the shard's retention settings and pins, and reports them to watches.
+
+Invariant: the observer hears of an entry only once it can no longer be rolled back.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import msgspec
+
+from kvstore.base.footprint import Access
+from kvstore.base.operations import (
+    Delta,
+    Failure,
+)
+from kvstore.base.snapshot_operations import UNSETTLED, ChangePin
+from kvstore.state import pins
+from kvstore.state.apply import STALE_ROUTE, Executor
+from kvstore.state.change_log import BLOCK_OVERHEAD_BYTES, ChangeLog
+from kvstore.state.history import History
+from kvstore.state.maintenance import Compact, Configure
+from kvstore.state.reader import NOT_ACTIVATED
+from kvstore.storage.planes import block_key
+from kvstore.storage.protocol import Record
+
+
+class Recorder:
+    __slots__ = ("_executor", "_observed", "history", "observer")
+
+    def __init__(self, executor: Executor, history: History | None) -> None:
+        self._executor = executor
+        self.history = history
+        self.observer: Callable[[Delta | None], None] | None = None
+        """Local to this replica. Gets each entry's changes once it is applied, or None if they were not recorded."""
+        self._observed: list[Delta | None] = []  # of the entry being applied
+
+    def begin_changes(self) -> None:
+        executor = self._executor
+        settings = executor.settings
+        pinned = self.history is not None and bool(self.history.pins)
+        wanted = settings is not None and (self.observer is not None or settings.retains or pinned)
+        executor.log = ChangeLog(executor.revision, pinned=pinned) if wanted else None
+
+    def end_changes(self) -> None:
+        """Store the changes since `begin_changes`. The resulting state must not depend on `observer`."""
+        executor, history = self._executor, self.history
+        log, executor.log = executor.log, None
+        settings, revision = executor.settings, executor.revision
+        if settings is None or history is None:
+            return
+        blocks = [] if log is None else log.blocks()
+        if log is None or not log.complete or not (settings.retains or history.pins):
+            self.history = History.empty(self._executor.descriptor, revision)
+        elif blocks:
+            size = 0
+            for last, data in blocks:
+                executor.put_internal(block_key(self._executor.descriptor.id, last), Record(data, last, 0, 0))
+                size += len(data) + BLOCK_OVERHEAD_BYTES
+            self.history = history.extended(
+                self._executor.descriptor,
+                settings,
+                after=log.after,
+                upto=revision,
+                stamp=self._executor.stamp,
+                size=size,
+            )
+        if log is not None and self.observer is not None and revision > log.after:
+            delta = Delta(history.floors[0][0], history.end, log.after, revision, log.changes)
+            self._observed.append(delta if log.complete else None)
+
+    def retain(self, step: Configure | Compact) -> None:
+        self.end_changes()  # earlier writes of the entry fall under the earlier settings
+        settings = self._executor.settings
+        if isinstance(step, Configure):
+            if settings is None or step.settings.version >= settings.version:
+                self._executor.settings = settings = step.settings
+        elif settings is not None and step.keep_ms is not None:
+            size = min(settings.history_bytes, step.keep_bytes or settings.history_bytes)
+            settings = msgspec.structs.replace(settings, history_ms=step.keep_ms, history_bytes=size)
+        if settings is not None:
+            disk_full = isinstance(step, Compact) and step.keep_bytes > 0
+            self.history = self.history_or_empty().compacted(settings, self._executor.stamp, disk_full=disk_full)
+        self.begin_changes()
+
+    def change_pin(self, operation: ChangePin) -> int | Failure:
+        if not self._executor.covers(operation):
+            return STALE_ROUTE
+        if self.history is None:
+            return NOT_ACTIVATED
+        self.end_changes()  # pins decide what is recorded
+        changed = pins.changed(
+            self.history.pins, operation, revision=self._executor.revision, stamp=self._executor.stamp
+        )
+        if not isinstance(changed, Failure):
+            self.history = msgspec.structs.replace(self.history, pins=changed)
+        self.begin_changes()
+        if isinstance(changed, Failure):
+            return changed
+        return (
+            UNSETTLED
+            if self._executor.locks.blocks([Access(operation.start, operation.end, False)])
+            else self._executor.revision
+        )
+
+    def history_or_empty(self) -> History:
+        return self.history or History.empty(self._executor.descriptor, self._executor.revision)
+
+    def publish(self) -> None:
+        while self._observed:
+            delta = self._observed.pop(0)
+            if self.observer is not None:
+                self.observer(delta)
+
+    def roll_back(self, history: History | None) -> None:
+        self.history = history
+        self._observed.clear()
