@@ -25,6 +25,8 @@ METHODS_OF = (
     "SyncTransaction",
     "Lease",
     "SyncLease",
+    "Snapshot",
+    "SyncSnapshot",
 )
 """Classes listed first, in this order and with their methods."""
 _ANNOTATION = re.compile(r"(: |-> )'([^']*)'")  # matches quoted annotations, but not quoted defaults

@@ -56,11 +56,11 @@ class Call:
         self._conflicts = 0
         self._obstacle = ""  # why the latest attempt did not commit
         self._turn: Turn | None = None
-        self._error: KVError | None = None  # the latest error of a request
+        self._error: KVError | None = None  # the latest error of a read
 
     async def fetch(self, keys: list[bytes]) -> list[Found | None]:
         submitter = self.submitter
-        with self._request():
+        with self._reading():
             results = await submitter.many((submitter.get(key, self._time_left()), 64) for key in keys)
             for result in results:
                 if result is not None and type(result) is not Found:
@@ -68,7 +68,7 @@ class Call:
         return results
 
     async def fetch_page(self, scan: Scan) -> Page:
-        with self._request():
+        with self._reading():
             page: Page = await ranges.step(self.submitter, scan, LINEARIZABLE, self._time_left())
         return page
 
@@ -130,21 +130,24 @@ class Call:
         attempt, elapsed = now - self._attempt_began, now - self._began
         pause = pause_seconds(self._conflicts, attempt, elapsed, self._timeout, self.submitter.runtime.rng)
         # A commit that is in flight at the deadline has an unknown outcome, so stop while failure is certain.
-        if elapsed + pause + min(2 * attempt, self._timeout / 10) >= self._timeout:
+        if elapsed + pause + min(2 * attempt, self._timeout / 5) >= self._timeout:
             raise self._timed_out()
         await asyncio.sleep(pause)
 
     @contextmanager
-    def _request(self) -> Iterator[None]:
+    def _reading(self) -> Iterator[None]:
+        """Report contention if that is what left the read too little time."""
+        last_moment = self._began + self._timeout - self.submitter.loop.time() < self._timeout / 5
         try:
             yield
-        except Locked as error:
-            self._obstacle = error.message
+        except KVError as error:
+            if isinstance(error, Locked):
+                self._obstacle = error.message
+            elif not (isinstance(error, Unavailable) and self._obstacle and last_moment):
+                self._error = error
+                raise
             self._error = self._timed_out()
             raise self._error from error
-        except KVError as error:
-            self._error = error
-            raise
 
     def _time_left(self) -> float:
         if (left := self._began + self._timeout - self.submitter.loop.time()) <= 0:

@@ -52,7 +52,6 @@ async def test_retries_keep_their_age_and_end_with_a_definite_error(monkeypatch)
     [
         (Act.HANG, True, 0, Timeout),
         (Act.HANG, False, 0, Unavailable),
-        (FailEach(Failure(Code.OVERLOADED, "locked", reason="locked")), True, 0, Contention),
         (None, True, 6, Unavailable),
     ],
 )
@@ -70,6 +69,37 @@ async def test_a_commit_error_never_reruns_the_function(fault, writes, seconds, 
         with pytest.raises(kind) as caught:
             await kv.transact(function)
     assert (len(runs), caught.value.definite) == (1, kind is not Timeout)
+
+
+@pytest.mark.parametrize(("first", "kind"), [([], Contention), ([Act.DROP_BEFORE], Timeout)])
+@simulated
+async def test_a_lock_reruns_the_function_unless_an_attempt_was_lost(first, kind):
+    cluster, runs = two_shards(FailEach(Failure(Code.OVERLOADED, "locked", reason="locked"))), []
+    cluster.then(*first)
+    async with client_of(cluster) as kv:
+        with pytest.raises(kind):
+            await kv.transact(lambda txn: runs.append(txn.put("a", "1")))
+    assert (len(runs) == 1) == (kind is Timeout)
+
+
+@simulated
+async def test_updates_take_turns_and_outlast_stuck_or_cancelled_ones(monkeypatch):
+    monkeypatch.setattr(Shard, "_mutate_one", lambda *_: TxnDone(None, []))
+    runs = []
+
+    async def update(number, txn):
+        runs.append(number)
+        await transfer("a", "z", txn)
+        if number == 1 and runs.count(1) == 2:
+            calls[2].cancel()
+            calls[4].cancel()
+            await calls[5]
+
+    async with client_of(two_shards()) as kv:
+        calls = [asyncio.ensure_future(kv.transact(partial(update, number))) for number in range(6)]
+        await asyncio.wait_for(calls[1], 1.5)
+        assert runs[6:] == [1, 3, 5]
+        assert (kv._submitter.turns._held, kv._submitter.turns._waiting) == (set(), [])
 
 
 @pytest.mark.slow

@@ -206,3 +206,13 @@ def test_the_guide(node, kv):
     exec(code.replace('"127.0.0.1:7001"', f"{node.address('n1')!r}, timeout={WAIT}"), names)
     names["kv"].close()
     assert kv.get_many(["alice", "zoe"]) == [b"70", b"30"]
+
+
+async def test_operations_that_must_travel_alone_can_be_concurrent(node, kv):
+    async def read():
+        async with client.snapshot() as view:
+            assert await view.get("a") == await view.get("z")
+
+    async with node.client(timeout=WAIT) as client:
+        batches = [client.batch().put("a", value).put("z", value).commit() for value in "12"]
+        await asyncio.gather(read(), read(), *batches, client.put("b", ""), client.get("b"))
