@@ -108,6 +108,7 @@ class Cluster:
         self.nodes: dict[str, NodeProcess] = {}
         self._ever: dict[str, NodeProcess] = {}  # with those that were removed
         self._number = 0  # of the node that was added last
+        self.split_keys: list[str] = []  # of the workloads that span shards
         self._crashed: list[str] = []  # nodes that had already exited when they were killed or stopped
         names = [f"n{number}" for number in range(1, nodes + 1)]
         known_as = [self.network.addresses(number)[1] for number in range(1, nodes + 1)]

@@ -26,7 +26,7 @@ from jepsen.real.cluster import Cluster, ClusterError
 from jepsen.real.machine import Machine
 from jepsen.real.namespaces import NetworkNamespace
 from jepsen.real.nemeses import NEMESES
-from jepsen.real.nemeses.administration import of_users
+from jepsen.real.nemeses.administration import of_users, split_at
 from jepsen.real.nemeses.base import Attack, Nemesis
 from jepsen.real.outcome import Options, Outcome
 from jepsen.real.router import Router
@@ -40,6 +40,7 @@ from kvstore.base.errors import KVError
 CALL_SECONDS_MAX = 3.0
 RECOVERY_SECONDS_MAX = 60.0
 HEAL_SECONDS_MAX = 90.0
+INITIAL_SPLITS = 2
 FINAL_ATTEMPTS = 20
 PROGRESS_SECONDS = 5.0
 RETRY_SECONDS = 0.2
@@ -127,6 +128,10 @@ class Run:
                 async with self._cluster.client(timeout=30.0) as client:
                     await workload.setup(client)
                 self._say(f"starting workload {name} with {self._options.clients} clients")
+            for workload in self._workloads.values():
+                self._cluster.split_keys += workload.split_keys()
+                for key in workload.split_keys()[:INITIAL_SPLITS]:
+                    await split_at(self._cluster, key)
             nemeses = [one for one in nemeses if not self._is_skipped(one, await one.store_lacks())]
             async with asyncio.TaskGroup() as group:
                 for name, workload in self._workloads.items():
@@ -151,7 +156,7 @@ class Run:
         """Run operations sequentially until the fault phase ends."""
         options = self._options
         process = recorder.process()
-        pause = options.clients / options.rate
+        pause = options.clients / (options.rate * workload.pace)
         rng = random.Random(f"{options.seed} {workload.name} {process}")
         async with self._cluster.client(timeout=CALL_SECONDS_MAX, rng=rng) as client:
             while not self._stopped.is_set():

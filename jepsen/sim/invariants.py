@@ -4,8 +4,8 @@ Violations are reported under these names:
 
     two-leaders  a shard has at most one leader per term
     state        replicas at the same applied index agree on position, revision, timestamp, floor, sessions,
-                 descriptor, members, settings, history index and timer checkpoint; all records, planes, history
-                 blocks and stored results are compared periodically
+                 descriptor, members, settings, locks, history index and timer checkpoint; all records, planes,
+                 history blocks and stored results are compared periodically
     consistency  the store's own consistency check finds no hash mismatch
     ranges       the newest descriptors cover each keyspace without gaps or overlaps; ranges on a node do not
                  overlap; a descriptor's epoch and index determine its range and members
@@ -156,6 +156,8 @@ class InvariantChecker:
             state.settings,
             state.history,
             state.timers.meta,
+            state.locks.meta,
+            state.leases.meta,
         )
         key = replica.group, state.applied_index
         before, other = self._states.setdefault(key, (seen, name))

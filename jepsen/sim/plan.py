@@ -223,7 +223,7 @@ def _slot(options: Swarm, slot: int, seconds_of: Mapping[str, tuple[float, float
 def _steps(options: Swarm, name: str, workload: Workload) -> list[Step]:
     """Draw the client operations, ordered by scheduled start time."""
     rng = random.Random(f"{options.seed} clients {name}")
-    pause = options.clients / options.rate
+    pause = options.clients / (options.rate * workload.pace)
     due = [rng.uniform(0.0, RATE_SPREAD * pause) for _ in range(options.clients)]
     steps: list[Step] = []
     while (at := min(due)) < options.fault_seconds:

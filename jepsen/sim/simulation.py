@@ -16,17 +16,19 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from unittest import mock
 
 from aiohttp import web_app
 
 from jepsen.checker.formats import jsonl
 from jepsen.checker.history import History, pair
 from jepsen.sim.buffers import small_buffers
-from jepsen.sim.cluster import SimCluster, SimulationError
+from jepsen.sim.cluster import SimCluster, SimulationError, until
 from jepsen.sim.end import at_the_end
 from jepsen.sim.faults import FAULTS, Attack, Fault
 from jepsen.sim.faults.administration import split_into
 from jepsen.sim.invariants import InvariantChecker
+from jepsen.sim.leftovers import leftover
 from jepsen.sim.loop import NothingToWaitFor, VirtualLoop
 from jepsen.sim.plan import LAST, Injection, Plan, Step
 from jepsen.sim.ranges import Broken
@@ -36,6 +38,7 @@ from jepsen.workloads.recorder import Recorder
 from kvstore.base.errors import KVError
 from kvstore.base.ids import META_SHARD
 from kvstore.base.shards import user_bounds
+from kvstore.service.commit import resolver
 
 CALL_SECONDS_MAX = 3.0
 SETUP_SECONDS_MAX = 60.0
@@ -156,6 +159,7 @@ class Simulation:
             await cluster.configure_keyspace(self._settings)
         async with contextlib.AsyncExitStack() as exits:
             await self._run_workloads(cluster, invariants, exits)
+        await until(partial(leftover, cluster), seconds=PROGRESS_SECONDS_MAX)
         await self._write_to_each_shard(cluster)
         invariants.check()
         await at_the_end(cluster, invariants)
@@ -171,7 +175,9 @@ class Simulation:
             async with cluster.client(self._plan.rng(f"setup {name}"), timeout=SETUP_SECONDS_MAX) as client:
                 await workload.setup(client)
         await split_into(cluster, self._swarm.shards, self._plan.rng("shards"))
-        await self._attack(cluster, invariants)
+        patience = 0.0 if self._swarm.eager_resolver else resolver.ABANDONED_SECONDS
+        with mock.patch.object(resolver, "ABANDONED_SECONDS", patience):
+            await self._attack(cluster, invariants)
         assert cluster.network.whole, "a partition was not healed"
         assert cluster.network.raft.fair, "a slow or lossy link was not healed"
         cluster.start(*cluster.names)
@@ -249,6 +255,7 @@ class Simulation:
             await self._inject(fault, injection)
 
     async def _inject(self, fault: Fault, injection: Injection) -> None:
+        await fault.await_commit()
         what = await fault.inject()
         if what is not None:
             self._faults[fault.name] = self._faults.get(fault.name, 0) + fault.took_effect

@@ -39,6 +39,7 @@ class Swarm:
     of_workloads: tuple[str, ...] = ()  # the workloads to draw from
     of_nemeses: tuple[str, ...] = ()
     small_buffers: bool = False  # see buffers.py
+    eager_resolver: bool = False  # during the fault phase, nodes abort commits whose coordinator is still at work
 
     def text(self) -> str:
         """A one-line summary."""
@@ -81,6 +82,7 @@ def draw(seed: int, workloads: Sequence[str], nemeses: Sequence[str]) -> Swarm:
         of_workloads=tuple(workloads),
         of_nemeses=tuple(nemeses),
         small_buffers=rng.random() < 0.5,
+        eager_resolver=rng.random() < 0.25,
     )
 
 

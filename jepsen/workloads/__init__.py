@@ -7,20 +7,26 @@ Invariant: an operation is recorded as failed only if it definitely had no effec
 
 from __future__ import annotations
 
-import random
-from collections.abc import Callable
-
 from jepsen.workloads.bank import Bank
 from jepsen.workloads.base import Workload
 from jepsen.workloads.growing import Counter, Set
 from jepsen.workloads.idempotence import Idempotence
+from jepsen.workloads.lease import Leases
+from jepsen.workloads.lock import FencedLock
 from jepsen.workloads.register import Register, RegisterRest
 from jepsen.workloads.scan import Scan
 from jepsen.workloads.stale import Stale
+from jepsen.workloads.tickets import Phantom, WriteSkew
 from jepsen.workloads.transactions import Append
 from jepsen.workloads.ttl import Ttl
+from jepsen.workloads.txn_append import TxnAppend
+from jepsen.workloads.txn_bank import TxnBank
 from jepsen.workloads.watch import Watch
 
-WORKLOADS: dict[str, Callable[[random.Random], Workload]] = {
-    one.name: one for one in (Register, RegisterRest, Append, Set, Counter, Scan, Bank, Idempotence, Stale, Watch, Ttl)
+WORKLOADS: dict[str, type[Workload]] = {
+    one.name: one
+    for one in (
+        *(Register, RegisterRest, Append, Set, Counter, Scan, Bank, Idempotence, Stale, Watch, Ttl),
+        *(TxnBank, TxnAppend, WriteSkew, Phantom, FencedLock, Leases),
+    )
 }

@@ -11,6 +11,7 @@ import random
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
+from typing import Any
 
 from jepsen.checker import linearizability
 from jepsen.checker.counterexample import Counterexample, explain_all
@@ -82,6 +83,8 @@ class Workload:
     """How reports describe a valid history."""
     keyspace_settings: Mapping[str, int] = {}
     """Applied before `setup`. A run's workloads share a keyspace, so every history's header lists all settings."""
+    pace = 1.0
+    """The share of the run's rate to use. It is lower if an operation takes many requests."""
 
     # Set by the runner before `setup`:
     connect: Callable[[], Client]  # returns an unopened client
@@ -90,6 +93,11 @@ class Workload:
 
     def __init__(self, rng: random.Random) -> None:
         self.rng = rng
+
+    @classmethod
+    def split_keys(cls) -> Sequence[str]:
+        """Where to split, if the workload needs several shards. The runner uses the first few after `setup`."""
+        return ()
 
     async def setup(self, client: Client) -> None:
         """Prepare data before the clients start."""
@@ -130,6 +138,11 @@ class Workload:
             why=complaints[0].text if complaints else "",
         )
         return Judgement(verdict.valid, [one.text for one in complaints], numbers, verdict, examples)
+
+
+def results(history: History, *functions: str) -> list[tuple[Operation, Any]]:
+    """The successful operations of these kinds, with their outputs."""
+    return [(one, one.output) for one in history.operations if one.f in functions and one.known]
 
 
 def keyspace_settings(workloads: Iterable[Workload]) -> dict[str, int]:

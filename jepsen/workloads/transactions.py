@@ -60,42 +60,51 @@ class Append(Workload):
 
     async def apply(self, client: Client, op: Op) -> Answer:
         """Raises KVError."""
-        added: dict[str, list[Any]] = {}
-        for f, key, value in op.value:
-            if f == "append":
-                added.setdefault(key, []).append(value)
-        before = await _read(client, list(added))
-        batch = client.batch()
-        for key, values in added.items():
-            found = before[key]
-            data = orjson.dumps([*_elements(found), *values])
-            if found is None:
-                batch.cas(key, data, absent=True)
-            else:
-                batch.cas(key, data, revision=found.mod_revision)
-        for key in (reads := [key for f, key, _ in op.value if f == "r"]):
-            batch.get(key)
-        try:
-            done = await batch.commit()
-        except Conflict as error:
-            raise NotDone(f"late: {error.message}") from None
-        seen = dict(zip(reads, map(_elements, done.results[len(added) :]), strict=True))
-        return _answer(op.value, seen)
+        before = await _read(client, list(dict.fromkeys(key for f, key, _ in op.value if f == "append")))
+        return await commit_batch(client, op.value, before)
 
     def final(self) -> Sequence[Op]:
         """Each list that was appended to is read once more."""
         return [Op("txn", None, [["r", key, None]]) for key in sorted(self._appends)]
 
     def judge(self, history: History) -> Judgement:
-        verdict = list_append.check(history)
-        whole, examples = list_append.shown(history, verdict)
-        found = [f"{anomaly.name}: {line}" for anomaly in verdict.anomalies for line in anomaly.lines]
-        numbers: dict[str, object] = {
-            "transactions": sum(one.known for one in history.operations),
-            "lists": len(self._appends),
-            "check_seconds": round(verdict.seconds, 3),
-        }
-        return Judgement(verdict.valid, found, numbers, whole, examples)
+        return judge_lists(history, len(self._appends))
+
+
+def judge_lists(history: History, lists: int) -> Judgement:
+    verdict = list_append.check(history)
+    whole, examples = list_append.shown(history, verdict)
+    found = [f"{anomaly.name}: {line}" for anomaly in verdict.anomalies for line in anomaly.lines]
+    numbers: dict[str, object] = {
+        "transactions": sum(one.known for one in history.operations),
+        "lists": lists,
+        "check_seconds": round(verdict.seconds, 3),
+    }
+    return Judgement(verdict.valid, found, numbers, whole, examples)
+
+
+async def commit_batch(client: Client, steps: list[Step], before: dict[str, Found | None]) -> list[Step]:
+    """Run the steps as one batch, provided that the lists to append to are still as in `before`."""
+    added: dict[str, list[Any]] = {}
+    for f, key, value in steps:
+        if f == "append":
+            added.setdefault(key, []).append(value)
+    batch = client.batch()
+    for key, values in added.items():
+        found = before[key]
+        data = orjson.dumps([*elements(found), *values])
+        if found is None:
+            batch.cas(key, data, absent=True)
+        else:
+            batch.cas(key, data, revision=found.mod_revision)
+    for key in (reads := [key for f, key, _ in steps if f == "r"]):
+        batch.get(key)
+    try:
+        done = await batch.commit()
+    except Conflict as error:
+        raise NotDone(f"late: {error.message}") from None
+    seen = dict(zip(reads, map(elements, done.results[len(added) :]), strict=True))
+    return _answer(steps, seen)
 
 
 def _answer(steps: list[Step], seen: dict[str, list[Any]]) -> list[Step]:
@@ -122,7 +131,7 @@ async def _read(client: Client, keys: Sequence[str]) -> dict[str, Found | None]:
     return {key: result if isinstance(result, Found) else None for key, result in zip(keys, done.results, strict=True)}
 
 
-def _elements(found: object) -> list[Any]:
+def elements(found: object) -> list[Any]:
     return list(orjson.loads(found.value)) if isinstance(found, Found) else []
 
 

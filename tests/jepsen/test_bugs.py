@@ -7,6 +7,8 @@ hints and table.
 
 from __future__ import annotations
 
+import dataclasses
+
 import orjson
 import pytest
 from click.testing import CliRunner
@@ -15,6 +17,7 @@ from jepsen.bugs import BUGS, hints
 from jepsen.bugs.patch import Constant, Edit, StalePatch, all_applied
 from jepsen.bugs.search import confirm, search
 from jepsen.commands import jepsen
+from jepsen.processors import pool
 from kvstore.base import limits
 from kvstore.host import flush
 from kvstore.state.shard import ShardState
@@ -68,12 +71,22 @@ def test_a_patch_of_code_that_has_moved_on_fails_loudly() -> None:
         pass
 
 
-@pytest.mark.slow
-def test_the_command_reports_what_was_found_and_what_was_not() -> None:
-    good = CliRunner().invoke(jepsen, ["bugs", "--only", "batch-not-atomic,old-term-counted", "--seeds-max", "20"])
+def test_the_command_reports_what_was_found_and_what_was_not(monkeypatch: pytest.MonkeyPatch) -> None:
+    name = "previous-term-not-checked"
+    command = ["bugs", "--only", name, "--jobs", "1"]
+    good = CliRunner().invoke(jepsen, command)
     assert good.exit_code == 0, good.output
-    assert orjson.loads(good.output.splitlines()[-1]).items() >= {"valid": True, "bugs": 2, "found": 2}.items()
-    bad = CliRunner().invoke(jepsen, ["bugs", "--only", "old-term-counted", "--seeds-max", "1"])
+    assert orjson.loads(good.output.splitlines()[-1]).items() >= {"valid": True, "bugs": 1, "found": 1}.items()
+    monkeypatch.setitem(BUGS, name, dataclasses.replace(BUGS[name], patches=()))
+    bad = CliRunner().invoke(jepsen, [*command, "--seeds-max", "1"])
     assert bad.exit_code == 1, bad.output
     assert "NOT FOUND in 1" in bad.output
     assert orjson.loads(bad.output.splitlines()[-1])["valid"] is False
+
+
+def test_a_parallel_search_finds_the_same_seed() -> None:
+    name, seeds = "old-term-counted", range(1, MORE_SEEDS)
+    with pool(1) as workers:
+        verdict = search(name, seeds, jobs=2, pool=workers)
+    assert verdict.good
+    assert verdict.found == search(name, seeds, jobs=1, pool=None).found

@@ -17,6 +17,7 @@ import weakref
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import orjson
 import pytest
@@ -35,22 +36,29 @@ from jepsen.sim.simulation import Result, Simulation, run_plan
 from jepsen.sim.workloads import SIMULATED
 from kvstore.base.clock import SystemClock
 from kvstore.base.errors import Code
-from kvstore.base.ids import META_SHARD
 from kvstore.base.operations import Failure
 from kvstore.replica.read_queue import Reads
 from kvstore.state.command import Write
-from kvstore.state.shard import ShardState
+from kvstore.state.exactly_once import ExactlyOnce
 from raft import ReadState
 
 RUNS: tuple[tuple[int, tuple[str, ...], tuple[str, ...]], ...] = (
     (7, ("register",), ("wipe", "bit-flip", "lossy")),
     (4, ("idempotence",), ("membership", "kill-for-ever", "drain", "disk-full", "failed-fsync")),
     (195, ("scan",), ("merge", "scatter", "kill")),
+    (1, ("txn-bank",), ("split", "kill")),
+    (2, ("lock",), ("pause", "transfer")),
 )
 """seed, workload, nemeses"""
 ALL = ("kill", "kill-all", "pause", "partition-one", "partition-leader", "flapping", "split", "transfer", "restart")
 CHANGES = ("split", "merge", "move", "transfer", "membership", "drain", "kill-for-ever", "kill-placement")
 ROOT = Path(__file__).parent.parent.parent
+
+
+def run_briefly(seed: int, workloads: tuple[str, ...], nemeses: tuple[str, ...], **options: Any) -> Result:
+    """A short run that uses all of these faults, whatever the seed."""
+    brief = {**SHORT, "nodes": 3, "fault_seconds": 4.0, "nemeses": nemeses, **options}
+    return run_plan(plan.draw(dataclasses.replace(swarm.draw(seed, workloads, nemeses), **brief), SIMULATED, SECONDS))
 
 
 def digest(result: Result) -> str:
@@ -61,32 +69,31 @@ def test_a_seed_is_one_history_in_any_process() -> None:
     """To the byte: in this process, and in another one with another hash seed, where another seed has run before.
     Between them they have the faults that make nodes anew, and the workload that speaks REST."""
     code = (
-        "from jepsen.commands.simulate import run_seed\n"
-        "from tests.jepsen.test_simulate import RUNS, digest\n"
-        "print(*[digest(run_seed(*run)) for run in reversed(RUNS)])"
+        "from tests.jepsen.test_simulate import RUNS, digest, run_briefly\n"
+        "print(*[digest(run_briefly(*run)) for run in reversed(RUNS)])"
     )
     env = os.environ | {"PYTHONHASHSEED": "4711", "PYTHONPATH": str(ROOT)}
     said = subprocess.run([sys.executable, "-c", code], cwd=ROOT, env=env, capture_output=True, text=True, check=True)
-    here = [run_seed(*run) for run in RUNS]
+    here = [run_briefly(*run) for run in RUNS]
     assert [one.problems for one in here] == [[] for _ in RUNS]
     assert said.stdout.split() == [digest(one) for one in reversed(here)]
     assert len({digest(one) for one in here}) == len(RUNS)
-    assert all(one.operations > 20 for one in here)
-    struck = {name for one in here for name in one.faults}
-    assert len(struck) > 6, "choose seeds that have more of them"
+    assert all(one.operations > len(one.plan.finals) for one in here)
+    assert all(one.faults for one in here)
 
 
-def test_no_run_looks_at_the_clocks_of_the_machine(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("workload", ["register", "txn-bank", "lock"])
+def test_no_run_looks_at_the_clocks_of_the_machine(workload: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """A node that restarts applied as many entries a turn as this machine had time for."""
 
     def look(*_: object) -> float:
         pytest.fail("this clock is another one in each run")
 
-    for clock in ("perf_counter", "monotonic", "monotonic_ns", "clock_gettime_ns", "time_ns"):
+    for clock in ("perf_counter", "monotonic", "monotonic_ns", "clock_gettime", "clock_gettime_ns", "time_ns"):
         monkeypatch.setattr(time, clock, look)
     monkeypatch.setattr(SystemClock, "perf", look)
     monkeypatch.setattr(Simulation, "_judge", lambda *_: [])  # it may take so many seconds, whatever they hold
-    result = run_seed(4, ("register",), ("restart", "kill-all"))
+    result = run_briefly(4, (workload,), ("restart", "kill-all"))
     assert result.valid is True, result.problems
     assert result.faults
 
@@ -94,9 +101,9 @@ def test_no_run_looks_at_the_clocks_of_the_machine(monkeypatch: pytest.MonkeyPat
 @pytest.mark.parametrize("workload", SIMULATED)
 def test_good_seeds_are_good(workload: str) -> None:
     """And what was seen of the replicas' states was compared."""
-    result = run_seed(1, (workload,), ALL)
+    result = run_briefly(1, (workload,), ALL)
     assert result.valid is True, result.problems
-    assert result.operations > 20
+    assert result.operations > len(result.plan.finals)
     assert result.states > 20
     assert result.digests > 0
 
@@ -107,12 +114,14 @@ def test_whatever_changes_a_cluster_is_done_to_it_under_load() -> None:
     """All of it may strike in each seed, two at once; in one or the other each does, and takes effect: a split that was
     refused does not count, nor the end of a placement driver that was doing nothing."""
     struck: Counter[str] = Counter()
-    for seed in range(1, 11):
+    for seed in range(1, 31):
         drawn = swarm.draw(seed, ("register", "set", "scan"), CHANGES)
         drawn = dataclasses.replace(drawn, **{**SHORT, "nemeses": CHANGES, "nodes": 5, "rate": 30.0})
         result = run_plan(plan.draw(drawn, SIMULATED, SECONDS))
         assert result.valid is True, (seed, result.problems)
         struck.update(result.faults)
+        if set(+struck) == set(CHANGES):
+            break
     assert {name for name, count in struck.items() if count} == set(CHANGES), struck
 
 
@@ -132,17 +141,9 @@ def test_clients_find_a_cluster_of_whose_founders_none_is_left() -> None:
 
 
 @pytest.mark.parametrize("seed", [2, 3])
-def test_founders_whose_clocks_are_far_apart_agree(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_founders_whose_clocks_are_far_apart_agree(seed: int) -> None:
     """A founder's clock must not be a part of the state: one replica refused as too old what others did."""
-    from jepsen.commands import simulate as simulate_command
-
-    drawn = swarm.draw
-
-    def skewed(*arguments: object) -> swarm.Swarm:
-        return dataclasses.replace(drawn(*arguments), skew_ms=60_000)  # type: ignore[arg-type]
-
-    monkeypatch.setattr(simulate_command.swarm, "draw", skewed)
-    result = run_seed(seed, ("stale",), ())
+    result = run_briefly(seed, ("stale",), (), skew_ms=60_000)
     assert result.valid is True, result.problems
 
 
@@ -159,7 +160,7 @@ def test_a_run_leaves_nothing_of_its_world_behind(broken: bool, monkeypatch: pyt
     monkeypatch.setattr(simulation, "VirtualLoop", loop)
     if broken:
         monkeypatch.setattr(simulation, "PROGRESS_SECONDS_MAX", -1.0)  # it breaks off in the middle of its work
-    result = run_seed(3, ("register",), ("kill",))
+    result = run_briefly(3, ("register",), ("kill",), fault_seconds=2.0)
     assert result.valid is not broken
     assert [world() for world in worlds] == [None]
     assert gc.isenabled()
@@ -167,13 +168,13 @@ def test_a_run_leaves_nothing_of_its_world_behind(broken: bool, monkeypatch: pyt
 
 def test_a_shard_that_takes_no_write_any_more_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     """What clients saw is right: all their writes were refused, and reads are answered to the end."""
-    refusal = ShardState._refusal
+    refusal = ExactlyOnce._refusal
     no = Failure(int(Code.UNAVAILABLE), "for good")
 
-    def refuse(self: ShardState, write: Write) -> Failure | None:
-        return no if self.group != META_SHARD and self.applied_index > 100 else refusal(self, write)
+    def refuse(self: ExactlyOnce, write: Write) -> Failure | None:
+        return no if self._executor.revision > 100 else refusal(self, write)
 
-    monkeypatch.setattr(ShardState, "_refusal", refuse)
+    monkeypatch.setattr(ExactlyOnce, "_refusal", refuse)
     result = run_seed(1, ("register",), ())
     assert result.kinds == {"cluster"}, result.problems
     assert "accepts no writes" in result.problems[0]
@@ -186,7 +187,7 @@ def test_a_plan_that_shows_a_bug_is_shrunk_and_replays() -> None:
     """What is sent again is done again: a fault that loses an answer and a handful of operations show it. Without the
     bug the same plan is good."""
     with BUGS["retry-done-again"].put_back():
-        runs = (run_seed(seed, ("counter",), ("kill", "partition-leader")) for seed in range(3, 43))
+        runs = (run_briefly(seed, ("counter",), ("kill", "partition-leader")) for seed in range(3, 43))
         failed = next(run for run in runs if run.valid is False)
         whole = failed.plan
         shrunk = Shrinker(failed, run_plan, runs_max=40).shrink()

@@ -120,7 +120,7 @@ class Split(Nemesis):
         rows = of_users(await self.cluster.shards())
         if not 0 < len(rows) < SHARDS_MAX or not self.cluster.running:
             return None
-        places = cuts(rows, keys_to_cut_at(self.rng))
+        places = cuts(rows, keys_to_cut_at(self.rng) + self.cluster.split_keys)
         if not places or self.rng.random() < 0.3:
             return await self._split(self.rng.choice(rows)["id"], {})
         shard, key = self.rng.choice(places)
@@ -175,6 +175,18 @@ class Merge(Split):
 
 def of_users(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
     return [row for row in rows if row["keyspace"] != "_system"]
+
+
+async def split_at(cluster: Cluster, key: str) -> None:
+    """Make `key` the start of a shard. Raises ClusterError."""
+
+    async def done() -> bool:
+        rows = of_users(await cluster.shards())
+        for shard, _ in cuts(rows, [key]):
+            await cluster.ask(cluster.running[0], f"/v1/shards/{shard}/split", method="POST", body={"at": key})
+        return any(bound(row, "start") == key.encode() for row in rows)
+
+    await until(done, seconds=WHOLE_SECONDS_MAX, what=f"a shard starts at {key}")
 
 
 def keys_to_cut_at(rng: random.Random) -> list[str]:

@@ -9,7 +9,7 @@ from itertools import pairwise
 from typing import Any
 
 from jepsen.sim.cluster import POLL_SECONDS, SimCluster, SimulationError
-from jepsen.sim.faults.base import Fault
+from jepsen.sim.faults.base import Fault, cross_shard_keys
 from jepsen.sim.node import SimNode
 from kvstore.base.errors import NotLeader
 from kvstore.base.ids import META_SHARD
@@ -17,6 +17,7 @@ from kvstore.base.shards import user_bounds
 from kvstore.state.merge import nodes_of
 
 SHARDS_MAX = 8
+CROSS_SHARDS_MIN = 3
 SPLITS_MAX = 200
 UNDRAINS_MAX = 20
 OPERATOR_POLLS = 60
@@ -89,18 +90,26 @@ def keys_of_clients(rng: random.Random) -> list[str]:
 def _split_point(cluster: SimCluster, rng: random.Random) -> tuple[int, str]:
     """A shard and a key, usually within the data of the running workloads. Some shard must have a leader."""
     keys = keys_of_clients(rng)
-    used = [key for key in keys if key.lstrip("{").startswith(cluster.swarm.workloads)]
+    used = cross_shard_keys(cluster) or [key for key in keys if key.lstrip("{").startswith(cluster.swarm.workloads)]
     key = rng.choice(used if used and rng.random() < 0.8 else keys)
+    return _shard_of(cluster, key, rng), key
+
+
+def _shard_of(cluster: SimCluster, key: str, rng: random.Random) -> int:
+    """The key's shard, or any shard if that has no leader."""
     for _, replica in cluster.replicas():
         if replica.group != META_SHARD and (descriptor := replica.leads) is not None:
             start, end = user_bounds(descriptor)
             if start <= key.encode() and (not end or key.encode() < end):
-                return descriptor.id, key
-    return rng.choice(list(cluster.shards())), key
+                return descriptor.id
+    return rng.choice(list(cluster.shards()))
 
 
 async def split_into(cluster: SimCluster, count: int, rng: random.Random) -> None:
     """Create the initial shards before the fault phase. Raises SimulationError."""
+    keys = cross_shard_keys(cluster)
+    if keys:
+        count = max(count, CROSS_SHARDS_MIN)
     for _ in range(SPLITS_MAX):
         shards = list(cluster.shards())
         if len(shards) >= count:
@@ -109,6 +118,9 @@ async def split_into(cluster: SimCluster, count: int, rng: random.Random) -> Non
         assert node is not None
         if shards:
             shard, key = _split_point(cluster, rng)
+            if len(shards) <= len(keys):
+                key = keys[len(shards) - 1]
+                shard = _shard_of(cluster, key, rng)
             await cluster.administer(cluster.serving[0], node.admin.split(shard, key.encode()))
         await asyncio.sleep(POLL_SECONDS)
     raise SimulationError(f"the keys can't be split into {count} shards")
@@ -119,7 +131,7 @@ class Merge(Administration):
 
     async def inject(self) -> object:
         pairs = self._pairs()
-        if not pairs:
+        if not pairs or (len(self.cluster.shards()) == 2 and cross_shard_keys(self.cluster)):
             return None
         shard, neighbour = self.rng.choice(pairs)
         said = await self.ask(lambda node: node.admin.merge(shard, neighbour))

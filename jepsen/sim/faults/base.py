@@ -8,13 +8,22 @@ Invariant: at most one node at a time loses acknowledged data or is removed, and
 
 from __future__ import annotations
 
+import asyncio
 import random
 from collections.abc import Iterable
 
 from jepsen.sim.cluster import SimCluster, until
 from jepsen.sim.convergence import WHOLE_SECONDS_MAX, Floors, missing
 from jepsen.sim.node import SimNode
+from jepsen.workloads import WORKLOADS
 from kvstore.base.ids import META_SHARD
+
+COMMIT_POLLS = 200
+
+
+def cross_shard_keys(cluster: SimCluster) -> list[str]:
+    """The split keys of the running workloads that span shards."""
+    return [key for name in cluster.swarm.workloads for key in WORKLOADS[name].split_keys()]
 
 
 class Attack:
@@ -86,6 +95,17 @@ class Fault:
         picked = self.pick(1, [name for name in names if self.attack.may_lose(name)])
         self.attack.losing.update(dict.fromkeys(picked))
         return picked[0] if picked else None
+
+    async def await_commit(self) -> None:
+        """Wait briefly for a two-phase commit to be prepared or decided, if the workload has any."""
+        if not cross_shard_keys(self.cluster):
+            return
+        decided, swarm = self.rng.random() < 0.3, self.cluster.swarm
+        for _ in range(COMMIT_POLLS):
+            tables = [one.state.locks for _, one in self.cluster.replicas() if one.is_leader and one.state]
+            if any(locks.commits if decided else locks.parts for locks in tables):
+                return
+            await asyncio.sleep(min(0.005, swarm.latency_seconds[1] + swarm.disk_seconds[1]))
 
     def some_leader(self) -> str | None:
         shard = self.rng.choice([META_SHARD, *self.cluster.shards()])

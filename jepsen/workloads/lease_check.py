@@ -1,0 +1,71 @@
+"""Checks the `lease` workload.
+
+    lease  returns [ttl, calls]: the sequential calls of one lease's holder
+    drain  returns [number of leases, [[key, value], ...]], after every lease should have ended
+
+Times come from the harness's clock, which no fault affects.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from jepsen.checker.history import History
+from jepsen.workloads.base import Complaint, results
+
+OK, GONE, FAILED, UNKNOWN = "ok", "gone", "failed", "unknown"
+DETACHED = "detached"
+"""The value of a key that was overwritten without a lease."""
+ROUNDING_SECONDS = 0.001
+
+
+class Call(NamedTuple):
+    action: str
+    key: str | None
+    sent: float  # seconds since the grant was sent
+    received: float
+    outcome: str
+
+
+def check_leases(history: History) -> Iterator[Complaint]:
+    permanent = {}
+    for one, (ttl, rows) in results(history, "lease"):
+        calls = [Call(*row) for row in rows]
+        if why := _violation(ttl, calls):
+            yield Complaint(f"the lease at line {one.line} {why}", [one])
+        unsettled = {call.key for call in calls if call.outcome == UNKNOWN}  # it may be attached after the detach
+        for call in calls:
+            if (call.action, call.outcome) == ("detach", OK) and call.key not in unsettled:
+                permanent[call.key] = one
+    for drain, (leases, rows) in results(history, "drain"):
+        values = dict(rows)
+        if leases:
+            yield Complaint(f"{leases} leases never ended", [drain])
+        for key, value in rows:
+            if value != DETACHED:
+                yield Complaint(f"{key} outlived its lease", [drain])
+        for key, one in permanent.items():
+            if key not in values:
+                yield Complaint(f"{key} was deleted although it had been detached", [one, drain])
+
+
+def _violation(ttl: float, calls: Sequence[Call]) -> str | None:
+    safe_until, ended, revoked = 0.0, False, False
+    attached = set()
+    for call in calls:
+        if call.action == "revoke":
+            revoked |= call.outcome != FAILED
+            ended |= call.outcome in (OK, GONE)
+        elif call.outcome == GONE and (call.action != "read" or call.key in attached):
+            if not revoked and call.received < safe_until - ROUNDING_SECONDS:
+                return f"ended at least {(safe_until - call.received) * 1_000:.0f} ms early"
+            ended = True
+        elif call.outcome == OK and call.action not in ("read", "detach"):
+            if ended:
+                return f"accepted `{call.action}` after it had ended"
+            if call.action == "attach":
+                attached.add(call.key)
+            elif call.action != "inspect":
+                safe_until = call.sent + ttl
+    return None

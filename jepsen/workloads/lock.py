@@ -1,0 +1,98 @@
+"""Lock holders increment a counter with a plain read and a fenced write. Some pause in between and lose the lock.
+
+A `hold` returns [token, count, outcome]. The count is what the holder read, and the outcome is one of the constants.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Sequence
+from contextlib import AsyncExitStack
+from itertools import pairwise
+
+from jepsen.checker.history import History
+from jepsen.workloads.base import Complaint, Judgement, NotDone, results
+from jepsen.workloads.counting import check_counter
+from jepsen.workloads.cross_shard import CrossShard
+from jepsen.workloads.recorder import Answer, Op
+from kvstore.base.errors import Conflict, KVError
+from kvstore.client import Client, FenceLost, Transaction
+from kvstore.recipes import Lock
+
+COUNTERS = (0, 4)  # slots; each has its own lock
+LOCK_DISTANCE = 3  # in slots, so that a fenced write spans shards
+TTL_SECONDS = 1.0
+ACQUIRE_SECONDS_MAX = 3.0
+PAUSE_SHARE = 0.15
+
+WRITTEN = "written"
+FENCED = "fenced"
+FENCED_UNAWARE = "fenced, but not reported lost"
+
+
+class FencedLock(CrossShard):
+    name = "lock"
+    promise = "mutually exclusive"
+    pace = 0.12
+
+    def next(self) -> Op:
+        rng = self.rng
+        pause = round(rng.uniform(0.7, 2.0) * TTL_SECONDS, 3) if rng.random() < PAUSE_SHARE else 0
+        return Op("hold", rng.choice(COUNTERS), [rng.choice(("put", "batch", "transact")), pause])
+
+    def final(self) -> Sequence[Op]:
+        """Every lock must become free."""
+        return [Op("hold", counter, ["put", 0]) for counter in COUNTERS]
+
+    async def apply(self, client: Client, op: Op) -> Answer:
+        key, (method, pause) = self.slot(op.key), op.value
+        async with AsyncExitStack() as exits:
+            holder = await exits.enter_async_context(self.connect()) if pause else client
+            lock = Lock(holder, self.slot(op.key + LOCK_DISTANCE), ttl=TTL_SECONDS, timeout=ACQUIRE_SECONDS_MAX)
+            try:
+                await exits.enter_async_context(lock)
+                count = int(await holder.get(key) or 0)
+            except KVError as error:
+                raise NotDone(error.message) from None  # the counter was not written
+            if pause:
+                await holder.close()  # like a paused process, it neither renews nor releases the lock
+                await asyncio.sleep(pause)
+            outcome = await _write(client, method, key, count + 1, lock)
+            return [lock.token, count, FENCED_UNAWARE if outcome == FENCED and not lock.lost else outcome]
+
+    def judge(self, history: History) -> Judgement:
+        outcomes = [outcome for _, (*_, outcome) in results(history, "hold")]
+        complaints = [complaint for counter in COUNTERS for complaint in _check(history, counter)]
+        return self.told(history, complaints, {one: outcomes.count(one) for one in (WRITTEN, FENCED)})
+
+
+async def _write(client: Client, method: str, key: str, count: int, fence: Lock[Client]) -> str:
+    async def write(txn: Transaction) -> None:
+        txn.put(key, str(count))
+
+    try:
+        if method == "put":
+            await client.put(key, str(count), fence=fence)
+        elif method == "batch":
+            await client.batch(fence=fence).put(key, str(count)).commit()
+        else:
+            await client.transact(write, fence=fence)
+    except FenceLost:
+        return FENCED
+    except Conflict as error:
+        raise NotDone(error.message) from None
+    return WRITTEN
+
+
+def _check(history: History, counter: int) -> Iterator[Complaint]:
+    holds = [(one, *result) for one, result in results(history, "hold") if one.key == counter]
+    written = sorted((count, token, one.index, one) for one, token, count, outcome in holds if outcome == WRITTEN)
+    increments = [one for one in history.operations if one.key == counter and not one.known]
+    increments += [one for *_, one in written]
+    yield from check_counter("increments", increments, [(one, count) for one, _, count, _ in holds])
+    for (_, before, _, first), (_, token, _, second) in pairwise(written):
+        if token <= before:
+            yield Complaint(f"token {token} at line {second.line} wrote after token {before}", [first, second])
+    for one, *_, outcome in holds:
+        if outcome == FENCED_UNAWARE:
+            yield Complaint(f"the holder at line {one.line} was {outcome}", [one])

@@ -1,0 +1,116 @@
+"""Transfers between accounts in different shards, beside plain writes, snapshots and a watch.
+
+    transfer  [source, target, amount]
+    deposit   [account]                  a plain increment by DEPOSIT
+    read      [account, ...]             returns [balance, version] of each
+
+An operation's key names the API that it uses. Versions count an account's writes, which exposes a transfer that was
+applied twice, late, or despite a definite failure.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from jepsen.checker.history import History, Operation
+from jepsen.workloads.base import Complaint, Judgement, NotDone, results
+from jepsen.workloads.counting import Observation, check_counter
+from jepsen.workloads.cross_shard import ATOMIC_READS, SLOTS, CrossShard
+from jepsen.workloads.observer import Observer, check_events
+from jepsen.workloads.recorder import Answer, Op
+from kvstore.base.errors import Conflict
+from kvstore.client import Client, Transaction
+
+BALANCE = 100
+DEPOSIT = 1_000_000
+"""Deposits are never transferred, so a balance's remainder is the money that circulates."""
+
+
+class TxnBank(CrossShard):
+    name = "txn-bank"
+    promise = "balanced and in real-time order"
+
+    async def setup(self, client: Client) -> None:
+        await super().setup(client)
+        self._observer = Observer(self)
+        await self._observer.start()
+        for account in range(SLOTS):
+            await client.put(self.slot(account), str(BALANCE))
+
+    def next(self) -> Op:
+        rng = self.rng
+        accounts = rng.sample(range(SLOTS), SLOTS)
+        choices = (
+            Op("transfer", rng.choice(("transact", "batch")), [*accounts[:2], rng.randint(1, 40)]),
+            Op("read", rng.choice(ATOMIC_READS), accounts),
+            Op("read", "plain", accounts[:3]),
+            Op("deposit", "plain", accounts[:1]),
+        )
+        return rng.choices(choices, (45, 20, 15, 20))[0]
+
+    def final(self) -> Sequence[Op]:
+        return [*(Op("read", method, list(range(SLOTS))) for method in ATOMIC_READS), Op("drain")]
+
+    async def apply(self, client: Client, op: Op) -> Answer:
+        if op.f == "drain":
+            return await self._observer.drain(client)
+        if op.f == "deposit":
+            return await client.incr(self.slot(op.value[0]), DEPOSIT)
+        if op.f == "read":
+            records = await self.read(client, op.key, [self.slot(account) for account in op.value])
+            return [[0, 0] if found is None else [int(found.value), found.version] for found in records]
+        try:
+            await self._transfer(client, op.key, [self.slot(account) for account in op.value[:2]], op.value[2])
+        except Conflict as error:
+            raise NotDone(error.message) from None
+        return op.value
+
+    async def _transfer(self, client: Client, method: str, keys: list[str], amount: int) -> None:
+        async def transfer(txn: Transaction) -> None:
+            for key, change in zip(keys, (-amount, amount), strict=True):
+                txn.put(key, _add(await txn.get(key), change))
+
+        if method == "transact":
+            await client.transact(transfer)
+            return
+        batch = client.batch()
+        for key, change, found in zip(keys, (-amount, amount), await self.read(client, "plain", keys), strict=True):
+            if found is None:
+                raise NotDone("the account is missing")
+            batch.cas(key, _add(found.value, change), revision=found.mod_revision)
+        await batch.commit()
+
+    def judge(self, history: History) -> Judgement:
+        numbers: dict[str, object] = {f"{f}s": len(results(history, f)) for f in ("read", "transfer", "deposit")}
+        return self.told(history, [*_check_totals(history), *_check_accounts(history), *check_events(history)], numbers)
+
+
+def _add(value: bytes | None, change: int) -> str:
+    if value is None or int(value) % DEPOSIT + change < 0:
+        raise NotDone("not enough money")
+    return str(int(value) + change)
+
+
+def _check_totals(history: History) -> Iterator[Complaint]:
+    """An overdrawn account has a huge remainder, so it also shows in the total."""
+    for read, rows in results(history, "read"):
+        if read.key in ATOMIC_READS and (total := sum(balance % DEPOSIT for balance, _ in rows)) != SLOTS * BALANCE:
+            yield Complaint(f"the {read.key} read at line {read.line} sums to {total}", [read])
+
+
+def _check_accounts(history: History) -> Iterator[Complaint]:
+    reads = [(read, dict(zip(_arguments(read), rows, strict=True))) for read, rows in results(history, "read")]
+    writes = [one for one in history.operations if one.f in ("transfer", "deposit")]
+    for account in range(SLOTS):
+        own = [one for one in writes if account in _arguments(one)[:2]]
+        seen = [(read, *rows[account]) for read, rows in reads if account in rows]
+        versions: list[Observation] = [(read, version - 1) for read, _, version in seen]
+        deposits: list[Observation] = [(read, balance // DEPOSIT) for read, balance, _ in seen]
+        yield from check_counter(f"writes to account {account}", own, versions)
+        yield from check_counter(f"deposits in account {account}", [one for one in own if one.f == "deposit"], deposits)
+
+
+def _arguments(operation: Operation) -> tuple[Any, ...]:
+    assert isinstance(operation.input, tuple)
+    return operation.input
