@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from benchmarks.parts import Rounds
+
 
 @dataclass(frozen=True, kw_only=True)
-class Sizes:
-    rounds: int
+class Sizes(Rounds):
     latency_puts: int
     watchers: int
     bursts: tuple[tuple[int, int], ...]  # callers and puts of each fan-out sample

@@ -11,8 +11,8 @@ import pytest
 from benchmarks.compare.etcd_wire import ACK, DATA, END_STREAM, HEADERS, PING, field, frame, grpc_message
 from benchmarks.compare.wire import WireError
 from benchmarks.compare.workloads import key_of, values
+from benchmarks.parts import Report
 from benchmarks.watch import delivery
-from benchmarks.watch.__main__ import Report
 from benchmarks.watch.etcd_client import CREATED, WatchDecoder
 
 HEADER = field(1, b"\x18\x01\x20\x02")  # revision 1, term 2
