@@ -1,0 +1,145 @@
+"""Blocking recipes, examples, documentation and `kvctl lock` against one real node."""
+
+import asyncio
+import re
+import runpy
+import signal
+import subprocess
+import sys
+from contextlib import contextmanager
+from pathlib import Path
+from urllib.parse import unquote
+
+import pytest
+
+from kvstore.client import Client, Forbidden, Invalid, TooLarge
+from kvstore.meta.policy import Grant
+from kvstore.recipes import Election, Lock, Registry
+from kvstore.testing import ThreadedCluster
+from tests.cli.conftest import Kvctl
+from tests.service.secured import credential, secured, token
+
+ROOT = Path(__file__).parents[2]
+OUTPUT = {
+    "transfer": "total: 100\n3 of 5 transfers succeeded\n",
+    "lock": "pages: 5\nthe former holder's write was rejected\n",
+    "election": "leader: a\nleader: b\n",
+    "registry": "at start: {'a': b'web-a:80'}\nb joined: {'a': b'web-a:80', 'b': b'web-b:80'}\n"
+    "b left: {'a': b'web-a:80'}\n",
+}
+
+
+@pytest.fixture(scope="module")
+def node():
+    with ThreadedCluster(nodes=1) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def kv(node):
+    with node.sync_client(timeout=30) as client:
+        yield client
+
+
+@pytest.mark.parametrize("name", OUTPUT)
+def test_example(node, name, capsys):
+    if (work := runpy.run_path(str(ROOT / "examples" / f"{name}.py"))["main"](node.endpoints[0])) is not None:
+        with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
+            runner.run(work)
+    assert capsys.readouterr().out == OUTPUT[name]
+
+
+def test_documented_samples(kv):
+    for sample in re.findall(r"```python\n(.*?)```", (ROOT / "docs" / "recipes.md").read_text(), re.DOTALL):
+        exec(sample, {"kv": kv})
+    assert kv.get_many(["jobs/status", "scheduler/plan"]) == [b"running", b"nightly"]
+
+
+def test_misuse(node, kv):
+    for error, call in (
+        (Invalid, lambda: Lock(kv, "")),
+        (Invalid, lambda: Lock(kv, "a", ttl=0).acquire()),
+        (Invalid, lambda: Lock(kv, "a").acquire(float("nan"))),
+        (Invalid, lambda: Registry(kv, "a").register("b/c")),
+        (TooLarge, lambda: Lock(kv, "a" * 10_000).acquire()),
+        (TooLarge, lambda: Election(kv, "a", value=bytes(2_000))),
+        (TypeError, lambda: Lock("a", kv)),
+        (TypeError, lambda: Lock(kv, "a", lease=7)),
+        (TypeError, lambda: Lock(Client(node.endpoints), "a").__enter__()),
+        (RuntimeError, lambda: kv.put("a", "", fence=Lock(kv, "a"))),
+        (RuntimeError, lambda: next(Registry(kv, "a").observe())),
+    ):
+        with pytest.raises(error):
+            call()
+    with kv.lease(60) as lease, Lock(kv, "misuse", lease=lease) as lock:
+        with pytest.raises(RuntimeError, match="in use"):
+            lock.acquire()
+        assert not lock.wait_lost(0)
+        kv.close()
+        assert lock.lost
+
+
+def test_an_interrupt_just_after_the_grant_releases(kv, monkeypatch):
+    def interrupted(work):
+        monkeypatch.undo()
+        kv.run(work)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(kv, "run", interrupted)
+    with pytest.raises(KeyboardInterrupt):
+        Lock(kv, "interrupted").acquire()
+    assert kv.count(prefix="interrupted") == 0
+
+
+async def test_a_prefix_grant_is_enough():
+    async with secured() as api:
+        await api.set_credentials({"app": credential("app", Grant("default", "write", b"a/"))})
+        async with api.cluster.client(token=token("app"), timeout=30) as kv:
+            async with Election(kv, "a") as election, election.observe() as view, Registry(kv, "a").register("x"):
+                await kv.put("a/data", "", fence=election)
+                assert view.current.token == election.token
+            for denied in (Lock(kv, "b"), Registry(kv, "b").register("x"), Registry(kv, "b").observe()):
+                with pytest.raises(Forbidden):
+                    await denied.__aenter__()
+
+
+def test_kvctl_exit_codes(node, kv, tmp_path):
+    ctl = Kvctl(node.endpoints[0])
+    ctl("lock", "codes", "--", "sh", "-c", "exit 7", exit_code=7)
+    ctl("lock", "codes", "--", "sh", "-c", "kill -9 $$", exit_code=137)
+    ctl.error("lock", "codes", "--", str(tmp_path / "missing"), exit_code=127)
+    ctl.error("lock", "codes", "--", str(tmp_path), exit_code=126)
+    with Lock(kv, "codes", timeout=0):
+        assert "LOCK_TIMEOUT" in ctl.error("lock", "codes", "--wait", "0", "--", "true", exit_code=4)
+    assert kv.count(prefix="codes") == 0
+
+
+@contextmanager
+def locking(node, script):
+    """The scripts wait by reading standard input, so they end with the block."""
+    program = [sys.executable, "-c", "from kvstore.cli.main import kvctl; kvctl()", "--endpoints", node.endpoints[0]]
+    command = [*program, "lock", "cli", "--kill-after", "0", "--", "sh", "-c", script]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+@pytest.mark.slow
+def test_kvctl_passes_signals_on_and_leaves_the_queue(node, kv):
+    with kv.watch(prefix="cli/") as events, locking(node, "echo $KVSTORE_LOCK_TOKEN; exec cat") as holder:
+        assert int(holder.stdout.readline()) == events.next(60).create_revision
+        with locking(node, "echo ran") as waiter:
+            assert events.next(60).type == "put"
+            waiter.terminate()
+            assert (waiter.wait(60), waiter.stdout.read()) == (128 + signal.SIGTERM, "")
+        holder.send_signal(signal.SIGUSR1)
+        assert holder.wait(60) == 128 + signal.SIGUSR1
+    assert kv.count(prefix="cli/") == 0
+
+
+def test_kvctl_kills_the_command_and_its_children_when_the_lock_is_lost(node, kv):
+    with locking(node, "trap '' TERM; echo $KVSTORE_FENCE; cat; echo survived") as holder:
+        assert kv.delete(unquote(holder.stdout.readline().strip().partition(":")[2]))
+        assert (holder.wait(60), holder.stdout.read()) == (5, "")
