@@ -10,7 +10,7 @@ import random
 import re
 from dataclasses import fields
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal, get_origin
 
 import aiohttp
 import msgpack  # type: ignore[import-untyped]
@@ -20,9 +20,11 @@ import pytest
 import kvstore.base.operations as ops
 import kvstore.base.stream as frames
 from kvstore.api.stream.session import CloseCode
+from kvstore.base import two_phase
 from kvstore.base.errors import CODES
 from kvstore.base.limits import STREAM_PROTOCOL, Limits
 from kvstore.base.shards import ReplicaRole, Route
+from kvstore.service.gate import PUBLIC_OPERATIONS
 from kvstore.testing import LocalCluster
 from tests.client.fake_cluster import Act, Cluster
 from tests.client.fake_transport import serve
@@ -45,6 +47,7 @@ def rows(title: str) -> list[list[str]]:
 
 # -- the document against the code
 
+INTERNAL = {*ops.Mutation.__args__, *ops.ReadOperation.__args__} - PUBLIC_OPERATIONS
 KINDS = {"int": int, "bytes": bytes, "str": str, "bool": bool, "nil": type(None), "map": dict}
 DEFAULTS: dict[str, Any] = {"empty": b"", '""': "", "0": 0, "[]": (), "nil": None, "true": True, "false": False}
 
@@ -60,12 +63,14 @@ def check_fields(text: str, struct: type[msgspec.Struct]) -> None:
             assert info.required, f"{struct.__name__}.{info.name} has a default"
         else:
             default = DEFAULTS[one[3]] if one[3] in DEFAULTS else int(one[3])
-            assert info.default == default, f"{struct.__name__}.{info.name}"
+            assert (() if info.default_factory is list else info.default) == default, f"{struct.__name__}.{info.name}"
         check_kind(one[2], info.type, f"{struct.__name__}.{info.name}")
 
 
 def check_kind(told: str, real: Any, where: str) -> None:
     names = {getattr(kind, "__name__", str(kind)) for kind in getattr(real, "__args__", (real,))}
+    if get_origin(real) is Literal:
+        names = {type(value).__name__ for value in real.__args__}
     for one in told.split(" or "):
         if one in KINDS and one != "map":
             assert KINDS[one].__name__ in names, where
@@ -80,11 +85,20 @@ def check_kind(told: str, real: Any, where: str) -> None:
 def test_tags_and_fields(title: str, union: Any) -> None:
     structs = ops.Mutation.__args__ + ops.ReadOperation.__args__ if union is None else union.__args__
     real = {kind.__struct_config__.tag: kind for kind in structs if hasattr(kind, "__struct_config__")}
+    real = {tag: kind for tag, kind in real.items() if kind not in INTERNAL and kind.__module__ != two_phase.__name__}
     table = rows(title.removeprefix("3. ").removeprefix("4. "))
     assert [int(row[0]) for row in table] == sorted(real)
     for tag, name, told, *_ in table:
         assert real[int(tag)].__name__ == name
         check_fields(told, real[int(tag)])
+
+
+def test_transaction_elements_and_internal_operations() -> None:
+    for tag, name, text in rows("Transactions"):
+        assert getattr(ops, name).__struct_config__.tag == int(tag)
+        check_fields(text, getattr(ops, name))
+    documented = {(int(tag), name) for tag, name, _ in rows("Internal operations")}
+    assert documented == {(kind.__struct_config__.tag, kind.__name__) for kind in INTERNAL}
 
 
 def test_items_and_routes() -> None:
