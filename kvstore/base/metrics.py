@@ -97,6 +97,9 @@ _COUNTERS: tuple[tuple[str, str, str], ...] = (
     ("read_snapshot_retries", "kvstore_read_snapshot_retries", "Failed attempts to lock all shards of a read snapshot."),
     ("read_snapshots", "kvstore_read_snapshots", "Read snapshots that this node has taken for its callers."),
     ("leases_expired", "kvstore_leases_expired", "Leases that were not renewed in time, counted by the leader."),
+    ("txn_aborts", "kvstore_txn_aborts", "Attempts at a two-phase commit that this node gave up."),
+    ("txn_commits", "kvstore_txn_commits", "Two-phase commits that this node coordinated."),
+    ("txn_resolved", "kvstore_txn_resolved", "Abandoned locks and commit records that this node resolved."),
     ("watch_events", "kvstore_watch_events", "Events sent to watchers."),
     ("watch_catchups", "kvstore_watch_catchups", "Times a watch read history to catch up."),
     ("clock_jumps", "kvstore_clock_jumps",
@@ -249,6 +252,9 @@ class Metrics:
         self.read_snapshot_retries = 0
         self.read_snapshots = 0
         self.leases_expired = 0
+        self.txn_aborts = 0
+        self.txn_commits = 0
+        self.txn_resolved = 0
         self.watch_events = 0
         self.watch_catchups = 0
         self.clock_jumps = 0

@@ -34,7 +34,7 @@ class Feature(StrEnum):
     SECRET_COMMENTS = "ignoring a leading comment in the secret file"
     REQUEST_FINGERPRINT = "detecting a reused idempotency key"
     POLICY = "managing credentials and tenants"
-    HISTORY = "using history, watches, TTLs, counters or long keys"
+    HISTORY = "using history, watches, TTLs, counters, transactions, leases, snapshots or long keys"
 
 
 SINCE: Mapping[Feature, str] = {

@@ -233,7 +233,7 @@ class ShardRouter:
                         raise Timeout("an earlier attempt may have taken effect") from error
                     raise
                 if error.code == Code.STALE_ROUTE and isinstance(first, Batch | Txn) and self.spans(number, first):
-                    error = self._spanning_error()
+                    error = self.spanning_error()
                 last = error
                 unknown = unknown or not error.definite
                 repeatable = isinstance(frame, Read) or bool(frame.session)
@@ -258,11 +258,12 @@ class ShardRouter:
             return any([one.key < start or b"" < end <= one.key for one in operation.operations])
         return not fits(operation, start, end)
 
-    def _spanning_error(self) -> KVError:
-        """The operation was sent regardless, since it may have been applied before a split."""
+    def spanning_error(self) -> KVError:
+        """The error for an operation that `spans`, once its shard has found no result from before a split."""
         version = self._environment.cluster_version
         if not version.allows(Feature.HISTORY):
-            return Unavailable(f"the keys are in different shards: {version.refusal(Feature.HISTORY)}")
+            kind = Invalid if version.at_least("0.2.0") else Unavailable  # a new node assumes the oldest version
+            return kind(f"the keys are in different shards: {version.refusal(Feature.HISTORY)}")
         return Invalid("a batch or transaction whose keys are in different shards must be sent alone")
 
     async def _attempt(self, keyspace: int, key: bytes, frame: Mutate | Read, *, timeout_ms: int) -> Results | Refused:

@@ -10,9 +10,9 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from kvstore.base.errors import KVError, Overloaded, Retry, Timeout, Unavailable
+from kvstore.base.errors import Code, KVError, Overloaded, Retry, Timeout, Unavailable
 from kvstore.base.limits import DEADLINE_MS_MAX, MIB
-from kvstore.base.operations import Batch, Mutation, ReadOperation, Result, Txn
+from kvstore.base.operations import Batch, Mutation, ReadOperation, Result, Txn, first_key
 from kvstore.base.stream import Mutate, Read, Refused, Results
 from kvstore.base.two_phase import Committed
 from kvstore.base.versions import Feature
@@ -71,7 +71,9 @@ class Handlers:
 
     def pass_on(self, call: Call, operations: Sequence[Mutation], reply: ReplyTo, answer: Results | Refused) -> None:
         """Reply with a shard's response. A retry finds a Committed there if its shards have merged since."""
-        if not isinstance(answer, Results) or Committed not in map(type, answer.results):
+        if isinstance(answer, Refused):
+            return reply(self._explained(call, operations, answer))
+        if Committed not in map(type, answer.results):
             return reply(answer)
 
         async def work() -> list[Result]:
@@ -86,6 +88,17 @@ class Handlers:
             reply(final)
 
         return self._start(call, work, completed)
+
+    def _explained(self, call: Call, operations: Sequence[Mutation], refused: Refused) -> Refused:
+        """During an upgrade, no route will do for a batch that spans shards."""
+        router, first = self._shards.router, operations[0]
+        if refused.code != Code.STALE_ROUTE or self._shards.environment.cluster_version.allows(Feature.HISTORY):
+            return refused
+        if len(operations) == 1 and isinstance(first, Batch) and router.spans(call.keyspace, first):
+            route = self._shards.route(call.keyspace, first_key(first))
+            if (route.id, route.version) == (call.frame.shard, call.frame.version):
+                return _refused(call, router.spanning_error())
+        return refused
 
     def _start(self, call: Call, work: Callable[[], Awaitable[list[Result]]], reply: ReplyTo) -> None:
         if self._calls >= CALLS_MAX or self._bytes >= CALL_BYTES_MAX:

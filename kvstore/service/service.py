@@ -136,7 +136,7 @@ class Service:
     def _keyspace_of(self, frame: Mutate | Read) -> int | Refused:
         """The keyspace of the frame's shard, or a refusal that needs no decoding.
 
-        The frame's own claim counts only for an unknown shard, where nothing but a redirect can follow.
+        The frame's own claim counts only for an unknown shard, where a redirect or routing by key follows.
         """
         replica = self._router.replica(frame.shard)
         if replica is not None and replica.state is not None:

@@ -132,11 +132,13 @@ class _Commit:
         try:
             stored = await self._ask_anchor(decide)
         except KVError as error:
-            if await self._is_committed(attempt):
-                return Committed(attempt, decide.branch, decide.ranges, decide.result, [])
-            await self._release(attempt, decide.ranges)
-            raise _aborted(error) from None
-        if not isinstance(stored, Committed) or stored.attempt.id != attempt.id:  # a duplicate was decided first
+            if not await self._is_committed(attempt):
+                await self._release(attempt, decide.ranges)
+                raise _aborted(error) from None
+            stored = Committed(attempt, decide.branch, decide.ranges, decide.result, [])
+        if isinstance(stored, Committed) and stored.attempt.id == attempt.id:
+            self._shards.environment.metrics.txn_commits += 1
+        else:  # a duplicate was decided first
             await self._release(attempt, decide.ranges)
         return stored
 
@@ -150,6 +152,7 @@ class _Commit:
 
     async def _release(self, attempt: Attempt, ranges: list[KeyRange]) -> None:
         """Unlock an attempt that can no longer commit. This continues beyond the caller's deadline."""
+        self._shards.environment.metrics.txn_aborts += 1
 
         async def release() -> None:
             await self._finisher.resolve(self._keyspace, attempt, None, ranges, after(CLEANUP_SECONDS))

@@ -73,9 +73,10 @@ class Resolver:
         finisher = self._finisher
         with contextlib.suppress(KVError):  # the next sweep tries again
             if record is not None:
-                await finisher.finish(keyspace, record, after(WORK_SECONDS))
+                receipts = await finisher.finish(keyspace, record, after(WORK_SECONDS))
             else:
                 # An uncertain abort is safe: had the attempt committed, its record would outlive this part.
                 decision = await finisher.settle(keyspace, attempt, after(WORK_SECONDS))
-                await finisher.resolve(keyspace, attempt, decision.branch, [bounds], after(WORK_SECONDS))
+                receipts = await finisher.resolve(keyspace, attempt, decision.branch, [bounds], after(WORK_SECONDS))
+            self._shards.environment.metrics.txn_resolved += receipts is not None
         self._running.remove(key)

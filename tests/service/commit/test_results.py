@@ -10,6 +10,7 @@ from kvstore.base.errors import Code, Overloaded
 from kvstore.base.lease_operations import GrantLease, RevokeLease, home_key
 from kvstore.base.operations import Batch, Compare, Get, Put, Txn, TxnDone
 from kvstore.base.two_phase import Abort, Attempt, Decide, Forget, Prepare, Recall, Resolve
+from kvstore.base.versions import ClusterVersion
 from kvstore.meta.policy import Grant
 from kvstore.service import handlers
 from kvstore.service.commit import parts
@@ -97,6 +98,8 @@ def test_the_caller_waits_only_for_the_steps_that_its_result_needs():
             assert world.sent == [Prepare, Prepare, Decide, *last]
             await world.wait_clean(0.2)
             await asyncio.sleep(0.1)
+        metrics = world.cluster.machines["n1"].node.metrics
+        assert (metrics.txn_commits, metrics.txn_aborts, metrics.txn_resolved) == (3, 0, 0)
 
     run(scenario, nodes=1)
 
@@ -181,3 +184,14 @@ def test_clients_cannot_send_the_steps():
 def test_grants_cover_conditions_and_both_branches(txn, allowed):
     principal = Principal("app", grants=[Grant("default", "read", b"r"), Grant("default", "write", b"w")])
     assert principal.allows("default", [txn], write=True) == allowed
+
+
+def test_a_batch_across_shards_stays_invalid_during_an_upgrade():
+    async def scenario(world):
+        environment = world.cluster.machines["n1"].node.host.core.environment
+        environment.cluster_version = ClusterVersion("0.2.0")
+        for refused in (await world.ask([Batch(0, BOTH)]), await world.execute(Batch(0, BOTH))):
+            assert (refused.code, refused.definite) == (Code.INVALID, True)
+            assert "upgrade the remaining nodes" in refused.message
+
+    run(scenario, nodes=1)

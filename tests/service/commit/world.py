@@ -27,7 +27,11 @@ class Hold:
         self.error = None  # raised on release
 
     async def at(self, when, operation):
-        if self.step == (when, type(operation)) and self.key in (None, first_key(operation)) and not self.reached.is_set():
+        if (
+            self.step == (when, type(operation))
+            and self.key in (None, first_key(operation))
+            and not self.reached.is_set()
+        ):
             self.reached.set()
             await self.released.wait()
             if self.error is not None:
