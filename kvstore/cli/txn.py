@@ -67,6 +67,9 @@ def parse_txn(data: bytes) -> ops.Txn:
         if not text.strip():
             raise ValueError("the input is empty")
         document = msgspec.convert(json.loads(text, object_pairs_hook=_without_repeats), JSON_DOCUMENT)
+    except json.JSONDecodeError as error:
+        found = error.doc[error.pos : error.pos + 20]
+        raise Invalid(f"expected plain JSON, without comments or trailing commas: {error}, at {found!r}") from None
     except (ValueError, msgspec.ValidationError, RecursionError) as error:
         raise Invalid(f"malformed transaction: {str(error)[:300]}") from None
     return txn_of(document, Limits(value_bytes_max=REQUEST_BYTES_MAX - 64 * KIB))  # the cluster checks its own limit

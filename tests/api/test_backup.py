@@ -69,7 +69,7 @@ async def test_a_stream_that_can_not_go_on_says_why(api: Served, error: Exceptio
         (PATH + "?start=b&end=a", 400),
         (PATH + "?start=b&end=b", 400),
         (PATH + "?prefix=b", 400),
-        (PATH + "?start=" + "x" * 481, 413),
+        (PATH + "?start=" + "x" * 4_097, 413),
         ("/v1/shards/7/backup", 404),
         ("/v1/shards/x/backup", 400),
     ],

@@ -5,6 +5,7 @@ import asyncio
 import msgspec
 import pytest
 
+from tests.api.test_hardening import until
 from tests.node import test_http_history
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -118,6 +119,11 @@ async def test_a_snapshot_does_not_change(rest):
         items = await pages(rest, f"kv/default?{at}&{options}", "items")
         assert [item["key"] for item in items[::step]] == ["w/a", "w/y", "w/z"]
     assert (await rest(f"GET kv/default?{at}&count=true&timeout_ms=60000"))["count"] == 3
+    await rest("PUT keyspaces/other", json={})
+    await until(
+        lambda: all("other" in node.admin.known_keyspaces.numbers() for node in rest.cluster.nodes.values()), 20
+    )
+    await rest(f"GET kv/other/w/z?{at}", 400)
     await rest("DELETE snapshots/default", json=taken)
 
 

@@ -88,7 +88,7 @@ OPERATIONS = [
 ]
 ATTEMPT = two_phase.Attempt(bytes(16), b"a/", 0, 0)
 FOR_NODES = [
-    two_phase.Prepare(0, b"a/", b"a0", ATTEMPT, [], [ops.Delete(0, b"a/1")], []),
+    two_phase.Prepare(0, b"a/", b"a0", ATTEMPT, ops.Txn(0, [], [ops.Delete(0, b"a/1")])),
     two_phase.Decide(0, b"a/", ATTEMPT, "then", [(b"a/", b"a0")], ops.TxnDone(None, [])),
     two_phase.Abort(0, b"a/", ATTEMPT),
     two_phase.Resolve(0, b"a/", b"a0", ATTEMPT, None),
@@ -96,7 +96,7 @@ FOR_NODES = [
     two_phase.Recall(0, b"a/"),
     leases.ForgetKeys(0, 7, 1, []),
     leases.DeleteLeased(0, b"a/1", 7, 1),
-    snapshots.ChangePin(0, b"a/", b"a0", 1_000, bytes(16), "lock"),
+    snapshots.ChangePin(0, b"a/", b"a0", 1_000, bytes(16), True),
 ]
 OPERATIONS += [(one, set()) for one in FOR_NODES]
 RANGES = [(b"a0", READERS | {"prefix"}), (b"a0\0", READERS), (b"", READERS)]  # by end; all start at a/

@@ -15,7 +15,10 @@ def snapshot_in(query: Mapping[str, bytes], service: DataService, cluster: str, 
         return None
     if "revision" in query or query.get("consistency") == b"stale":
         raise Invalid("the snapshot cannot be combined with revision or consistency=stale")
+    token = SnapshotToken.decode(query["snapshot"].decode("latin-1"))
     number = service.routes()[1].get(keyspace)
     if number is None:  # NOT_FOUND would read as a missing key
         raise Unavailable(f"the keyspace {keyspace!r} does not exist, or this node does not know it yet")
-    return SnapshotToken.decode(query["snapshot"].decode("latin-1"), origin_of(cluster, number))
+    if token.origin != origin_of(cluster, number):
+        raise Invalid("the snapshot belongs to another cluster or keyspace")
+    return token
