@@ -8,6 +8,7 @@ import pytest
 from kvstore.base.errors import Code, KVError, LeaseNotFound
 from kvstore.base.lease_operations import ForgetKeys, GrantLease, InspectLease, RenewLease, RevokeLease
 from kvstore.storage.planes import KEY_LEASES, LEASES
+from kvstore.testing.process_cluster import until
 from tests.service.secured import ask, frame, secured
 from tests.service.test_watch import run
 from tests.state.test_leases import attach
@@ -110,9 +111,10 @@ async def test_the_service_decides_the_owner():
                 answer = await ask(socket, frame(operation))
                 return getattr(answer, "results", [answer])[0]
 
-        async with asyncio.timeout(30):  # until the node has learned the cluster version
-            while await send("prefix", GrantLease(0, 7, 600_000, "writer")) != 600_000:
-                await asyncio.sleep(0.05)
+        async def granted():  # once the node has learned the cluster version
+            return await send("prefix", GrantLease(0, 7, 600_000, "writer")) == 600_000
+
+        await until(granted)
         assert (await send("prefix", attach(b"a/k"))).failed is None
         assert (await send("owner", InspectLease(0, 7))).owner == "prefix"
         for who, operation in [
