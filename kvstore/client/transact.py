@@ -36,12 +36,12 @@ class Contention(Conflict):
 def pause_seconds(conflicts: int, attempt: float, elapsed: float, timeout: float, rng: random.Random) -> float:
     """The pause after a conflict. `attempt` is how long the failed attempt took.
 
-    Pauses first grow, which thins out the competition. They shrink again towards half of the timeout: with exponential
+    Pauses first grow, which thins out the competition. They shrink again towards the deadline: with exponential
     backoff alone, the callers that have waited longest would try least often, and starve.
     """
-    attempt = max(attempt, ATTEMPT_SECONDS_MIN)
-    ceiling = max((timeout / 2 - elapsed) / 2, min(attempt, (timeout - elapsed) / 16))
-    return rng.random() * min(attempt * PAUSE_GROWTH ** min(conflicts, 10), ceiling, PAUSE_SECONDS_MAX)
+    grown = max(attempt, ATTEMPT_SECONDS_MIN) * PAUSE_GROWTH ** min(conflicts, 10)
+    ceiling = timeout / 2 * max(1 - elapsed / timeout, 0.0) ** 3
+    return rng.uniform(0.5, 1.0) * max(min(grown, ceiling, PAUSE_SECONDS_MAX), ATTEMPT_SECONDS_MIN)
 
 
 class Call:
