@@ -135,15 +135,15 @@ async def test_a_replica_whose_disk_gives_back_damage_is_made_anew() -> None:
         name = next(name for name in cluster.nodes if name != leader)
         node = cluster.nodes[name]
         source = await opened(cluster, name)
-        sound = source._reader.chunk
+        sound = source._source.reader.chunk
 
         def damaged(number: int) -> bytes | None:
             raise DamagedRecord(f"chunk {number}")
 
-        source._reader.chunk = damaged  # type: ignore[method-assign]
+        source._source.reader.chunk = damaged  # type: ignore[method-assign]
         with pytest.raises(DamagedRecord):
             source.chunk(0)
-        source._reader.chunk = sound  # type: ignore[method-assign]
+        source._source.reader.chunk = sound  # type: ignore[method-assign]
         source.close()
         assert node.metrics.damaged_records == 1
 
