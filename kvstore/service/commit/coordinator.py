@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 
-from kvstore.base.errors import DiskFull, KVError, NotFound, Retry, SessionExpired, Timeout, Unavailable
+from kvstore.base.errors import DiskFull, KVError, Locked, NotFound, Retry, SessionExpired, Timeout, Unavailable
 from kvstore.base.limits import SESSION_BYTES
 from kvstore.base.operations import Batch, Failure, Result, Txn, first_key
 from kvstore.base.stream import Mutate
@@ -76,6 +76,8 @@ class _Commit:
                 return await self._attempt()
             except KVError as error:
                 if not error.definite:
+                    raise
+                if isinstance(error, Locked) and self._txn.age:  # this caller retries by itself, with fresh reads
                     raise
                 if error.info.retry == Retry.NEVER or isinstance(error, DiskFull):
                     return await self._recall(error)

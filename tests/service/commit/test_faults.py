@@ -45,6 +45,7 @@ class Request:
         await self.world.wait_clean(5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", SHAPES)
 def test_coordinator_crashes_at_every_step(shape):
     async def scenario(world):
@@ -145,6 +146,19 @@ def test_stream_retries_return_the_first_result_in_every_shape():
                 assert (await world.ask([batch], *session)).results == first
             assert (await world.ask([Put(10 + seq, b"e", b""), batch], *session)).results[1:] == first
             assert [one.version for one in await world.get(b"d", b"x")] == [seq, seq]
+
+    run(scenario, nodes=1)
+
+
+def test_a_caller_that_sets_an_age_retries_lost_conflicts_itself():
+    async def scenario(world):
+        request = Request(world)
+        holder = await request.send_until(("before", Decide))
+        older, younger, plain = [world.execute(Txn(0, [], request.txn.then, age=age)) for age in (1, 1 << 60, 0)]
+        assert ((await younger).reason, (await younger).definite) == ("locked", True)
+        world.hold.released.set()
+        await asyncio.gather(holder, older, plain)
+        assert await request.versions() == {3}
 
     run(scenario, nodes=1)
 
