@@ -176,6 +176,8 @@ class Executor:
 
     def covers(self, operation: Mutation | ReadOperation) -> bool:
         """Every key and range of the operation lies in the shard."""
+        if type(operation) is Put or type(operation) is Cas or type(operation) is Delete:
+            return self.start <= self.prefix + operation.key < self.end
         match operation:
             case Batch():
                 prefix, start, end = self.prefix, self.start, self.end

@@ -5,7 +5,11 @@ from __future__ import annotations
 from kvstore.base.footprint import footprint
 from kvstore.base.lease_operations import LeaseMutation
 from kvstore.base.operations import (
+    Batch,
+    Cas,
+    Delete,
     Mutation,
+    Put,
     Result,
     Txn,
 )
@@ -18,12 +22,16 @@ from kvstore.state.participant import Participant
 from kvstore.state.pins import PIN_IN_SESSION
 from kvstore.state.sessions import Sessions
 
+_COMMON = frozenset((Put, Delete, Cas, Batch))  # these skip the isinstance checks, which take microseconds
+
 
 def dispatch(executor: Executor, sessions: Sessions, operation: Mutation) -> Result:
     if not executor.covers(operation):
         return STALE_ROUTE
     if executor.locks.parts and executor.locks.blocks(footprint(operation)):
         return LOCKED
+    if type(operation) in _COMMON:
+        return executor.execute(operation)
     if isinstance(operation, Txn):
         return execute_txn(executor, operation)
     if isinstance(operation, TWO_PHASE):
