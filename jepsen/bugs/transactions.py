@@ -1,0 +1,85 @@
+"""Bugs in two-phase commits, locks and leases."""
+
+from __future__ import annotations
+
+from jepsen.bugs.bug import Bug, Store
+from jepsen.bugs.patch import Edit
+
+_OVERLAPPING = {
+    "nodes": 3,
+    "shards": 3,
+    "fault_seconds": 3.0,
+    "latency_seconds": (0.005, 0.02),
+    "loss": 0.0,
+    "eager_resolver": False,
+}
+"""Slow links make commits overlap."""
+
+BUGS = (
+    Bug(
+        name="write-skew",
+        says="A prepared transaction validates the keys that it read, but locks only those that it writes.",
+        seen="classic (snapshot isolation)",
+        patches=(
+            Edit(
+                "kvstore.state.locks:wanted_by",
+                "footprint(prepare.txn)",
+                "[one for one in footprint(prepare.txn) if one.exclusive]",
+            ),
+        ),
+        world=Store("write-skew", (), _OVERLAPPING),
+    ),
+    Bug(
+        name="phantom",
+        says="A scanned range is validated by the keys that it had, so an inserted key goes unnoticed.",
+        seen="classic (repeatable read)",
+        patches=(
+            Edit(
+                "kvstore.state.conditional:Evaluation._holds",
+                "[(key, record.mod_revision) for key, record in pairs] == condition.keys",
+                "all((found := self._get(key)) and found.mod_revision == at for key, at in condition.keys)",
+            ),
+        ),
+        world=Store("phantom", (), _OVERLAPPING),
+    ),
+    Bug(
+        name="lock-dropped-by-a-split",
+        says="A split's right-hand shard does not inherit the locks and pending writes in its range.",
+        seen="classic",
+        patches=(Edit("kvstore.state.locks:Locks.split", 'right.parts.extend(narrowed(parts, key, b""))', "pass"),),
+        world=Store("txn-bank", ("split",), {**_OVERLAPPING, "rate": 120.0}),
+    ),
+    Bug(
+        name="commit-after-abort",
+        says="A slow coordinator commits a transaction that the resolver has aborted.",
+        seen="classic",
+        patches=(
+            Edit(
+                "kvstore.state.participant:Participant._decide",
+                "if not any(contains(part.start, part.end, decide.key) for part in parts):",
+                "if False:",
+            ),
+        ),
+        world=Store("txn-bank", (), {**_OVERLAPPING, "eager_resolver": True}),
+    ),
+    Bug(
+        name="renewal-lost-to-expiry",
+        says="An expiry that was proposed before a renewal was applied still ends the lease.",
+        seen="classic",
+        patches=(Edit("kvstore.state.leases:Leases.expire", "cancel(home, serial)", "cancel(home)"),),
+        world=Store("lease", (), {**_OVERLAPPING, "clients": 24}),
+    ),
+    Bug(
+        name="fence-ignored",
+        says="A fenced write succeeds although its lock's key has expired.",
+        seen="classic (a paused lock holder)",
+        patches=(
+            Edit(
+                "kvstore.state.conditional:Evaluation._holds",
+                "actual = 0 if record is None",
+                "actual = condition.operand if record is None",
+            ),
+        ),
+        world=Store("lock", (), {**_OVERLAPPING, "fault_seconds": 6.0, "latency_seconds": (0.001, 0.002)}),
+    ),
+)
