@@ -11,6 +11,7 @@ import re
 import signal
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, Self
 
@@ -290,6 +291,22 @@ class Cluster:
                 return response.status, await response.json(content_type=None)
         except (aiohttp.ClientError, TimeoutError, OSError, ValueError):
             return 0, None
+
+    async def wait_zero(self, gauges: Sequence[str], *, seconds: float) -> None:
+        """Wait until every node reports 0 for these unlabelled gauges. Raises ClusterError."""
+        for name in self.running:
+            for gauge in gauges:
+                await until(partial(self._is_zero, name, gauge), seconds=seconds, what=f"{gauge} is 0 on {name}")
+
+    async def _is_zero(self, name: str, gauge: str) -> bool:
+        assert self._http is not None
+        url = self._root.url(self.nodes[name].listen) + "/metrics"
+        try:
+            async with self._http.get(url, timeout=aiohttp.ClientTimeout(total=ASK_SECONDS_MAX)) as response:
+                lines = (await response.text()).splitlines()
+        except (aiohttp.ClientError, TimeoutError, OSError):
+            return False
+        return [float(line.split()[1]) for line in lines if line.startswith(f"{gauge} ")] == [0]
 
     async def remove_member(self, name: str) -> None:
         """Remove a member and free its name. Raises ClusterError. Removal is by name, so an unanswered attempt must

@@ -36,10 +36,14 @@ from jepsen.workloads.base import Workload, keyspace_settings
 from jepsen.workloads.recorder import Recorder
 from jepsen.workloads.rest import OverRest
 from kvstore.base.errors import KVError
+from kvstore.placement.replica_gc import LEADERLESS_SECONDS
 
 CALL_SECONDS_MAX = 3.0
 RECOVERY_SECONDS_MAX = 60.0
 HEAL_SECONDS_MAX = 90.0
+LEFTOVER_GAUGES = ("kvstore_prepared_transactions", "kvstore_commit_records", "kvstore_lease_timers")
+LEFTOVER_SECONDS_MAX = LEADERLESS_SECONDS + RECOVERY_SECONDS_MAX
+"""The gauges include a replica that missed its removal, until it is collected."""
 INITIAL_SPLITS = 2
 FINAL_ATTEMPTS = 20
 PROGRESS_SECONDS = 5.0
@@ -149,6 +153,7 @@ class Run:
             await self._recover()
             for name, workload in self._workloads.items():
                 await self._final(workload, self._recorders[name])
+            await self._cluster.wait_zero(LEFTOVER_GAUGES, seconds=LEFTOVER_SECONDS_MAX)
             await self._write_to_each_shard()
             self._check_crashes()
 

@@ -9,8 +9,10 @@ from __future__ import annotations
 
 import random
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
+
+from jepsen.workloads import WORKLOADS
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +61,7 @@ def draw(seed: int, workloads: Sequence[str], nemeses: Sequence[str]) -> Swarm:
     tick_ms, heartbeat_ms, election_ms = rng.choice(((50, 100, 1_000), (50, 100, 500), (20, 40, 300)))
     latency = rng.choice((0.0005, 0.002, 0.01, 0.03))
     disk = rng.choice((0.001, 0.003, 0.02))
-    return Swarm(
+    drawn = Swarm(
         seed=seed,
         workloads=(rng.choice(list(workloads)),),
         nemeses=tuple(name for name in nemeses if name in chosen),
@@ -84,6 +86,9 @@ def draw(seed: int, workloads: Sequence[str], nemeses: Sequence[str]) -> Swarm:
         small_buffers=rng.random() < 0.5,
         eager_resolver=rng.random() < 0.25,
     )
+    if WORKLOADS[drawn.workloads[0]].split_keys():  # these cost more per second: run them briefly, with dense faults
+        return replace(drawn, fault_seconds=drawn.fault_seconds * 0.45, pause_seconds=(0.1, 1.0))
+    return drawn
 
 
 def from_json(read: Mapping[str, Any]) -> Swarm:
