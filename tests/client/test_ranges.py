@@ -210,7 +210,7 @@ async def test_a_failure_after_the_first_step_is_unknown_and_tells_the_count() -
 
 
 @simulated
-async def test_a_batch_that_a_split_cut_in_two() -> None:
+async def test_a_batch_that_a_split_cut_in_two_on_old_nodes() -> None:
     cluster = Cluster()
     async with client_of(cluster) as kv:
         await kv.put("a", "1")
@@ -222,7 +222,7 @@ async def test_a_batch_that_a_split_cut_in_two() -> None:
 
 
 @simulated
-async def test_a_batch_that_may_have_been_done_before_the_split_is_unknown() -> None:
+async def test_a_batch_that_may_have_been_done_before_the_split_is_unknown_on_old_nodes() -> None:
     cluster = Cluster()
     async with client_of(cluster) as kv:
         await kv.put("a", "1")
