@@ -15,7 +15,7 @@ from jepsen.workloads.base import Complaint, Judgement, NotDone, results
 from jepsen.workloads.counting import check_counter
 from jepsen.workloads.cross_shard import CrossShard
 from jepsen.workloads.recorder import Answer, Op
-from kvstore.base.errors import Conflict, KVError
+from kvstore.base.errors import KVError
 from kvstore.client import Client, FenceLost, Transaction
 from kvstore.recipes import Lock
 
@@ -79,8 +79,6 @@ async def _write(client: Client, method: str, key: str, count: int, fence: Lock[
             await client.transact(write, fence=fence)
     except FenceLost:
         return FENCED
-    except Conflict as error:
-        raise NotDone(error.message) from None
     return WRITTEN
 
 

@@ -16,6 +16,7 @@ from typing import IO, Any
 
 from jepsen.checker.formats.jsonl import CONFLICT, HistoryWriter
 from kvstore.base.errors import Conflict, KVError
+from kvstore.client import Contention
 
 READS = frozenset({"read", "scan", "history", "ttl", "poll", "drain"})
 """Operations that change nothing."""
@@ -68,6 +69,8 @@ class Recorder:
         value = op.value
         try:
             answer = await apply(op)
+        except Contention as error:  # unlike other conflicts, it says nothing about a value
+            kind, more["error"] = "fail", f"contention: {error.message}"
         except Conflict:
             kind, more["error"] = "fail", CONFLICT
         except KVError as error:

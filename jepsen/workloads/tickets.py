@@ -9,11 +9,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from jepsen.checker.history import History
-from jepsen.workloads.base import Judgement, NotDone, results
+from jepsen.workloads.base import Judgement, results
 from jepsen.workloads.counting import check_counter
 from jepsen.workloads.cross_shard import SLOTS, CrossShard, together
 from jepsen.workloads.recorder import Answer, Op
-from kvstore.base.errors import Conflict
 from kvstore.client import Client, Transaction
 
 
@@ -39,10 +38,7 @@ class WriteSkew(CrossShard):
         if op.f == "read":
             async with client.snapshot(prefix=f"{self.name}/") as view:
                 return max([int(item.value) async for item in view.scan(prefix=f"{self.name}/")], default=0)
-        try:
-            return await client.transact(take)
-        except Conflict as error:
-            raise NotDone(error.message) from None
+        return await client.transact(take)
 
     async def _tickets(self, txn: Transaction) -> list[int]:
         records = await together(txn.get_record(self.slot(number)) for number in range(SLOTS))

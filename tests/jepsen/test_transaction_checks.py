@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
+from pathlib import Path
 from typing import Any
 
 import pytest
 
+from jepsen.checker import formats
+from jepsen.checker.history import Outcome
 from jepsen.workloads.cross_shard import SLOTS
 from jepsen.workloads.lock import FENCED, FENCED_UNAWARE, WRITTEN
+from jepsen.workloads.recorder import Op, Recorder
 from jepsen.workloads.txn_bank import BALANCE, DEPOSIT
+from kvstore.client import Contention
 from tests.jepsen.test_workloads import judge, transaction
 
 Events = list[tuple[Any, ...]]
@@ -45,6 +51,16 @@ def expect(workload: str, events: Events, complaint: str | None) -> None:
 )
 def test_tickets(events: Events, complaint: str | None) -> None:
     expect("write-skew", events, complaint)
+
+
+def test_contention_is_a_failure_and_not_an_observation(tmp_path: Path) -> None:
+    async def apply(_: Op) -> None:
+        raise Contention("too many conflicts")
+
+    recorder = Recorder(tmp_path / "history")
+    asyncio.run(recorder.run(0, Op("read"), apply))
+    recorder.close()
+    assert [one.outcome for one in formats.read(tmp_path / "history", "jsonl").operations] == [Outcome.FAILED]
 
 
 def transfer(kind: str = "ok") -> Events:
