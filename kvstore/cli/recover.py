@@ -28,6 +28,7 @@ WARNING = """\
 WARNING: this recovery bypasses the quorum and can lose data.
 - Writes stored only on the lost nodes are gone, even if they were acknowledged.
 - Writes that were never acknowledged may have taken effect.
+- A recent transaction that spans shards may be left partly applied.
 - Retries of earlier writes may be rejected, or applied twice if their stored results were lost.
 - Wipe the nodes that are not in the plan: they must never restart with their old data. The new cluster rejects
   them, but clients that reach them would read stale data.
