@@ -29,6 +29,7 @@ from kvstore.service.handlers import Call
 from kvstore.service.shards import ATTEMPT_MS, Shards
 
 PREPARE_MS = 2_000  # includes waiting for the locks of younger transactions
+PREPARE_SHARE = 0.7  # of the timeout; the rest lets the decision, or a definite error, reach the caller in time
 CLEANUP_SECONDS = 1.0  # the resolver does what takes longer
 PAUSE_SECONDS_MIN = 0.002
 PAUSE_SECONDS_MAX = 0.1
@@ -67,6 +68,7 @@ class _Commit:
         self._txn = as_txn(operation) if isinstance(operation, Batch) else operation
         self._age = self._txn.age or min(max(0, call.frame.issued_at), 1 << 62) or shards.router.stamp_ms()
         self._deadline = after(call.timeout_ms / 1_000)
+        self._prepare_by = after(PREPARE_SHARE * call.timeout_ms / 1_000)
 
     async def run(self) -> Result:
         """The result that the anchor has stored, or a permanent Failure. Raises KVError."""
@@ -81,7 +83,7 @@ class _Commit:
                     raise
                 if error.info.retry == Retry.NEVER or isinstance(error, DiskFull):
                     return await self._recall(error)
-                if after(pause) >= self._deadline:
+                if after(pause) >= self._prepare_by:
                     raise
             await asyncio.sleep(pause * self._shards.environment.rng.uniform(0.5, 1.0))
             pause = min(2 * pause, PAUSE_SECONDS_MAX)
@@ -94,8 +96,6 @@ class _Commit:
         ranges = [(part.route.start, part.route.end) for part in parts]
         try:
             done = combine(self._txn, parts, await self._prepare(attempt, parts, ranges))
-            if after(0) >= self._deadline:  # a Decide without time for its response would leave the outcome unknown
-                raise Timeout
         except KVError as error:
             await self._release(attempt, ranges)
             raise _aborted(error) from None
@@ -106,7 +106,7 @@ class _Commit:
 
     async def _prepare(self, attempt: Attempt, parts: list[Part], locked: list[KeyRange]) -> list[Prepared]:
         """Raises the first error at once. Removes the ranges from `locked` that certainly hold no lock."""
-        timeout_ms = left_ms(self._deadline, PREPARE_MS)
+        timeout_ms = left_ms(self._prepare_by, PREPARE_MS)
 
         async def prepare(part: Part) -> Prepared:
             route = part.route
@@ -122,11 +122,14 @@ class _Commit:
 
         tasks = [asyncio.create_task(prepare(part)) for part in parts]
         try:
-            return await asyncio.gather(*tasks)
-        except BaseException:
+            async with asyncio.timeout(timeout_ms / 1_000):  # a forwarded step alone may take longer
+                return await asyncio.gather(*tasks)
+        except BaseException as error:
             for task in tasks:
                 task.cancel()
             await asyncio.wait(tasks)
+            if isinstance(error, TimeoutError):
+                raise Timeout from None
             raise
 
     async def _decide(self, decide: Decide) -> Result:
@@ -159,7 +162,7 @@ class _Commit:
         async def release() -> None:
             await self._finisher.resolve(self._keyspace, attempt, None, ranges, after(CLEANUP_SECONDS))
 
-        await asyncio.wait([self._shards.spawn(release())], timeout=max(0, self._deadline - after(0)))
+        await asyncio.wait([self._shards.spawn(release())], timeout=max(0, self._prepare_by - after(0)))
 
     async def _recall(self, error: KVError) -> Result:
         """An earlier try may have committed before the cause of this error arose, such as the end of a lease."""

@@ -122,6 +122,17 @@ def test_errors_are_definite_only_if_nothing_can_commit(monkeypatch):
     run(scenario, nodes=1)
 
 
+def test_a_silent_shard_fails_the_commit_before_the_callers_deadline():
+    async def scenario(world):
+        request = Request(world)
+        task = await request.send_until(("after", Prepare, b"m"), timeout_ms=1_000)
+        assert (await asyncio.wait_for(task, 0.8)).definite
+        await world.wait_clean(0.2)
+        assert await request.versions() == {0}
+
+    run(scenario, nodes=1)
+
+
 def test_a_split_overtakes_a_request_that_fitted_one_shard():
     async def scenario(world):
         await world.shape()
