@@ -252,9 +252,7 @@ class Metrics:
         self.read_snapshot_retries = 0
         self.read_snapshots = 0
         self.leases_expired = 0
-        self.txn_aborts = 0
-        self.txn_commits = 0
-        self.txn_resolved = 0
+        self.txn_aborts = self.txn_commits = self.txn_resolved = 0
         self.watch_events = 0
         self.watch_catchups = 0
         self.clock_jumps = 0
