@@ -22,7 +22,7 @@ for name in "uvloop fcntl termios resource pwd grp tty pty".split():
 for module, names in (
     (os, "nice chown fchown fchmod getuid fork register_at_fork killpg pread pwrite fdatasync O_DIRECTORY O_CLOEXEC"),
     (signal, "SIGHUP SIGKILL SIGPIPE SIGWINCH"),
-    (time, "CLOCK_BOOTTIME clock_gettime clock_gettime_ns"),
+    (time, "CLOCK_BOOTTIME CLOCK_MONOTONIC clock_gettime clock_gettime_ns"),
     (asyncio.SelectorEventLoop, "add_signal_handler"),
 ):
     for name in names.split():
