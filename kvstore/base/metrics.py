@@ -94,7 +94,7 @@ _COUNTERS: tuple[tuple[str, str, str], ...] = (
     ("keys_expired", "kvstore_keys_expired", "Keys deleted by their TTL, counted by the leader."),
     ("lock_waits", "kvstore_lock_conflicts", "Operations that met a transaction's lock."),
     ("lock_refusals", "kvstore_lock_refusals", "Operations refused because of a lock; the caller retries them."),
-    ("read_snapshot_retries", "kvstore_read_snapshot_retries", "Failed attempts to lock all shards of a read snapshot."),
+    ("read_snapshot_retries", "kvstore_read_snapshot_retries", "Failed attempts to lock a read snapshot's shards."),
     ("read_snapshots", "kvstore_read_snapshots", "Read snapshots that this node has taken for its callers."),
     ("leases_expired", "kvstore_leases_expired", "Leases that were not renewed in time, counted by the leader."),
     ("txn_aborts", "kvstore_txn_aborts", "Attempts at a two-phase commit that this node gave up."),
