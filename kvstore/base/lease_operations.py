@@ -6,8 +6,6 @@ the operation may touch, and an empty owner may touch all.
 
 from __future__ import annotations
 
-import secrets
-
 import msgspec
 
 from kvstore.base.errors import Invalid, TooLarge
@@ -18,11 +16,6 @@ SHARD_LEASES_MAX = 1_000_000
 LEASE_PAGE_MAX = 1_000  # keys or leases per page
 OWNER_LENGTH_MAX = 64
 _CURSOR_BYTES_MAX = 32
-
-
-def new_lease_id() -> int:
-    """A random id that JSON numbers represent exactly."""
-    return 1 + secrets.randbelow((1 << 53) - 1)
 
 
 def home_key(lease: int) -> bytes:
