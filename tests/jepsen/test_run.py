@@ -47,7 +47,7 @@ def summary(text: str) -> dict[str, Any]:
 def test_all_workloads_are_valid_under_faults(tmp_path: Path) -> None:
     done = run(
         "--workload", "all", "--nemesis", "kill,pause,partition,transfer", "--time", "12", "--seed", "3",
-        "--out", str(tmp_path / "out"),
+        "--clients", "3", "--rate", "20", "--out", str(tmp_path / "out"),
     )  # fmt: skip
     assert done.returncode == 0, done.stdout + done.stderr
     said = summary(done.stdout)

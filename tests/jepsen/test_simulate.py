@@ -184,13 +184,13 @@ def test_a_shard_that_takes_no_write_any_more_is_found(monkeypatch: pytest.Monke
 
 
 def test_a_plan_that_shows_a_bug_is_shrunk_and_replays() -> None:
-    """What is sent again is done again: a fault that loses an answer and a handful of operations show it. Without the
-    bug the same plan is good."""
-    with BUGS["retry-done-again"].put_back():
-        runs = (run_briefly(seed, ("counter",), ("kill", "partition-leader")) for seed in range(3, 43))
+    """A few concurrent operations show a lost update. Without the bug, the same plan passes."""
+    with BUGS["cas-with-an-old-revision"].put_back():
+        busy = {"fault_seconds": 2.0, "rate": 120.0, "latency_seconds": (0.005, 0.02), "shards": 1}
+        runs = (run_briefly(seed, ("counter",), ("transfer",), **busy) for seed in range(3, 43))
         failed = next(run for run in runs if run.valid is False)
         whole = failed.plan
-        shrunk = Shrinker(failed, run_plan, runs_max=40).shrink()
+        shrunk = Shrinker(failed, run_plan, runs_max=12).shrink()
         smallest = shrunk.result.plan
         assert len(smallest.steps) < len(whole.steps) / 2, shrunk.text
         assert len(smallest.strikes) <= len(whole.strikes)
