@@ -189,6 +189,9 @@ def draw(
         for injection in _slot(options, slot, seconds_of)
         if options.nemeses
     ]
+    if options.reshards:
+        resharding = dataclasses.replace(options, nemeses=swarm.RESHARDING, pause_seconds=(0.0, 0.8))
+        strikes += _slot(resharding, options.faults_at_once, seconds_of)
     steps: list[Step] = []
     finals: list[Step] = []
     for name in options.workloads:

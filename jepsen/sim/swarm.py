@@ -14,6 +14,8 @@ from typing import Any
 
 from jepsen.workloads import WORKLOADS
 
+RESHARDING = ("split", "merge")
+
 
 @dataclass(frozen=True, slots=True)
 class Swarm:
@@ -42,6 +44,7 @@ class Swarm:
     of_nemeses: tuple[str, ...] = ()
     small_buffers: bool = False  # see buffers.py
     eager_resolver: bool = False  # during the fault phase, nodes abort commits whose coordinator is still at work
+    reshards: bool = False  # RESHARDING faults run throughout, in a slot of their own
 
     def text(self) -> str:
         """A one-line summary."""
@@ -87,7 +90,8 @@ def draw(seed: int, workloads: Sequence[str], nemeses: Sequence[str]) -> Swarm:
         eager_resolver=rng.random() < 0.25,
     )
     if WORKLOADS[drawn.workloads[0]].split_keys():  # these cost more per second: run them briefly, with dense faults
-        return replace(drawn, fault_seconds=drawn.fault_seconds * 0.45, pause_seconds=(0.1, 1.0))
+        reshards = set(RESHARDING) <= set(nemeses) and rng.random() < 0.6
+        return replace(drawn, fault_seconds=drawn.fault_seconds * 0.45, pause_seconds=(0.1, 1.0), reshards=reshards)
     return drawn
 
 

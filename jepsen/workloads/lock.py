@@ -22,6 +22,7 @@ from kvstore.recipes import Lock
 COUNTERS = (0, 4)  # slots; each has its own lock
 LOCK_DISTANCE = 3  # in slots, so that a fenced write spans shards
 TTL_SECONDS = 1.0
+LONG_TTL_SECONDS = 4.0  # lets some holders finish on a slow or overloaded cluster
 ACQUIRE_SECONDS_MAX = 3.0
 PAUSE_SHARE = 0.15
 
@@ -38,17 +39,18 @@ class FencedLock(CrossShard):
     def next(self) -> Op:
         rng = self.rng
         pause = round(rng.uniform(0.7, 2.0) * TTL_SECONDS, 3) if rng.random() < PAUSE_SHARE else 0
-        return Op("hold", rng.choice(COUNTERS), [rng.choice(("put", "batch", "transact")), pause])
+        ttl = TTL_SECONDS if pause else rng.choice((TTL_SECONDS, LONG_TTL_SECONDS))
+        return Op("hold", rng.choice(COUNTERS), [rng.choice(("put", "batch", "transact")), pause, ttl])
 
     def final(self) -> Sequence[Op]:
         """Every lock must become free."""
-        return [Op("hold", counter, ["put", 0]) for counter in COUNTERS]
+        return [Op("hold", counter, ["put", 0, LONG_TTL_SECONDS]) for counter in COUNTERS]
 
     async def apply(self, client: Client, op: Op) -> Answer:
-        key, (method, pause) = self.slot(op.key), op.value
+        key, (method, pause, ttl) = self.slot(op.key), op.value
         async with AsyncExitStack() as exits:
             holder = await exits.enter_async_context(self.connect()) if pause else client
-            lock = Lock(holder, self.slot(op.key + LOCK_DISTANCE), ttl=TTL_SECONDS, timeout=ACQUIRE_SECONDS_MAX)
+            lock = Lock(holder, self.slot(op.key + LOCK_DISTANCE), ttl=ttl, timeout=ACQUIRE_SECONDS_MAX)
             try:
                 await exits.enter_async_context(lock)
                 count = int(await holder.get(key) or 0)
