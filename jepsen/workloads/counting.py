@@ -21,7 +21,7 @@ def check_counter(what: str, increments: Sequence[Operation], seen: Sequence[Obs
     ended = sorted(seen, key=lambda pair: pair[0].ret)
     ends = [one.ret for one, _ in ended]
     after = ((one, count + (one.index in possible)) for one, count in ended)
-    highest = list(accumulate(after, lambda best, pair: pair if pair[1] > best[1] else best))
+    highest: list[Observation] = list(accumulate(after, lambda best, pair: pair if pair[1] > best[1] else best))
     incremented: dict[int, Operation] = {}
     for one, count in seen:
         text = f"the {one.f} at line {one.line} saw {count} {what}"

@@ -85,7 +85,7 @@ async def _write(client: Client, method: str, key: str, count: int, fence: Lock[
 
 
 def _check(history: History, counter: int) -> Iterator[Complaint]:
-    holds = [(one, *result) for one, result in results(history, "hold") if one.key == counter]
+    holds = [(one, token, count, end) for one, (token, count, end) in results(history, "hold") if one.key == counter]
     written = sorted((count, token, one.index, one) for one, token, count, outcome in holds if outcome == WRITTEN)
     increments = [one for one in history.operations if one.key == counter and not one.known]
     increments += [one for *_, one in written]

@@ -104,9 +104,9 @@ def _check_accounts(history: History) -> Iterator[Complaint]:
     writes = [one for one in history.operations if one.f in ("transfer", "deposit")]
     for account in range(SLOTS):
         own = [one for one in writes if account in _arguments(one)[:2]]
-        seen = [(read, *rows[account]) for read, rows in reads if account in rows]
-        versions: list[Observation] = [(read, version - 1) for read, _, version in seen]
-        deposits: list[Observation] = [(read, balance // DEPOSIT) for read, balance, _ in seen]
+        seen = [(read, rows[account]) for read, rows in reads if account in rows]
+        versions: list[Observation] = [(read, version - 1) for read, (_, version) in seen]
+        deposits: list[Observation] = [(read, balance // DEPOSIT) for read, (balance, _) in seen]
         yield from check_counter(f"writes to account {account}", own, versions)
         yield from check_counter(f"deposits in account {account}", [one for one in own if one.f == "deposit"], deposits)
 

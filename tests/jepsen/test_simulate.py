@@ -183,6 +183,7 @@ def test_a_shard_that_takes_no_write_any_more_is_found(monkeypatch: pytest.Monke
 # -- a bug
 
 
+@pytest.mark.slow
 def test_a_plan_that_shows_a_bug_is_shrunk_and_replays() -> None:
     """A few concurrent operations show a lost update. Without the bug, the same plan passes."""
     with BUGS["cas-with-an-old-revision"].put_back():
