@@ -21,7 +21,7 @@ def check_counter(what: str, increments: Sequence[Operation], seen: Sequence[Obs
     ended = sorted(seen, key=lambda pair: pair[0].ret)
     ends = [one.ret for one, _ in ended]
     after = ((one, count + (one.index in possible)) for one, count in ended)
-    highest: list[Observation] = list(accumulate(after, lambda best, pair: pair if pair[1] > best[1] else best))
+    highest = list(accumulate(after, _higher))
     incremented: dict[int, Operation] = {}
     for one, count in seen:
         text = f"the {one.f} at line {one.line} saw {count} {what}"
@@ -35,3 +35,7 @@ def check_counter(what: str, increments: Sequence[Operation], seen: Sequence[Obs
         elif (earlier := bisect_left(ends, one.call)) and count < highest[earlier - 1][1]:
             other, reached = highest[earlier - 1]
             yield Complaint(f"{text}, but there were {reached} after line {other.line}", [other, one])
+
+
+def _higher(first: Observation, second: Observation) -> Observation:
+    return second if second[1] > first[1] else first
