@@ -45,6 +45,9 @@ nav:
       - faq.md
       - client.md
       - watch.md
+      - transactions.md
+      - leases.md
+      - recipes.md
       - operations.md
       - security.md
       - dashboard.md

@@ -52,6 +52,9 @@ class Nowhere:
     def put_blind(self, key: bytes, value: bytes, revision: int) -> Held:
         return None
 
+    def overwrite(self, key: bytes, value: bytes, revision: int) -> tuple[Record, Record | None, Held]:
+        return Record(value, revision, revision, 1), None, None
+
     def delete(self, key: bytes) -> Held:
         return None
 

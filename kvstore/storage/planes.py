@@ -17,12 +17,10 @@ from collections.abc import Iterable, Sequence
 from operator import itemgetter
 
 TIMERS = b"\xf0"
-LOCKS = b"\xf1"
-DECISIONS = b"\xf2"
 LEASES = b"\xf3"
 LEASE_TIMERS = b"\xf4"
 KEY_LEASES = b"\xf5"
-PLANES = (TIMERS, LOCKS, DECISIONS, LEASES, LEASE_TIMERS, KEY_LEASES)
+PLANES = (TIMERS, LEASES, LEASE_TIMERS, KEY_LEASES)
 HISTORY = b"\xfe"
 HISTORY_END = b"\xff"
 
