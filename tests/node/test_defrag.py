@@ -25,7 +25,8 @@ async def fill(cluster: LocalCluster) -> None:
             await client.put(f"blob/{number}", bytes(200 * KIB))
 
     async def flushed() -> bool:
-        return all(node.admin.status()["state"]["file_bytes"] > 8_000 * KIB for node in cluster.nodes.values())
+        stores = [node.host.environment.state_store for node in cluster.nodes.values()]
+        return all(store.sizes()["file_bytes"] > 8_000 * KIB and not store.table_bytes for store in stores)
 
     await cluster.until(flushed)
 
