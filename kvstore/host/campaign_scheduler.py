@@ -22,7 +22,7 @@ FIRST_MS_MAX = 50
 STAGGER_MS = 40  # a successful election takes a few round trips and one fsync
 AGAIN_MS_MIN = 100
 AGAIN_MS_MAX = 300
-AGAIN_MAX = 2  # retries before falling back to the election timeout
+AGAIN_MAX = 5  # retries before falling back to the election timeout; the later ones wait longer, for slow disks
 
 
 class Reason(IntEnum):
@@ -63,7 +63,7 @@ class CampaignScheduler:
     def on_undecided(self, campaign: Campaign, *, now: float) -> None:
         """Schedule a retry in case the campaign that just started elects no leader."""
         if campaign.attempt < AGAIN_MAX and campaign.reason != Reason.FOUNDED:
-            wait_ms = self._rng.uniform(AGAIN_MS_MIN, AGAIN_MS_MAX)
+            wait_ms = self._rng.uniform(AGAIN_MS_MIN, AGAIN_MS_MAX) * max(1, campaign.attempt) ** 2
             self._push(now + wait_ms / 1_000, campaign.group, Reason.AGAIN, campaign.attempt + 1)
 
     def pop_due(self, now: float) -> Campaign | None:

@@ -106,7 +106,7 @@ def test_it_is_tried_again_and_not_for_ever() -> None:
     for attempt in range(AGAIN_MAX):
         scheduler.on_undecided(campaign, now=1.0)
         assert not drain(scheduler, 1.05)
-        (campaign,) = drain(scheduler, 2.0)
+        (campaign,) = drain(scheduler, 6.0)
         assert campaign == Campaign(3, Reason.AGAIN, attempt + 1)
     scheduler.on_undecided(campaign, now=1.0)
     assert scheduler.next_due is None
