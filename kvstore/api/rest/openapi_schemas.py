@@ -94,7 +94,7 @@ def _data_schemas() -> Json:
         "allOf": [_one_of("key", "key_base64"), _one_of("value", "value_base64")],
     }
     cursor = {"type": ["string", "null"], "description": "Pass it with the same query to continue. Null at the end."}
-    listed = {"oneOf": [reference("KeyValue"), reference("KeyOnly")]}
+    page = {"cursor": cursor, "revision": _COUNT}
     ttl = {"type": ["number", "null"], "description": "Seconds left, or null if the key does not expire."}
     put = {**_object({"type": {"const": "put"}, **revisions}, value), **_one_of(*value)}
     delete = _object({"type": {"const": "delete"}, "mod_revision": _COUNT})
@@ -103,10 +103,11 @@ def _data_schemas() -> Json:
         "KeyValue": item,
         "PutDone": _object({"revision": _COUNT}),
         "DeleteDone": _object({"deleted": {"type": "boolean"}, "revision": {**_COUNT, "description": "0 = absent"}}),
-        "Page": _object({"items": {"type": "array", "items": listed}, "cursor": cursor, "revision": _COUNT}),
+        "Page": _object({"items": {"type": "array", "items": reference("KeyValue")}, **page}),
+        "KeyPage": _object({"items": {"type": "array", "items": reference("KeyOnly")}, **page}),
         "KeyOnly": {**_object(revisions, key), **_one_of(*key)},
         "Counted": _object({"count": _COUNT, "cursor": cursor}),
-        "ScanResult": {"oneOf": [reference("Page"), reference("Counted")]},
+        "ScanResult": {"anyOf": [reference("Page"), reference("KeyPage"), reference("Counted")]},
         "Ttl": _object({"ttl": ttl}, {"lease": _COUNT}),
         "TtlDone": _object({"ttl": ttl, "revision": _COUNT}),
         "IncrDone": _object({"value": {"type": "integer"}, "revision": _COUNT}),
