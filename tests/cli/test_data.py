@@ -192,7 +192,7 @@ class Failing:
     async def __aexit__(self, *_: object) -> None:
         pass
 
-    async def put(self, key: bytes, value: bytes, ttl: float | None = None) -> int:
+    async def put(self, key: bytes, value: bytes, **options: object) -> int:
         raise self._error
 
     get_record = delete = put

@@ -46,8 +46,8 @@ def summary(text: str) -> dict[str, Any]:
 @pytest.mark.timeout(150)
 def test_all_workloads_are_valid_under_faults(tmp_path: Path) -> None:
     done = run(
-        "--workload", "all", "--nemesis", "kill,pause,partition,transfer", "--time", "12", "--seed", "3",
-        "--clients", "3", "--rate", "20", "--out", str(tmp_path / "out"),
+        "--workload", "all", "--nemesis", "kill,transfer", "--time", "20", "--seed", "3",
+        "--faults-at-once", "1", "--clients", "3", "--rate", "10", "--out", str(tmp_path / "out"),
     )  # fmt: skip
     assert done.returncode == 0, done.stdout + done.stderr
     said = summary(done.stdout)

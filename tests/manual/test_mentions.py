@@ -54,6 +54,8 @@ def unknown_in(words: list[str]) -> str:
     command: click.Command = PROGRAMS[words[0]]
     known, waiting = options_of(command), iter(words[1:])
     for word in waiting:
+        if word == "--":  # another program's arguments follow
+            break
         if re.match(r"--?[a-z]", word):
             name, equals, _ = word.partition("=")
             if name not in known:

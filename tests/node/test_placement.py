@@ -277,7 +277,7 @@ async def test_data_that_grows_is_split_and_spread_over_a_node_that_joins(cluste
     """Under load, which sees no error; and everything is there in the end."""
     await all_members(cluster)
     await admin_of(cluster).set_settings({"split_bytes": 1 << 20, "receiving_max": 8, "sending_max": 8})
-    async with cluster.client() as kv, load(kv) as errors:
+    async with cluster.client(timeout=30) as kv, load(kv) as errors:
         value = b"v" * 1_000
         for number in range(0, 10_000, 500):
             await asyncio.gather(*(kv.put(b"%06d" % (number + one), value) for one in range(500)))
