@@ -292,6 +292,7 @@ class TxnDone(msgspec.Struct, array_like=True, tag=12, gc=False, frozen=True):
 
 class TimedPage(Page, tag=8, gc=False, frozen=True):
     ttls_ms: list[int]  # the time left for each item; 0 = it has no TTL
+    leases: list[int] = []  # each item's lease or 0; empty if none has one. The client puts their time in `ttls_ms`.
 
 
 class Counted(msgspec.Struct, array_like=True, tag=9, gc=False, frozen=True):

@@ -337,7 +337,8 @@ async def import_command(target: Target, file: str, from_line: int, skip_bad: bo
 @click.command(
     "export",
     epilog="Records are written in key order, in the format that kvctl import reads. "
-    "The export is one consistent moment. A leased key gets the time that its lease has left as a TTL.\n\n"
+    "The export is one consistent moment, unless it warns otherwise. "
+    "A leased key gets the time that its lease has left as a TTL.\n\n"
     "\b\nExamples:\n  kvctl export all.ndjson\n  kvctl export --prefix user/ users.ndjson.gz",
 )
 @click.argument("file", metavar="FILE")
@@ -375,28 +376,31 @@ async def export_command(
 async def _timed_items(
     client: Client, prefix: bytes | None, start: bytes | None, end: bytes | None
 ) -> AsyncGenerator[tuple[Item, int], None]:
-    """Each key of the range with its remaining milliseconds, or 0."""
+    """Each key of the range with its remaining milliseconds, or 0. Plain scans take over if the snapshot fails."""
     from kvstore.client import NodeTooOld
     from kvstore.client.keys import range_of
 
     start, end = range_of(prefix, start, end)
     if end and start == end:
         return
-    async with contextlib.AsyncExitStack() as stack:
-        try:
-            view = await stack.enter_async_context(client.snapshot(start=start or None, end=end or None))
-        except KVError as error:
-            if not isinstance(error, NodeTooOld) and not needs_upgrade(error.message):
-                raise
-            note("warning: the export is consistent only per page: snapshots need version 0.3 on every node")
-        else:
+    last = None
+    try:
+        async with client.snapshot(start=start or None, end=end or None) as view:
             async for item, seconds in view.scan_ttls():
                 yield item, round(1_000 * (seconds or 0))
-            return
+                start = last = item.key
+        return
+    except KVError as error:
+        old = isinstance(error, NodeTooOld) or needs_upgrade(error.message)
+        problem = "snapshots need version 0.3 on every node" if old else f"{error.code.name}: {error.message}"
     while start is not None:
         page = await client.scan_page(start=start, end=end, ttls=True)
-        for pair in zip(page.items, page.ttls_ms, strict=True):
-            yield pair
+        if problem:  # only now: if scans fail too, their error is the one to report
+            note(f"warning: the export is consistent only per page: {problem}")
+            problem = ""
+        for item, ttl_ms in zip(page.items, page.ttls_ms, strict=True):
+            if item.key != last:
+                yield item, ttl_ms
         start = page.cursor
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TypeVar
 
@@ -63,6 +64,18 @@ async def revoke(submitter: Submitter, lease: int, timeout: float | None) -> boo
 async def seconds_left(submitter: Submitter, lease: int, timeout: float) -> float:
     """Never 0: the keys of an ended lease exist until they are deleted."""
     return max(1, await _call(submitter, wire.LeaseTtl(0, lease), LINEARIZABLE, int, timeout)) / 1000
+
+
+async def remaining_ms(submitter: Submitter, lifetimes: Sequence[tuple[int, int]], timeout: float | None) -> list[int]:
+    """The time left for each (ttl_ms, lease) of a page. It is 0 only for a key that has neither."""
+    reads = [wire.LeaseTtl(0, lease) for lease in sorted({lease for _, lease in lifetimes if lease})]
+    results = await submitter.many((submitter.submit(read, read.key, LINEARIZABLE, None, timeout), 0) for read in reads)
+    left_ms = {}
+    for read, result in zip(reads, results, strict=True):
+        if type(result) is not int:
+            raise result if isinstance(result, KVError) else unexpected(result)
+        left_ms[read.lease] = max(1, result)
+    return [left_ms.get(lease, ttl_ms) for ttl_ms, lease in lifetimes]
 
 
 async def info(submitter: Submitter, lease: int, timeout: float | None, *, keys: bool) -> LeaseInfo:

@@ -11,6 +11,7 @@ from kvstore.base.limits import DELETE_RANGE_KEYS_MAX, SCAN_BYTES_MAX, SCAN_KEYS
 from kvstore.base.operations import Count, Counted, DeleteRange, Page, RangeDeleted, Scan, ScanTtls, TimedPage
 from kvstore.client.answers import half_done, unexpected, unwrap
 from kvstore.client.keys import Key
+from kvstore.client.lease_calls import remaining_ms
 from kvstore.client.pending import MUTATION, DeleteSpan, ScanSpan
 from kvstore.client.retry import NodeTooOld
 from kvstore.client.submitter import Submitter
@@ -35,7 +36,12 @@ class PageOptions(TypedDict, total=False):
 async def read_page(submitter: Submitter, scan: Scan, max_staleness: float | None, timeout: float | None) -> Page:
     if not 0 < scan.limit <= SCAN_KEYS_MAX or not 0 < scan.bytes_max <= SCAN_BYTES_MAX:
         raise Invalid(f"a page must have 1 to {SCAN_KEYS_MAX} keys and 1 to {SCAN_BYTES_MAX} bytes")
+    deadline = submitter.deadline(timeout)
     page: Page = await step(submitter, scan, submitter.mode(max_staleness), timeout)
+    if type(page) is TimedPage and page.leases:
+        lifetimes = list(zip(page.ttls_ms, page.leases, strict=True))
+        left_ms = await remaining_ms(submitter, lifetimes, deadline - submitter.loop.time())
+        return msgspec.structs.replace(page, ttls_ms=left_ms)
     return page
 
 

@@ -15,7 +15,6 @@ from typing import Any, Self, TypedDict, Unpack
 from msgspec.structs import replace
 
 from kvstore.base.errors import Invalid, KVError, Retry
-from kvstore.base.lease_operations import LeaseTtl
 from kvstore.base.limits import SCAN_BYTES_MAX, SCAN_KEYS_MAX
 from kvstore.base.operations import Found, Item
 from kvstore.base.resume_token import encode_token
@@ -33,6 +32,7 @@ from kvstore.base.stream import LINEARIZABLE
 from kvstore.client.answers import unexpected
 from kvstore.client.history import read_at
 from kvstore.client.keys import Key, checked_key, range_of
+from kvstore.client.lease_calls import remaining_ms
 from kvstore.client.pending import ScanSpan
 from kvstore.client.submitter import Submitter
 
@@ -226,18 +226,9 @@ class _Pages:
         return page
 
     async def read_timed(self) -> list[tuple[Item, float | None]]:
-        page, submitter = await self.read(), self._snapshot._submitter
-        reads = [LeaseTtl(0, lease) for lease in sorted({lease for _, lease in page.lifetimes if lease})]
-        results = await submitter.many(
-            (submitter.submit(read, read.key, LINEARIZABLE, None, self._timeout), 0) for read in reads
-        )
-        left_ms = {}
-        for read, result in zip(reads, results, strict=True):
-            if type(result) is not int:
-                raise result if isinstance(result, KVError) else unexpected(result)
-            left_ms[read.lease] = max(1, result)
-        pairs = zip(page.items, page.lifetimes, strict=True)
-        return [(item, left_ms.get(lease, ttl_ms) / 1_000 or None) for item, (ttl_ms, lease) in pairs]
+        page = await self.read()
+        left_ms = await remaining_ms(self._snapshot._submitter, page.lifetimes, self._timeout)
+        return [(item, ms / 1_000 or None) for item, ms in zip(page.items, left_ms, strict=True)]
 
 
 async def _send(submitter: Submitter, operation: TakeSnapshot | RenewSnapshot, timeout: float | None) -> Any:

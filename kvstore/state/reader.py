@@ -77,7 +77,8 @@ def _execute(executor: Executor, history: History | None, operations: Sequence[R
         elif isinstance(operation, OfRange):
             results.append(NOT_ALONE)
         elif isinstance(operation, Scan) and not isinstance(operation, ScanAt):
-            results.append(scan_result(operation, scan_page(executor, operation), prefix, executor.timers))
+            page = scan_page(executor, operation)
+            results.append(scan_result(operation, page, prefix, executor.timers, executor.leases))
         elif isinstance(operation, GetTtl):
             results.append(
                 None

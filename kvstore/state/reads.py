@@ -11,6 +11,7 @@ from __future__ import annotations
 from kvstore.base.limits import KEY_BYTES_MAX, KEYSPACE_PREFIX_BYTES
 from kvstore.base.operations import Count, Counted, Item, Page, Scan, ScanKeys, ScanTtls, TimedPage
 from kvstore.state.data import ShardData
+from kvstore.state.leases import Leases
 from kvstore.state.timers import Timers
 
 
@@ -39,13 +40,14 @@ def read_page(
     return Page(items, cursor, revision)
 
 
-def scan_result(operation: Scan, page: Page, prefix: bytes, timers: Timers) -> Page | Counted:
+def scan_result(operation: Scan, page: Page, prefix: bytes, timers: Timers, leases: Leases) -> Page | Counted:
     """Convert a page to the result that this kind of scan returns."""
     if type(operation) is Count:
         return Counted(len(page.items), page.cursor, page.revision)
     if type(operation) is ScanTtls:
         ttls_ms = [timers.left_ms(prefix + item.key) for item in page.items]
-        return TimedPage(page.items, page.cursor, page.revision, ttls_ms)
+        ids = [found.lease if (found := leases.of_key(prefix + item.key)) else 0 for item in page.items]
+        return TimedPage(page.items, page.cursor, page.revision, ttls_ms, ids if any(ids) else [])
     return page
 
 

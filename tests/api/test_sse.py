@@ -43,6 +43,16 @@ def test_long_tokens_take_at_most_half_of_the_stream(all_ids):
     assert parse(encoder.closing(Compacted()))[0]["id"] == source.token
 
 
+@pytest.mark.parametrize(("shards", "fits"), [(100, True), (470, True), (475, False)])
+async def test_last_event_id_is_exact_or_refused(api, shards, fits):
+    source = FakeSource(shards)
+    encoder = WatchEncoder(source.token, previous=False, progress=False, all_ids=False)
+    messages = parse(encoder.opening() + b"".join(encoder.chunks(source.put(b"k", b"v"))))
+    last_id = [one["id"] for one in messages if "id" in one][-1]
+    async with api.http.get(api.url + WATCH, headers={"Last-Event-ID": last_id}) as response:
+        assert (response.status, last_id == source.token) == ((200, True) if fits else (400, False))
+
+
 def test_any_ttl_text_is_in_range_or_invalid():
     assert [ttl_in({"ttl": text}) for text in (b"1.1", b".0011", b"1e-30", b"2E3")] == [1_100, 2, 1, 2_000_000]
     rng = random.Random(2)

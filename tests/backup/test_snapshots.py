@@ -15,6 +15,7 @@ from kvstore.base.errors import DiskFull, Invalid, Timeout, Unavailable
 from kvstore.base.two_phase import Prepare, Resolve
 from kvstore.cli import backup_run
 from kvstore.cli.failure import CommandFailed
+from kvstore.client import snapshot as client_snapshot
 from kvstore.host import backup_source
 from kvstore.replica.environment import Environment
 from kvstore.service import snapshots
@@ -183,6 +184,32 @@ def test_a_backup_that_loses_its_snapshot_finishes_per_shard(bank, after_first_p
     after_first_piece.append(lose)
     assert "only per shard: COMPACTED" in bank.ctl("backup", "b", "--only", bank.name).stderr
     assert json.loads(bank.ctl("backup", "verify", "b", "-o", "json").stdout)["per_shard"] == [bank.name]
+
+
+@pytest.mark.parametrize("fault", ["refused", "lost"])
+def test_an_export_without_its_snapshot_warns_and_keeps_every_key_and_lifetime(bank, monkeypatch, fault):
+    bank.kv.put("h", "1", ttl=600)
+    bank.kv.put("i", "1", lease=bank.kv.grant_lease(600))
+    read = client_snapshot._Pages.read
+
+    async def losing(pages):
+        page, view = await read(pages), pages._snapshot
+        await client_snapshot._send(view._submitter, view._renewal(0), 30)
+        bank.kv.put("e", "new")
+        return page
+
+    async def refusing(*_):
+        raise DiskFull
+
+    if fault == "lost":
+        monkeypatch.setattr(client_snapshot._Pages, "read", losing)
+    else:
+        monkeypatch.setattr(client_snapshot, "_send", refusing)
+    result = bank.ctl("export", "-", "--keyspace", bank.name)
+    rows = [json.loads(line) for line in result.stdout.splitlines()]
+    assert result.stderr.count("consistent only per page") == 1
+    assert [row["key"].encode() for row in rows] == ACCOUNTS
+    assert [row["key"] for row in rows if row.get("ttl_ms", 0) > 300_000] == ["h", "i"]
 
 
 def test_a_lock_that_was_not_held_throughout_is_taken_again(bank, monkeypatch):

@@ -2,6 +2,7 @@
 
 Invariant: users' bytes appear only inside JSON, which has no raw line break, so they cannot forge a message.
 Invariant: a message's `id` is the token that resumes the watch exactly after that message.
+Invariant: an event lacks an `id` only if the last one is too long for Last-Event-ID, which thus never repeats one.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from kvstore.base.limits import KIB
 
 RETRY = b"retry: 1000\n\n"  # a browser's reconnect delay in ms
 KEEPALIVE = b":\n\n"
-SHORT_TOKEN_BYTES = 1 * KIB
+SHORT_TOKEN_BYTES = 8 * KIB  # at least the longest header value that the server accepts
 CHUNK_BYTES = 64 * KIB
 
 _encode = msgspec.json.Encoder().encode
