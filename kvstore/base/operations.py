@@ -71,6 +71,7 @@ from kvstore.base.snapshot_operations import (
     SnapshotTaken,
     check_snapshot_operation,
 )
+from kvstore.base.turns import TakeTurn, check_turn
 from kvstore.base.two_phase import (
     TWO_PHASE,
     Committed,
@@ -118,7 +119,18 @@ Mutation = (
     | LeaseMutation
 )
 ReadOperation = (
-    Get | Scan | GetTtl | GetAt | KeyHistory | ReadChanges | ScanKeys | Count | ScanTtls | SnapshotRead | LeaseRead
+    Get
+    | Scan
+    | GetTtl
+    | GetAt
+    | KeyHistory
+    | ReadChanges
+    | ScanKeys
+    | Count
+    | ScanTtls
+    | SnapshotRead
+    | LeaseRead
+    | TakeTurn
 )
 
 
@@ -209,6 +221,8 @@ def decode_reads(data: bytes | msgspec.Raw, limits: Limits) -> list[ReadOperatio
                 check_key(operation.key)
         elif isinstance(operation, LeaseRead):
             check_lease_operation(operation)
+        elif isinstance(operation, TakeTurn):
+            check_turn(operation)
         elif isinstance(operation, OfRange | ScanAt):
             check_snapshot_operation(operation)
         else:

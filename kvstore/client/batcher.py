@@ -22,6 +22,7 @@ from kvstore.base.operations import Txn, encode
 from kvstore.base.shards import Route
 from kvstore.base.snapshot_operations import OfRange
 from kvstore.base.stream import FRAME_ENVELOPE_BYTES, LINEARIZABLE, Mutate, Read
+from kvstore.base.turns import TakeTurn
 from kvstore.client.held import key_of
 from kvstore.client.link import Flight, Link, timeout_ms
 from kvstore.client.nodes import needs_forwarding
@@ -163,7 +164,7 @@ class Batcher:
                 if type(shape) is KeySet and shape.spans:
                     self._send_spanning(route, pending, shape, now)
                     continue
-            elif isinstance(pending.operation, OfRange):  # the node carries it out, and needs it alone
+            elif isinstance(pending.operation, (OfRange, TakeTurn)):  # the node carries it out, and needs it alone
                 self._send(route, [pending], pending.mode, pending.issued_at, now)
                 continue
             # Retries stay apart: their frame may have to be smaller, and a stale read falls back to the leader.

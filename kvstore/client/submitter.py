@@ -14,12 +14,12 @@ from kvstore.base.errors import Invalid, KVError, Unavailable
 from kvstore.base.limits import MIB
 from kvstore.base.operations import Found, Get, Mutation, Put, ReadOperation, check_key
 from kvstore.base.stream import LINEARIZABLE
+from kvstore.base.turns import Turns
 from kvstore.client.answers import StaleRead, outcome_of, unexpected
 from kvstore.client.batch import check_size
 from kvstore.client.dispatcher import StaleAnswer
 from kvstore.client.pending import MUTATION, Pending, Shape
 from kvstore.client.runtime import Runtime
-from kvstore.client.turns import Turns
 
 MANY_WINDOW = 8_192  # operations in flight per get_many or put_many
 MANY_BYTES = 32 * MIB
@@ -32,6 +32,8 @@ class Submitter:
         self.dispatcher = runtime.dispatcher
         self.loop = runtime.loop
         self.turns = Turns(runtime.loop)
+        self.contended: set[bytes] = set()  # keys whose last shared turn had to wait
+        self.turns_waiting = 0  # calls that wait for a shared turn
         self._timeout = timeout
         self._read_mode_ms = read_mode_ms
 

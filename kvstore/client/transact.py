@@ -14,12 +14,13 @@ from contextlib import contextmanager
 from kvstore.base.errors import Conflict, KVError, Locked, Unavailable
 from kvstore.base.operations import Compare, Found, Page, Scan, Txn
 from kvstore.base.stream import LINEARIZABLE
+from kvstore.base.turns import Turn
 from kvstore.client import ranges
 from kvstore.client.answers import unexpected
 from kvstore.client.conditional import send
 from kvstore.client.fence import Fence, fence_conditions, fence_lost
+from kvstore.client.shared_turn import SharedTurn
 from kvstore.client.submitter import Submitter
-from kvstore.client.turns import Turn
 from kvstore.client.workspace import Workspace
 
 ATTEMPT_SECONDS_MIN = 0.001
@@ -56,6 +57,7 @@ class Call:
         self._conflicts = 0
         self._obstacle = ""  # why the latest attempt did not commit
         self._turn: Turn | None = None
+        self._shared = SharedTurn(submitter, self._began, self._began + PATIENCE * self._timeout)
         self._error: KVError | None = None  # the latest error of a read
 
     async def fetch(self, keys: list[bytes]) -> list[Found | None]:
@@ -74,6 +76,15 @@ class Call:
 
     async def finish(self, workspace: Workspace, raised: Exception | None = None) -> bool:
         """Commit, or only validate the reads if the function raised. Returns False, after a pause, to try again."""
+        finished = True
+        try:
+            finished = await self._finish(workspace, raised)
+        finally:
+            if finished:
+                self._shared.release()
+        return finished
+
+    async def _finish(self, workspace: Workspace, raised: Exception | None) -> bool:
         queued = False
         try:
             queued = raised is None and await self._wait_for_turn(workspace)
@@ -84,7 +95,7 @@ class Call:
                 self.submitter.turns.release(self._turn)
                 self._turn = None
         if not queued:
-            await self._pause()
+            await self._pause(workspace.updated())
         if self.submitter.dispatcher.closed:
             raise Unavailable("the client was closed")
         self._attempt_began = self.submitter.loop.time()
@@ -92,8 +103,15 @@ class Call:
 
     async def _wait_for_turn(self, workspace: Workspace) -> bool:
         """Returns whether other updates went first. The next attempt then rereads their keys, and does not wait."""
-        if self._turn is not None or not (keys := workspace.updated()):
+        if self._shared.held or self._turn is not None or not (keys := workspace.updated()):
             return False
+        waited = await self._wait_in_client(keys)
+        if not self.submitter.contended.isdisjoint(keys) and await self._shared.take(keys):
+            self._obstacle = "other transactions update the same keys"
+            return True
+        return waited
+
+    async def _wait_in_client(self, keys: set[bytes]) -> bool:
         turn = self._turn = self.submitter.turns.request(keys, self._began)
         if turn.granted.done():
             return False
@@ -124,11 +142,13 @@ class Call:
         self._obstacle = f"other writers changed what it read, most recently {place}"
         return False
 
-    async def _pause(self) -> None:
+    async def _pause(self, keys: set[bytes]) -> None:
         self._conflicts += 1
-        now = self.submitter.loop.time()
-        attempt, elapsed = now - self._attempt_began, now - self._began
-        pause = pause_seconds(self._conflicts, attempt, elapsed, self._timeout, self.submitter.runtime.rng)
+        attempt = self.submitter.loop.time() - self._attempt_began
+        await self._shared.take(keys)
+        elapsed = self.submitter.loop.time() - self._began
+        rng = self.submitter.runtime.rng
+        pause = 0.0 if self._shared.held else pause_seconds(self._conflicts, attempt, elapsed, self._timeout, rng)
         # A commit that is in flight at the deadline has an unknown outcome, so stop while failure is certain.
         if elapsed + pause + min(2 * attempt, self._timeout / 5) >= self._timeout:
             raise self._timed_out()

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from kvstore.base.operations import Batch, Txn
 from kvstore.base.snapshot_operations import RenewSnapshot, TakeSnapshot
+from kvstore.base.turns import TakeTurn
 from kvstore.service.commit.coordinator import Coordinator
 from kvstore.service.commit.finisher import Finisher
 from kvstore.service.commit.resolver import Resolver
+from kvstore.service.commit.turn_queue import TurnQueue
 from kvstore.service.gate import Gate
 from kvstore.service.handlers import Handlers
 from kvstore.service.lease_sweeper import LeaseSweeper
@@ -22,6 +24,7 @@ def start_modules(shards: Shards, gate: Gate, cluster: str) -> Handlers:
     for kind in (Txn, Batch):
         handlers.add(kind, coordinator.commit, when=coordinator.is_needed)
     handlers.complete = coordinator.complete
+    handlers.add(TakeTurn, TurnQueue().take)
     shards.spawn(Resolver(shards, finisher).run())
 
     # Leases

@@ -17,10 +17,11 @@ from collections.abc import Callable, Collection, Sequence
 
 from kvstore.base.config import ReadMode
 from kvstore.base.errors import Code, DamagedRecord
-from kvstore.base.limits import DEADLINE_MS_MAX, SERVE_SECONDS_MAX
+from kvstore.base.limits import DEADLINE_MS_MAX, OUTCOME_AHEAD_MS, OUTCOMES_AHEAD_MAX, SERVE_SECONDS_MAX
 from kvstore.base.operations import Mutation, ReadOperation, first_key
 from kvstore.base.shards import Route, ShardDescriptor
 from kvstore.base.stream import LINEARIZABLE, Mutate, Read, Refused, Results
+from kvstore.base.two_phase import Prepare
 from kvstore.base.versions import Feature
 from kvstore.replica import admin_command
 from kvstore.replica.countdown import Countdown
@@ -319,6 +320,11 @@ class Replica:
             return self.refuse_route(frame.id, operations)
         if self.lease_clock.lacks_room(operations):
             return refusal(frame.id, Code.TOO_LARGE, "the shard has reached its maximum number of leases")
+        if operations and type(first := operations[0]) is Prepare:
+            # Evicting an outcome that is dated ahead would raise the session floor above every fresh write.
+            soon = self.stamp_now() + OUTCOME_AHEAD_MS
+            if first.attempt.issued_at > soon and state.sessions_after(soon) >= OUTCOMES_AHEAD_MAX:
+                return refusal(frame.id, Code.OVERLOADED, "clock skew between shards limits the rate of transactions")
         return check_features(frame.id, operations, state, self.environment)
 
     def _known_answer(self, frame: Mutate, operations: Sequence[Mutation]) -> Results | None:

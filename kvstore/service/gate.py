@@ -16,13 +16,14 @@ from kvstore.base.errors import Forbidden, KeyspaceSuspended
 from kvstore.base.ids import SYSTEM_KEYSPACE
 from kvstore.base.operations import Mutation, ReadOperation
 from kvstore.base.snapshot_operations import RenewSnapshot, ScanAt, TakeSnapshot
+from kvstore.base.turns import TakeTurn
 from kvstore.service.authenticator import ANONYMOUS, Caller
 from kvstore.service.authorizer import Authorizer
 from kvstore.service.tenants import Tenants
 
 PUBLIC_OPERATIONS: frozenset[type] = frozenset({
     ops.Put, ops.TimedPut, ops.Delete, ops.Cas, ops.TimedCas, ops.Incr, ops.SetTtl, ops.DeleteRange,
-    ops.Batch, ops.Txn, ops.Restore, ops.TimedRestore,
+    ops.Batch, ops.Txn, ops.Restore, ops.TimedRestore, TakeTurn,
     ops.Get, ops.GetTtl, ops.Scan, ops.ScanKeys, ops.ScanTtls, ops.Count,
     ops.GetAt, ops.KeyHistory, ops.ReadChanges, ScanAt, TakeSnapshot, RenewSnapshot,
     leases.GrantLease, leases.RenewLease, leases.RevokeLease, leases.InspectLease, leases.LeaseTtl, leases.ListLeases,

@@ -51,6 +51,7 @@ class Handlers:
         self._by_type: dict[type, tuple[Handler, Needed | None]] = {}
         self._calls = 0
         self._bytes = 0
+        self._used: dict[int, tuple[int, int]] = {}  # calls and bytes, by keyspace
 
     def add(self, kind: type, handler: Handler, *, when: Needed | None = None) -> None:
         self._by_type[kind] = handler, when
@@ -101,11 +102,12 @@ class Handlers:
         return refused
 
     def _start(self, call: Call, work: Callable[[], Awaitable[list[Result]]], reply: ReplyTo) -> None:
-        if self._calls >= CALLS_MAX or self._bytes >= CALL_BYTES_MAX:
+        # A keyspace may use only as much as remains free, so a busy one always leaves room for others.
+        calls, size = self._used.get(call.keyspace, (0, 0))
+        if calls >= CALLS_MAX - self._calls or size >= CALL_BYTES_MAX - self._bytes:
             reply(_refused(call, Overloaded("this node is coordinating too many requests that span shards")))
             return
-        self._calls += 1
-        self._bytes += len(call.frame.operations)
+        self._count(call, 1)
         answer: Results | Refused = _refused(call, Timeout("the node stopped; the outcome is unknown"))
 
         async def run() -> None:
@@ -116,12 +118,19 @@ class Handlers:
                 answer = _refused(call, error)
 
         def finish(_: object) -> None:
-            self._calls -= 1
-            self._bytes -= len(call.frame.operations)
+            self._count(call, -1)
             answer.stamp = self._shards.stamp_ms(call.frame.shard)
             reply(answer)
 
         self._shards.spawn(run()).add_done_callback(finish)
+
+    def _count(self, call: Call, change: int) -> None:
+        added = change * len(call.frame.operations)
+        self._calls += change
+        self._bytes += added
+        calls, size = self._used.pop(call.keyspace, (0, 0))
+        if calls + change:
+            self._used[call.keyspace] = calls + change, size + added
 
 
 def _refused(call: Call, error: KVError) -> Refused:

@@ -30,6 +30,7 @@ from kvstore.base.operations import (
     Txn,
 )
 from kvstore.base.snapshot_operations import RenewSnapshot, TakeSnapshot
+from kvstore.base.turns import TakeTurn
 from kvstore.meta.policy import Access, Grant, Role
 
 _LEVELS: tuple[Access, ...] = get_args(Access)
@@ -76,6 +77,10 @@ class Principal:
         """With a grant on the whole keyspace, no key is examined."""
         if write and has_restore(operations):  # it sets the revision of a whole shard
             return self.covers(keyspace, "admin")
+        if len(operations) == 1 and isinstance(turn := operations[0], TakeTurn):  # a read that can delay writers
+            return self.has_grant(keyspace, "write") and self.allows(
+                keyspace, [Delete(0, key) for key in turn.keys], write=True
+            )
         return self.covers(keyspace, "write" if write else "read") or self._allows_each(keyspace, operations)
 
     def _allows_each(self, keyspace: str, operations: Sequence[Mutation | ReadOperation | Condition]) -> bool:

@@ -53,9 +53,8 @@ RESULTS_TOO_LARGE: Final = Failure(
 DELETES_TOO_MUCH: Final = Failure(int(Code.TOO_LARGE), "A range that this transaction deletes exceeds its key limit.")
 _OPERATORS: Final = {"==": operator.eq, "!=": operator.ne, "<": operator.lt, ">": operator.gt}
 _ITEM_BYTES: Final = 40  # an encoded Item without its key and value
-_VISIT_DISCOUNT: Final = (
-    8  # reading also draws on the entry's result budget, which bounds the work of many transactions
-)
+_VISIT_DISCOUNT: Final = 8  # reads also draw on the entry's result budget, which bounds the work of many transactions
+_FIRST_STEP_KEYS: Final = 4
 
 
 class Plan(NamedTuple):
@@ -236,11 +235,13 @@ class Evaluation:
     def _range(self, start: bytes, end: bytes, limit: int, *, reverse: bool = False) -> Iterator[tuple[bytes, Found]]:
         """The first records of a range, as the branch's earlier writes left it."""
         own = [(key, record) for key, record in self._written.items() if record and contains(start, end, key)]
+        self._executor.budget -= _ITEM_BYTES * len(self._written) // _VISIT_DISCOUNT
         self._visit(0, len(own))
-        stored = self._stored(start, end, limit, reverse=reverse)
+        stored = self._stored(start, end, min(limit, _FIRST_STEP_KEYS), reverse=reverse)
         return islice(merge(stored, sorted(own, reverse=reverse), reverse=reverse), limit)
 
     def _stored(self, start: bytes, end: bytes, step: int, *, reverse: bool) -> Iterator[tuple[bytes, Found]]:
+        """Only consumed records count towards the limits, so the steps grow with what was consumed."""
         executor = self._executor
         low, high = executor.bounds(start, end)
         more = True
@@ -252,6 +253,7 @@ class Evaluation:
                 if key not in self._written:
                     yield key, record
             if more:
+                step = 2 * len(pairs)
                 low, high = (low, pairs[-1][0]) if reverse else (pairs[-1][0] + b"\0", high)
 
     def _visit(self, size: int, keys: int = 1) -> None:

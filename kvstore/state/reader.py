@@ -27,6 +27,7 @@ from kvstore.base.operations import (
     Scan,
 )
 from kvstore.base.snapshot_operations import OfRange, ScanAt
+from kvstore.base.turns import TakeTurn
 from kvstore.state.apply import Executor
 from kvstore.state.history import History
 from kvstore.state.history_reads import HistoryReader
@@ -35,7 +36,7 @@ from kvstore.state.locks import LOCKED
 from kvstore.state.past_scan import scan_at
 from kvstore.state.reads import read_page, scan_result
 
-NOT_ALONE: Final = Failure(int(Code.INVALID), "TakeSnapshot and RenewSnapshot must be alone in their frame.")
+NOT_ALONE: Final = Failure(int(Code.INVALID), "TakeTurn, TakeSnapshot and RenewSnapshot must be alone in their frame.")
 NOT_ACTIVATED: Final = Failure(
     int(Code.UNAVAILABLE), "The shard has no history yet: that requires version 0.3.0 or later on every member."
 )
@@ -74,7 +75,7 @@ def _execute(executor: Executor, history: History | None, operations: Sequence[R
             results.append(next(gets))
         elif not executor.covers(operation):
             return None
-        elif isinstance(operation, OfRange):
+        elif isinstance(operation, OfRange | TakeTurn):
             results.append(NOT_ALONE)
         elif isinstance(operation, Scan) and not isinstance(operation, ScanAt):
             page = scan_page(executor, operation)

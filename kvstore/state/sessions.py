@@ -193,6 +193,11 @@ class Sessions:
         """Results issued at or before this time may have expired or been evicted."""
         return max(self.floor, stamp - self.limits.window_ms)
 
+    def count_after(self, stamp: int) -> int:
+        """Roughly how many sessions have only results dated later. Replicas may differ, so apply must not use it."""
+        first = stamp // SLICE_MS
+        return sum([len(filed) for at, filed in self._filed.items() if at > first])
+
     def enter(self, session_id: bytes, low: int, fingerprint: bytes = b"") -> tuple[Session, list[int]]:
         """Drop results below `low`; return the session and a list for the seqs that the caller adds.
 

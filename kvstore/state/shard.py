@@ -221,6 +221,9 @@ class ShardState:
     def session_count(self) -> int:
         return len(self._sessions.table)
 
+    def sessions_after(self, stamp: int) -> int:
+        return self._sessions.count_after(stamp)
+
     @property
     def answer_count(self) -> int:
         return self._sessions.answers

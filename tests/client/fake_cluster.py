@@ -55,6 +55,7 @@ from kvstore.base.stream import (
     Routes,
     Welcome,
 )
+from kvstore.base.turns import TakeTurn
 from kvstore.replica.routes import routes_of_keys
 
 LOOK_SECONDS = 0.02  # between two looks for a change, for who waits
@@ -207,6 +208,8 @@ class Shard:
 
     # -- reads
     def read(self, operations: list[ReadOperation]) -> list[Result]:
+        if isinstance(operations[0], TakeTurn):
+            return [0]  # the queue is full
         return [self.data.get(one.key) if isinstance(one, Get) else self._scan(one) for one in operations]
 
     def _scan(self, scan: Scan) -> Page:

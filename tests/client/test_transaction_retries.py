@@ -115,7 +115,8 @@ def test_64_clients_on_10_accounts_all_commit_within_the_default_timeout():
                 balances[target] += 1
 
     async def scenario(world):
-        await world.admin(lambda admin: admin.split(2, b"m"))
+        for key in (b"x", b"m", b"c"):
+            await world.admin(lambda admin, key=key: admin.split(2, key))
         await asyncio.gather(*(caller(world, random.Random(seed + 1)) for seed in range(64)))
         assert list(map(int, await world.kv.get_many(balances))) == list(balances.values())
 

@@ -13,6 +13,8 @@ from kvstore.base.limits import LOCK_WAIT_MS
 from kvstore.base.operations import Get, Incr, Mutation, Put, Txn, encode
 from kvstore.base.stream import Mutate
 from kvstore.base.two_phase import Attempt, Prepare, Prepared, Resolve
+from kvstore.host import flush
+from kvstore.replica import replica
 from kvstore.router.local import stage_write
 from kvstore.state.locks import LOCKED
 from tests.replica.world import SHARD, SimNode, World, simulated
@@ -120,3 +122,43 @@ async def test_a_new_leader_has_the_locks_and_resolves_them_on_a_full_disk() -> 
         refused, resolved = lock(leader, 4), commit(leader, 5)
         assert ((await refused).code, len((await resolved).results[0].receipts)) == (Code.DISK_FULL, 1)
         assert (await leader.get(b"k")).results[0].value == b"10"
+
+
+@simulated
+async def test_a_raft_snapshot_carries_locks_pending_writes_and_aborts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(flush, "LOG_KEEP_BYTES", 500)
+    async with World(flush_interval_ms=100) as world:
+        leader = await world.leader()
+        late, other = world.others(leader)
+        await late.crash()
+        await lock(leader, 5)
+        await send(leader, Resolve(0, b"", b"", attempt(leader, 6), None))
+        for _ in range(40):
+            await leader.put(b"other", bytes(100))
+        await asyncio.sleep(5)
+        await late.boot()
+        await world.until(lambda: late.environment.metrics.snapshots_installed == 1)
+        assert SHARD in late.environment.unresolved
+        await asyncio.sleep(1)
+        leader.replica.transfer_away(but=[other.replica.raw.id])
+        leader.host.mark(leader.replica)
+        await world.leader(among=[late])
+        assert (await lock(late, 6, Get(0, b"other"))).results[0].code == Code.UNAVAILABLE
+        assert (await late.put(b"k", b"")).results == [LOCKED]
+        await commit(late, 5)
+        assert (await late.get(b"k")).results[0].value == b"10"
+
+
+@simulated
+async def test_outcomes_dated_ahead_cannot_raise_the_floor_above_fresh_writes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(replica, "OUTCOMES_AHEAD_MAX", 5)
+    async with World(nodes=1) as world:
+        leader = await world.leader()
+        sessions = leader.replica.state._sessions
+        sessions.limits = msgspec.structs.replace(sessions.limits, answers_max=20)
+        for number in range(20):
+            ahead = Attempt(bytes([number]) * 16, b"k", 0, leader.router.stamp_ms() + 300_000)
+            await send(leader, Prepare(0, b"", b"", ahead, None))
+            await send(leader, Resolve(0, b"", b"", ahead, "then"))
+        assert sessions.floor < leader.replica.stamp_now()
+        assert isinstance((await lock(leader, 99)).results[0], Prepared)

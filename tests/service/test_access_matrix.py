@@ -11,6 +11,7 @@ from kvstore.base import snapshot_operations as snapshots
 from kvstore.base import stream, two_phase
 from kvstore.base.errors import Code
 from kvstore.base.position import Position
+from kvstore.base.turns import TakeTurn
 from kvstore.service import authenticator
 from tests.api.fake_watch import next_event
 from tests.service.secured import CREDENTIALS, ask, frame, secured
@@ -119,6 +120,7 @@ for key, also in ((b"a/1", {"prefix"}), (b"b", set())):
         (ops.Batch(0, [ops.TimedPut(0, key, b"", 600_000)]), WRITERS | also),
         (ops.Txn(0, [ops.Compare(key, "version", ">", 0)], [ops.Get(0, b"a/1")]), READERS | also),
         (ops.Txn(0, [], [ops.Get(0, b"a/1")], [ops.Delete(0, key)]), WRITERS | also),
+        (TakeTurn(0, 1, [key], 0), WRITERS | also),
         (ops.Incr(0, key, 1), WRITERS | also),
         (ops.SetTtl(0, key, 0), WRITERS | also),
     ]
@@ -179,7 +181,7 @@ async def check_stream(api, who):
         for operation, allowed in OPERATIONS:
             reply = await ask(socket, frame(operation, principal="root"))
             redirect = await ask(socket, frame(operation, shard=999, keyspace=1))
-            if who in allowed and isinstance(operation, snapshots.OfRange):  # any node serves these
+            if who in allowed and isinstance(operation, snapshots.OfRange | TakeTurn):  # any node serves these
                 assert Code.FORBIDDEN not in (getattr(one, "code", None) for one in (reply, redirect)), (who, operation)
             elif who in allowed:
                 assert (type(reply), redirect.code) == (stream.Results, Code.STALE_ROUTE), (who, operation)

@@ -180,3 +180,18 @@ def test_whatever_passes_validation_can_be_applied() -> None:
             machine.plain(Resolve(0, b"", b"", parts[0].attempt, None))
     machine.reload()
     assert applied > 300
+
+
+def test_a_scan_that_stops_early_does_not_fetch_its_whole_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    keyspace, fetched = Keyspace(), []
+    keyspace.do(Txn(0, [], [Put(0, b"%d" % number, b"") for number in range(1_000)]))
+    scan = type(keyspace.store).scan
+
+    def counting(*arguments, **options):
+        pairs, more = scan(*arguments, **options)
+        fetched.extend(pairs)
+        return pairs, more
+
+    monkeypatch.setattr(type(keyspace.store), "scan", counting)
+    assert len(keyspace.do(Txn(0, [], [Scan(0, b"", b"", 1_000, 1)] * 10)).results) == 10
+    assert 10 <= len(fetched) <= 40

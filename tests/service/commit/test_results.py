@@ -2,17 +2,22 @@
 
 import asyncio
 import random
+from types import SimpleNamespace
 
+import msgspec
 import pytest
 
+from jepsen.sim.loop import simulated
 from kvstore.base import operations as ops
 from kvstore.base.errors import Code, Overloaded
 from kvstore.base.lease_operations import GrantLease, RevokeLease, home_key
 from kvstore.base.operations import Batch, Compare, Get, Put, Txn, TxnDone
+from kvstore.base.stream import Read, Results
 from kvstore.base.two_phase import Abort, Attempt, Decide, Forget, Prepare, Recall, Resolve
 from kvstore.base.versions import ClusterVersion
 from kvstore.meta.policy import Grant
 from kvstore.service import handlers
+from kvstore.service.authenticator import ANONYMOUS
 from kvstore.service.commit import parts
 from kvstore.service.principal import Principal
 from tests.service.commit.world import run
@@ -195,3 +200,18 @@ def test_a_batch_across_shards_stays_invalid_during_an_upgrade():
             assert "upgrade the remaining nodes" in refused.message
 
     run(scenario, nodes=1)
+
+
+@pytest.mark.parametrize(("size", "admitted"), [(1, [512, 256, 128]), (1 << 20, [32, 16, 8])])
+@simulated
+async def test_a_busy_keyspace_leaves_room_for_others(size, admitted):
+    router = SimpleNamespace(require=lambda feature: None)
+    node = handlers.Handlers(SimpleNamespace(router=router, spawn=asyncio.create_task, stamp_ms=lambda shard: 0))
+    node.add(Get, lambda call, operation: asyncio.sleep(1, call.keyspace))
+    frame, answers = Read(0, 0, 0, 5_000, -1, msgspec.Raw(bytes(size))), []
+    for keyspace in range(3):
+        for _ in range(handlers.CALLS_MAX):
+            node.start(handlers.Call(keyspace, frame, ANONYMOUS), Get(0, b"k"), answers.append)
+    await asyncio.sleep(2)
+    served = [one.results[0] for one in answers if isinstance(one, Results)]
+    assert ([served.count(keyspace) for keyspace in range(3)], node._used) == (admitted, {})
