@@ -28,19 +28,26 @@ async def _txn(kv: Client, revisions: dict[bytes, int]) -> None:
         revisions[key] = revision
 
 
+async def _without_results(kv: Client, keys: list[bytes]) -> None:
+    conditions = [Compare(key, "lease", "==", 0) for key in keys]
+    done = await kv.txn(conditions, [Put(0, key, VALUE) for key in keys], results=False)
+    assert done.failed is None
+
+
 async def latency(run: Run) -> None:
     async with run.keyspace(["m"]) as kv:
         kinds = [
             ("Batch", partial(_batch, kv, {b"a": 0, b"b": 0})),
             ("One-shard commit", partial(_txn, kv, {b"c": 0, b"d": 0})),
             ("Two-shard commit", partial(_txn, kv, {b"e": 0, b"z": 0})),
+            ("Two-shard commit without results", partial(_without_results, kv, [b"g", b"y"])),
         ]
         for _ in range(run.sizes.rounds):
             samples: dict[str, list[float]] = {name: [] for name, _ in kinds}
             for _ in range(run.sizes.samples):
                 for name, commit in kinds:
                     samples[name].append(await milliseconds(commit()))
-                for key in ("z", "e"):  # keeps the cleanup of the two-shard commit out of the next batch's time
+                for key in ("y", "g"):  # keeps the cleanup of the two-shard commit out of the next batch's time
                     await kv.get(key)
                 await kv.put("f", VALUE)
             medians = {name: statistics.median(times) for name, times in samples.items()}

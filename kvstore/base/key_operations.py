@@ -237,6 +237,7 @@ class Txn(msgspec.Struct, array_like=True, tag=22, gc=False):
     then: list[TxnOperation]
     otherwise: list[TxnOperation] = []
     age: int = 0  # the store's time at the caller's first attempt, in ms; the older transaction wins a lock conflict
+    results: bool = True  # False: a commit across shards responds once it is decided, without results
 
 
 class Page(msgspec.Struct, array_like=True, tag=2, gc=False, frozen=True):

@@ -464,13 +464,18 @@ class Client:
         then: Iterable[TxnOperation] = (),
         otherwise: Iterable[TxnOperation] = (),
         *,
+        results: bool = True,
         timeout: float | None = None,
     ) -> TxnDone:
         """Atomically apply `then` if all conditions hold, and `otherwise` if not. Each operation sees earlier ones.
 
-        The result's `failed` is the index of the first condition that did not hold, or None.
+        The result's `failed` is the index of the first condition that did not hold, or None. `results=False` returns
+        no results, which saves a commit across shards one of its three steps.
         """
-        return await conditional.send(self._opened(), conditional.make_txn(conditions, then, otherwise), timeout)
+        txn = conditional.make_txn(conditions, then, otherwise)
+        txn.results = bool(results)
+        done = await conditional.send(self._opened(), txn, timeout)
+        return done if results else TxnDone(done.failed, [])
 
     # -- leases
     def lease(self, ttl: float = LEASE_SECONDS, *, timeout: float | None = None) -> Lease:

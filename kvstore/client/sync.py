@@ -249,9 +249,12 @@ class SyncClient:
         then: Iterable[TxnOperation] = (),
         otherwise: Iterable[TxnOperation] = (),
         *,
+        results: bool = True,
         timeout: float | None = None,
     ) -> TxnDone:
-        return self._wait(self._client.txn(list(conditions), list(then), list(otherwise), timeout=timeout))
+        return self._wait(
+            self._client.txn(list(conditions), list(then), list(otherwise), results=results, timeout=timeout)
+        )
 
     # -- leases
     def lease(self, ttl: float = LEASE_SECONDS, *, timeout: float | None = None) -> SyncLease:

@@ -140,7 +140,7 @@ async def test_a_raft_snapshot_carries_locks_pending_writes_and_aborts(monkeypat
         await world.until(lambda: late.environment.metrics.snapshots_installed == 1)
         assert SHARD in late.environment.unresolved
         await asyncio.sleep(1)
-        leader.replica.transfer_away(but=[other.replica.raw.id])
+        leader.replica.transfer_away(but=[other.replica.replica_id])
         leader.host.mark(leader.replica)
         await world.leader(among=[late])
         assert (await lock(late, 6, Get(0, b"other"))).results[0].code == Code.UNAVAILABLE

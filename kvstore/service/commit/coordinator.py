@@ -16,7 +16,7 @@ import contextlib
 
 from kvstore.base.errors import DiskFull, KVError, Locked, NotFound, Retry, SessionExpired, Timeout, Unavailable
 from kvstore.base.limits import SESSION_BYTES
-from kvstore.base.operations import Batch, Failure, Result, Txn, first_key
+from kvstore.base.operations import Batch, Failure, Result, Txn, TxnDone, first_key
 from kvstore.base.stream import Mutate
 from kvstore.base.two_phase import Attempt, Committed, Decide, KeyRange, Prepare, Prepared, Recall
 from kvstore.base.versions import Feature
@@ -185,6 +185,9 @@ class _Commit:
         """Resolve a commit. The caller waits only if its result needs the revisions of other shards."""
         if not isinstance(stored, Committed):
             return stored
+        if isinstance(stored.result, TxnDone) and not self._txn.results:
+            self._shards.spawn(self._clean_up(stored))  # reads of current data wait for the remaining locks
+            return TxnDone(stored.result.failed, [])
         with contextlib.suppress(MissingReceipt):
             result = Revisions(stored.receipts).fill(self._operation, stored)
             self._shards.spawn(self._clean_up(stored))

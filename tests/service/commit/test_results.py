@@ -215,3 +215,12 @@ async def test_a_busy_keyspace_leaves_room_for_others(size, admitted):
     await asyncio.sleep(2)
     served = [one.results[0] for one in answers if isinstance(one, Results)]
     assert ([served.count(keyspace) for keyspace in range(3)], node._used) == (admitted, {})
+
+
+def test_a_commit_without_results_is_visible_to_the_next_read():
+    async def scenario(world):
+        assert await world.execute(Txn(0, [], BOTH, results=False)) == TxnDone(None, [])
+        for put in reversed(BOTH):
+            assert (await world.execute(Txn(0, [], [Get(0, put.key)]))).results[0].value == put.value
+
+    run(scenario)
