@@ -29,9 +29,9 @@ BUGS = (
                 "kvstore.state.apply:Executor._batch",
                 "value = None if isinstance(inner, Delete) else inner.value",
                 "value = None if isinstance(inner, Delete) else inner.value\n"
-                "        if isinstance(inner, Cas) and not _holds(inner, self._store.get(key)):\n"
+                "        if isinstance(inner, Cas) and not _holds(inner, self.store.get(key)):\n"
                 "            self.revision = revision\n"
-                "            return Mismatch(len(results), self._store.get(key))",
+                "            return Mismatch(len(results), self.store.get(key))",
             ),
         ),
         world=Store("bank", ()),
