@@ -91,11 +91,11 @@ class Handlers:
         return self._start(call, work, completed)
 
     def _explained(self, call: Call, operations: Sequence[Mutation], refused: Refused) -> Refused:
-        """During an upgrade, no route will do for a batch that spans shards."""
+        """During an upgrade, no route will do for a batch or transaction that spans shards."""
         router, first = self._shards.router, operations[0]
         if refused.code != Code.STALE_ROUTE or self._shards.environment.cluster_version.allows(Feature.HISTORY):
             return refused
-        if len(operations) == 1 and isinstance(first, Batch) and router.spans(call.keyspace, first):
+        if len(operations) == 1 and isinstance(first, Batch | Txn) and router.spans(call.keyspace, first):
             route = self._shards.route(call.keyspace, first_key(first))
             if (route.id, route.version) == (call.frame.shard, call.frame.version):
                 return _refused(call, router.spanning_error())

@@ -10,7 +10,7 @@ from jepsen.sim.loop import simulated
 from kvstore.base.errors import Code
 from kvstore.base.operations import Failure, TxnDone
 from kvstore.base.stream import LINEARIZABLE, Mutate, Read
-from kvstore.client import Contention, Timeout, Unavailable
+from kvstore.client import Contention, Timeout, Unavailable, transact
 from kvstore.client.dispatcher import Dispatcher
 from tests.client.fake_client import client_of
 from tests.client.fake_cluster import Act, Cluster, FailEach, Shard
@@ -103,8 +103,10 @@ async def test_updates_take_turns_and_outlast_stuck_or_cancelled_ones(monkeypatc
 
 
 @pytest.mark.slow
-def test_64_clients_on_10_accounts_all_commit_within_the_default_timeout():
+def test_64_clients_on_10_accounts_all_commit_within_the_default_timeout(monkeypatch):
     balances = dict.fromkeys("abcdevwxyz", 0)
+    commits, send = [], transact.send
+    monkeypatch.setattr(transact, "send", lambda *args, **options: commits.append(1) or send(*args, **options))
 
     async def caller(world, rng):
         async with world.cluster.client(rng, timeout=5) as kv:
@@ -119,6 +121,7 @@ def test_64_clients_on_10_accounts_all_commit_within_the_default_timeout():
             await world.admin(lambda admin, key=key: admin.split(2, key))
         await asyncio.gather(*(caller(world, random.Random(seed + 1)) for seed in range(64)))
         assert list(map(int, await world.kv.get_many(balances))) == list(balances.values())
+        assert len(commits) < 2 * 64 * 3, "the clients compete instead of taking turns"
 
     run(scenario, nodes=1)
 

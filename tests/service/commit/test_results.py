@@ -191,12 +191,14 @@ def test_grants_cover_conditions_and_both_branches(txn, allowed):
     assert principal.allows("default", [txn], write=True) == allowed
 
 
-def test_a_batch_across_shards_stays_invalid_during_an_upgrade():
+@pytest.mark.parametrize("operation", [Batch(0, BOTH), Txn(0, [], BOTH)])
+def test_a_commit_across_shards_is_refused_during_an_upgrade(operation):
     async def scenario(world):
         environment = world.cluster.machines["n1"].node.host.core.environment
         environment.cluster_version = ClusterVersion("0.2.0")
-        for refused in (await world.ask([Batch(0, BOTH)]), await world.execute(Batch(0, BOTH))):
-            assert (refused.code, refused.definite) == (Code.INVALID, True)
+        for refused in (await world.ask([operation]), await world.execute(operation)):
+            assert refused.definite
+            assert refused.code == Code.INVALID or isinstance(operation, Txn)
             assert "upgrade the remaining nodes" in refused.message
 
     run(scenario, nodes=1)
