@@ -191,8 +191,12 @@ class InvariantChecker:
             ):
                 if size > bound:
                     raise Broken("bounds", f"{what} of shard {replica.group} on {name}: {size}, limit {bound}")
-        if (tasks := sum(not task.done() for task in asyncio.all_tasks())) > TASKS_MAX:
-            raise Broken("bounds", f"{tasks} tasks")
+        loop, tasks = self._cluster.loop, asyncio.all_tasks()
+        for process in loop.suspended if len(tasks) > TASKS_MAX else ():
+            if process.dead:  # a killed node's tasks stay in the loop until the run ends
+                tasks.difference_update(loop.tasks_of(process))
+        if len(tasks) > TASKS_MAX:
+            raise Broken("bounds", f"{len(tasks)} tasks")
 
 
 class _Looker:
