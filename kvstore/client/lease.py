@@ -22,7 +22,7 @@ GRANTS_MAX = 3
 class Lease:
     """A lease that is renewed in the background, from `Client.lease`. Enter it with `async with`.
 
-    `id` and `ttl` describe it. `lost` becomes true, for good, before the store can expire the lease, and also when it
+    `id` and `ttl` describe it. `lost` turns and stays true before the store can expire the lease, and also when it
     is revoked or the client closes. Leaving the block revokes the lease; if that fails, it expires instead.
     """
 

@@ -1,7 +1,7 @@
 """Commits a Txn or Batch that spans shards: Prepare everywhere, Decide at the anchor, Resolve elsewhere.
 
 An attempt that meets a lock, a stale route or a silent shard before its decision is aborted as a whole. The next one
-divides the request anew, and keeps its age, so it eventually wins every lock conflict.
+divides the request again, and keeps its age, so it eventually wins every lock conflict.
 
 Invariant: Decide runs under the caller's session at the caller's first key, like the same request in one shard. Of
            all attempts on all nodes, at most one therefore commits. A failed condition is decided in the same way.

@@ -150,7 +150,7 @@ class Followers:
             reached == UNLISTED or revision < reached
             for start, end, reached in before.within(b"", b"")
             for _, _, revision in feed.frontier.within(start, end)
-        ):  # otherwise a part of the range was started anew during the poll, and may need what the reply omits
+        ):  # otherwise a part of the range was restarted during the poll, and may need what the reply omits
             feed.publish(deltas)
 
 
