@@ -133,14 +133,13 @@ def _on_peer(core: Core, message: Message) -> None:
     if kind is _APPEND_REPLY and progress is not None:
         leader.on_append_reply(core, message, progress)
         return
-    if kind == MessageType.READ_INDEX:
-        if progress is not None:
-            leader.on_lost(core, message, progress)
-        leader.add_read(core, message.context, message.from_id)
-        return
     if progress is None:
+        # Any response would reset the sender's election timer, and it would never notice that it was removed.
         raise StepRefused(f"replica {message.from_id} is not a member")
-    if kind == MessageType.HEARTBEAT_REPLY:
+    if kind == MessageType.READ_INDEX:
+        leader.on_lost(core, message, progress)
+        leader.add_read(core, message.context, message.from_id)
+    elif kind == MessageType.HEARTBEAT_REPLY:
         leader.on_heartbeat_reply(core, message, progress)
     elif kind == MessageType.SLEEP_REPLY:
         hibernation.on_sleep_reply(core, message, progress)
