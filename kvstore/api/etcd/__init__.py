@@ -1,0 +1,6 @@
+"""The etcd v3 API, over gRPC and as JSON. It needs the `etcd` extra.
+
+Read `rpc` first: it is the interface between the two transports and the modules that implement etcd's services.
+
+Invariant: this package keeps no replicated state. Every request becomes operations of `service/`, which authorizes them.
+"""

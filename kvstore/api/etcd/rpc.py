@@ -1,0 +1,84 @@
+"""What the gRPC server and the JSON gateway know about an RPC."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from enum import IntEnum
+from typing import Any, Protocol
+
+from kvstore.service.authenticator import Caller
+from kvstore.service.protocol import DataService
+
+Message = Any  # protobuf classes are built at run time
+
+
+class Status(IntEnum):
+    """gRPC status codes."""
+
+    OK = 0
+    CANCELLED = 1
+    UNKNOWN = 2
+    INVALID_ARGUMENT = 3
+    DEADLINE_EXCEEDED = 4
+    NOT_FOUND = 5
+    PERMISSION_DENIED = 7
+    RESOURCE_EXHAUSTED = 8
+    FAILED_PRECONDITION = 9
+    OUT_OF_RANGE = 11
+    UNIMPLEMENTED = 12
+    INTERNAL = 13
+    UNAVAILABLE = 14
+    DATA_LOSS = 15
+    UNAUTHENTICATED = 16
+
+
+class RpcError(Exception):
+    def __init__(self, status: Status, message: str) -> None:
+        super().__init__(message)
+        self.status = status
+        self.message = message
+
+
+@dataclass(slots=True)
+class Call:
+    """An authenticated request's context."""
+
+    service: DataService  # acts for `caller`
+    caller: Caller
+    keyspace: str
+    header: Callable[[int], Message]  # the ResponseHeader for a revision
+    has_leader: Callable[[], bool]  # whether this node knows a live leader of the keyspace
+    timeout_ms: int  # for one operation of the store; the transport enforces the client's deadline
+    require_leader: bool = False
+    authority: str = ""  # the host and port that the client dialled
+
+
+class Stream(Protocol):
+    """The messages of a streaming RPC."""
+
+    async def receive(self) -> Message | None:
+        """The next request, or None once the client has finished sending. Raises RpcError."""
+
+    def send(self, response: Message) -> None:
+        """Queue a response. The sender bounds the queue with `has_room` or `drain`."""
+
+    def has_room(self) -> bool: ...
+
+    async def drain(self) -> None:
+        """Wait until `has_room`."""
+
+
+@dataclass(frozen=True, slots=True)
+class Method:
+    """An RPC. Its handler raises RpcError or KVError, and is cancelled when the client goes away.
+
+    A unary handler may return a future, which saves a task.
+    """
+
+    path: str  # as in "/etcdserverpb.KV/Put"
+    routes: tuple[str, ...]  # in the gateway, as in "kv/put"
+    request: Message  # the class
+    unary: Callable[[Call, Message], Awaitable[Message]] | None = None
+    streaming: Callable[[Call, Stream], Awaitable[None]] | None = None
+    public: bool = False  # needs no credentials

@@ -1,0 +1,145 @@
+"""The operations that only an etcd keyspace accepts, because they rely on its single shard and total order.
+
+Ranges are [start, end), and an empty end is unbounded. A single key is the range [key, key + b"\\0").
+"""
+
+from __future__ import annotations
+
+from typing import Literal
+
+import msgspec
+
+from kvstore.base.key_operations import Compare
+
+SortTarget = Literal["key", "version", "create_revision", "mod_revision", "value"]
+
+# Values of `Failure.reason`, with the code INVALID.
+FUTURE_REVISION = "future_revision"
+KEY_NOT_FOUND = "key_not_found"
+NOT_ETCD = "not_etcd_keyspace"
+
+
+class KeyValue(msgspec.Struct, array_like=True, gc=False, frozen=True):
+    """An Item with its lease."""
+
+    key: bytes
+    value: bytes
+    mod_revision: int
+    create_revision: int
+    version: int
+    lease: int = 0
+
+
+class Range(msgspec.Struct, array_like=True, tag=46, gc=False):
+    """Selects keys at one revision, and returns Ranged.
+
+    As a read of its own, it examines a bounded part of the range and returns a cursor. In a NestedTxn it covers the
+    whole range or fails with TOO_LARGE.
+    """
+
+    seq: int
+    start: bytes
+    end: bytes
+    limit: int = 0  # 0 = none
+    revision: int = 0  # 0 = the current one
+    keys_only: bool = False
+    count_only: bool = False
+    sort: SortTarget = "key"
+    descending: bool = False
+    filters: tuple[int, int, int, int] | None = None  # min and max mod revision, then create revision; 0 = no bound
+    counted: bool = True  # False: the caller knows the count, so the read may stop at the limit
+
+    @property
+    def key(self) -> bytes:
+        return self.start
+
+
+class Ranged(msgspec.Struct, array_like=True, tag=25, gc=False, frozen=True):
+    revision: int  # the shard's, whichever was read
+    items: list[KeyValue]
+    count: int  # the keys examined, before filters and the limit
+    more: bool = False  # the limit left out a key
+    cursor: bytes | None = None  # the next start, if part of the range was not examined
+
+
+class Update(msgspec.Struct, array_like=True, tag=47, gc=False):
+    """Sets a key in a NestedTxn, and returns Changed. None keeps the value or lease, and requires the key to exist."""
+
+    key: bytes
+    value: bytes | None
+    lease: int | None = 0
+    previous: bool = False
+
+
+class Remove(msgspec.Struct, array_like=True, tag=48, gc=False):
+    """Deletes a range in a NestedTxn, and returns Changed."""
+
+    start: bytes
+    end: bytes
+    previous: bool = False
+
+
+class Changed(msgspec.Struct, array_like=True, tag=26, gc=False, frozen=True):
+    revision: int  # the shard's, as of this step
+    count: int
+    previous: list[KeyValue] = []
+
+
+class CompareRange(Compare, tag=3, gc=False, frozen=True):
+    """A condition on every key of [key, end). An empty range compares like a missing key."""
+
+    end: bytes
+
+
+class NestedTxn(msgspec.Struct, array_like=True, tag=49, gc=False):
+    """A Txn whose branches may contain further ones. Returns NestedDone. Without writes, it may be sent as a read.
+
+    Conditions at every depth see the state before the transaction. Operations see the earlier ones.
+    """
+
+    seq: int
+    conditions: list[Compare | CompareRange]
+    then: list[Range | Update | Remove | NestedTxn]
+    otherwise: list[Range | Update | Remove | NestedTxn] = []
+    owner: str = ""  # set by the service; see lease_operations.py
+
+    @property
+    def key(self) -> bytes:
+        return b""
+
+
+class NestedDone(msgspec.Struct, array_like=True, tag=27, gc=False, frozen=True):
+    """A Range at a past revision is only validated. Its result is None, and the caller reads it separately."""
+
+    revision: int  # the shard's, after the transaction
+    succeeded: bool
+    results: list[Ranged | Changed | NestedDone | None]
+
+
+class CompactTo(msgspec.Struct, array_like=True, tag=50, gc=False):
+    """Makes `revision` the oldest that can be read or watched. Returns the shard's revision."""
+
+    seq: int
+    revision: int
+
+    @property
+    def key(self) -> bytes:
+        return b""
+
+
+class Describe(msgspec.Struct, array_like=True, tag=51, gc=False):
+    """Returns Described. Any grant on the keyspace allows it."""
+
+    seq: int
+
+    @property
+    def key(self) -> bytes:
+        return b""
+
+
+class Described(msgspec.Struct, array_like=True, tag=28, gc=False, frozen=True):
+    revision: int
+    compacted: int  # the oldest revision that can be read or watched; 0 = nothing was compacted
+    data_bytes: int
+    history_bytes: int
+    applied_index: int
