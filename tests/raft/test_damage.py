@@ -11,6 +11,7 @@ from raft import (
     LogLost,
     MessageType,
     Role,
+    StepRefused,
 )
 
 from .lone import Lone, only
@@ -32,6 +33,16 @@ def test_a_damaged_replica_does_not_vote() -> None:
     replica.node.unbar()
     replica.node.forget_leader()
     assert not replica.step(MessageType.VOTE, 3, term=4, index=9, log_term=9)[0].reject
+
+
+def test_a_removed_replica_gets_no_read_index():
+    """A response would count as contact with a leader, and its node would never collect the replica."""
+    leader = Lone()
+    leader.lead_with_commit()
+    with pytest.raises(StepRefused, match="not a member"):
+        leader.step(MessageType.READ_INDEX, 9, context=b"r", lost=1)
+    assert leader.drain() == []
+    assert only(leader.step(MessageType.READ_INDEX, 2, context=b"r"), MessageType.HEARTBEAT)
 
 
 def test_a_damaged_replica_says_so() -> None:
