@@ -37,7 +37,7 @@ from kvstore.meta.keyspaces import (
     take_next_number,
 )
 from kvstore.meta.policy import Tenant, read_policy
-from kvstore.meta.policy_edits import settings_of, with_settings
+from kvstore.meta.policy_edits import new_tenant, settings_of
 from kvstore.meta.shard_ids import take_next
 from kvstore.placement.driver import WARMING_UP
 from kvstore.placement.model.founders import choose_founders
@@ -73,6 +73,7 @@ class KeyspaceAdmin:
         self._placement_service = placement_service
         self._founding = LateFounding(host)
         self._next_lookup = 0.0
+        self._creating = asyncio.Lock()  # concurrent creations would fail on the counters' compare-and-set
         self.deletion = KeyspaceDeletion(host, node, router, peers, policy)
         self.operations: Mapping[str, Callable[..., Awaitable[dict[str, Any]]]] = {
             "keyspaces": self._list_here,
@@ -91,10 +92,12 @@ class KeyspaceAdmin:
         self._keyspaces.learn({row["name"]: row["number"] for row in rows}, certain=True)
         return rows
 
-    async def create(self, name: str, factor: int | None, settings: Mapping[str, int] | None = None) -> dict[str, Any]:
+    async def create(
+        self, name: str, factor: int | None, settings: Mapping[str, int | str] | None = None
+    ) -> dict[str, Any]:
         """Return name, number, replication_factor, `settings`, and created (False if the keyspace already existed).
 
-        `settings` may have history_seconds, history_bytes and long_keys.
+        `settings` may have kind, history_seconds, history_bytes and long_keys.
         """
         arguments: dict[str, Any] = {"name": name, "factor": factor}
         if settings:  # an older meta leader does not know the argument
@@ -103,6 +106,22 @@ class KeyspaceAdmin:
         answer = await self._node.at_leader(META_SHARD, "create_keyspace", arguments, seconds=2 * META_SECONDS_MAX)
         self._keyspaces.learn({name: answer["number"]})
         return answer
+
+    async def ensure_etcd(self, name: str) -> int:
+        """Return the number of an etcd keyspace, creating it if it is missing. Nodes may call this concurrently.
+
+        Raises Conflict if the keyspace has another kind, or Invalid. Any other KVError can be retried.
+        """
+        number = self._keyspaces.numbers().get(name, 0)
+        if not self._is_etcd(number):
+            number = (await self.create(name, None, {"kind": "etcd"}))["number"]
+        if not self._is_etcd(number):
+            await self._policy.refresh()
+        return number
+
+    def _is_etcd(self, number: int) -> bool:
+        policy = self._policy.cache.current
+        return policy is not None and policy.tenants.get(number, Tenant()).etcd
 
     async def delete(self, name: str) -> dict[str, Any]:
         return await self.deletion.delete(name)
@@ -149,25 +168,29 @@ class KeyspaceAdmin:
         return {"keyspaces": rows}
 
     async def _create_here(
-        self, *, name: str, factor: int | None, settings: dict[str, int] | None = None
+        self, *, name: str, factor: int | None, settings: dict[str, int | str] | None = None
     ) -> dict[str, Any]:
         settings = settings or {}
-        tenant = with_settings(name, Tenant(), settings)
-        await self._node.bind_founders()
-        state = self._meta()
-        records = read_keyspaces(state)
-        known = next((record for record in records if record.name == name), None)
-        created = known is None and name != DEFAULT_KEYSPACE_NAME
-        if created:
-            if len(records) >= KEYSPACES_MAX:
-                raise Invalid(f"the limit of {KEYSPACES_MAX} keyspaces has been reached")
-            self._require(Feature.KEYSPACES)
-            known = await self._write(state, name, factor, tenant)
+        tenant = new_tenant(name, settings)
+        async with self._creating:
+            await self._node.bind_founders()
+            state = self._meta()
+            records = read_keyspaces(state)
+            known = next((record for record in records if record.name == name), None)
+            created = known is None and name != DEFAULT_KEYSPACE_NAME
+            if created:
+                if len(records) >= KEYSPACES_MAX:
+                    raise Invalid(f"the limit of {KEYSPACES_MAX} keyspaces has been reached")
+                self._require(Feature.KEYSPACES)
+                known = await self._write(state, name, factor, tenant)
         (row,) = [row for row in (await self._list_here())["keyspaces"] if row["name"] == name]
         if factor not in (None, row["replication_factor"]):
             text = f"to change it, run kvctl settings set {FACTOR_PREFIX}{name}={factor}"
             raise Conflict(f"keyspace {name} already has a replication factor of {row['replication_factor']}; {text}")
         stored = settings_of(read_policy(self._meta()).tenants.get(row["number"], Tenant()))
+        if settings.get("kind", stored["kind"]) != stored["kind"]:
+            text = "the kind is fixed at creation, so use another name"
+            raise Conflict(f"keyspace {name} already exists with kind {stored['kind']}, not {tenant.kind}; {text}")
         for field, value in settings.items():
             if stored.get(field) != value:
                 text = "it is fixed at creation" if field == "long_keys" else "to change it, run kvctl keyspaces set"

@@ -14,6 +14,7 @@ from kvstore.admin.tenant_reports import TenantReports
 from kvstore.admin.tenant_usage import Meter
 from kvstore.base.errors import Invalid, NotFound, Timeout, Unavailable
 from kvstore.base.ids import META_SHARD
+from kvstore.base.policy_document import FIXED_SETTINGS
 from kvstore.base.versions import Feature
 from kvstore.meta.keyspaces import numbers_of, read_keyspaces
 from kvstore.meta.policy import Policy, Tenant
@@ -72,8 +73,8 @@ class TenantAdmin:
             raise Timeout(f"{error.message}; the change may have been applied") from None
 
     async def _update_here(self, *, name: str, changes: dict[str, int]) -> dict[str, Any]:
-        if "long_keys" in changes:
-            raise Invalid("long_keys is fixed when a keyspace is created")
+        if changes.keys() & FIXED_SETTINGS:
+            raise Invalid("kind and long_keys are fixed when a keyspace is created")
         number = 0
 
         def edit(policy: Policy) -> Policy:

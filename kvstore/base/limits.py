@@ -30,6 +30,7 @@ PREPARED_ATTEMPTS_MAX = 1_024  # transactions that hold locks in one shard
 
 # SOFT: best kept equal on all nodes, but differences are safe.
 VALUE_BYTES_MAX = 1 * MIB  # one value must not stall the loop: 1 MiB takes about 1 ms to copy, check and write
+ETCD_VALUE_BYTES_MAX = 3 * MIB // 2  # in an etcd keyspace; etcd's default request limit
 REQUEST_BYTES_MAX = 4 * MIB  # one HTTP body or stream message
 STREAM_REPLY_BYTES_MAX = 16 * MIB  # one stream message to a client
 BATCH_OPERATIONS_MAX = 1_000  # one atomic batch
@@ -43,6 +44,7 @@ TXN_OPERATIONS_MAX = 1_000  # per branch
 TXN_READ_KEYS_MAX = 10_000  # keys in all conditions together
 HISTORY_SECONDS_DEFAULT = 600
 HISTORY_BYTES_DEFAULT = 128 * MIB  # per shard
+ETCD_HISTORY_BYTES_DEFAULT = 2 * GIB  # etcd's default quota, which includes its history
 POSITION_PIECES_MAX = 16_384  # key ranges in one position or resume token
 
 ENTRY_BYTES_MAX = 1 * MIB  # staged commands are packed into entries of about this size

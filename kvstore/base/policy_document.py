@@ -12,19 +12,36 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
-from kvstore.base.limits import HISTORY_BYTES_DEFAULT, HISTORY_SECONDS_DEFAULT, KEY_BYTES_MAX
+from kvstore.base.limits import (
+    ETCD_HISTORY_BYTES_DEFAULT,
+    HISTORY_BYTES_DEFAULT,
+    HISTORY_SECONDS_DEFAULT,
+    KEY_BYTES_MAX,
+)
 
 GRANTS_MAX = 64  # per credential
 DURATION_SECONDS_MAX = 3_650 * 86_400
+HISTORY_UNLIMITED = DURATION_SECONDS_MAX  # as history_seconds
 RESERVED_NAMES = ("root", "anonymous")
 _NAME = "[A-Za-z0-9][A-Za-z0-9._-]{0,62}"
 
 Name = Annotated[str, Meta(extra_json_schema={"pattern": f"^{_NAME}$"})]  # enforced by check_name
 Access = Literal["read", "write", "admin"]
 Role = Literal["", "monitor", "admin"]
+Kind = Literal["standard", "etcd"]
 Hash = Annotated[str, Meta(pattern="^([0-9a-f]{64})?$", max_length=64)]  # SHA-256; empty if there is no token
 UnixMs = Annotated[int, Meta(ge=0, le=10**13)]
 Limit = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]  # 0 = unlimited
+
+FIXED_SETTINGS = ("kind", "long_keys")  # chosen when a keyspace is created
+KIND_DEFAULTS: dict[str, dict[str, int]] = {
+    "standard": {
+        "history_seconds": HISTORY_SECONDS_DEFAULT,
+        "history_bytes": HISTORY_BYTES_DEFAULT,
+        "long_keys": False,
+    },
+    "etcd": {"history_seconds": HISTORY_UNLIMITED, "history_bytes": ETCD_HISTORY_BYTES_DEFAULT, "long_keys": True},
+}
 
 
 def check_name(name: str, what: str) -> None:
@@ -111,9 +128,12 @@ class TenantEntry(_Document, frozen=True):
     history_seconds: Annotated[int, Meta(ge=0, le=DURATION_SECONDS_MAX)] = HISTORY_SECONDS_DEFAULT  # 0 = off
     history_bytes: Annotated[int, Meta(ge=1, le=(1 << 63) - 1)] = HISTORY_BYTES_DEFAULT
     long_keys: bool = False  # fixed at creation, so an import only checks it
+    kind: Kind = "standard"  # likewise
 
     def __post_init__(self) -> None:
         check_name(self.keyspace, "keyspace")
+        if self.kind == "etcd" and not (self.long_keys and self.history_seconds):
+            raise ValueError("an etcd keyspace cannot turn off long keys or history")
 
 
 class PolicyDocument(_Document, frozen=True):

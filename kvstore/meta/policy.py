@@ -18,6 +18,7 @@ import msgspec
 from kvstore.base.errors import TooLarge
 from kvstore.base.limits import BATCH_OPERATIONS_MAX, HISTORY_BYTES_DEFAULT, HISTORY_SECONDS_DEFAULT, MIB
 from kvstore.base.operations import Batch, Cas, Delete, Get, Put
+from kvstore.base.policy_document import Kind
 from kvstore.meta.members import all_items
 from kvstore.state.shard import ShardState
 
@@ -60,6 +61,11 @@ class Tenant(msgspec.Struct, frozen=True, omit_defaults=True):
     history_seconds: int = HISTORY_SECONDS_DEFAULT  # 0 turns history off
     history_bytes: int = HISTORY_BYTES_DEFAULT  # per shard
     long_keys: bool = False  # fixed at creation
+    etcd: bool = False  # fixed at creation: one shard that never splits, which the etcd API can serve
+
+    @property
+    def kind(self) -> Kind:
+        return "etcd" if self.etcd else "standard"
 
 
 class Policy(msgspec.Struct, frozen=True):

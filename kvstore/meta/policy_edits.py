@@ -13,7 +13,7 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 from kvstore.base.errors import Conflict, Invalid, NotFound
-from kvstore.base.policy_document import CredentialEntry, GrantEntry, TenantEntry
+from kvstore.base.policy_document import FIXED_SETTINGS, KIND_DEFAULTS, CredentialEntry, GrantEntry, TenantEntry
 from kvstore.meta.policy import Credential, Grant, Policy, Tenant
 
 NO_CREDENTIAL = "there is no credential with that name"  # not quoted: a caller may pass the token by mistake
@@ -72,13 +72,20 @@ def settings_of(tenant: Tenant | TenantEntry) -> dict[str, Any]:
     return {field: getattr(tenant, field) for field in TenantEntry.__struct_fields__ if field != "keyspace"}
 
 
-def with_settings(name: str, old: Tenant, changes: Mapping[str, int]) -> Tenant:
+def with_settings(name: str, old: Tenant, changes: Mapping[str, int | str]) -> Tenant:
     """Validates what a peer sent: one undecodable record would make the whole policy unreadable."""
     try:
         entry = msgspec.convert({**settings_of(old), **changes, "keyspace": name}, TenantEntry)
     except msgspec.ValidationError as error:
         raise Invalid(f"malformed keyspace settings: {error}") from None
-    return replace(old, **settings_of(entry))
+    fields = settings_of(entry)
+    etcd = fields.pop("kind") == "etcd"
+    return replace(old, etcd=etcd, **fields)
+
+
+def new_tenant(name: str, settings: Mapping[str, int | str]) -> Tenant:
+    """Omitted settings take the defaults of the keyspace's kind. Raises Invalid."""
+    return with_settings(name, Tenant(), {**KIND_DEFAULTS.get(str(settings.get("kind")), {}), **settings})
 
 
 def set_limits(policy: Policy, entries: Iterable[TenantEntry], numbers: Mapping[str, int]) -> Policy:
@@ -87,10 +94,14 @@ def set_limits(policy: Policy, entries: Iterable[TenantEntry], numbers: Mapping[
         number = numbers.get(entry.keyspace)
         if number is None or tenants.get(number, Tenant()).deleted:
             raise NotFound(f"there is no keyspace {entry.keyspace!r}")
-        long_keys = tenants.get(number, Tenant()).long_keys
-        if entry.long_keys and not long_keys:
+        old = tenants.get(number, Tenant())
+        if entry.kind == "etcd" and not old.etcd:
+            raise Conflict(f"keyspace {entry.keyspace} must be an etcd keyspace, but was created as a standard one")
+        if entry.long_keys and not old.long_keys:
             raise Conflict(f"keyspace {entry.keyspace} needs long keys, but was created without them")
-        tenants[number] = replace(Tenant(**settings_of(entry)), long_keys=long_keys)
+        kept = FIXED_SETTINGS if entry.kind == old.kind else ("kind", *KIND_DEFAULTS[old.kind])
+        changes = {field: value for field, value in settings_of(entry).items() if field not in kept}
+        tenants[number] = with_settings(entry.keyspace, old, changes)
     return replace(policy, tenants=tenants)
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import msgspec
 from aiohttp import web
 
@@ -11,7 +13,7 @@ from kvstore.api.rest.body import BodyReader, decode_json
 from kvstore.api.rest.encoding import document
 from kvstore.base.errors import Invalid, NotFound
 from kvstore.base.limits import KIB
-from kvstore.base.policy_document import DURATION_SECONDS_MAX
+from kvstore.base.policy_document import DURATION_SECONDS_MAX, Kind
 from kvstore.service.protocol import KeyspaceActions, TenantActions
 
 _BODY_BYTES_MAX = 4 * KIB
@@ -35,6 +37,7 @@ class KeyspaceBody(_Body):
     """With None, the keyspace follows the cluster's replication_factor setting."""
 
     replication_factor: int | float | None = None
+    kind: Kind | msgspec.UnsetType = msgspec.UNSET
     long_keys: bool | msgspec.UnsetType = msgspec.UNSET
 
 
@@ -85,7 +88,7 @@ class KeyspaceEndpoint:
         return document(request, await self._keyspaces.create(name, factor, settings))
 
 
-def _given(body: _Body) -> dict[str, int]:
+def _given(body: _Body) -> dict[str, Any]:
     """The fields that have a value. Raises Invalid."""
     fields = {field: value for field, value in msgspec.to_builtins(body).items() if value is not None}
     for field, (low, high) in INTEGER_BOUNDS.items():

@@ -432,7 +432,12 @@ def _keyspace_schemas() -> Json:
         "history_seconds": {**_COUNT, "maximum": DURATION_SECONDS_MAX, "description": "0 turns history off."},
         "history_bytes": {**limit, "minimum": 1, "description": "The most history that each shard retains."},
     }
-    initial: Json = {**history, "long_keys": {"type": "boolean", "description": "Allows keys of up to 4 KiB."}}
+    kind: Json = {"enum": ["standard", "etcd"], "description": "An etcd keyspace is one shard that never splits."}
+    initial: Json = {
+        **history,
+        "kind": kind,
+        "long_keys": {"type": "boolean", "description": "Allows keys of up to 4 KiB."},
+    }
     limits: Json = {"quota_bytes": limit, "rate_limit": limit, "suspended": {"type": "boolean"}, **history}
     rate = {"type": "number", "minimum": 0}
     usage = {"used_bytes": _COUNT, "operations_per_second": rate, "refused_per_second": rate}
