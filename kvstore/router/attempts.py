@@ -5,6 +5,8 @@ Invariant: an attempt that may have taken effect is retried only if repeating it
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from kvstore.base.errors import CODES, Code, KVError, Locked, Retry, error_type
 from kvstore.base.operations import Failure
 from kvstore.base.stream import Refused, Results
@@ -12,6 +14,7 @@ from kvstore.state.exactly_once import KEY_REUSED
 
 _GIVEN_UP = frozenset({code for code in Code if CODES[code].retry == Retry.NEVER} | {Code.OVERLOADED, Code.DISK_FULL})
 """Codes for which a retry on this node would fail again or add to the load."""
+_NOT_EXECUTED = frozenset({Code.OVERLOADED, Code.UNAVAILABLE, Code.STALE_ROUTE, Code.SESSION_EXPIRED})
 
 
 def may_retry(code: Code | int, *, definite: bool, repeatable: bool) -> bool:
@@ -36,7 +39,19 @@ def misdated(answer: Results) -> bool:
     if KEY_REUSED in answer.results:
         return False
     codes = (Code.INVALID, Code.SESSION_EXPIRED)
-    return all([type(one) is Failure and one.code in codes and one.definite for one in answer.results])
+    return all(type(one) is Failure and one.code in codes and one.definite and not one.reason for one in answer.results)
+
+
+def in_doubt(answer: Results) -> Results:
+    """The response to a write after an attempt with an unknown outcome.
+
+    That attempt may have applied, or may still apply, the operations that this one did not execute.
+    """
+    results = [
+        replace(one, definite=False) if type(one) is Failure and one.code in _NOT_EXECUTED else one
+        for one in answer.results
+    ]
+    return replace(answer, results=results)
 
 
 def settles(answer: Results | Refused, *, repeatable: bool) -> bool:

@@ -47,7 +47,7 @@ from kvstore.replica.environment import Environment
 from kvstore.replica.replica import Replica
 from kvstore.replica.requests import ReplyTo, answered, refusal
 from kvstore.replica.routes import routes_of_keys
-from kvstore.router.attempts import error_of, locked, may_retry, misdated, moved
+from kvstore.router.attempts import error_of, in_doubt, locked, may_retry, misdated, moved
 from kvstore.router.forward import Forwarder
 from kvstore.router.local import overloaded, queue_read, stage_write
 from kvstore.router.relay import Relay
@@ -225,7 +225,7 @@ class ShardRouter:
                 if locked(answer):
                     raise Locked
                 if not moved(answer):
-                    return answer
+                    return in_doubt(answer) if unknown and isinstance(frame, Mutate) else answer
                 raise StaleRoute
             except KVError as error:
                 if error.code == Code.STALE_ROUTE and is_range:
