@@ -1,0 +1,194 @@
+"""Combines the requests that arrive in one event loop iteration, on any connection, into few service calls.
+
+Invariant: only requests with the same keyspace and credentials share a call. A call that is refused as a whole is
+           divided until the refusal reaches only the requests that caused it.
+Invariant: a session serves one call at a time, and the router repeats that call across leader changes. A write is sent
+           in another call only after a definite failure, so it is applied at most once.
+Invariant: a keyspace may hold only as many pending bytes as remain free, so a busy one leaves room for others.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections import deque
+from collections.abc import Callable
+from enum import IntEnum
+from typing import Any
+
+import msgspec
+
+from kvstore.api.etcd.errors import rpc_error
+from kvstore.api.etcd.rpc import Call
+from kvstore.base import errors
+from kvstore.base.errors import KVError, Overloaded, Timeout, Unavailable
+from kvstore.base.limits import KIB, MIB, SESSION_BYTES
+from kvstore.base.operations import Delete, Failure, Mutation, ReadOperation, Result, encode
+from kvstore.router.attempts import error_of_failure
+
+REQUEST_OVERHEAD_BYTES = 4 * KIB  # charged per request, so that the byte limits also bound their number
+BATCH_BYTES_MAX = 1 * MIB  # a larger request is sent alone
+PENDING_BYTES_MAX = 512 * MIB
+IDLE_SESSIONS_MAX = 256
+LEADER_WAIT_MS = 500  # how long a serializable read waits for the leader
+RETRY_SECONDS = 0.02
+ANY_STALENESS = 1 << 62
+
+_SESSION_REQUEST = Delete(0, b"etcd")  # never executed: it gives all calls of a session the same fingerprint
+_CAUSED_BY_ONE = frozenset({errors.Forbidden, errors.TooLarge, errors.Invalid, errors.DiskFull})
+_TEMPORARY = frozenset({Overloaded, errors.Locked, Unavailable, errors.StaleRoute, errors.SessionExpired})
+
+Finish = Callable[[Call, Any], Any]
+"""Converts a result to the value of its future, which saves the caller a task."""
+
+
+class _Mode(IntEnum):
+    WRITE = 0
+    LINEARIZABLE = 1
+    SERIALIZABLE = 2
+
+
+class _Request(msgspec.Struct, gc=False):
+    call: Call
+    operation: Any
+    finish: Finish | None
+    future: asyncio.Future[Any]
+
+    def fail(self, error: Exception) -> None:
+        if not self.future.done():
+            self.future.set_exception(error)
+
+
+class _Batch(msgspec.Struct):
+    keyspace: str
+    mode: _Mode
+    requests: list[_Request] = []
+    size: int = 0
+
+
+class Batcher:
+    """Its futures raise RpcError. Cancelling one does not recall an operation that was already sent."""
+
+    def __init__(self) -> None:
+        self._open: dict[tuple[object, ...], _Batch] = {}
+        self._tasks: dict[asyncio.Task[None], _Batch] = {}
+        self._used: dict[str, int] = {}  # pending bytes by keyspace
+        self._free = PENDING_BYTES_MAX
+        self._sessions: deque[bytes] = deque(maxlen=IDLE_SESSIONS_MAX)
+        self._next_seq = 1
+
+    def write(self, call: Call, operation: Mutation, finish: Finish | None = None) -> asyncio.Future[Any]:
+        """Sets the operation's `seq`, so concurrent calls must not share the object."""
+        return self._add(call, operation, finish, _Mode.WRITE)
+
+    def read(
+        self, call: Call, operation: ReadOperation, finish: Finish | None = None, *, serializable: bool = False
+    ) -> asyncio.Future[Any]:
+        return self._add(call, operation, finish, _Mode.SERIALIZABLE if serializable else _Mode.LINEARIZABLE)
+
+    async def close(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+        if self._tasks:
+            await asyncio.wait(self._tasks)
+
+    def _add(self, call: Call, operation: object, finish: Finish | None, mode: _Mode) -> asyncio.Future[Any]:
+        loop = asyncio.get_running_loop()
+        future = loop.create_future()
+        keyspace, caller = call.keyspace, call.caller
+        used = self._used.get(keyspace, 0)
+        if used >= self._free:
+            future.set_exception(rpc_error(Overloaded()))
+            return future
+        size = len(encode(operation)) + REQUEST_OVERHEAD_BYTES
+        self._used[keyspace] = used + size
+        self._free -= size
+        key = (keyspace, mode, caller.name, caller.proof, caller.expires_ms, call.timeout_ms)
+        batch = self._open.get(key)
+        if batch is None or batch.size + size > BATCH_BYTES_MAX:
+            batch = self._open[key] = _Batch(keyspace, mode)
+            task = loop.create_task(self._run(key, batch, loop.time() + call.timeout_ms / 1_000))
+            self._tasks[task] = batch
+            task.add_done_callback(self._release)
+        batch.requests.append(_Request(call, operation, finish, future))
+        batch.size += size
+        return future
+
+    async def _run(self, key: tuple[object, ...], batch: _Batch, deadline: float) -> None:
+        if self._open.get(key) is batch:
+            del self._open[key]
+        try:
+            await self._complete(batch.requests, batch.mode, deadline)
+        except Exception as error:  # a bug, which each request's transport reports
+            for request in batch.requests:
+                request.fail(error)
+
+    def _release(self, task: asyncio.Task[None]) -> None:
+        batch = self._tasks.pop(task)
+        self._free += batch.size
+        if used := self._used.pop(batch.keyspace) - batch.size:
+            self._used[batch.keyspace] = used
+        if task.cancelled():
+            self._open.clear()  # the task may not have started
+            for request in batch.requests:
+                request.fail(rpc_error(Timeout("the node stopped; the outcome is unknown")))
+
+    async def _complete(self, requests: list[_Request], mode: _Mode, deadline: float) -> None:
+        loop = asyncio.get_running_loop()
+        while requests := [one for one in requests if not one.future.done()]:
+            try:
+                results = await self._send(requests, mode, max(1, int((deadline - loop.time()) * 1_000)))
+            except KVError as error:
+                if len(requests) > 1 and error.definite and type(error) in _CAUSED_BY_ONE:
+                    half = len(requests) // 2
+                    parts = requests[:half], requests[half:]
+                    await asyncio.gather(*[self._complete(part, mode, deadline) for part in parts])
+                    return
+                results = [Failure(error.code, error.message, error.definite, error.reason)] * len(requests)
+            if _deliver(requests, results, may_retry=loop.time() + 2 * RETRY_SECONDS < deadline) == len(requests):
+                await asyncio.sleep(RETRY_SECONDS)
+
+    async def _send(self, requests: list[_Request], mode: _Mode, timeout_ms: int) -> list[Result]:
+        call, operations = requests[0].call, [one.operation for one in requests]
+        if mode is _Mode.LINEARIZABLE:
+            return (await call.service.query(call.keyspace, operations, timeout_ms=timeout_ms))[0]
+        if mode is _Mode.SERIALIZABLE:
+            return await _read_serializable(call, operations, timeout_ms)
+        low = self._next_seq  # lets the shard drop the results of the session's previous call
+        self._next_seq += len(operations)
+        for seq, operation in enumerate(operations, low):
+            operation.seq = seq
+        session = self._sessions.pop() if self._sessions else os.urandom(SESSION_BYTES)
+        try:
+            return await call.service.execute(
+                call.keyspace, operations, timeout_ms=timeout_ms, session=session, low=low, request=_SESSION_REQUEST
+            )
+        finally:
+            self._sessions.append(session)
+
+
+async def _read_serializable(call: Call, operations: list[ReadOperation], timeout_ms: int) -> list[Result]:
+    """Prefers the leader: etcd's clients expect to read what they wrote through this node, whose replica may lag."""
+    query = call.service.query
+    if call.has_leader():
+        try:
+            return (await query(call.keyspace, operations, timeout_ms=min(timeout_ms, LEADER_WAIT_MS)))[0]
+        except (Unavailable, Timeout):
+            timeout_ms = max(1, timeout_ms - LEADER_WAIT_MS)
+    return (await query(call.keyspace, operations, timeout_ms=timeout_ms, max_staleness_ms=ANY_STALENESS))[0]
+
+
+def _deliver(requests: list[_Request], results: list[Result], *, may_retry: bool) -> int:
+    """Resolve the futures whose results are final. Return the number of the others."""
+    left = 0
+    for request, result in zip(requests, results, strict=True):
+        if type(result) is not Failure:
+            if not request.future.done():
+                request.future.set_result(result if request.finish is None else request.finish(request.call, result))
+        elif not result.definite:
+            request.fail(rpc_error(Timeout(result.message)))
+        elif may_retry and type(error_of_failure(result)) in _TEMPORARY:
+            left += 1
+        else:
+            request.fail(rpc_error(result))
+    return left
