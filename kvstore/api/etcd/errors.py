@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from kvstore.api.etcd.rpc import RpcError, Status
 from kvstore.base import etcd_operations
-from kvstore.base.errors import CODES, Code, KeyspaceSuspended, KVError, LeaseNotFound
+from kvstore.base.errors import Code, KeyspaceSuspended, KVError, LeaseNotFound
 from kvstore.base.operations import Failure
 
 
@@ -54,7 +54,7 @@ _BY_REASON = {
     LeaseNotFound.reason: LEASE_NOT_FOUND,
     KeyspaceSuspended.reason: EtcdError(Status.PERMISSION_DENIED, "kvstore: the keyspace is suspended"),
 }
-_BY_CODE = {
+_BY_CODE: dict[int, EtcdError] = {
     Code.NOT_LEADER: NO_LEADER,
     Code.STALE_ROUTE: NO_LEADER,
     Code.UNAVAILABLE: NO_LEADER,
@@ -73,7 +73,7 @@ def rpc_error(error: KVError | Failure | RpcError) -> RpcError:
     """An error that etcd does not have keeps its text. It is never NOT_FOUND, which clients take for a lost lease."""
     if isinstance(error, RpcError):
         return error
-    if not (error.definite if isinstance(error, KVError) else CODES[error.code].definite):
+    if not error.definite:
         return TIMED_OUT()
     if known := _BY_REASON.get(error.reason) or _BY_CODE.get(error.code):
         return known()
