@@ -33,8 +33,8 @@ class KeyValue(msgspec.Struct, array_like=True, gc=False, frozen=True):
 class Range(msgspec.Struct, array_like=True, tag=46, gc=False):
     """Selects keys at one revision, and returns Ranged.
 
-    As a read of its own, it examines a bounded part of the range and returns a cursor. In a NestedTxn it covers the
-    whole range or fails with TOO_LARGE.
+    As a read of its own, it examines a bounded part of the range and returns a cursor. That part may be empty, even
+    for a single key. In a NestedTxn it covers the whole range or fails with TOO_LARGE.
     """
 
     seq: int
@@ -47,7 +47,7 @@ class Range(msgspec.Struct, array_like=True, tag=46, gc=False):
     sort: SortTarget = "key"
     descending: bool = False
     filters: tuple[int, int, int, int] | None = None  # min and max mod revision, then create revision; 0 = no bound
-    counted: bool = True  # False: the caller knows the count, so the read may stop at the limit
+    counted: bool = True  # False: the caller knows the count, so the read may end at the limit, without a cursor
 
     @property
     def key(self) -> bytes:
@@ -109,7 +109,7 @@ class NestedTxn(msgspec.Struct, array_like=True, tag=49, gc=False):
 
 
 class NestedDone(msgspec.Struct, array_like=True, tag=27, gc=False, frozen=True):
-    """A Range at a past revision is only validated. Its result is None, and the caller reads it separately."""
+    """A Range that names a revision is only validated. Its result is None, and the caller reads it separately."""
 
     revision: int  # the shard's, after the transaction
     succeeded: bool
@@ -143,3 +143,32 @@ class Described(msgspec.Struct, array_like=True, tag=28, gc=False, frozen=True):
     data_bytes: int
     history_bytes: int
     applied_index: int
+
+
+EtcdMutation = NestedTxn | CompactTo
+EtcdRead = Range | NestedTxn | Describe
+EtcdResult = Ranged | NestedDone | Described
+Step = Compare | Range | Update | Remove
+
+
+def steps_of(txn: NestedTxn) -> list[Step]:
+    """The conditions and operations of both branches at every depth, in no particular order."""
+    steps: list[Step] = []
+    pending = [txn]
+    while pending:
+        txn = pending.pop()
+        steps += txn.conditions
+        for step in txn.then + txn.otherwise:
+            if isinstance(step, NestedTxn):
+                pending.append(step)
+            else:
+                steps.append(step)
+    return steps
+
+
+def has_writes(txn: NestedTxn) -> bool:
+    return not {Update, Remove}.isdisjoint(map(type, steps_of(txn)))
+
+
+def has_updates(txn: NestedTxn) -> bool:
+    return Update in map(type, steps_of(txn))

@@ -13,6 +13,7 @@ from typing import NamedTuple, TypeVar
 from msgspec.structs import replace
 
 from kvstore.base import operations as ops
+from kvstore.base.etcd_operations import CompareRange, NestedTxn, Range, Remove, Step, Update, steps_of
 from kvstore.base.lease_operations import DeleteLeased, home_key
 from kvstore.base.operations import Condition, DeleteRange, LeasedPut, RangeIs, Scan, Txn, TxnOperation
 from kvstore.base.snapshot_operations import ScanAt
@@ -74,8 +75,27 @@ def footprint(operation: ops.Mutation | ops.ReadOperation | Condition) -> list[A
             return [access for one in operation.operations for access in footprint(one)]
         case ops.Restore():
             return [Access.of_key(item.key, exclusive=True) for item in operation.records]
+        case NestedTxn():
+            return [access for step in steps_of(operation) for access in _step_footprint(step)]
+        case Range():
+            return _step_footprint(operation)
         case _:
             return []
+
+
+def _step_footprint(step: Step) -> list[Access]:
+    match step:
+        case Update():
+            return footprint(LeasedPut(0, step.key, b"", step.lease) if step.lease else ops.Put(0, step.key, b""))
+        case Range() if step.revision:
+            return []
+        case Range() | CompareRange():
+            access = Access(step.key, step.end, False)
+        case Remove():
+            access = Access(step.start, step.end, True)
+        case _:
+            return footprint(step)
+    return [access] if not access.end or access.start < access.end else []
 
 
 def clipped_accesses(accesses: Sequence[Access], start: bytes, end: bytes) -> list[Access]:

@@ -12,6 +12,8 @@ from __future__ import annotations
 import msgspec
 
 from kvstore.base.errors import Invalid
+from kvstore.base.etcd_operations import EtcdMutation, EtcdRead, EtcdResult
+from kvstore.base.etcd_validation import check_etcd_mutation, check_etcd_read
 from kvstore.base.key_operations import (
     Batch,
     BatchDone,
@@ -117,6 +119,7 @@ Mutation = (
     | TwoPhaseOperation
     | ChangePin
     | LeaseMutation
+    | EtcdMutation
 )
 ReadOperation = (
     Get
@@ -131,6 +134,7 @@ ReadOperation = (
     | SnapshotRead
     | LeaseRead
     | TakeTurn
+    | EtcdRead
 )
 
 
@@ -156,6 +160,7 @@ Result = (
     | SnapshotTaken
     | PageAt
     | LeaseResult
+    | EtcdResult
 )
 """int = the revision of the change (0 = nothing to change); None = a Get that found nothing."""
 
@@ -195,6 +200,8 @@ def decode_mutations(data: bytes | msgspec.Raw, limits: Limits) -> list[Mutation
                 check_key(operation.key)
             if len(operation.value) > value_bytes_max:
                 check_value(operation.value, limits)
+        elif isinstance(operation, EtcdMutation):
+            check_etcd_mutation(operation, limits)
         elif isinstance(operation, TWO_PHASE):
             check_two_phase(operation, limits)
         elif isinstance(operation, LeaseMutation):
@@ -219,6 +226,8 @@ def decode_reads(data: bytes | msgspec.Raw, limits: Limits) -> list[ReadOperatio
         if type(operation) is Get:
             if not 0 < len(operation.key) <= LONG_KEY_BYTES_MAX:
                 check_key(operation.key)
+        elif isinstance(operation, EtcdRead):
+            check_etcd_read(operation, limits)
         elif isinstance(operation, LeaseRead):
             check_lease_operation(operation)
         elif isinstance(operation, TakeTurn):

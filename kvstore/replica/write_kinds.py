@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from kvstore.base.etcd_operations import CompactTo, NestedTxn, has_updates
 from kvstore.base.lease_operations import DeleteLeased, ForgetKeys, RenewLease, RevokeLease
 from kvstore.base.operations import Delete, DeleteRange, Mutation, Put, Txn
 from kvstore.base.snapshot_operations import ChangePin
@@ -14,8 +15,10 @@ def adds_no_data(operation: Mutation) -> bool:
     match operation:
         case Prepare():
             return operation.txn is None or adds_no_data(operation.txn)
-        case ChangePin():
+        case ChangePin() | CompactTo():
             return True
+        case NestedTxn():
+            return not has_updates(operation)
         case Txn():
             return not any(isinstance(one, Put) for one in (*operation.then, *operation.otherwise))
         case _:

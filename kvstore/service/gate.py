@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from kvstore.base import etcd_operations as etcd
 from kvstore.base import lease_operations as leases
 from kvstore.base import operations as ops
 from kvstore.base.errors import Forbidden, KeyspaceSuspended
@@ -27,6 +28,7 @@ PUBLIC_OPERATIONS: frozenset[type] = frozenset({
     ops.Get, ops.GetTtl, ops.Scan, ops.ScanKeys, ops.ScanTtls, ops.Count,
     ops.GetAt, ops.KeyHistory, ops.ReadChanges, ScanAt, TakeSnapshot, RenewSnapshot,
     leases.GrantLease, leases.RenewLease, leases.RevokeLease, leases.InspectLease, leases.LeaseTtl, leases.ListLeases,
+    etcd.Range, etcd.NestedTxn, etcd.CompactTo, etcd.Describe,
 })  # fmt: skip
 
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from hashlib import blake2b
 
+from kvstore.base.etcd_operations import NestedDone, NestedTxn
 from kvstore.base.operations import (
     Batch,
     BatchDone,
@@ -51,8 +52,10 @@ def checked_result(operation: Mutation, result: Result) -> Result:
             fits = isinstance(operation, DeleteRange)
         case TxnDone():
             fits = isinstance(operation, Txn)
+        case NestedDone():
+            fits = isinstance(operation, NestedTxn)
         case int():
-            fits = not isinstance(operation, Batch | DeleteRange | Incr | Txn)
+            fits = not isinstance(operation, Batch | DeleteRange | Incr | Txn | NestedTxn)
         case _:
             fits = True  # no earlier version stores such a result
     return result if fits else KEY_REUSED

@@ -7,11 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from kvstore.base.etcd_operations import NestedTxn, Update, steps_of
 from kvstore.base.lease_operations import GrantLease, InspectLease, ListLeases, RenewLease, RevokeLease
 from kvstore.base.operations import LeasedPut, Mutation, ReadOperation, Txn
 
-Owned = GrantLease | RenewLease | RevokeLease | InspectLease | ListLeases | LeasedPut
-_KINDS = frozenset({GrantLease, RenewLease, RevokeLease, InspectLease, ListLeases, Txn})
+Owned = GrantLease | RenewLease | RevokeLease | InspectLease | ListLeases | LeasedPut | NestedTxn
+_KINDS = frozenset({GrantLease, RenewLease, RevokeLease, InspectLease, ListLeases, Txn, NestedTxn})
 
 
 def owned_operations(operations: Sequence[Mutation | ReadOperation]) -> list[Owned]:
@@ -21,6 +22,9 @@ def owned_operations(operations: Sequence[Mutation | ReadOperation]) -> list[Own
     for operation in operations:
         if isinstance(operation, Txn):
             found += [one for one in operation.then + operation.otherwise if isinstance(one, LeasedPut)]
+        elif isinstance(operation, NestedTxn):  # the outermost owner applies at every depth
+            if any(isinstance(step, Update) and step.lease for step in steps_of(operation)):
+                found.append(operation)
         elif isinstance(operation, Owned):
             found.append(operation)
     return found

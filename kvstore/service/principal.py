@@ -5,6 +5,17 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import get_args
 
+from kvstore.base.etcd_operations import (
+    CompactTo,
+    CompareRange,
+    Describe,
+    NestedTxn,
+    Range,
+    Remove,
+    Step,
+    Update,
+    steps_of,
+)
 from kvstore.base.lease_operations import GrantLease, LeaseRead, RenewLease, RevokeLease
 from kvstore.base.operations import (
     Batch,
@@ -36,7 +47,8 @@ from kvstore.meta.policy import Access, Grant, Role
 _LEVELS: tuple[Access, ...] = get_args(Access)
 _RESTORES = frozenset({Restore, TimedRestore})
 _KEY_READS = (Get, GetTtl, GetAt, KeyHistory, Compare)
-_KEY_WRITES = (Put, Delete, Cas, Incr, SetTtl)
+_KEY_WRITES = (Put, Delete, Cas, Incr, SetTtl, Update)
+_ETCD_RANGES = (Range, CompareRange)
 
 
 def has_restore(operations: Sequence[Mutation | ReadOperation]) -> bool:
@@ -83,11 +95,13 @@ class Principal:
             )
         return self.covers(keyspace, "write" if write else "read") or self._allows_each(keyspace, operations)
 
-    def _allows_each(self, keyspace: str, operations: Sequence[Mutation | ReadOperation | Condition]) -> bool:
+    def _allows_each(self, keyspace: str, operations: Sequence[Mutation | ReadOperation | Condition | Step]) -> bool:
         readable = self._prefixes.get((keyspace, "read"), ())
         writable = self._prefixes.get((keyspace, "write"), ())
         for operation in operations:
-            if isinstance(operation, _KEY_READS):
+            if isinstance(operation, _ETCD_RANGES):  # first, because a CompareRange is also a Compare
+                allowed = self.covers(keyspace, "read", operation.key, operation.end)
+            elif isinstance(operation, _KEY_READS):
                 allowed = operation.key.startswith(readable)
             elif isinstance(operation, _KEY_WRITES):
                 allowed = operation.key.startswith(writable)
@@ -95,12 +109,16 @@ class Principal:
                 allowed = self.covers(keyspace, "read", min(operation.pieces, default=(b"", 0))[0], operation.end)
             elif isinstance(operation, Scan | RangeIs | TakeSnapshot | RenewSnapshot):
                 allowed = self.covers(keyspace, "read", operation.start, operation.end)
-            elif type(operation) is DeleteRange:
+            elif isinstance(operation, DeleteRange | Remove):
                 allowed = self.covers(keyspace, "write", operation.start, operation.end)
             elif isinstance(operation, GrantLease | RenewLease | RevokeLease):  # the shard checks the owner
                 allowed = bool(writable)
-            elif isinstance(operation, LeaseRead):
+            elif isinstance(operation, LeaseRead | Describe):
                 allowed = bool(readable)
+            elif type(operation) is NestedTxn:
+                allowed = bool(readable) and self._allows_each(keyspace, steps_of(operation))
+            elif type(operation) is CompactTo:  # it drops the history of every key
+                allowed = self.covers(keyspace, "write")
             elif type(operation) is Txn:
                 parts: list[Mutation | ReadOperation | Condition]
                 parts = [*operation.conditions, *operation.then, *operation.otherwise]

@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 
 from kvstore.admin.tenant_usage import Meter, Meters
 from kvstore.base.errors import KeyspaceSuspended, KVError, NotFound, QuotaExceeded, RateLimited, TooLarge
+from kvstore.base.etcd_operations import NestedTxn, Remove, Update, has_updates
 from kvstore.base.lease_operations import GrantLease
 from kvstore.base.operations import Batch, Cas, Incr, Mutation, Put, ReadOperation, Restore, TimedRestore, Txn
 from kvstore.meta.policy import Tenant
@@ -18,7 +19,7 @@ from kvstore.meta.policy_cache import PolicyCache
 
 BURST_SECONDS = 1.0
 RETRY_STEP_MS = 50  # few distinct delays, so that REST can reuse rendered refusals
-_COMPOUND = frozenset({Batch, Restore, TimedRestore, Txn})
+_COMPOUND = frozenset({Batch, Restore, TimedRestore, Txn, NestedTxn})
 
 
 class Bucket:
@@ -60,7 +61,7 @@ class Tenants:
         if tenant is not None and tenant.deleted:
             self._buckets.pop(keyspace, None)
             raise NotFound("the keyspace was deleted")
-        cost = _cost(operations) if write else len(operations)
+        cost = _cost(operations)
         if tenant is None:
             if (known := self._meters.get(keyspace)) is not None:  # a frame may name any number: create nothing
                 known.admitted += cost
@@ -115,7 +116,7 @@ def _cost(operations: Sequence[Mutation | ReadOperation]) -> int:
     return sum(max(1, _size(one)) for one in operations)
 
 
-def _size(operation: Mutation | ReadOperation) -> int:
+def _size(operation: Mutation | ReadOperation | Update | Remove) -> int:
     match operation:
         case Batch():
             return len(operation.operations)
@@ -123,6 +124,9 @@ def _size(operation: Mutation | ReadOperation) -> int:
             return len(operation.records)
         case Txn():
             return max(len(operation.conditions), len(operation.then), len(operation.otherwise))
+        case NestedTxn():
+            then, otherwise = sum(map(_size, operation.then)), sum(map(_size, operation.otherwise))
+            return max(1, len(operation.conditions), then, otherwise)
         case _:
             return 1
 
@@ -130,6 +134,8 @@ def _size(operation: Mutation | ReadOperation) -> int:
 def _stores_data(operation: Mutation | ReadOperation) -> bool:
     if isinstance(operation, Batch):
         return any(map(_stores_data, operation.operations))
+    if isinstance(operation, NestedTxn):
+        return has_updates(operation)
     if isinstance(operation, Txn):
         return any(map(_stores_data, operation.then + operation.otherwise))
     return isinstance(operation, Put | Restore | Incr | GrantLease) or (

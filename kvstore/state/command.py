@@ -16,6 +16,7 @@ from collections.abc import Sequence
 import msgspec
 
 from kvstore.base.errors import DamagedRecord
+from kvstore.base.etcd_operations import CompactTo, NestedTxn, Update, steps_of
 from kvstore.base.limits import LONG_KEY_BYTES_MAX, SESSION_BYTES, Limits
 from kvstore.base.operations import Batch, DeleteRange, Mutation, Put, Restore, Txn, decode_mutations
 from kvstore.base.shards import ShardDescriptor
@@ -207,7 +208,11 @@ class DecodedWrite(msgspec.Struct, gc=False, eq=False, frozen=True):
                 for step in () if txn is None else (*txn.then, *txn.otherwise):
                     if isinstance(step, Put):
                         _check_key(step.key)
-            elif not isinstance(operation, TWO_PHASE):
+            elif isinstance(operation, NestedTxn):
+                for nested in steps_of(operation):
+                    if isinstance(nested, Update):
+                        _check_key(nested.key)
+            elif not isinstance(operation, TWO_PHASE) and type(operation) is not CompactTo:
                 _check_key(operation.key)
         return cls(write, operations)
 

@@ -18,6 +18,7 @@ from itertools import islice
 import msgspec
 
 from kvstore.base.errors import DamagedRecord
+from kvstore.base.etcd_operations import Changed, NestedDone, Ranged
 from kvstore.base.operations import BatchDone, Found, Mismatch, Page, RangeDeleted, Restored, Result, TxnDone
 from kvstore.base.two_phase import Committed, Resolved
 
@@ -188,7 +189,7 @@ class Session(msgspec.Struct, gc=False, eq=False):
             by_age.pop()
 
 
-def result_weight(result: Result) -> int:
+def result_weight(result: Result | Changed) -> int:
     """Approximate memory size of a result in bytes; 0 for a number or nil."""
     match result:
         case Found():
@@ -197,13 +198,15 @@ def result_weight(result: Result) -> int:
             return _ANSWER_BYTES + result_weight(result.current)
         case Committed() | Resolved():
             return _ANSWER_BYTES + len(_encode(result))
-        case BatchDone() | TxnDone():
+        case BatchDone() | TxnDone() | NestedDone():
             return _ANSWER_BYTES + 16 * len(result.results) + sum(map(result_weight, result.results))
         case RangeDeleted():
             return _ANSWER_BYTES + len(result.cursor or b"")
         case Restored():
             return _ANSWER_BYTES + len(result.end)
-        case Page():
+        case Changed():
+            return sum(_ANSWER_BYTES + len(item.key) + len(item.value) for item in result.previous)
+        case Page() | Ranged():
             return _ANSWER_BYTES + sum(_ANSWER_BYTES + len(item.key) + len(item.value) for item in result.items)
         case _:
             return 0

@@ -90,6 +90,10 @@ class FakeStore:
         pairs, more = self.scan(start, end, limit=limit, bytes_max=bytes_max, reverse=reverse)
         return pairs, pairs[-1][0] if more else None
 
+    def live_keys(self, start: bytes, end: bytes, *, limit: int) -> tuple[set[bytes], bytes | None]:
+        keys = self.keys[bisect_left(self.keys, start) : bisect_left(self.keys, end)]
+        return set(keys[:limit]), keys[limit - 1] if len(keys) >= limit else None
+
     def shards(self) -> Mapping[int, ShardImage]:
         return self.images
 

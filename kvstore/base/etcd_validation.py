@@ -1,0 +1,83 @@
+"""Checks the operations of etcd_operations.py against the limits. Every function raises Invalid or TooLarge.
+
+As in etcd, a range whose start is not below its end is empty, and compared numbers may be negative.
+"""
+
+from __future__ import annotations
+
+from kvstore.base.errors import Invalid, TooLarge
+from kvstore.base.etcd_operations import (
+    CompactTo,
+    CompareRange,
+    EtcdMutation,
+    EtcdRead,
+    NestedTxn,
+    Range,
+    Remove,
+    Update,
+    has_writes,
+)
+from kvstore.base.key_operations import Compare
+from kvstore.base.limits import LONG_KEY_BYTES_MAX, Limits
+from kvstore.base.validation import check_key, check_seq, check_value
+
+NESTED_DEPTH_MAX = 128
+NESTED_STEPS_MAX = 10_000  # conditions and operations, in both branches and at every depth
+BOUND_BYTES_MAX = LONG_KEY_BYTES_MAX + 1  # a bound may follow the longest key
+
+
+def check_etcd_mutation(operation: EtcdMutation, limits: Limits) -> None:
+    check_seq(operation.seq)
+    if not isinstance(operation, CompactTo):
+        _check_txn(operation, limits, 1, NESTED_STEPS_MAX)
+
+
+def check_etcd_read(operation: EtcdRead, limits: Limits) -> None:
+    if isinstance(operation, Range):
+        _check_range(operation)
+    elif isinstance(operation, NestedTxn):
+        _check_txn(operation, limits, 1, NESTED_STEPS_MAX)
+        if has_writes(operation):
+            raise Invalid("a transaction that writes cannot be sent as a read")
+
+
+def _check_bounds(start: bytes, end: bytes) -> None:
+    if len(start) > BOUND_BYTES_MAX or len(end) > BOUND_BYTES_MAX:
+        raise TooLarge(f"a range bound exceeds {BOUND_BYTES_MAX} bytes")
+
+
+def _check_range(read: Range) -> None:
+    _check_bounds(read.start, read.end)
+    if read.limit < 0 or read.revision < 0:
+        raise Invalid("the limit and the revision of a range must not be negative")
+
+
+def _check_compare(compare: Compare) -> None:
+    if isinstance(compare, CompareRange):
+        _check_bounds(compare.key, compare.end)
+    else:
+        check_key(compare.key)
+    if isinstance(compare.operand, bytes) != (compare.target == "value"):
+        raise Invalid("a value must be compared with bytes, and every other target with an integer")
+
+
+def _check_txn(txn: NestedTxn, limits: Limits, depth: int, steps_left: int) -> int:
+    """Return the steps that are left after this transaction."""
+    if depth > NESTED_DEPTH_MAX:
+        raise TooLarge(f"transactions may be nested at most {NESTED_DEPTH_MAX} deep")
+    steps_left -= len(txn.conditions) + len(txn.then) + len(txn.otherwise)
+    if steps_left < 0:
+        raise TooLarge(f"a transaction may have at most {NESTED_STEPS_MAX} conditions and operations in total")
+    for condition in txn.conditions:
+        _check_compare(condition)
+    for step in txn.then + txn.otherwise:
+        if isinstance(step, Update):
+            check_key(step.key)
+            check_value(step.value or b"", limits)
+        elif isinstance(step, Range):
+            _check_range(step)
+        elif isinstance(step, Remove):
+            _check_bounds(step.start, step.end)
+        else:
+            steps_left = _check_txn(step, limits, depth + 1, steps_left)
+    return steps_left

@@ -1,0 +1,30 @@
+"""Lists the keys of a range without reading their records, so that counting does not depend on the size of values."""
+
+from __future__ import annotations
+
+from itertools import islice
+
+import lmdb
+
+from kvstore.storage.keys import DATA
+from kvstore.storage.state.long_keys import iterate
+from kvstore.storage.state.tables import Tables
+
+
+def live_keys(
+    txn: lmdb.Transaction[bytes], tables: Tables, start: bytes, end: bytes, limit: int
+) -> tuple[set[bytes], bytes | None]:
+    """Implement `StateStore.live_keys`. The result ends where the first layer reaches the limit."""
+    flushed = [key[1:] for key, _ in islice(iterate(txn, DATA + start, DATA + end, values=False), limit)]
+    last = flushed[-1] if len(flushed) == limit else None
+    live = set(flushed)
+    for table in (tables.frozen, tables.active):  # newer changes override older ones
+        if table is None or not table.data:
+            continue
+        keys, complete = table.window(start, end if last is None else last + b"\0", count=limit, reverse=False)
+        if not complete:
+            last = keys[-1]
+            live = {key for key in live if key <= last}
+        live.update(keys)
+        live.difference_update([key for key in keys if table.data[key] is None])
+    return live, last
