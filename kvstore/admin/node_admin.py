@@ -90,6 +90,7 @@ class NodeAdmin:
         )
         router.find_keyspace = self.keyspaces.find
         self.backups = ShardBackups(host)
+        self.extra_operations: dict[str, Callable[..., Awaitable[dict[str, Any]]]] = {}  # of higher layers
         self.credentials = CredentialAdmin(environment, self, self.policy, self.keyspaces)
         self.merges = MergeAdmin(host, self)
         self.consistency = ConsistencyAdmin(host, peers, self.at_leader)
@@ -199,7 +200,7 @@ class NodeAdmin:
             if records is None:
                 raise NotLeader("this node does not have the members' records")
             return {"records": encode_records(records)}
-        action = self._operations.get(operation)
+        action = self._operations.get(operation) or self.extra_operations.get(operation)
         if action is None:
             raise Invalid(f"there is no operation {operation!r}")
         try:

@@ -36,6 +36,7 @@ class Contexts:
     server: ssl.SSLContext
     client: ssl.SSLContext
     expiry: dict[str, float]  # Unix time, for "node" and "ca"
+    server_h2: ssl.SSLContext  # also offers HTTP/2, for the etcd API
 
 
 class NodeTls:
@@ -101,7 +102,9 @@ class NodeTls:
                 "a node: issue client certificates with extendedKeyUsage=clientAuth"
             )
         expiry = {"node": leaf.not_valid_after_utc.timestamp(), "ca": _issuer_expiry(leaf, [*chain[1:], *bundle])}
-        return Contexts(server, client, expiry)
+        server_h2 = self._context(bundle, server=True)
+        server_h2.set_alpn_protocols(["h2", "http/1.1"])
+        return Contexts(server, client, expiry, server_h2)
 
     def _check(self, leaf: x509.Certificate) -> None:
         now = datetime.now(UTC)
