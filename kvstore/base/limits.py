@@ -5,7 +5,8 @@ Invariant: the relations asserted at the end of this module always hold.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import lru_cache
 
 KIB = 1024
 MIB = 1024 * KIB
@@ -115,9 +116,17 @@ class Limits:
         assert 0 < self.value_bytes_max <= self.request_bytes_max - 64 * KIB
         assert self.request_bytes_max <= PEER_MESSAGE_BYTES_MAX // 2
 
+    def for_keyspace(self, *, etcd: bool) -> Limits:
+        return _with_etcd_values(self) if etcd else self
+
+
+@lru_cache(maxsize=8)
+def _with_etcd_values(limits: Limits) -> Limits:
+    return replace(limits, value_bytes_max=max(limits.value_bytes_max, ETCD_VALUE_BYTES_MAX))
+
 
 assert KEY_BYTES_MAX + KEYSPACE_PREFIX_BYTES + 1 <= 511
-assert SCAN_BYTES_MAX + VALUE_BYTES_MAX < STREAM_REPLY_BYTES_MAX
+assert SCAN_BYTES_MAX + ETCD_VALUE_BYTES_MAX < STREAM_REPLY_BYTES_MAX
 assert ENTRY_BYTES_MAX <= UNCOMMITTED_BYTES_MAX // 4
 assert LOG_CACHE_BYTES <= LOG_KEEP_BYTES
 assert FRAME_OPERATIONS_MAX <= ENTRY_OPERATIONS_MAX

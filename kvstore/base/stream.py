@@ -162,6 +162,7 @@ class Routes(msgspec.Struct, array_like=True, tag=4):
     whole: bool = True  # False: only changes are listed, and empty `nodes` means unchanged
     all_known: bool = True  # False: some keyspaces may be missing; ask another node
     filtered: bool = False  # only keyspaces that the caller has a grant for are listed
+    etcd: tuple[int, ...] = ()  # the numbers of the listed keyspaces that are etcd keyspaces
 
 
 class Pong(msgspec.Struct, array_like=True, tag=5):

@@ -15,7 +15,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Protocol
 
 from kvstore.base.errors import Code, Forbidden, KVError, Locked, NotFound, Overloaded, Unavailable
-from kvstore.base.limits import BATCH_OPERATIONS_MAX, REQUEST_BYTES_MAX
+from kvstore.base.limits import BATCH_OPERATIONS_MAX, ETCD_VALUE_BYTES_MAX, REQUEST_BYTES_MAX
 from kvstore.base.operations import Failure
 from kvstore.base.shards import Route
 from kvstore.base.stream import LINEARIZABLE, Refused, Results, Routes
@@ -90,6 +90,8 @@ class Dispatcher:
         self.waiting = 0
         self.streams: dict[Stream, None] = {}  # ordered, for deterministic simulation
         self.value_bytes_max = REQUEST_BYTES_MAX  # until a node reports its limits
+        self._node_value_bytes_max = REQUEST_BYTES_MAX
+        self._may_be_etcd = True  # until the routes arrive
         self.batch_operations_max = BATCH_OPERATIONS_MAX
         self.waiting_max = waiting_max
         self._keyspace = keyspace
@@ -296,10 +298,14 @@ class Dispatcher:
             raise ConnectionLost(reason)
         self._foreign = None
         limits = link.welcome.limits
-        self.value_bytes_max = limits.get("value_bytes_max", self.value_bytes_max)
+        self._node_value_bytes_max = limits.get("value_bytes_max", self._node_value_bytes_max)
+        self._set_value_limit()
         self.batch_operations_max = limits.get("batch_operations_max", self.batch_operations_max)
         self.nodes.on_open(link)
         self._requeue(link)
+
+    def _set_value_limit(self) -> None:
+        self.value_bytes_max = max(self._node_value_bytes_max, ETCD_VALUE_BYTES_MAX if self._may_be_etcd else 0)
 
     def on_slow(self, link: Link) -> None:
         self._requeue(link)
@@ -509,6 +515,9 @@ class Dispatcher:
             for pending in unrouted:
                 self.fail(pending, error)
             return True
+        # The kind never changes, but a node with an outdated policy may not know it.
+        self._may_be_etcd = number in answer.etcd or (self._may_be_etcd and self.routes.keyspace is not None)
+        self._set_value_limit()
         self.routes.keyspace = number
         self._merge_routes(answer)
         self._again(unrouted)

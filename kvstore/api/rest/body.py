@@ -56,10 +56,18 @@ def decode_document(data: bytes, content_type: str, what: str, *, json: Any, pac
     raise Invalid(f"Content-Type must be application/json or application/msgpack, not {content_type[:64]!r}")
 
 
-def permission(bytes_max: int) -> Callable[[web.Request], Awaitable[web.StreamResponse | None]]:
+async def send_continue(request: web.Request) -> None:
+    await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+    request.writer.output_size = 0  # the final response has not started
+
+
+def permission(
+    bytes_max: int, *, deferred_max: int = 0
+) -> Callable[[web.Request], Awaitable[web.StreamResponse | None]]:
     """An aiohttp expect_handler that accepts `Expect: 100-continue` for bodies up to `bytes_max`.
 
-    It runs before the middleware, so it builds its own error responses.
+    It runs before the middleware, so it builds its own error responses. For a larger body of up to `deferred_max`,
+    the handler decides after authentication, and calls `send_continue`.
     """
 
     async def expect(request: web.Request) -> web.StreamResponse | None:
@@ -67,13 +75,14 @@ def permission(bytes_max: int) -> Callable[[web.Request], Awaitable[web.StreamRe
         response: web.StreamResponse
         if expectation.lower() != "100-continue":
             response = problem(CODES[Code.INVALID], f"Expect: {expectation[:40]!r} is not supported", status=417)
+        elif bytes_max < (request.content_length or 0) <= deferred_max:
+            return None
         elif (request.content_length or 0) > bytes_max:
             response = problem(
                 CODES[Code.TOO_LARGE], f"the body has {request.content_length} bytes; at most {bytes_max} are allowed"
             )
         else:
-            await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
-            request.writer.output_size = 0  # the final response has not started
+            await send_continue(request)
             return None
         response.force_close()  # the client may send the body anyway
         return response
