@@ -196,12 +196,13 @@ class MemoryCursor:
         self._at(position)
         return True
 
-    def iternext(self) -> Iterator[tuple[Any, Any]]:
+    def iternext(self, *, keys: bool = True, values: bool = True) -> Iterator[Any]:
+        assert keys
         version = self._txn.version
         position = self._position() if self._key else len(version.keys)
         while position < len(version.keys):
             key = version.keys[position]
-            yield self._shown(key), self._shown(version.data[key])
+            yield (self._shown(key), self._shown(version.data[key])) if values else self._shown(key)
             position = bisect_right(version.keys, key)
 
     def iterprev(self) -> Iterator[tuple[Any, Any]]:

@@ -265,6 +265,9 @@ class StateStore(Protocol):
         Also returns the last key examined, or None if the range is exhausted.
         """
 
+    def live_keys(self, start: bytes, end: bytes, *, limit: int) -> tuple[set[bytes], bytes | None]:
+        """Like `page` for a non-empty range, but reads no records. Examines up to `limit` keys in each layer."""
+
     # -- shards, loop thread
     def shards(self) -> Mapping[int, ShardImage]:
         """The flushed image of every complete shard, as of the open (and of the flushes since)."""

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from hashlib import sha256
+from itertools import repeat
 
 import lmdb
 
@@ -91,9 +92,14 @@ def delete_range(
     return max(budget, 0)
 
 
-def seek(txn: lmdb.Transaction[bytes], low: bytes, high: bytes, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
+def seek(
+    txn: lmdb.Transaction[bytes], low: bytes, high: bytes, reverse: bool, values: bool = True
+) -> Iterator[tuple[bytes, bytes]]:
     """LMDB's own pairs, links included, from one end of [low, high). Does not stop at the other end."""
     cursor = txn.cursor()
+    if not values:
+        assert not reverse
+        return zip(cursor.iternext(keys=True, values=False), repeat(b"")) if cursor.set_range(low) else iter(())
     if not reverse:
         return cursor.iternext() if cursor.set_range(low) else iter(())
     positioned = cursor.prev() if cursor.set_range(high) else cursor.last()
@@ -101,19 +107,19 @@ def seek(txn: lmdb.Transaction[bytes], low: bytes, high: bytes, reverse: bool) -
 
 
 def iterate(
-    txn: lmdb.Transaction[bytes], low: bytes, high: bytes, *, reverse: bool = False
+    txn: lmdb.Transaction[bytes], low: bytes, high: bytes, *, reverse: bool = False, values: bool = True
 ) -> Iterator[tuple[bytes, bytes]]:
-    """The pairs of [low, high), with undivided keys. Raises DamagedRecord."""
-    return _walk(txn, low, high, reverse, b"", 0)
+    """The pairs of [low, high), with undivided keys. Without `values`, records are empty. Raises DamagedRecord."""
+    return _walk(txn, low, high, reverse, values, b"", 0)
 
 
 def _walk(
-    txn: lmdb.Transaction[bytes], low: bytes, high: bytes, reverse: bool, prefix: bytes, node_bytes: int
+    txn: lmdb.Transaction[bytes], low: bytes, high: bytes, reverse: bool, values: bool, prefix: bytes, node_bytes: int
 ) -> Iterator[tuple[bytes, bytes]]:
     """Iterate within one node. The first `node_bytes` of its keys stand for `prefix`."""
     first = low if len(low) <= HEAD_BYTES else _link(low)
     end = high if len(high) <= HEAD_BYTES else prefix_end(_link(high))
-    for key, raw in seek(txn, first, end, reverse):
+    for key, raw in seek(txn, first, end, reverse, values):
         if (key < first) if reverse else (key >= end):
             return
         if len(key) <= HEAD_BYTES:
@@ -125,4 +131,4 @@ def _walk(
             raise DamagedRecord(f"the keys that start with {path!r} are lost", data_key=without_plane(path[1:]))
         inner_low = node + low[HEAD_BYTES:] if low.startswith(head) else node
         inner_high = node + high[HEAD_BYTES:] if high.startswith(head) else prefix_end(node)
-        yield from _walk(txn, inner_low, inner_high, reverse, path, len(node))
+        yield from _walk(txn, inner_low, inner_high, reverse, values, path, len(node))

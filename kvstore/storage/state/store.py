@@ -56,6 +56,7 @@ from kvstore.storage.state.jobs import (
     StateJob,
     StateWork,
 )
+from kvstore.storage.state.live_keys import live_keys
 from kvstore.storage.state.long_keys import HEAD_BYTES, has_prefix, locate
 from kvstore.storage.state.memtable import MemTable
 from kvstore.storage.state.range_view import LayeredView
@@ -241,6 +242,13 @@ class EnvStateStore(ABC):
     ) -> tuple[list[tuple[bytes, Record]], bytes | None]:
         """Raises DamagedRecord."""
         return self._scan(start, end, limit=limit, bytes_max=bytes_max, reverse=reverse, patient=False)
+
+    def live_keys(self, start: bytes, end: bytes, *, limit: int) -> tuple[set[bytes], bytes | None]:
+        """Raises DamagedRecord."""
+        try:
+            return live_keys(self._txn, self._tables, start, end, limit)
+        except lmdb.Error as error:
+            raise DamagedRecord(f"the range from {start!r} to {end!r} can't be read: {error}") from error
 
     def _scan(
         self, start: bytes, end: bytes, *, limit: int, bytes_max: int, reverse: bool, patient: bool
