@@ -9,9 +9,10 @@ from __future__ import annotations
 import msgspec
 
 from kvstore.base.errors import Invalid, TooLarge
-from kvstore.base.limits import LONG_KEY_BYTES_MAX, TTL_MS_MAX
+from kvstore.base.limits import LONG_KEY_BYTES_MAX
 
 LEASE_KEYS_MAX = 100_000  # per lease
+LEASE_TTL_MS_MAX = 9_000_000_000_000  # etcd's limit; other keyspaces allow TTL_MS_MAX
 SHARD_LEASES_MAX = 1_000_000
 LEASE_PAGE_MAX = 1_000  # keys or leases per page
 OWNER_LENGTH_MAX = 64
@@ -23,7 +24,7 @@ def home_key(lease: int) -> bytes:
 
     The first byte, `0` to `z`, spreads leases over shards. The key names a key group, which no split divides.
     """
-    return b"%c{lease:%016x}" % (0x30 + lease % 75, lease)
+    return b"%c{lease:%016x}" % (0x30 + lease % 75, lease % (1 << 64))
 
 
 class OfLease(msgspec.Struct, array_like=True, gc=False):
@@ -140,8 +141,9 @@ LeaseResult = LeaseInfo | LeasePage | LeaseRevoked | KeyLease
 
 
 def check_lease_id(lease: int) -> None:
-    if not 0 < lease < 1 << 63:
-        raise Invalid("a lease id must be 1 to 2^63 - 1")
+    """Only an etcd keyspace grants negative ids, which its shard checks."""
+    if not lease or not -(1 << 63) <= lease < 1 << 63:
+        raise Invalid("a lease id must be a signed 64-bit integer other than 0")
 
 
 def check_lease_operation(operation: LeaseMutation | LeaseRead) -> None:
@@ -151,8 +153,8 @@ def check_lease_operation(operation: LeaseMutation | LeaseRead) -> None:
     keys: list[bytes] = []
     match operation:
         case GrantLease():
-            if not 0 < operation.ttl_ms <= TTL_MS_MAX:
-                raise Invalid("a TTL must be between 1 millisecond and 10 years")
+            if not 0 < operation.ttl_ms <= LEASE_TTL_MS_MAX:
+                raise Invalid("a TTL must be between 1 millisecond and 10 years (285 in an etcd keyspace)")
             if len(operation.owner) > OWNER_LENGTH_MAX:
                 raise Invalid(f"an owner's name may have at most {OWNER_LENGTH_MAX} characters")
         case InspectLease():
