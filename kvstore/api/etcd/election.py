@@ -1,0 +1,94 @@
+"""etcd's Election service. The leader is the head of a lock_queue.py queue."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from functools import partial
+
+from kvstore.api.etcd import errors
+from kvstore.api.etcd import messages as pb
+from kvstore.api.etcd.batcher import Batcher
+from kvstore.api.etcd.convert import key_value
+from kvstore.api.etcd.lease import grant_new
+from kvstore.api.etcd.lock_queue import DEFAULT_TTL_SECONDS, LockQueue, Ticket, pause_or_raise, unary
+from kvstore.api.etcd.rpc import Call, Message, Method, RpcError, Status, Stream
+from kvstore.base.errors import KVError
+from kvstore.base.etcd_operations import KeyValue, NestedTxn, Update
+
+NO_LEADER = errors.EtcdError(Status.UNKNOWN, "election: no leader")
+NOT_LEADER = errors.EtcdError(Status.UNKNOWN, "election: not leader")
+MISSING_LEADER = errors.EtcdError(Status.UNKNOWN, '"leader" field must be provided')
+
+
+def methods(batcher: Batcher) -> list[Method]:
+    service = "/v3electionpb.Election/"
+    return [
+        Method(service + "Campaign", ("election/campaign",), pb.CampaignRequest, unary(_campaign, batcher)),
+        Method(service + "Proclaim", ("election/proclaim",), pb.ProclaimRequest, unary(_proclaim, batcher)),
+        Method(service + "Leader", ("election/leader",), pb.LeaderRequest, unary(_leader, batcher)),
+        Method(service + "Resign", ("election/resign",), pb.ResignRequest, unary(_resign, batcher)),
+        Method(service + "Observe", ("election/observe",), pb.LeaderRequest, streaming=partial(_observe, batcher)),
+    ]
+
+
+async def _campaign(batcher: Batcher, call: Call, request: Message) -> Message:
+    ticket, revision = await LockQueue(batcher, call, request.name).acquire(request.lease, request.value)
+    leader = pb.LeaderKey(name=request.name, key=ticket.key, rev=ticket.create_revision, lease=ticket.lease)
+    return pb.CampaignResponse(header=call.header(revision), leader=leader)
+
+
+def _ticket(request: Message) -> Ticket:
+    if not request.HasField("leader"):
+        raise MISSING_LEADER()
+    if not request.leader.key:
+        raise errors.EMPTY_KEY()
+    return Ticket(request.leader.key, request.leader.rev, request.leader.lease)
+
+
+async def _proclaim(batcher: Batcher, call: Call, request: Message) -> Message:
+    ticket = _ticket(request)
+    lease = ticket.lease or await grant_new(batcher, call, DEFAULT_TTL_SECONDS)
+    done = await batcher.write(call, NestedTxn(0, [ticket.exists()], [Update(ticket.key, request.value, lease)]))
+    if not done.succeeded:
+        raise NOT_LEADER()
+    return pb.ProclaimResponse(header=call.header(done.revision))
+
+
+async def _resign(batcher: Batcher, call: Call, request: Message) -> Message:
+    done = await batcher.write(call, _ticket(request).removal())
+    return pb.ResignResponse(header=call.header(done.revision))
+
+
+async def _leader(batcher: Batcher, call: Call, request: Message) -> Message:
+    leader, revision = await LockQueue(batcher, call, request.name).head()
+    if leader is None:
+        raise NO_LEADER()
+    return pb.LeaderResponse(header=call.header(revision), kv=key_value(leader))
+
+
+async def _observe(batcher: Batcher, call: Call, stream: Stream) -> None:
+    """Reports every leader and proclamation in order. After a temporary error, it continues with the current one."""
+    request = await stream.receive() or pb.LeaderRequest()
+    queue = LockQueue(batcher, call, request.name)
+    leader: KeyValue | None = None
+
+    async def report(revision: int) -> int:
+        nonlocal leader
+        previous = leader
+        leader, revision = await queue.head(revision)
+        if leader is not None and leader != previous:
+            stream.send(pb.LeaderResponse(header=call.header(revision), kv=key_value(leader)))
+            await stream.drain()
+        return revision
+
+    while True:
+        try:
+            with closing(await queue.watch()) as watch:
+                seen = await report(0)
+                while True:
+                    for event in await watch.next():
+                        concerns_leader = event.type != "progress" and (leader is None or event.key == leader.key)
+                        if concerns_leader and event.mod_revision > seen:
+                            seen = await report(event.mod_revision)
+        except (RpcError, KVError) as error:
+            await pause_or_raise(call, error)
