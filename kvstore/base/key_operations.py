@@ -302,13 +302,36 @@ class Counted(msgspec.Struct, array_like=True, tag=9, gc=False, frozen=True):
     revision: int
 
 
+class EtcdFound(Found, tag=2, gc=False, frozen=True):
+    """Replaces Found in a Change of an etcd keyspace, unless both fields are 0. Other changes thus need no space for
+    them. It is not a result of its own."""
+
+    lease: int
+    order: int
+
+
 class Change(msgspec.Struct, array_like=True, gc=False, frozen=True):
     """What one revision did to one key."""
 
     key: bytes
     revision: int
-    record: Found | None  # None = deleted
-    previous: Found | None  # None = created, or not requested
+    record: Found | EtcdFound | None  # None = deleted
+    previous: Found | EtcdFound | None  # None = created, or not requested
+
+    @property
+    def lease(self) -> int:
+        """The lease of `record`. Like the next two, it is recorded only in etcd keyspaces."""
+        return self.record.lease if type(self.record) is EtcdFound else 0
+
+    @property
+    def previous_lease(self) -> int:
+        return self.previous.lease if type(self.previous) is EtcdFound else 0
+
+    @property
+    def order(self) -> int:
+        """A stable sort by this puts a revision's changes in the order of its writes. A deletion needs `previous`."""
+        found = self.record or self.previous
+        return found.order if type(found) is EtcdFound else 0
 
 
 class HistoryPage(msgspec.Struct, array_like=True, tag=10, gc=False, frozen=True):
@@ -337,3 +360,4 @@ class ChangePage(msgspec.Struct, array_like=True, tag=11, gc=False, frozen=True)
     start: bytes  # of the shard, like the next two
     end: bytes
     revision: int
+    oldest: int = 0  # the first revision at which an etcd watch can start; 0 in a page from memory

@@ -49,7 +49,7 @@ from kvstore.base.operations import (
 from kvstore.base.shards import ShardDescriptor, keyspace_prefix, user_bounds
 from kvstore.base.snapshot_operations import ChangePin, Lifetime
 from kvstore.base.two_phase import Prepare
-from kvstore.state.change_log import ChangeLog
+from kvstore.state.change_log import ChangeLog, EtcdChangeLog
 from kvstore.state.data import ShardData
 from kvstore.state.history import Settings
 from kvstore.state.leases import Leases
@@ -253,8 +253,15 @@ class Executor:
         attached = self.leases.of_key(key)
         return self.timers.left_ms(key), attached.lease if attached else 0
 
+    def lease_of(self, key: bytes) -> int:
+        """The lease of a user key, or 0."""
+        attached = self.leases.of_key(self.prefix + key) if self.leases.has_keys else None
+        return attached.lease if attached else 0
+
     def _record_lifetime(self, key: bytes, revision: int, *, expired: bool = False) -> None:
-        """Keep a key's TTL or lease for the backups of pinned snapshots, before this revision changes the key."""
+        """Keep a key's TTL or lease for etcd's history and pinned snapshots, before this revision changes the key."""
+        if type(self.log) is EtcdChangeLog:
+            self.log.previous_lease = self.lease_of(key[KEYSPACE_PREFIX_BYTES:])
         if self.log is not None and self.log.lifetimes is not None:
             timer, attached = self.timers.get(key), self.leases.of_key(key)
             left_ms = int(expired) if timer is None else max(1, timer.deadline(self.timers.elapsed, 0))
@@ -294,11 +301,11 @@ class Executor:
             if bytes_left <= 0:
                 break
 
-    def delete_keys(self, keys: Sequence[bytes]) -> int:
+    def delete_keys(self, keys: Sequence[bytes], bytes_max: int = 0) -> int:
         """Delete existing full keys in ascending order at one revision, and return it. Large values end this early."""
         if not keys:
             return 0
-        bytes_left = self.limits.delete_range_bytes_max
+        bytes_left = bytes_max or self.limits.delete_range_bytes_max
         for key in keys:
             old = self.store.get(key)
             assert old is not None, "an attachment has outlived its key"

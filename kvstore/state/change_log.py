@@ -15,8 +15,8 @@ from typing import TypeVar
 import msgspec
 
 from kvstore.base.errors import DamagedRecord
+from kvstore.base.key_operations import Change, EtcdFound, Found
 from kvstore.base.limits import KIB, MIB
-from kvstore.base.operations import Change
 from kvstore.base.snapshot_operations import Lifetime
 
 BLOCK_BYTES = 512 * KIB  # an entry with more is divided
@@ -99,8 +99,61 @@ class ChangeLog:
         return _encode(changes)
 
 
+class EtcdChangeLog(ChangeLog):
+    """Also records leases, and the order of the writes within a revision."""
+
+    __slots__ = ("_lease_of", "previous_lease")
+
+    def __init__(self, after: int, lease_of: Callable[[bytes], int], *, pinned: bool) -> None:
+        super().__init__(after, pinned=pinned)
+        self._lease_of = lease_of
+        self.previous_lease = 0  # of the next change; set before its key is detached
+
+    def add(self, change: Change) -> None:
+        if self.previous_lease:
+            change = _annotated(change, self._lease_of(change.key), self.previous_lease, 0)
+            self.previous_lease = 0
+        ChangeLog.add(self, change)
+
+    def combine(self, revision: int) -> None:
+        """Call this once the revision's keys are attached to their leases."""
+        changes = self.changes
+        first = len(changes)
+        while first and changes[first - 1].revision == revision:
+            first -= 1
+        orders: dict[bytes, int] = {}
+        if len(changes) - first > 1:
+            order, last = 0, b""
+            for change in changes[first:]:
+                order += change.key < last  # ascending keys share a number, so most changes need none
+                orders[change.key], last = order, change.key
+            super().combine(revision)
+        for at, change in enumerate(changes[first:], first):
+            lease, order = self._lease_of(change.key) if change.record else 0, orders.get(change.key, 0)
+            if lease or order:
+                changes[at] = _annotated(change, lease, change.previous_lease, order)
+
+
+def _annotated(change: Change, lease: int, previous_lease: int, order: int) -> Change:
+    previous = _found(change.previous, previous_lease, 0 if change.record else order)
+    return Change(change.key, change.revision, _found(change.record, lease, order), previous)
+
+
+def _found(found: Found | None, lease: int, order: int) -> Found | None:
+    if found is None or not (lease or order):
+        return found
+    return EtcdFound(found.value, found.mod_revision, found.create_revision, found.version, lease, order)
+
+
+def plain(found: Found | None) -> Found | None:
+    """A record of a Change, in the form that results have."""
+    if type(found) is EtcdFound:
+        return Found(found.value, found.mod_revision, found.create_revision, found.version)
+    return found
+
+
 def change_bytes(change: Change) -> int:
-    """An upper bound on the encoded size."""
+    """An upper bound on the encoded size, apart from up to 24 bytes for the fields of EtcdFound."""
     record, previous = change.record, change.previous
     return 104 + len(change.key) + (len(record.value) if record else 0) + (len(previous.value) if previous else 0)
 

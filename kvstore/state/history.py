@@ -2,7 +2,7 @@
 
 The changes themselves are in blocks (storage/planes). A *span* lists consecutive blocks that one shard wrote while it
 had one range. Splits and merges pass spans on and copy no blocks. Compaction drops whole spans, and the store then
-deletes the blocks that no shard lists. All keys here are user keys.
+deletes the blocks that no shard lists. An etcd client's compaction also shortens a span. All keys here are user keys.
 
 Invariant: every change of a key above the key's floor is in a span.
 Invariant: spans are sorted by `after`. A key's revision only rises, so this is the order of each key's changes.
@@ -36,6 +36,7 @@ class Settings(msgspec.Struct, array_like=True, frozen=True, order=True, forbid_
     history_ms: int  # 0 = off
     history_bytes: int
     long_keys: bool = False
+    etcd: bool = False  # once set, it stays set
 
     @property
     def retains(self) -> bool:
@@ -62,11 +63,20 @@ class History(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unk
     spans: tuple[Span, ...] = ()
     size: int = 0
     pins: Pins = ()
+    compaction: int = 0  # in an etcd keyspace, only pins can read below this revision; its own changes are kept
 
     @classmethod
     def empty(cls, shard: ShardDescriptor, revision: int) -> History:
         start, end = user_bounds(shard)
         return cls(((start, revision),), end)
+
+    @property
+    def compacted_revision(self) -> int:
+        """The oldest revision of an etcd keyspace that can be read, or 0 if nothing was compacted.
+
+        A watch can start there too, unless all history was dropped at that revision, as by a restore.
+        """
+        return max(self.compaction, self.floors[0][1])
 
     def floor(self) -> Position:
         return Position(self.floors, self.end)
@@ -89,7 +99,7 @@ class History(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unk
             spans = (*spans[:-1], replace(last, upto=upto, last_stamp=stamp, size=last.size + size))
         else:
             spans = (*spans, Span(after, upto, shard.id, shard.version, *user_bounds(shard), stamp, stamp, size))
-        history = History(self.floors, self.end, spans, self.size + size, self.pins)
+        history = History(self.floors, self.end, spans, self.size + size, self.pins, self.compaction)
         if history.size > settings.history_bytes or len(spans) > SPANS_MAX:
             return history.compacted(settings, stamp)
         return history
@@ -114,10 +124,10 @@ class History(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unk
 
     def compacted(self, settings: Settings, stamp: int, *, disk_full: bool = False) -> History:
         """Drop expired pins, and the oldest spans until the rest is within the limits."""
-        live = replace(self, pins=tuple(pin for pin in self.pins if pin.until > stamp))
+        live = replace(self, pins=tuple(pin for pin in self.pins if pin.until > stamp)).trimmed()
         size_max = settings.history_bytes + (0 if disk_full else PINNED_BYTES_MAX)
-        floor, size = self.floor(), self.size
-        spans = sorted(self.spans, key=_age, reverse=True)
+        floor, size = live.floor(), live.size
+        spans = sorted(live.spans, key=_age, reverse=True)
         while spans:
             span = spans[-1]
             due = size > settings.history_bytes or span.last_stamp + settings.history_ms <= stamp
@@ -125,7 +135,28 @@ class History(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unk
                 break
             size -= spans.pop().size
             floor.advance(span.start, span.end, span.upto)
-        return live if len(spans) == len(self.spans) else _history(floor, spans, live.pins)
+        if len(spans) == len(live.spans):
+            return live
+        history = _history(floor, spans, live.pins)
+        if settings.etcd:
+            first = history.floors[0][1] + bool(spans)  # never a future revision
+            return replace(history, compaction=max(self.compaction, first)).trimmed()
+        return history
+
+    def trimmed(self) -> History:
+        """Drop the changes below `compaction` that no pin needs.
+
+        The size of a shortened span is estimated, because measuring it would make apply read its blocks.
+        """
+        after = min([self.compaction - 1, *(pin.revision for pin in self.pins)])
+        if after <= self.floors[0][1]:
+            return self
+        spans = [span for span in self.spans if span.upto > after]
+        if spans and (span := spans[0]).after < after:
+            spans[0] = replace(span, after=after, size=span.size * (span.upto - after) // (span.upto - span.after))
+        floor = self.floor()
+        floor.advance(floor.start, floor.end, after)
+        return replace(_history(floor, spans, self.pins), compaction=self.compaction)
 
     def narrowed(self, shard: ShardDescriptor) -> History:
         """The history of one half of a split."""

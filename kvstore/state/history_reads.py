@@ -25,7 +25,7 @@ from kvstore.base.operations import (
     ReadChanges,
 )
 from kvstore.base.position import Position, overlap
-from kvstore.state.change_log import decode_block
+from kvstore.state.change_log import decode_block, plain
 from kvstore.state.data import ShardData
 from kvstore.state.history import History, Span
 from kvstore.state.overlay import Overlay
@@ -50,6 +50,8 @@ class HistoryReader:
         self._spans = history.spans
         self._pins = history.pins
         self._floor = history.floor()
+        self._compaction = history.compaction
+        self._oldest = max(history.compaction, history.floors[0][1] + 1)
         self._prefix = prefix
         self._revision = revision
         self._budget = READ_BYTES_MAX
@@ -75,8 +77,9 @@ class HistoryReader:
                 position.advance(delta.start, delta.end, delta.upto, after=delta.after)
                 deltas.append(delta)
                 if delta.upto < span.upto:
-                    return ChangePage(deltas, True, start, end, self._revision)
-        return ChangePage(deltas + _skip_to(position, start, end, self._revision), False, start, end, self._revision)
+                    return ChangePage(deltas, True, start, end, self._revision, self._oldest)
+        deltas += _skip_to(position, start, end, self._revision)
+        return ChangePage(deltas, False, start, end, self._revision, self._oldest)
 
     def _read_span(self, span: Span, behind: list[tuple[bytes, bytes, int]], *, previous: bool) -> Delta:
         start, end, after = behind[0][0], behind[-1][1], min(revision for _, _, revision in behind)
@@ -104,7 +107,7 @@ class HistoryReader:
             for last, data in self._blocks(span, revision):
                 for change in self._search(data, key):
                     if change.revision > revision:
-                        return change.previous
+                        return plain(change.previous)
                 revision = last
         return current if self._budget > 0 else revision
 
@@ -116,6 +119,8 @@ class HistoryReader:
             message = f"Revision {revision} is in the future; the shard is at {self._revision}."
             return Failure(int(Code.INVALID), message)
         floor = max([floor for _, _, floor in self._floor.within(start, end)], default=0)
+        if revision < self._compaction and not is_pinned(self._pins, start, end, revision):
+            floor = max(floor, self._compaction)
         return compacted(revision, floor) if revision < floor else None
 
     def extend(self, overlay: Overlay, focus: bytes, *, reverse: bool) -> bool:

@@ -14,11 +14,12 @@ from collections.abc import Hashable
 from itertools import accumulate
 from typing import NamedTuple
 
+from kvstore.base.key_operations import EtcdFound
 from kvstore.base.limits import MIB
 from kvstore.base.operations import Found
 from kvstore.base.position import overlap
 from kvstore.base.snapshot_operations import Lifetime
-from kvstore.state.change_log import decode_pinned_block
+from kvstore.state.change_log import decode_pinned_block, plain
 from kvstore.state.history import Span
 
 OVERLAY_BYTES_MAX = 8 * MIB
@@ -29,7 +30,8 @@ ENTRY_BYTES = 256  # Python's overhead
 
 class Replaced(NamedTuple):
     record: Found | None  # None = the key did not exist
-    lifetime: Lifetime
+    lifetime: Lifetime  # recorded only under a pin
+    lease: int = 0  # recorded only in etcd keyspaces
 
 
 class Overlay:
@@ -54,7 +56,10 @@ class Overlay:
         for change in decode_pinned_block(block):
             key = change.key
             if change.revision > self.revision and key not in self.replaced and self.serves(key, reverse=False):
-                self.replaced[key] = Replaced(change.previous, change.lifetime)
+                if type(previous := change.previous) is EtcdFound:
+                    self.replaced[key] = Replaced(plain(previous), (change.lifetime[0], previous.lease), previous.lease)
+                else:
+                    self.replaced[key] = Replaced(previous, change.lifetime)
                 self.size += self._size_of(key)
                 self._keys.append(key)
                 self._sorted = False

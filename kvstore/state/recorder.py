@@ -17,7 +17,7 @@ from kvstore.base.operations import (
 from kvstore.base.snapshot_operations import UNSETTLED, ChangePin
 from kvstore.state import pins
 from kvstore.state.apply import STALE_ROUTE, Executor
-from kvstore.state.change_log import BLOCK_OVERHEAD_BYTES, ChangeLog
+from kvstore.state.change_log import BLOCK_OVERHEAD_BYTES, ChangeLog, EtcdChangeLog
 from kvstore.state.history import History
 from kvstore.state.maintenance import Compact, Configure
 from kvstore.state.reader import NOT_ACTIVATED
@@ -39,8 +39,12 @@ class Recorder:
         executor = self._executor
         settings = executor.settings
         pinned = self.history is not None and bool(self.history.pins)
-        wanted = settings is not None and (self.observer is not None or settings.retains or pinned)
-        executor.log = ChangeLog(executor.revision, pinned=pinned) if wanted else None
+        if settings is None or not (self.observer is not None or settings.retains or pinned):
+            executor.log = None
+        elif settings.etcd:
+            executor.log = EtcdChangeLog(executor.revision, executor.lease_of, pinned=pinned)
+        else:
+            executor.log = ChangeLog(executor.revision, pinned=pinned)
 
     def end_changes(self) -> None:
         """Store the changes since `begin_changes`. The resulting state must not depend on `observer`."""
@@ -74,13 +78,25 @@ class Recorder:
         settings = self._executor.settings
         if isinstance(step, Configure):
             if settings is None or step.settings.version >= settings.version:
-                self._executor.settings = settings = step.settings
+                etcd = settings is not None and settings.etcd
+                settings = msgspec.structs.replace(step.settings, etcd=True, long_keys=True) if etcd else step.settings
+                self._executor.settings = settings
         elif settings is not None and step.keep_ms is not None:
             size = min(settings.history_bytes, step.keep_bytes or settings.history_bytes)
             settings = msgspec.structs.replace(settings, history_ms=step.keep_ms, history_bytes=size)
         if settings is not None:
             disk_full = isinstance(step, Compact) and step.keep_bytes > 0
             self.history = self.history_or_empty().compacted(settings, self._executor.stamp, disk_full=disk_full)
+        self.begin_changes()
+        if settings is not None and settings.etcd:
+            self._executor.raise_revision(1)  # that of an empty etcd
+
+    def compact_to(self, revision: int) -> None:
+        """Make this the oldest revision of an etcd keyspace that can be read or watched, unless a later one is."""
+        assert revision <= self._executor.revision
+        self.end_changes()
+        history = self.history_or_empty()
+        self.history = msgspec.structs.replace(history, compaction=max(history.compaction, revision)).trimmed()
         self.begin_changes()
 
     def change_pin(self, operation: ChangePin) -> int | Failure:
@@ -93,7 +109,7 @@ class Recorder:
             self.history.pins, operation, revision=self._executor.revision, stamp=self._executor.stamp
         )
         if not isinstance(changed, Failure):
-            self.history = msgspec.structs.replace(self.history, pins=changed)
+            self.history = msgspec.structs.replace(self.history, pins=changed).trimmed()
         self.begin_changes()
         if isinstance(changed, Failure):
             return changed
