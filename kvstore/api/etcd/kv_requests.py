@@ -1,0 +1,171 @@
+"""Validates KV requests in etcd's order, and translates them into operations. The functions raise RpcError."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from kvstore.api.etcd import errors
+from kvstore.api.etcd import messages as pb
+from kvstore.api.etcd.convert import key_range
+from kvstore.api.etcd.rpc import Message, RpcError, Status
+from kvstore.base.etcd_operations import CompareRange, NestedTxn, Range, Remove, SortTarget, Update
+from kvstore.base.limits import KIB
+from kvstore.base.operations import Compare
+
+WRITE_BYTES_MAX = 1_536 * KIB - 17  # etcd's limit includes the header of its log entry
+BRANCH_OPERATIONS_MAX = 128
+TXN_STEPS_MAX = 2_048  # comparisons and operations at all depths; the duplicate check is quadratic
+
+# Indexed by the values of the protobuf enums.
+SORT_TARGETS: tuple[SortTarget, ...] = ("key", "version", "create_revision", "mod_revision", "value")
+_COMPARE_TARGETS: Final = ("version", "create_revision", "mod_revision", "value", "lease")
+_OPERATORS: Final = ("==", ">", "<", "!=")
+
+_NO_MATCH = (2, 1, 0, 0)  # a filter whose minimum exceeds its maximum
+
+Step = Range | Update | Remove | NestedTxn
+
+
+def check_size(request: Message) -> None:
+    if request.ByteSize() > WRITE_BYTES_MAX:
+        raise errors.TOO_LARGE()
+
+
+def to_range(request: Message) -> Range:
+    if not (key := request.key):
+        raise errors.EMPTY_KEY()
+    operation = Range(0, *key_range(key, request.range_end))
+    if len(request.ListFields()) == 1:  # a plain get
+        return operation
+    order, target = request.sort_order, request.sort_target
+    if not (0 <= order <= pb.RangeRequest.DESCEND and 0 <= target < len(SORT_TARGETS)):
+        raise errors.INVALID_SORT()
+    operation.limit = min(max(0, request.limit), 1 << 62)
+    operation.revision = max(0, request.revision)
+    operation.keys_only = request.keys_only and target != pb.RangeRequest.VALUE  # merging parts needs the values
+    operation.count_only = request.count_only
+    operation.filters = _filters(request)
+    if sorts_first_keys_only(request):
+        operation.limit += 1
+    else:
+        operation.sort, operation.descending = SORT_TARGETS[target], order == pb.RangeRequest.DESCEND
+    return operation
+
+
+def sorts_first_keys_only(request: Message) -> bool:
+    """Given a sort target and a limit but no order or filter, etcd sorts only the first `limit + 1` keys."""
+    return bool(request.sort_target and request.limit > 0 and not request.sort_order and _filters(request) is None)
+
+
+def _filters(request: Message) -> tuple[int, int, int, int] | None:
+    min_mod, max_mod = request.min_mod_revision, request.max_mod_revision
+    min_create, max_create = request.min_create_revision, request.max_create_revision
+    if not (min_mod or max_mod or min_create or max_create):
+        return None
+    return _NO_MATCH if max_mod < 0 or max_create < 0 else (max(0, min_mod), max_mod, max(0, min_create), max_create)
+
+
+def to_update(request: Message) -> Update:
+    update = Update(request.key, request.value, request.lease, request.prev_kv)
+    if not update.key:
+        raise errors.EMPTY_KEY()
+    if request.ignore_value:
+        if update.value:
+            raise errors.VALUE_PROVIDED()
+        update.value = None
+    if request.ignore_lease:
+        if update.lease:
+            raise errors.LEASE_PROVIDED()
+        update.lease = None
+    return update
+
+
+def to_remove(request: Message) -> Remove:
+    if not request.key:
+        raise errors.EMPTY_KEY()
+    return Remove(*key_range(request.key, request.range_end), request.prev_kv)
+
+
+def to_txn(request: Message) -> NestedTxn:
+    txn = _TxnTranslator().translate(request, BRANCH_OPERATIONS_MAX)
+    _check_duplicates(txn.then)
+    _check_duplicates(txn.otherwise)
+    return txn
+
+
+def leaves(txn: NestedTxn) -> Iterator[Range | Update | Remove]:
+    """The operations of both branches, at every depth."""
+    for step in txn.then + txn.otherwise:
+        if isinstance(step, NestedTxn):
+            yield from leaves(step)
+        else:
+            yield step
+
+
+class _TxnTranslator:
+    def __init__(self) -> None:
+        self._steps = 0
+
+    def translate(self, request: Message, allowed: int) -> NestedTxn:
+        """A transaction's longest list counts against the lists of those nested in it."""
+        compare, success, failure = request.compare, request.success, request.failure
+        lengths = len(compare), len(success), len(failure)
+        allowed -= max(lengths)
+        self._steps += sum(lengths)
+        if allowed < 0 or self._steps > TXN_STEPS_MAX:
+            raise errors.TOO_MANY_OPERATIONS()
+        conditions = list(map(_to_condition, compare))
+        then = [self._step(one, allowed) for one in success]
+        return NestedTxn(0, conditions, then, [self._step(one, allowed) for one in failure])
+
+    def _step(self, request: Message, allowed: int) -> Step:
+        match request.WhichOneof("request"):
+            case "request_put":
+                return to_update(request.request_put)
+            case "request_range":
+                return to_range(request.request_range)
+            case "request_delete_range":
+                return to_remove(request.request_delete_range)
+            case "request_txn":
+                return self.translate(request.request_txn, allowed)
+            case _:
+                raise errors.KEY_NOT_FOUND()
+
+
+def _to_condition(compare: Message) -> Compare:
+    if not compare.key:
+        raise errors.EMPTY_KEY()
+    if not (0 <= compare.target < len(_COMPARE_TARGETS) and 0 <= compare.result < len(_OPERATORS)):
+        raise RpcError(Status.INVALID_ARGUMENT, "kvstore: unknown comparison target or result")
+    target, operator = _COMPARE_TARGETS[compare.target], _OPERATORS[compare.result]
+    if not compare.range_end:
+        return Compare(compare.key, target, operator, getattr(compare, target))
+    start, end = key_range(compare.key, compare.range_end)
+    return CompareRange(start, target, operator, getattr(compare, target), end)
+
+
+def _check_duplicates(branch: Sequence[Step]) -> tuple[set[bytes], list[Remove]]:
+    """Refuse a branch that may put a key twice, or put and delete it. Return all that it may put and delete.
+
+    Like etcd, this overlooks unbounded deletes, and a nested delete that follows a nested put.
+    """
+    written: set[bytes] = set()
+    removes = [step for step in branch if isinstance(step, Remove)]
+
+    def claim(key: bytes) -> None:
+        if key in written or any(one.start <= key < one.end for one in removes):
+            raise errors.DUPLICATE_KEY()
+        written.add(key)
+
+    for step in branch:
+        if isinstance(step, NestedTxn):
+            then_keys, then_removes = _check_duplicates(step.then)
+            other_keys, other_removes = _check_duplicates(step.otherwise)
+            for key in then_keys | other_keys:
+                claim(key)
+            removes += then_removes + other_removes
+    for step in branch:
+        if isinstance(step, Update):
+            claim(step.key)
+    return written, removes
