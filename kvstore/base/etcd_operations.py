@@ -18,6 +18,8 @@ FUTURE_REVISION = "future_revision"
 KEY_NOT_FOUND = "key_not_found"
 NOT_ETCD = "not_etcd_keyspace"
 
+ANY_STALENESS = 1 << 62  # as `max_staleness_ms`: even a replica that has never heard from a leader may answer
+
 
 class KeyValue(msgspec.Struct, array_like=True, gc=False, frozen=True):
     """An Item with its lease."""

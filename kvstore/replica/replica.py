@@ -17,6 +17,7 @@ from collections.abc import Callable, Collection, Sequence
 
 from kvstore.base.config import ReadMode
 from kvstore.base.errors import Code, DamagedRecord
+from kvstore.base.etcd_operations import ANY_STALENESS
 from kvstore.base.limits import DEADLINE_MS_MAX, OUTCOME_AHEAD_MS, OUTCOMES_AHEAD_MAX, SERVE_SECONDS_MAX
 from kvstore.base.operations import Mutation, ReadOperation, first_key
 from kvstore.base.shards import Route, ShardDescriptor
@@ -410,7 +411,9 @@ class Replica:
         """Answer from local state. Return False if that may be staler than the request allows."""
         state = self.state
         fresh_at = self.reads.fresh_at_ms
-        if state is None or self.failed or state.merging is not None or fresh_at < 0:
+        if state is None or self.failed or state.merging is not None:
+            return False
+        if fresh_at < 0 and (request.max_staleness_ms != ANY_STALENESS or state.settings is None):
             return False
         age_ms = self.environment.clock.boot_ms() - fresh_at
         if age_ms > request.max_staleness_ms:

@@ -19,6 +19,7 @@ from kvstore.base.footprint import contains
 from kvstore.base.lease_operations import AttachKey, home_key
 from kvstore.base.limits import KEYSPACE_PREFIX_BYTES, MIB, TXN_VISITED_BYTES_MAX, TXN_VISITED_KEYS_MAX
 from kvstore.base.operations import (
+    Compare,
     Condition,
     Delete,
     DeleteRange,
@@ -65,7 +66,7 @@ class Plan(NamedTuple):
     result_bytes: int = 0
 
 
-class _Refused(Exception):
+class Rejected(Exception):
     def __init__(self, failure: Failure) -> None:
         self.failure = failure
 
@@ -108,6 +109,11 @@ def apply_intents(executor: Executor, intents: Sequence[Intent]) -> int:
     return revision
 
 
+def satisfies(actual: bytes | int, condition: Compare) -> bool:
+    """The types differ when a missing key's value is compared."""
+    return type(actual) is type(condition.operand) and _OPERATORS[condition.operator](actual, condition.operand)
+
+
 class Evaluation:
     """Evaluates the part of one transaction in [start, end). Its writes appear in results with `revision`."""
 
@@ -139,7 +145,7 @@ class Evaluation:
             return ANSWERS_TOO_LARGE
         try:
             failed = next((index for index, one in enumerate(conditions) if not self._holds(one)), None)
-        except _Refused as refused:
+        except Rejected as refused:
             return refused.failure
         self._room = self._left
         return failed
@@ -149,7 +155,7 @@ class Evaluation:
         blind = all([isinstance(one, Put) for one in branch])  # nothing can see the writes, so they need no reads
         try:
             results = [self._put(one, blind=blind) if isinstance(one, Put) else self._run(one) for one in branch]
-        except _Refused as refused:
+        except Rejected as refused:
             return Plan(refused.failure, [])
         if self._result_bytes > self._executor.limits.result_bytes_max:
             return Plan(RESULTS_TOO_LARGE, [])
@@ -173,24 +179,25 @@ class Evaluation:
         else:
             record = self._get(condition.key)
             actual = 0 if record is None else getattr(record, condition.target)
-        # The types differ when a missing key's value is compared.
-        return type(actual) is type(condition.operand) and _OPERATORS[condition.operator](actual, condition.operand)
+        return satisfies(actual, condition)
 
     def _put(self, put: Put, *, blind: bool) -> int | None:
         if isinstance(put, LeasedPut):
             if contains(*self._bounds, home_key(put.lease)):
                 if (refused := self._executor.leases.refusal(put.lease, put.owner, put.key)) is not None:
-                    raise _Refused(refused)
+                    raise Rejected(refused)
                 self._intents.append(AttachKey(0, put.lease, put.key))  # a split may yet separate key and home
             if not contains(*self._bounds, put.key):
                 return None
         self._intents.append(put)
-        revision = self._revision
         if not blind:
-            old = self._get(put.key)
-            created, version = (revision, 0) if old is None else (old.create_revision, old.version)
-            self._written[put.key] = Found(put.value, revision, created, version + 1)
-        return revision
+            self._overwrite(put.key, put.value, self._get(put.key))
+        return self._revision
+
+    def _overwrite(self, key: bytes, value: bytes, old: Found | None) -> None:
+        """Show a write to the later operations."""
+        created, version = (self._revision, 0) if old is None else (old.create_revision, old.version)
+        self._written[key] = Found(value, self._revision, created, version + 1)
 
     def _run(self, operation: Get | Scan | Delete | DeleteRange) -> int | Found | Page | RangeDeleted | None:
         match operation:
@@ -205,7 +212,7 @@ class Evaluation:
             case DeleteRange():
                 keys = [key for key, _ in self._range(operation.start, operation.end, operation.limit + 1)]
                 if len(keys) > operation.limit:
-                    raise _Refused(DELETES_TOO_MUCH)
+                    raise Rejected(DELETES_TOO_MUCH)
                 return RangeDeleted(len(keys), self._delete(keys), None)
 
     def _delete(self, keys: list[bytes]) -> int:
@@ -260,4 +267,4 @@ class Evaluation:
         self._executor.budget -= keys * _ITEM_BYTES + size // _VISIT_DISCOUNT
         self._left = self._left[0] - keys, self._left[1] - size
         if min(self._left) < 0:
-            raise _Refused(READS_TOO_MUCH)
+            raise Rejected(READS_TOO_MUCH)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from kvstore.base.etcd_operations import EtcdMutation, NestedTxn
 from kvstore.base.footprint import footprint
 from kvstore.base.lease_operations import LeaseMutation
 from kvstore.base.operations import (
@@ -17,21 +18,27 @@ from kvstore.base.snapshot_operations import ChangePin
 from kvstore.base.two_phase import TWO_PHASE
 from kvstore.state.apply import STALE_ROUTE, Executor
 from kvstore.state.conditional import execute_txn
+from kvstore.state.etcd_refusals import WRONG_KEYSPACE
 from kvstore.state.locks import LOCKED
+from kvstore.state.nested import execute_nested
 from kvstore.state.participant import Participant
 from kvstore.state.pins import PIN_IN_SESSION
+from kvstore.state.reader import NOT_ACTIVATED
+from kvstore.state.recorder import Recorder
 from kvstore.state.sessions import Sessions
 
 _COMMON = frozenset((Put, Delete, Cas, Batch))  # these skip the isinstance checks, which take microseconds
 
 
-def dispatch(executor: Executor, sessions: Sessions, operation: Mutation) -> Result:
+def dispatch(executor: Executor, sessions: Sessions, recorder: Recorder, operation: Mutation) -> Result:
     if not executor.covers(operation):
         return STALE_ROUTE
     if executor.locks.parts and executor.locks.blocks(footprint(operation)):
         return LOCKED
     if type(operation) in _COMMON:
         return executor.execute(operation)
+    if isinstance(operation, EtcdMutation):
+        return _execute_etcd(executor, recorder, operation)
     if isinstance(operation, Txn):
         return execute_txn(executor, operation)
     if isinstance(operation, TWO_PHASE):
@@ -41,3 +48,13 @@ def dispatch(executor: Executor, sessions: Sessions, operation: Mutation) -> Res
     if isinstance(operation, ChangePin):
         return PIN_IN_SESSION  # ShardState handles the others
     return executor.execute(operation)
+
+
+def _execute_etcd(executor: Executor, recorder: Recorder, operation: EtcdMutation) -> Result:
+    if executor.settings is None or recorder.history is None:
+        return NOT_ACTIVATED
+    if not executor.settings.etcd:
+        return WRONG_KEYSPACE
+    if isinstance(operation, NestedTxn):
+        return execute_nested(executor, recorder.history, operation)
+    return recorder.compact_to(operation.revision)

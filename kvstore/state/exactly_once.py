@@ -25,6 +25,7 @@ from kvstore.state.command import (
     Write,
 )
 from kvstore.state.dispatch import dispatch
+from kvstore.state.recorder import Recorder
 from kvstore.state.session import Answer, Session
 from kvstore.state.sessions import Sessions
 
@@ -44,9 +45,10 @@ ANSWER_HELD_BACK: Final = msgspec.structs.replace(ANSWERS_TOO_LARGE, definite=Fa
 
 
 class ExactlyOnce:
-    __slots__ = ("_executor", "_sessions")
+    __slots__ = ("_executor", "_recorder", "_sessions")
 
-    def __init__(self, executor: Executor, sessions: Sessions) -> None:
+    def __init__(self, executor: Executor, sessions: Sessions, recorder: Recorder) -> None:
+        self._recorder = recorder
         self._executor = executor
         self._sessions = sessions
 
@@ -95,7 +97,7 @@ class ExactlyOnce:
                 else:
                     result = STALE_ROUTE
             else:
-                result = dispatch(executor, self._sessions, operation)
+                result = dispatch(executor, self._sessions, self._recorder, operation)
                 if type(result) is not Failure:
                     answers[seq] = Answer(issued_at, result)
                     added.append(seq)

@@ -27,14 +27,21 @@ def scan_at(scan: ScanAt, shard: Executor, past: HistoryReader) -> PageAt | Fail
         return PageAt([], None, scan.revision, [])
     if (refused := past.refusal(*bounds, scan.revision, pinned=scan.lifetimes)) is not None:
         return refused
+    overlay = overlay_at(scan.revision, bounds[1] if scan.reverse else bounds[0], shard, past, reverse=scan.reverse)
+    return None if overlay is None else page_at(scan, bounds, shard, overlay)
+
+
+def overlay_at(revision: int, focus: bytes, shard: Executor, past: HistoryReader, *, reverse: bool) -> Overlay | None:
+    """An overlay that serves `focus`, or None if the caller must repeat the read to load more history."""
+    fresh = Overlay(*shard.user_bounds, revision)
+    cache = _caches.setdefault(shard.store, OverlayCache())
+    overlay = cache.find((shard.start, shard.version), fresh, focus, reverse=reverse)
+    return overlay if past.extend(overlay, focus, reverse=reverse) else None
+
+
+def page_at(scan: ScanAt, bounds: tuple[bytes, bytes], shard: Executor, overlay: Overlay) -> PageAt:
+    """`bounds` is the part of the scan's range that lies in the shard."""
     reverse, prefix, store = scan.reverse, shard.prefix, shard.store
-    focus = bounds[1] if reverse else bounds[0]
-    fresh = Overlay(*shard.user_bounds, scan.revision)
-    overlay = _caches.setdefault(store, OverlayCache()).find(
-        (shard.start, shard.version), fresh, focus, reverse=reverse
-    )
-    if not past.extend(overlay, focus, reverse=reverse):
-        return None
     window = overlap(*bounds, overlay.start, overlay.end)
     assert window is not None
     start, end = window

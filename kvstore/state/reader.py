@@ -11,6 +11,7 @@ from typing import Final, cast
 import msgspec
 
 from kvstore.base.errors import Code
+from kvstore.base.etcd_operations import EtcdRead
 from kvstore.base.footprint import Access, footprint
 from kvstore.base.lease_operations import LeaseRead
 from kvstore.base.operations import (
@@ -29,6 +30,7 @@ from kvstore.base.operations import (
 from kvstore.base.snapshot_operations import OfRange, ScanAt
 from kvstore.base.turns import TakeTurn
 from kvstore.state.apply import Executor
+from kvstore.state.etcd_reads import EtcdReader, Progress
 from kvstore.state.history import History
 from kvstore.state.history_reads import HistoryReader
 from kvstore.state.lease_reads import read_leases
@@ -42,9 +44,11 @@ NOT_ACTIVATED: Final = Failure(
 )
 
 
-def read(executor: Executor, history: History | None, operations: Sequence[ReadOperation]) -> list[Result] | None:
+def read(
+    executor: Executor, history: History | None, progress: Progress, operations: Sequence[ReadOperation]
+) -> list[Result] | None:
     """None if a key or range is outside the shard. A read that has to wait gets LOCKED. Raises DamagedRecord."""
-    results = _execute(executor, history, operations)
+    results = _execute(executor, history, progress, operations)
     if results is None or not executor.locks.parts:
         return results
     pairs = zip(operations, results, strict=True)
@@ -58,7 +62,9 @@ def _observed(operation: ReadOperation, result: Result) -> list[Access]:
     return footprint(operation)
 
 
-def _execute(executor: Executor, history: History | None, operations: Sequence[ReadOperation]) -> list[Result] | None:
+def _execute(
+    executor: Executor, history: History | None, progress: Progress, operations: Sequence[ReadOperation]
+) -> list[Result] | None:
     prefix, start, end = executor.prefix, executor.start, executor.end
     keys = [prefix + operation.key for operation in operations if type(operation) is Get]
     for key in keys:
@@ -69,10 +75,15 @@ def _execute(executor: Executor, history: History | None, operations: Sequence[R
         return cast(list[Result], found)
     gets = iter(found)
     past: HistoryReader | None = None
+    etcd: EtcdReader | None = None
     results: list[Result] = []
     for operation in operations:
         if type(operation) is Get:
             results.append(next(gets))
+        elif isinstance(operation, EtcdRead):  # the one shard of an etcd keyspace covers every key
+            if etcd is None and history is not None:
+                etcd = EtcdReader(executor, history, progress)
+            results.append(NOT_ACTIVATED if etcd is None else etcd.read(operation))
         elif not executor.covers(operation):
             return None
         elif isinstance(operation, OfRange | TakeTurn):

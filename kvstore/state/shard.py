@@ -249,7 +249,7 @@ class ShardState:
             self.stamp = stamp
         self._executor.begin_entry(self.stamp)
         self._recorder.begin_changes()
-        once = ExactlyOnce(self._executor, self._sessions)
+        once = ExactlyOnce(self._executor, self._sessions, self._recorder)
         try:
             results = [
                 once.apply(decoded) if decoded.write.session else self._apply_plainly(decoded) for decoded in writes
@@ -456,7 +456,9 @@ class ShardState:
         if type(decoded.write) is Maintain:
             self._maintain(decoded.write)
         return [
-            self._recorder.change_pin(one) if type(one) is ChangePin else dispatch(self._executor, self._sessions, one)
+            self._recorder.change_pin(one)
+            if type(one) is ChangePin
+            else dispatch(self._executor, self._sessions, self._recorder, one)
             for one in decoded.operations
         ]
 
@@ -472,10 +474,10 @@ class ShardState:
         return None
 
     def known_answers(self, write: Write, seqs: Sequence[int]) -> list[Result] | None:
-        return ExactlyOnce(self._executor, self._sessions).known_answers(write, seqs)
+        return ExactlyOnce(self._executor, self._sessions, self._recorder).known_answers(write, seqs)
 
     def knows_any(self, write: Write, seqs: Sequence[int]) -> bool:
-        return ExactlyOnce(self._executor, self._sessions).knows_any(write, seqs)
+        return ExactlyOnce(self._executor, self._sessions, self._recorder).knows_any(write, seqs)
 
     def get(self, key: bytes) -> Found | None:
         """Read a user key. The caller must call `check_keys` in the same synchronous step."""
@@ -490,7 +492,7 @@ class ShardState:
         """
         if version != self.descriptor.version:
             return None
-        return read(self._executor, self.history, operations)
+        return read(self._executor, self.history, self, operations)
 
     def scan(self, operation: Scan) -> Page:
         """The caller has checked range and epoch in the same step (check_keys)."""

@@ -1,0 +1,176 @@
+"""Serves the reads of an etcd keyspace: Range, Describe, and transactions without writes.
+
+Invariant: a Ranged accounts for exactly the keys before its cursor, so the parts of one revision add up.
+Invariant: a frame's work and results are bounded. Reads beyond its budget get OVERLOADED, but never the first.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Protocol
+
+from kvstore.base.etcd_operations import Described, EtcdRead, KeyValue, NestedTxn, Range, Ranged
+from kvstore.base.etcd_selection import in_key_order, select
+from kvstore.base.limits import KEYSPACE_PREFIX_BYTES, SCAN_BYTES_MAX
+from kvstore.base.operations import Failure, Item, Page, Result, Scan
+from kvstore.base.position import overlap
+from kvstore.base.snapshot_operations import ScanAt
+from kvstore.state.apply import ANSWERS_TOO_LARGE, Executor
+from kvstore.state.etcd_refusals import WRONG_KEYSPACE, unreadable
+from kvstore.state.history import History
+from kvstore.state.history_reads import HistoryReader
+from kvstore.state.lease_records import key_lease
+from kvstore.state.nested import NestedEvaluation
+from kvstore.state.overlay import Overlay, Replaced
+from kvstore.state.past_scan import overlay_at, page_at
+from kvstore.state.reads import read_page
+from kvstore.storage.planes import KEY_LEASES
+
+PAGE_KEYS = 2_000  # records that one Range decodes
+COUNT_KEYS = 16_384  # further keys that it counts
+_RECORD_COST = 512  # of the frame's budget, besides the key and the value
+_COUNT_COST = 128
+_PAGE_COST = 256 * _RECORD_COST  # the least for a step that ends early, since it may have skipped many deleted keys
+
+
+class Progress(Protocol):
+    """The part of `shard.ShardState` that Describe reports."""
+
+    applied_index: int
+
+    @property
+    def data_bytes(self) -> int: ...
+
+
+class EtcdReader:
+    """Serves one frame, in one synchronous step between entries. Its methods raise DamagedRecord."""
+
+    __slots__ = ("_executor", "_history", "_past", "_progress")
+
+    def __init__(self, executor: Executor, history: History, progress: Progress) -> None:
+        self._executor = executor
+        self._history = history
+        self._progress = progress
+        self._past: HistoryReader | None = None
+        executor.budget = executor.limits.result_bytes_max  # every entry resets it, so apply is not affected
+
+    def read(self, read: EtcdRead) -> Result:
+        executor, history = self._executor, self._history
+        if executor.settings is None or not executor.settings.etcd:
+            return WRONG_KEYSPACE
+        if type(read) is Range:
+            return self._range(read)
+        if type(read) is NestedTxn:
+            return NestedEvaluation(executor, history, read).evaluate()[0]
+        size, index = self._progress.data_bytes, self._progress.applied_index
+        return Described(executor.revision, history.compacted_revision, size, history.size, index)
+
+    def _range(self, read: Range) -> Ranged | Failure:
+        executor, start = self._executor, read.start
+        current = executor.revision
+        if executor.budget <= 0:
+            return ANSWERS_TOO_LARGE
+        if read.revision and (refused := unreadable(read.revision, current, self._history)):
+            return refused
+        revision = read.revision or current
+        if read.end == start + b"\0" and (ranged := self._one_key(read, revision)) is not None:
+            return ranged
+        if read.end and start >= read.end:
+            return Ranged(current, [], 0)
+        overlay = None
+        if revision < current:
+            self._past = self._past or HistoryReader(executor.store, self._history, executor.prefix, current)
+            if (overlay := overlay_at(revision, start, executor, self._past, reverse=False)) is None:
+                return Ranged(current, [], 0, False, start)
+        ranged = self._part(read, overlay)
+        if ranged.cursor is not None:
+            executor.budget -= _PAGE_COST
+        return ranged
+
+    def _one_key(self, read: Range, revision: int) -> Ranged | None:
+        """The hot path. None if the key may have changed since the revision."""
+        executor = self._executor
+        key = executor.prefix + read.start
+        record = executor.store.get(key)
+        if record is None or record.mod_revision > revision:
+            return Ranged(revision, [], 0) if revision == executor.revision else None
+        executor.budget -= len(key) + len(record.value)
+        lease = self._lease(read.start) if executor.leases.has_keys else 0
+        items = [KeyValue(read.start, record.value, record.mod_revision, record.create_revision, record.version, lease)]
+        if read.keys_only or read.count_only or read.filters:
+            items, _ = select(read, items)
+        return Ranged(executor.revision, items, 1)
+
+    def _part(self, read: Range, overlay: Overlay | None) -> Ranged:
+        revision = self._executor.revision
+        if read.count_only:
+            count, cursor = self._count(read.start, read.end, overlay)
+            return Ranged(revision, [], count, False, cursor)
+        stops = read.limit > 0 and in_key_order(read)
+        page = self._page(read, min(read.limit + 1, PAGE_KEYS) if stops else PAGE_KEYS, overlay)
+        self._executor.budget -= sum([_RECORD_COST + len(one.key) + len(one.value) for one in page.items])
+        items, more = select(read, page.items)
+        rest, cursor = 0, _within(page.cursor, read.end)
+        if stops and more and cursor is not None:
+            rest, cursor = self._count(cursor, read.end, overlay) if read.counted else (0, None)
+        selected = self._with_leases(items, {} if overlay is None else overlay.replaced)
+        return Ranged(revision, selected, len(page.items) + rest, more, cursor)
+
+    def _page(self, read: Range, limit: int, overlay: Overlay | None) -> Page:
+        executor = self._executor
+        if overlay is not None:
+            scan = ScanAt(0, read.start, read.end, limit, revision=read.revision)
+            return page_at(scan, (read.start, read.end), executor, overlay)
+        start, end = executor.bounds(read.start, read.end)
+        return read_page(
+            executor.store,
+            Scan(0, read.start, read.end, limit),
+            start=start,
+            end=end,
+            revision=executor.revision,
+            key_bytes_max=executor.key_bytes_max,
+        )
+
+    def _count(self, start: bytes, end: bytes, overlay: Overlay | None) -> tuple[int, bytes | None]:
+        """The number of keys from `start` up to a cursor, and that cursor."""
+        executor = self._executor
+        window = (start, end) if overlay is None else overlap(start, end, overlay.start, overlay.end)
+        if window is None:
+            return 0, start
+        live, last = executor.store.live_keys(*executor.bounds(*window), limit=COUNT_KEYS)
+        upto = window[1] if last is None else last[KEYSPACE_PREFIX_BYTES:] + b"\0"
+        count = examined = len(live)
+        if overlay is not None:
+            for key in overlay.keys(start, upto):
+                count += (overlay.replaced[key].record is not None) - (executor.prefix + key in live)
+                examined += 1
+        executor.budget -= _COUNT_COST * examined
+        return count, _within(upto or None, end)
+
+    def _lease(self, key: bytes) -> int:
+        attached = self._executor.leases.of_key(self._executor.prefix + key)
+        return 0 if attached is None else attached.lease
+
+    def _with_leases(self, items: list[Item], replaced: Mapping[bytes, Replaced]) -> list[KeyValue]:
+        leases = self._leases([one.key for one in items]) if items and self._executor.leases.has_keys else {}
+        if replaced:
+            leases.update({one.key: replaced[one.key].lifetime[1] for one in items if one.key in replaced})
+        return [
+            KeyValue(one.key, one.value, one.mod_revision, one.create_revision, one.version, leases.get(one.key, 0))
+            for one in items
+        ]
+
+    def _leases(self, keys: list[bytes]) -> dict[bytes, int]:
+        """The current leases of neighbouring keys. One scan usually replaces a lookup per key."""
+        plane = KEY_LEASES + self._executor.prefix
+        pairs, last = self._executor.store.page(
+            plane + min(keys), plane + max(keys) + b"\0", limit=len(keys), bytes_max=SCAN_BYTES_MAX
+        )
+        leases = {key[len(plane) :]: key_lease(record).lease for key, record in pairs}
+        if last is not None:
+            leases.update({key: self._lease(key) for key in keys if plane + key > last})
+        return leases
+
+
+def _within(cursor: bytes | None, end: bytes) -> bytes | None:
+    return None if cursor is None or (end and cursor >= end) else cursor
