@@ -69,6 +69,9 @@ class DataService(Protocol):
     def may_back_up(self, shard: int) -> bool:
         """Raises KVError."""
 
+    def is_etcd(self, keyspace: str) -> bool:
+        """Whether this node knows the name as that of an etcd keyspace."""
+
     # -- frames that name their shard
     def mutate(self, frame: Mutate, reply: ReplyTo) -> None:
         """Stage at the local leader, or refuse (NOT_LEADER, STALE_ROUTE, OVERLOADED, ...)."""

@@ -88,6 +88,12 @@ class Service:
         found = self._router.route_of(shard) if replica is None or replica.state is None else replica.state.descriptor
         return self._gate.authorizer.may_back_up(self._caller, None if found is None else found.keyspace)
 
+    def is_etcd(self, keyspace: str) -> bool:
+        return self._gate.tenants.is_etcd(self._router.keyspaces.numbers().get(keyspace, 0))
+
+    def _limits_of(self, keyspace: int) -> Limits:
+        return self._limits.for_keyspace(etcd=self._gate.tenants.is_etcd(keyspace))
+
     def _bind_caller(self, frame: Mutate | Read) -> Caller:
         """Set the frame's principal, and return the caller that it is authorized as."""
         caller = self._caller
@@ -110,7 +116,7 @@ class Service:
             keyspace = self._keyspace_of(frame)
             if isinstance(keyspace, Refused):
                 return reply(keyspace)
-            operations = operations or ops.decode_mutations(frame.operations, self._limits)
+            operations = operations or ops.decode_mutations(frame.operations, self._limits_of(keyspace))
             self._admit(keyspace, operations, frame)
         except KVError as error:
             return reply(_refusal(frame, error))
@@ -125,7 +131,7 @@ class Service:
             keyspace = self._keyspace_of(frame)
             if isinstance(keyspace, Refused):
                 return reply(keyspace)
-            operations = operations or ops.decode_reads(frame.operations, self._limits)
+            operations = operations or ops.decode_reads(frame.operations, self._limits_of(keyspace))
             self._admit(keyspace, operations, frame)
         except KVError as error:
             return reply(_refusal(frame, error))
@@ -221,7 +227,7 @@ class Service:
     async def _handle(self, keyspace: int, operation: Mutation | ReadOperation, frame: Mutate | Read) -> Results:
         assert self._handlers is not None
         decode = ops.decode_mutations if isinstance(frame, Mutate) else ops.decode_reads
-        (checked,) = decode(ops.encode([operation]), self._limits)  # no shard validates it as a whole
+        (checked,) = decode(ops.encode([operation]), self._limits_of(keyspace))  # no shard validates it as a whole
         return _results(await answered(partial(self._handlers.start, Call(keyspace, frame, self._caller), checked)))
 
     def _check_version(self, operations: Sequence[Mutation | ReadOperation]) -> None:
@@ -316,9 +322,11 @@ class Service:
 
     def routing(self, since: int = 0) -> Routes:
         routing = self._router.routing(since)
-        if self._gate.authorizer is None or self._caller is ANONYMOUS:  # not acting for a request
-            return routing
-        return self._gate.authorizer.visible(self._caller, routing)
+        if self._gate.authorizer is not None and self._caller is not ANONYMOUS:  # acting for a request
+            routing = self._gate.authorizer.visible(self._caller, routing)
+        if routing.whole:
+            routing.etcd = tuple(filter(self._gate.tenants.is_etcd, routing.keyspaces.values()))
+        return routing
 
     def watch_routes(self, version: int, wake: Callable[[], None], *, seconds: float) -> Callable[[], None]:
         return self._router.watch_routes(version, wake, seconds=seconds)

@@ -89,6 +89,10 @@ class Tenants:
             raise KeyspaceSuspended("the keyspace is suspended")
         return tenant
 
+    def is_etcd(self, keyspace: int) -> bool:
+        policy = self._policy.current
+        return policy is not None and (tenant := policy.tenants.get(keyspace)) is not None and tenant.etcd
+
     def shed(self, keyspace: int) -> None:
         """Raise RateLimited if `admit` would for one operation, without charging anything."""
         policy = self._policy.current

@@ -18,7 +18,8 @@ from kvstore.base.snapshot_operations import ChangePin
 from kvstore.base.two_phase import TWO_PHASE
 from kvstore.state.apply import STALE_ROUTE, Executor
 from kvstore.state.conditional import execute_txn
-from kvstore.state.etcd_refusals import WRONG_KEYSPACE
+from kvstore.state.etcd_refusals import WRONG_KEYSPACE, unreadable
+from kvstore.state.history_reads import compacted
 from kvstore.state.locks import LOCKED
 from kvstore.state.nested import execute_nested
 from kvstore.state.participant import Participant
@@ -57,4 +58,10 @@ def _execute_etcd(executor: Executor, recorder: Recorder, operation: EtcdMutatio
         return WRONG_KEYSPACE
     if isinstance(operation, NestedTxn):
         return execute_nested(executor, recorder.history, operation)
-    return recorder.compact_to(operation.revision)
+    revision = operation.revision
+    if 0 < revision == recorder.history.compacted_revision:
+        return compacted(revision, revision)
+    if (refused := unreadable(revision, executor.revision, recorder.history)) is not None:
+        return refused
+    recorder.compact_to(revision)
+    return executor.revision

@@ -95,7 +95,7 @@ class EtcdReader:
         if record is None or record.mod_revision > revision:
             return Ranged(revision, [], 0) if revision == executor.revision else None
         executor.budget -= len(key) + len(record.value)
-        lease = self._lease(read.start) if executor.leases.has_keys else 0
+        lease = executor.lease_of(read.start)
         items = [KeyValue(read.start, record.value, record.mod_revision, record.create_revision, record.version, lease)]
         if read.keys_only or read.count_only or read.filters:
             items, _ = select(read, items)
@@ -147,14 +147,10 @@ class EtcdReader:
         executor.budget -= _COUNT_COST * examined
         return count, _within(upto or None, end)
 
-    def _lease(self, key: bytes) -> int:
-        attached = self._executor.leases.of_key(self._executor.prefix + key)
-        return 0 if attached is None else attached.lease
-
     def _with_leases(self, items: list[Item], replaced: Mapping[bytes, Replaced]) -> list[KeyValue]:
         leases = self._leases([one.key for one in items]) if items and self._executor.leases.has_keys else {}
         if replaced:
-            leases.update({one.key: replaced[one.key].lifetime[1] for one in items if one.key in replaced})
+            leases.update({one.key: replaced[one.key].lease for one in items if one.key in replaced})
         return [
             KeyValue(one.key, one.value, one.mod_revision, one.create_revision, one.version, leases.get(one.key, 0))
             for one in items
@@ -168,7 +164,7 @@ class EtcdReader:
         )
         leases = {key[len(plane) :]: key_lease(record).lease for key, record in pairs}
         if last is not None:
-            leases.update({key: self._lease(key) for key in keys if plane + key > last})
+            leases.update({key: self._executor.lease_of(key) for key in keys if plane + key > last})
         return leases
 
 

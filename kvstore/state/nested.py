@@ -29,7 +29,7 @@ from kvstore.state.history import History
 from kvstore.state.locks import Intent
 
 # These numbers decide the results of apply, so they cannot change without a new log format.
-CHANGE_BYTES: Final = 136  # at least what `change_log.change_bytes` adds to a key and its values
+CHANGE_BYTES: Final = 104  # what `change_log.change_bytes` adds to a key and its values
 _RESULT_BYTES: Final = 48  # an encoded KeyValue without its key and value, or a step's result without its keys
 _REMOVAL_COST: Final = 300  # of the entry's budget per key, so that the largest Remove uses all of it
 _SEARCHED_MAX: Final = 128 * TXN_VISITED_KEYS_MAX  # every range searches the transaction's earlier changes
@@ -155,10 +155,7 @@ class NestedEvaluation(Evaluation):
         return list(self._range(start, end, TXN_VISITED_KEYS_MAX + 1))  # refuses before it reaches this limit
 
     def _lease(self, key: bytes) -> int:
-        if key in self._leases:
-            return self._leases[key]
-        attached = self._executor.leases.of_key(self._executor.prefix + key)
-        return 0 if attached is None else attached.lease
+        return self._leases[key] if key in self._leases else self._executor.lease_of(key)
 
     def _item(self, key: bytes, record: Found) -> KeyValue:
         return KeyValue(

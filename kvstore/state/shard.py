@@ -60,7 +60,7 @@ from kvstore.state.shard_meta import (
     decode_meta,
     encode_meta,
 )
-from kvstore.state.split import divide, first_members
+from kvstore.state.split import ONE_SHARD, divide, first_members
 from kvstore.state.timers import Timers
 from kvstore.storage.planes import TIMERS
 from kvstore.storage.protocol import ShardChange, ShardImage
@@ -295,6 +295,8 @@ class ShardState:
         """
         if not self._begin_admin_command(index, term, stamp):
             return FROZEN
+        if self.settings is not None and self.settings.etcd:
+            return ONE_SHARD
         halves = divide(self.descriptor, self.conf_state, split)
         if isinstance(halves, Failure):
             return halves

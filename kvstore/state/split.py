@@ -33,6 +33,7 @@ JOINT: Final = Failure(
     int(Code.CONFLICT), "The shard has a membership change in progress; retry the split when it ends."
 )
 OUTSIDE: Final = Failure(int(Code.INVALID), "The split key must be strictly inside the shard's range.")
+ONE_SHARD: Final = Failure(int(Code.INVALID), "An etcd keyspace has one shard, which cannot be split.")
 PARTS_GROUP: Final = Failure(int(Code.INVALID), "The split key is inside a key group, which must stay in one shard.")
 
 
