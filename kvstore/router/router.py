@@ -64,7 +64,7 @@ class ShardRouter:
     def __init__(self, host: HostDriver, environment: Environment, shard_map: ShardMap, forwarder: Forwarder) -> None:
         self._host = host
         self._environment = environment
-        self._limits = environment.config.limits
+        self._limits = environment.config.limits.for_keyspace(etcd=True)  # the front ends check each keyspace's own
         self._map = shard_map
         self._forwarder = forwarder
         self._relay = Relay(shard_map, forwarder, self._limits)
