@@ -22,6 +22,7 @@ from kvstore.api.etcd.errors import rpc_error
 from kvstore.api.etcd.rpc import Call
 from kvstore.base import errors
 from kvstore.base.errors import KVError, Overloaded, Timeout, Unavailable
+from kvstore.base.etcd_operations import ANY_STALENESS
 from kvstore.base.limits import KIB, MIB, SESSION_BYTES
 from kvstore.base.operations import Delete, Failure, Mutation, ReadOperation, Result, encode
 from kvstore.router.attempts import error_of_failure
@@ -32,7 +33,6 @@ PENDING_BYTES_MAX = 512 * MIB
 IDLE_SESSIONS_MAX = 256
 LEADER_WAIT_MS = 500  # how long a serializable read waits for the leader
 RETRY_SECONDS = 0.02
-ANY_STALENESS = 1 << 62
 
 _SESSION_REQUEST = Delete(0, b"etcd")  # never executed: it gives all calls of a session the same fingerprint
 _CAUSED_BY_ONE = frozenset({errors.Forbidden, errors.TooLarge, errors.Invalid, errors.DiskFull})

@@ -18,7 +18,18 @@ from kvstore.api.etcd.batcher import Batcher
 from kvstore.api.etcd.convert import add_key_values, key_value
 from kvstore.api.etcd.ranges import RangeReader
 from kvstore.api.etcd.rpc import Call, Message, Method, RpcError
-from kvstore.base.etcd_operations import Changed, CompactTo, NestedDone, NestedTxn, Range, Ranged, Remove, Update
+from kvstore.base.etcd_operations import (
+    Changed,
+    CompactTo,
+    NestedDone,
+    NestedTxn,
+    Range,
+    Ranged,
+    Remove,
+    Update,
+    has_writes,
+    steps_of,
+)
 from kvstore.base.operations import Put
 
 ITEMS_PER_STEP = 2_000  # converted before other work gets a turn
@@ -86,7 +97,7 @@ class _KvService:
 
     async def txn(self, call: Call, request: Message) -> Message:
         txn = kv_requests.to_txn(request)
-        if not all(isinstance(one, Range) for one in kv_requests.leaves(txn)):
+        if has_writes(txn):
             kv_requests.check_size(request)
             return await self._txn_response(call, request, txn, await self._batcher.write(call, txn))
         serializable = all(one.request_range.serializable for one in (*request.success, *request.failure))
@@ -101,9 +112,9 @@ class _KvService:
     async def _choose_branches(self, call: Call, request: Message, *, serializable: bool) -> NestedDone:
         """Evaluate only the conditions of a read-only transaction, so that its ranges can be read in parts."""
         txn = kv_requests.to_txn(request)
-        for operation in kv_requests.leaves(txn):
-            assert isinstance(operation, Range)
-            operation.end = operation.start
+        for operation in steps_of(txn):
+            if isinstance(operation, Range):
+                operation.end = operation.start
         return _without_ranges(await self._batcher.read(call, txn, serializable=serializable))
 
     async def _txn_response(
@@ -187,6 +198,7 @@ def _fill_delete(response: Message, changed: Changed) -> None:
 
 
 def _get_response(call: Call, ranged: Ranged) -> Message:
+    assert ranged.cursor is None, "the current record of one key is read in one step"
     response = pb.RangeResponse(header=call.header(ranged.revision), count=ranged.count)
     add_key_values(response.kvs, ranged.items)
     return response

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import Final
 
 from kvstore.api.etcd import errors
@@ -21,8 +21,6 @@ TXN_STEPS_MAX = 2_048  # comparisons and operations at all depths; the duplicate
 SORT_TARGETS: tuple[SortTarget, ...] = ("key", "version", "create_revision", "mod_revision", "value")
 _COMPARE_TARGETS: Final = ("version", "create_revision", "mod_revision", "value", "lease")
 _OPERATORS: Final = ("==", ">", "<", "!=")
-
-_NO_MATCH = (2, 1, 0, 0)  # a filter whose minimum exceeds its maximum
 
 Step = Range | Update | Remove | NestedTxn
 
@@ -59,11 +57,9 @@ def sorts_first_keys_only(request: Message) -> bool:
 
 
 def _filters(request: Message) -> tuple[int, int, int, int] | None:
-    min_mod, max_mod = request.min_mod_revision, request.max_mod_revision
-    min_create, max_create = request.min_create_revision, request.max_create_revision
-    if not (min_mod or max_mod or min_create or max_create):
-        return None
-    return _NO_MATCH if max_mod < 0 or max_create < 0 else (max(0, min_mod), max_mod, max(0, min_create), max_create)
+    mod = request.min_mod_revision, request.max_mod_revision
+    bounds = (*mod, request.min_create_revision, request.max_create_revision)
+    return bounds if any(bounds) else None
 
 
 def to_update(request: Message) -> Update:
@@ -92,15 +88,6 @@ def to_txn(request: Message) -> NestedTxn:
     _check_duplicates(txn.then)
     _check_duplicates(txn.otherwise)
     return txn
-
-
-def leaves(txn: NestedTxn) -> Iterator[Range | Update | Remove]:
-    """The operations of both branches, at every depth."""
-    for step in txn.then + txn.otherwise:
-        if isinstance(step, NestedTxn):
-            yield from leaves(step)
-        else:
-            yield step
 
 
 class _TxnTranslator:

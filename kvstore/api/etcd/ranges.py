@@ -27,7 +27,7 @@ ITEM_OVERHEAD_BYTES = 128  # counted for each key, besides its key and value
 LARGE_BYTES = 2 * MIB
 LARGE_RESPONSES_MAX = 2  # under construction on a node
 RESPONSES_MAX = 64  # under construction for one keyspace and consistency level
-SLOT_WAIT_SECONDS = 30
+WAIT_SECONDS_MAX = 30  # for a slot, or for a part to make progress
 RESTARTS_MAX = 3
 COUNTS_MAX = 1_024
 COUNT_SECONDS = 30
@@ -107,21 +107,31 @@ class RangeReader:
     async def _read(self, call: Call, operation: Range, budget: Budget, serializable: bool) -> Ranged:
         is_page = _in_key_order(operation) and operation.limit and not (operation.filters or operation.count_only)
         known = self._counts.get(call, operation) if is_page else None
-        part = await self._batcher.read(call, replace(operation, counted=not known), serializable=serializable)
+        part = await self._part(call, replace(operation, counted=not known), serializable)
         if known and known[0] != (operation.revision or part.revision):
             known = None
-            part = await self._batcher.read(call, operation, serializable=serializable)
+            part = await self._part(call, operation, serializable)
         current = part.revision
         merge = _Merge(replace(operation, revision=operation.revision or current, counted=not known))
         await budget.charge(merge.add(part))
         while part.cursor is not None and not (known and merge.is_full):
-            part = await self._batcher.read(call, merge.rest(part.cursor), serializable=serializable)
+            part = await self._part(call, merge.rest(part.cursor), serializable)
             await budget.charge(merge.add(part))
         items, count = merge.sorted(), known[1] if known else merge.count
         result = Ranged(current, items, count, count > len(items) if is_page else merge.more)
         if is_page and result.more and items:
             self._counts.remember(call, operation, result)
         return result
+
+    async def _part(self, call: Call, operation: Range, serializable: bool) -> Ranged:
+        """A read of the past makes no progress until the shard has loaded the changes since then."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + WAIT_SECONDS_MAX
+        while loop.time() < deadline:
+            part: Ranged = await self._batcher.read(call, operation, serializable=serializable)
+            if part.cursor != operation.start:
+                return part
+        raise errors.TIMED_OUT()
 
 
 class _Merge:
@@ -174,7 +184,7 @@ def _size(items: Sequence[KeyValue]) -> int:
 
 async def _acquire(slots: AsyncExitStack, semaphore: asyncio.Semaphore) -> None:
     try:
-        async with asyncio.timeout(SLOT_WAIT_SECONDS if semaphore.locked() else None):
+        async with asyncio.timeout(WAIT_SECONDS_MAX if semaphore.locked() else None):
             await slots.enter_async_context(semaphore)
     except TimeoutError:
         raise errors.TOO_MANY_REQUESTS() from None
