@@ -10,8 +10,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
+from typing import NamedTuple
 
 from kvstore.base.errors import StartRefused
+from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
 from kvstore.base.limits import DEAD_AFTER_SECONDS, DISK_RESERVE_BYTES, LMDB_MAP_BYTES, VALUE_BYTES_MAX, Limits
 from kvstore.base.origins import normalize_origin
 
@@ -33,6 +35,34 @@ class Phase(StrEnum):
 
 _SECRETS_MAX = 8  # the new and the old one, each as stored and as decoded text, with and without a byte order mark
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
+_ETCD_ADDRESS = re.compile(rf"(\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9._-]+):([0-9]{{1,5}})(?:=({_NAME.pattern}))?")
+WILDCARD_HOSTS = ("0.0.0.0", "::")
+ETCD_KEYSPACE = "etcd"
+
+
+class EtcdAddress(NamedTuple):
+    """Where the etcd API of a keyspace is served."""
+
+    host: str
+    port: int
+    keyspace: str = ETCD_KEYSPACE
+
+    @classmethod
+    def parse(cls, text: str, flag: str = "--etcd-listen") -> EtcdAddress:
+        """Raises StartRefused."""
+        match = _ETCD_ADDRESS.fullmatch(text)
+        if match is None or int(match[2]) > 65_535:
+            raise StartRefused(f"{flag} {text!r} is not HOST:PORT or HOST:PORT=KEYSPACE")
+        if match[3] == DEFAULT_KEYSPACE_NAME:
+            raise StartRefused(f"{flag} {text}: {match[3]} is not an etcd keyspace; choose another name")
+        return cls(match[1].strip("[]"), int(match[2]), match[3] or ETCD_KEYSPACE)
+
+    @property
+    def address(self) -> str:
+        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+
+    def __str__(self) -> str:
+        return f"{self.address}={self.keyspace}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -43,6 +73,8 @@ class NodeConfig:
     data: Path
     listen: str = "127.0.0.1:7001"
     advertise: str = ""  # empty = listen
+    etcd_listen: tuple[str, ...] = ()  # HOST:PORT[=KEYSPACE]
+    etcd_advertise: tuple[str, ...] = ()  # likewise; replaces the keyspace's listen addresses in MemberList
     initial_cluster: Mapping[str, str] = field(default_factory=dict)  # name -> address, this node included
     join: tuple[str, ...] = ()
     labels: Mapping[str, str] = field(default_factory=dict)
@@ -77,7 +109,7 @@ class NodeConfig:
             raise StartRefused(
                 f"--name {self.name!r}: use 1 to 63 letters, digits, dots or dashes, starting with a letter or digit"
             )
-        for name in ("join", "cluster_secrets", "root_tokens"):
+        for name in ("join", "cluster_secrets", "root_tokens", "etcd_listen", "etcd_advertise"):
             if (value := getattr(self, name)) and isinstance(value, str | bytes):
                 raise StartRefused(f"{name} is a tuple, not a single string: write {name}=(value,)")
         for address in (self.listen, self.advertise_address, *self.initial_cluster.values(), *self.join):
@@ -117,6 +149,25 @@ class NodeConfig:
         if not 0 < self.value_bytes_max <= 3 * VALUE_BYTES_MAX:
             raise StartRefused(f"--max-value-bytes must be 1 to {3 * VALUE_BYTES_MAX}")
         self._check_authentication()
+        self._check_etcd()
+
+    def _check_etcd(self) -> None:
+        taken = {split_address(self.listen)}
+        for one in self.etcd_listeners:
+            if one.port and (one.host, one.port) in taken:
+                raise StartRefused(f"--etcd-listen {one.address}: each listener needs its own port")
+            taken.add((one.host, one.port))
+        served = {one.keyspace for one in self.etcd_listeners}
+        for text in self.etcd_advertise:
+            one = EtcdAddress.parse(text, "--etcd-advertise")
+            if one.host in WILDCARD_HOSTS or not one.port:
+                raise StartRefused(f"--etcd-advertise {text}: clients cannot connect to this address")
+            if one.keyspace not in served:
+                raise StartRefused(f"--etcd-advertise {text}: no --etcd-listen serves the keyspace {one.keyspace}")
+
+    @property
+    def etcd_listeners(self) -> list[EtcdAddress]:
+        return [EtcdAddress.parse(text) for text in self.etcd_listen]
 
     def _check_authentication(self) -> None:
         if len(self.root_tokens) > 2 or not all(isinstance(token, str) and token for token in self.root_tokens):

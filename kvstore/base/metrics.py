@@ -128,6 +128,8 @@ _COUNTERS: tuple[tuple[str, str, str], ...] = (
     ("auth_anonymous", "kvstore_auth_anonymous", "Requests without credentials served by --auth-mode accept."),
     ("audit_dropped", "kvstore_audit_dropped", "Audit events dropped by the rate limit."),
     ("tls_handshakes_failed", "kvstore_tls_handshakes_failed", "Incoming TLS handshakes that failed or timed out."),
+    ("etcd_connections_dropped", "kvstore_etcd_connections_dropped",
+     "HTTP/2 connections closed for a protocol error, a flood, a stalled reader or lack of buffer space."),
     ("connections_cut", "kvstore_http_connections_cut",
      "Connections that timed out sending headers or reading a response."),
 )  # fmt: skip
@@ -203,6 +205,8 @@ _GAUGES: Mapping[str, tuple[str, str]] = {
     "kvstore_gossip_send_errors": ("error", "Failed gossip sends, by OS error."),
     "kvstore_gossip_events": ("kind", "Gossip events, such as probes, suspicions and refutations."),
     "kvstore_http_connections": ("kind", "Connections: open (all), stream (client streams)."),
+    "kvstore_etcd_open": ("kind", "HTTP/2 connections and streams of the etcd API."),
+    "kvstore_etcd_buffer_bytes": ("", "Memory charged to the HTTP/2 connections of the etcd API."),
     "kvstore_tls_expiry_seconds": ("kind", "Time until the node's certificate or its CA expires; +Inf without TLS."),
     "kvstore_http_connections_limit": ("", "Maximum client connections, given the open-file limit."),
 }
@@ -269,6 +273,9 @@ class Metrics:
         self.stream_malformed = 0
         self.connections_refused = 0
         self.connections_cut = 0
+        self.etcd_connections_dropped = 0
+        self.etcd_requests: dict[tuple[str, str], int] = {}  # by method and status
+        self.etcd_seconds: dict[str, Histogram] = {}  # by method
         self.auth_failures = 0
         self.auth_denials = 0
         self.auth_anonymous = 0
@@ -316,6 +323,14 @@ class Metrics:
             histogram = self.http_seconds[route] = Histogram()
         histogram.observe(seconds)
 
+    def count_etcd(self, method: str, code: str, seconds: float | None) -> None:
+        key = (method, code)
+        self.etcd_requests[key] = self.etcd_requests.get(key, 0) + 1
+        if seconds is not None:
+            if method not in self.etcd_seconds:
+                self.etcd_seconds[method] = Histogram()
+            self.etcd_seconds[method].observe(seconds)
+
     def gauge(self, name: str) -> dict[str, float]:
         """The gauge's current values, summed by label over its sources."""
         values: dict[str, float] = {}
@@ -351,6 +366,19 @@ class _NodeCollector(Collector):
                 values.add_metric((value,) if label else (), number)
             yield values
         yield from self._requests()
+        yield from self._etcd_requests()
+
+    def _etcd_requests(self) -> Iterator[Metric]:
+        calls = CounterMetricFamily("kvstore_etcd_requests", "etcd RPCs completed.", labels=("method", "code"))
+        for labels, count in sorted(self._metrics.etcd_requests.items()):
+            calls.add_metric(labels, count)
+        yield calls
+        seconds = HistogramMetricFamily(
+            "kvstore_etcd_request_seconds", "Latency of unary etcd RPCs.", labels=("method",)
+        )
+        for method, histogram in sorted(self._metrics.etcd_seconds.items()):
+            seconds.add_metric((method,), buckets=histogram.cumulative(), sum_value=histogram.sum)
+        yield seconds
 
     def _requests(self) -> Iterator[Metric]:
         metrics = self._metrics
