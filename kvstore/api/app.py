@@ -44,7 +44,7 @@ from kvstore.api.rest.txn import TxnEndpoint
 from kvstore.api.rest.watch import WatchEndpoint
 from kvstore.api.rest.whoami import whoami
 from kvstore.api.stream.socket import REFUSALS, STREAMS, StreamEndpoint
-from kvstore.base.limits import Limits
+from kvstore.base.limits import ETCD_VALUE_BYTES_MAX, Limits
 from kvstore.base.metrics import Metrics
 from kvstore.service.authenticator import Authenticator
 from kvstore.service.protocol import Admin, DataService
@@ -157,7 +157,9 @@ def _add_keys(app: web.Application, endpoint: KeyEndpoint, limits: Limits) -> No
     keys = app.router.add_resource(f"/v1/kv/{KEY_PATH}")
     keys.add_route("GET", endpoint.get)
     keys.add_route("HEAD", endpoint.get)
-    keys.add_route("PUT", endpoint.put, expect_handler=permission(limits.value_bytes_max))
+    keys.add_route(
+        "PUT", endpoint.put, expect_handler=permission(limits.value_bytes_max, deferred_max=ETCD_VALUE_BYTES_MAX)
+    )
     keys.add_route("DELETE", endpoint.delete)
 
 
