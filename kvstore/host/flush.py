@@ -7,7 +7,7 @@ disk, so the flush first waits for a barrier in the log thread's queue.
 Invariant: one flush runs at a time.
 Invariant: one flush writes both halves of a split. Likewise, one flush writes a merge target and drops its source.
 Invariant: a log is compacted only up to a flushed index. Entries that a snapshot receiver needs are kept unless the log
-           exceeds both the shard's data size and SNAPSHOT_LOG_KEEP_BYTES.
+           exceeds both the shard's size, history included, and SNAPSHOT_LOG_KEEP_BYTES.
 """
 
 from __future__ import annotations
@@ -173,7 +173,8 @@ class Flusher:
         if trim:  # the estimate above assumes entries of equal size
             compact_to = bisect_left(range(flushed), behind - keep_bytes, key=log.bytes_behind)
         pins = self.pins.get(replica.group)
-        if pins and behind <= max(SNAPSHOT_LOG_KEEP_BYTES, state.data_bytes):
+        snapshot_bytes = state.data_bytes + (state.history.size if state.history else 0)
+        if pins and behind <= max(SNAPSHOT_LOG_KEEP_BYTES, snapshot_bytes):
             compact_to = min(compact_to, min(pins))
         return compact_to
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -90,6 +91,15 @@ def test_a_voter_that_gets_a_snapshot_counts_for_nothing_yet() -> None:
 def test_additions_that_broke_off(nodes: dict[str, Any], voters: str, learner: str, expected: str) -> None:
     view = with_shards(picture(**nodes), voters, learners=learner)
     view.now += LEARNER_SECONDS_MAX
+    assert " ".join(map(told, plans(view, repair))) == expected
+
+
+@pytest.mark.parametrize(("seconds", "expected"), [(100, ""), (200, "-d")])
+def test_a_manually_added_learner_has_time_for_a_large_snapshot(seconds: int, expected: str) -> None:
+    view = with_shards(picture(nodes="abcd"), "abc", learners="d")
+    for shard in list(view.shards.values()):
+        view.put_shard(replace(shard, data_bytes=2 << 30))
+    view.now += seconds
     assert " ".join(map(told, plans(view, repair))) == expected
 
 

@@ -19,6 +19,7 @@ from kvstore.placement.model.safety import danger, has_quorum
 from kvstore.placement.model.view import View
 
 LEARNER_SECONDS_MAX = 30.0  # grace period for a manual addition before an unneeded learner is removed
+SNAPSHOT_ALLOWANCE = 4  # the grace period grows by this multiple of the time that the data takes at full bandwidth
 
 
 def repair(view: View) -> Iterator[Plan]:
@@ -103,7 +104,10 @@ def _resolve_learner(view: View, shard: ShardView, *, missing: int) -> Plan | No
         eligible = view.in_service(node) and not view.avoids(shard.id, node)
         if going and eligible and (plan := _take_over(view, shard, node, going[0])) is not None:
             return plan
-        if eligible and missing <= 0 and view.learning_seconds(shard.id) < LEARNER_SECONDS_MAX:
+        grace = LEARNER_SECONDS_MAX + SNAPSHOT_ALLOWANCE * (
+            shard.data_bytes // view.thresholds.snapshot_bytes_per_second
+        )
+        if eligible and missing <= 0 and view.learning_seconds(shard.id) < grace:
             return None
         if not eligible or missing <= 0:
             why = (
