@@ -208,7 +208,8 @@ class KeyspaceAdmin:
         wanted = placement_service.desired().thresholds.replication_factor if factor is None else factor
         number, next_number = take_next_number(state)
         shard, next_shard = take_next(state)
-        record = KeyspaceRecord(name, number, shard, tuple(choose_founders(placement_service.driver.view, wanted)))
+        founders = tuple(choose_founders(placement_service.driver.view, wanted))
+        record = KeyspaceRecord(name, number, shard, founders, tenant.shard_settings(0) if tenant.etcd else None)
         if len(record.founders) < wanted and placement_service.driver.discovering:
             raise Unavailable(WARMING_UP)
         leftover = state.get(keyspace_key(name))  # of a deleted keyspace, after offline recovery

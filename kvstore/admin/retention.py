@@ -13,7 +13,6 @@ from kvstore.base.ids import SYSTEM_KEYSPACE
 from kvstore.host.driver import HostDriver
 from kvstore.meta.policy import Policy, Tenant
 from kvstore.meta.policy_cache import PolicyCache
-from kvstore.state.history import Settings
 
 REPORT_SECONDS = 3.0
 
@@ -29,12 +28,11 @@ class Retention:
 
     def _publish(self) -> None:
         policy = self._cache.current or Policy()
-
-        def settings(tenant: Tenant) -> Settings:
-            return Settings(policy.version, tenant.history_seconds * 1_000, tenant.history_bytes, tenant.long_keys)
-
-        default = settings(Tenant())
-        known = {number: None if tenant.deleted else settings(tenant) for number, tenant in policy.tenants.items()}
+        default = Tenant().shard_settings(policy.version)
+        known = {
+            number: None if one.deleted else one.shard_settings(policy.version)
+            for number, one in policy.tenants.items()
+        }
         known[SYSTEM_KEYSPACE] = None
         self._host.environment.settings_of = lambda keyspace: known.get(keyspace, default)
 

@@ -12,6 +12,8 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Collection, Iterable
 
+from msgspec.structs import replace
+
 from kvstore.base.errors import DamagedRecord
 from kvstore.base.shards import ShardDescriptor
 from kvstore.host import ranges
@@ -22,9 +24,10 @@ from kvstore.host.split_apply import SplitApply
 from kvstore.replica.environment import Environment
 from kvstore.replica.membership import image_conf_state
 from kvstore.replica.replica import Replica
+from kvstore.state.history import History, Settings
 from kvstore.state.merge import is_over, may_have_absorbed
 from kvstore.state.shard import ShardState
-from kvstore.state.shard_meta import FOUNDING_INDEX, FOUNDING_TERM
+from kvstore.state.shard_meta import FOUNDING_INDEX, FOUNDING_TERM, decode_meta, encode_meta
 from kvstore.storage.protocol import GroupLog, LogWrite, ReplicaIdentity, ShardImage, nobody_waits
 from raft import ConfState, HardState
 from raft.errors import LogCompacted, LogUnavailable
@@ -64,11 +67,20 @@ class Lifecycle:
             if group not in self.environment.log_store.groups():  # a split child with no replica on this node
                 self._finish_destruction(group)
 
-    def found(self, descriptor: ShardDescriptor, conf_state: ConfState, *, done: Callable[[], None]) -> None:
+    def found(
+        self,
+        descriptor: ShardDescriptor,
+        conf_state: ConfState,
+        *,
+        etcd: Settings | None = None,
+        done: Callable[[], None],
+    ) -> None:
         """Write the initial state and log of a bootstrap replica without starting it. Safe to repeat after a crash.
 
         All founders must write identical state, so the timestamp is 0. With local clock readings, one replica could
         reject an entry as too old while another applies it.
+
+        The shard of an etcd keyspace starts with its settings, so no write or split can precede them.
         """
         environment = self.environment
         place = descriptor.replica_on(environment.node)
@@ -91,6 +103,9 @@ class Lifecycle:
             hard_state=HardState(term=FOUNDING_TERM, commit=FOUNDING_INDEX),
         )
         image = state.image()
+        if etcd is not None:
+            meta = replace(decode_meta(image.meta), revision=1, settings=etcd, history=History.empty(descriptor, 1))
+            image = replace(image, meta=encode_meta(meta))
         environment.state_store.create_shard(descriptor.id, image, lambda: environment.log_store.submit([write], done))
 
     def _awaits_replay(self, group: int, identity: ReplicaIdentity) -> bool:
@@ -139,7 +154,14 @@ class Lifecycle:
 
     # -- while running ---------------------------------------------------------------------------------------------
 
-    def found_late(self, descriptor: ShardDescriptor, conf_state: ConfState, *, done: Callable[[], None]) -> bool:
+    def found_late(
+        self,
+        descriptor: ShardDescriptor,
+        conf_state: ConfState,
+        *,
+        etcd: Settings | None = None,
+        done: Callable[[], None],
+    ) -> bool:
         """Bootstrap and start a replica of a new keyspace's first shard. Return False if the group is already known."""
         group, environment = descriptor.id, self.environment
         if descriptor.keyspace in environment.deleted_keyspaces or group in self.core.tombstones:
@@ -156,7 +178,7 @@ class Lifecycle:
             self.core.add(self._load(group))
             done()
 
-        self.found(descriptor, conf_state, done=written)
+        self.found(descriptor, conf_state, etcd=etcd, done=written)
         return True
 
     def admit(self, group: int, replica_id: int) -> None:

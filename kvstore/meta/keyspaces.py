@@ -28,6 +28,7 @@ from kvstore.base.shards import Replica, ShardDescriptor, keyspace_range
 from kvstore.host.driver import HostDriver
 from kvstore.meta.keyspace_tombstones import is_deleted
 from kvstore.meta.members import all_items
+from kvstore.state.history import Settings
 from kvstore.state.shard import ShardState
 from raft import ConfState
 
@@ -43,6 +44,7 @@ class KeyspaceRecord(msgspec.Struct, array_like=True, frozen=True):
     number: int
     shard: int  # id of the first shard
     founders: tuple[str, ...]  # node ids, in the order of their replica ids 1, 2, ...
+    etcd_settings: Settings | None = None  # what the shard of an etcd keyspace starts with
 
     def descriptor(self) -> ShardDescriptor:
         start, end = keyspace_range(self.number)
@@ -100,7 +102,7 @@ class LateFounding:
             if not written.done():
                 written.set_result(None)
 
-        if host.lifecycle.found_late(descriptor, record.conf_state(), done=done):
+        if host.lifecycle.found_late(descriptor, record.conf_state(), etcd=record.etcd_settings, done=done):
             await written
 
     def campaign(self, record: KeyspaceRecord) -> None:

@@ -20,6 +20,7 @@ from kvstore.base.limits import BATCH_OPERATIONS_MAX, HISTORY_BYTES_DEFAULT, HIS
 from kvstore.base.operations import Batch, Cas, Delete, Get, Put
 from kvstore.base.policy_document import Kind
 from kvstore.meta.members import all_items
+from kvstore.state.history import Settings
 from kvstore.state.shard import ShardState
 
 POLICY_BYTES_MAX = 2 * MIB  # every node holds the whole policy, and fetches it in one response
@@ -66,6 +67,9 @@ class Tenant(msgspec.Struct, frozen=True, omit_defaults=True):
     @property
     def kind(self) -> Kind:
         return "etcd" if self.etcd else "standard"
+
+    def shard_settings(self, policy_version: int) -> Settings:
+        return Settings(policy_version, self.history_seconds * 1_000, self.history_bytes, self.long_keys, self.etcd)
 
 
 class Policy(msgspec.Struct, frozen=True):

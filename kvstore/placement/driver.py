@@ -183,7 +183,7 @@ class PlacementDriver:
                 writes=report.writes,
                 silent=report.silent,
                 behind=report.behind,
-                splittable=report.data_bytes >= self._split_retry_bytes.get(descriptor.id, 0),
+                splittable=report.splittable and report.data_bytes >= self._split_retry_bytes.get(descriptor.id, 0),
             )
         )
         for other in list(self.view.ranges.within(self.view.shards[descriptor.id])):

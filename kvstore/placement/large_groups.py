@@ -22,6 +22,7 @@ from kvstore.base.limits import KEY_BYTES_MAX, KEY_GROUP_REPORTED_BYTES, KEYSPAC
 from kvstore.base.shards import ShardDescriptor
 from kvstore.placement.execution.split_point import record_sizes
 from kvstore.replica.replica import Replica
+from kvstore.replica.splits import may_split
 from kvstore.state.shard import ShardState
 from kvstore.storage.protocol import StateStore
 
@@ -109,7 +110,7 @@ class LargeGroups:
 
 def _may_hold_one(replica: Replica) -> bool:
     state = replica.state
-    return state is not None and replica.is_leader and state.data_bytes >= KEY_GROUP_REPORTED_BYTES
+    return state is not None and replica.is_leader and may_split(state) and state.data_bytes >= KEY_GROUP_REPORTED_BYTES
 
 
 def _only_group(store: StateStore, descriptor: ShardDescriptor) -> bytes | None:

@@ -21,6 +21,7 @@ from kvstore.base.errors import Invalid
 from kvstore.base.shards import ShardDescriptor
 from kvstore.placement.replica_gc import NAMED_MAX, Orphan, is_leaderless
 from kvstore.replica.replica import Replica
+from kvstore.replica.splits import may_split
 from kvstore.state.shard import ShardState
 from raft import ProgressState
 
@@ -41,6 +42,7 @@ class ShardReport(msgspec.Struct, array_like=True, frozen=True):
     writes: int
     silent: tuple[str, ...] = ()  # node ids of members that do not answer the leader
     behind: tuple[str, ...] = ()  # node ids of members that need a snapshot
+    splittable: bool = True
 
 
 class NodeReport(msgspec.Struct, array_like=True, frozen=True):
@@ -101,7 +103,9 @@ def report_shard(replica: Replica, *, reads: int = 0, writes: int = 0) -> ShardR
     joint = bool(replica.raw.conf_state.voters_outgoing)
     silent, behind = _unhealthy_peers(replica)
     leader, term = replica.environment.node, replica.raw.term
-    return ShardReport(descriptor, leader, term, joint, state.data_bytes, reads, writes, silent, behind)
+    return ShardReport(
+        descriptor, leader, term, joint, state.data_bytes, reads, writes, silent, behind, may_split(state)
+    )
 
 
 def _unhealthy_peers(replica: Replica) -> tuple[tuple[str, ...], tuple[str, ...]]:

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 
 from kvstore.base import operations as ops
 from kvstore.base.errors import Code
+from kvstore.base.etcd_operations import EtcdMutation
 from kvstore.base.lease_operations import LeaseMutation
 from kvstore.base.limits import KEY_BYTES_MAX, LONG_KEY_BYTES_MAX
 from kvstore.base.operations import Batch, DeleteRange, Get, Mutation, Put, ReadChanges, ReadOperation, Restore, Scan
@@ -53,7 +54,7 @@ def check_features(
 def _needs_activation(operation: Mutation | ReadOperation) -> bool:
     if isinstance(operation, Batch):
         return any(map(_needs_activation, operation.operations))
-    return isinstance(operation, (*_NEED_ACTIVATION, LeaseMutation, ChangePin))
+    return isinstance(operation, (*_NEED_ACTIVATION, LeaseMutation, EtcdMutation, ChangePin))
 
 
 def _longest_key(operation: Mutation | ReadOperation | ops.Condition) -> int:

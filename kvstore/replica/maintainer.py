@@ -66,6 +66,8 @@ class Maintainer:
         if current is None:
             if not self._environment.cluster_version.allows(Feature.HISTORY):
                 return False
+        elif wanted.etcd != current.etcd:
+            return False  # the kind never changes: this node's policy predates the keyspace
         elif wanted.version <= current.version or replace(wanted, version=current.version) == current:
             return False  # most policy changes concern something else, and must not wake every shard
         attempt = (term, state.descriptor.version, wanted)

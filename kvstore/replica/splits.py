@@ -40,6 +40,11 @@ class PendingChild:
     leads: bool  # the local replica leads the child's first term without an election
 
 
+def may_split(state: ShardState) -> bool:
+    """An etcd keyspace stays one shard, which gives its revisions a total order."""
+    return state.settings is None or not state.settings.etcd
+
+
 def apply_split(
     replica: Replica, entry: Entry, stamp: int, split: Split, own: ProposedEntry | None, children: list[PendingChild]
 ) -> None:

@@ -22,6 +22,7 @@ from kvstore.base.stream import Results
 from kvstore.host.driver import HostDriver
 from kvstore.placement.execution.split_point import Cut, find_balance, find_middle, measure_left
 from kvstore.replica.replica import Replica
+from kvstore.replica.splits import may_split
 from kvstore.state.command import Split
 
 logger = logging.getLogger(__name__)
@@ -116,6 +117,8 @@ class ShardSplit:
     def _descriptor(self) -> ShardDescriptor:
         state = self._leader().state
         assert state is not None
+        if not may_split(state):
+            raise Invalid(f"shard {self._shard} holds an etcd keyspace, which cannot be split")
         if self._version is not None and state.descriptor.version != self._version:
             raise Conflict(f"shard {self._shard} has been split or merged since this split was requested")
         return state.descriptor

@@ -54,7 +54,7 @@ class ShardView:
     data_bytes: int = 0
     reads: int = 0
     writes: int = 0
-    splittable: bool = True  # False if the leader found no legal split key
+    splittable: bool = True  # False in an etcd keyspace, or if the leader found no legal split key
     start: bytes = b""  # with keyspace prefix; may be empty in simulations
     end: bytes = b""
 
