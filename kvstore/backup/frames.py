@@ -25,6 +25,7 @@ from zlib import crc32
 
 import msgspec
 
+from kvstore.base.lease_operations import LEASE_TTL_MS_MAX
 from kvstore.base.limits import MIB, TTL_MS_MAX
 
 FORMAT = 1
@@ -70,6 +71,9 @@ class PieceHeader(msgspec.Struct, frozen=True, kw_only=True):
     taken_ms: int  # Unix time of the node
 
 
+LeaseId = Annotated[int, msgspec.Meta(ge=-(1 << 63), le=(1 << 63) - 1)]  # negative only in an etcd keyspace
+
+
 class Attributes(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
     """What a block's keys have besides their records.
 
@@ -77,13 +81,17 @@ class Attributes(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
     """
 
     ttls_ms: list[Annotated[int, msgspec.Meta(ge=0, le=TTL_MS_MAX)]]  # the time left per record; 0 = no TTL
-    leases: list[Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]] | None = None  # per record; 0 = none
+    leases: list[LeaseId] | None = None  # per record; 0 = none
 
 
 class LeaseGrant(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
-    id: Annotated[int, msgspec.Meta(ge=1, le=(1 << 63) - 1)]
-    ttl_ms: Annotated[int, msgspec.Meta(ge=1, le=TTL_MS_MAX)]
+    id: LeaseId
+    ttl_ms: Annotated[int, msgspec.Meta(ge=1, le=LEASE_TTL_MS_MAX)]
     owner: str
+
+    def __post_init__(self) -> None:
+        if not self.id:
+            raise ValueError("a lease id cannot be 0")
 
 
 class PieceEnd(msgspec.Struct, array_like=True, frozen=True):

@@ -19,8 +19,7 @@ from kvstore.backup.cover import Overlap, gaps
 from kvstore.backup.files import MANIFEST, BackupFiles
 from kvstore.backup.frames import FORMAT, BackupDamaged
 from kvstore.backup.piece import PART, PieceInfo, sync_folder
-from kvstore.base.limits import HISTORY_BYTES_DEFAULT, HISTORY_SECONDS_DEFAULT
-from kvstore.base.policy_document import PolicyDocument
+from kvstore.base.policy_document import KIND_DEFAULTS, Kind, PolicyDocument
 from kvstore.base.private_files import create_private
 from kvstore.base.shards import keyspace_range
 from kvstore.storage.syscalls import sync_file
@@ -34,20 +33,17 @@ _NO_POLICY = PolicyDocument()
 
 
 class KeyspaceSettings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
-    """Named as in the REST API. A value that was the default at the time of the backup is omitted."""
+    """Named as in the REST API. A value that was its kind's default at the time of the backup is omitted."""
 
     history_seconds: int | None = None
     history_bytes: int | None = None
     long_keys: bool = False
+    kind: Kind = "standard"
 
     @classmethod
     def of(cls, row: Mapping[str, Any]) -> KeyspaceSettings:
         """From a row of GET /v1/keyspaces. A 0.2 node reports none of them."""
-        defaults = {
-            "history_seconds": HISTORY_SECONDS_DEFAULT,
-            "history_bytes": HISTORY_BYTES_DEFAULT,
-            "long_keys": False,
-        }
+        defaults = {**KIND_DEFAULTS[row.get("kind", "standard")], "kind": "standard"}
         return cls(**{name: row[name] for name, default in defaults.items() if row.get(name, default) != default})
 
 

@@ -28,6 +28,7 @@ from kvstore.base.key_operations import (
     TimedRestore,
     Txn,
 )
+from kvstore.base.lease_operations import check_lease_id
 from kvstore.base.limits import (
     BATCH_OPERATIONS_MAX,
     DELETE_RANGE_KEYS_MAX,
@@ -213,8 +214,8 @@ def check_txn(txn: Txn, limits: Limits) -> None:
                 check_read(operation)
             else:
                 check_mutation(operation, limits)
-            if isinstance(operation, LeasedPut) and not 0 < operation.lease < 1 << 63:
-                raise Invalid("a lease id must be 1 to 2^63 - 1")
+            if isinstance(operation, LeasedPut):
+                check_lease_id(operation.lease)
 
 
 def _check_condition(condition: Condition, limits: Limits) -> None:
@@ -236,6 +237,8 @@ def _check_condition(condition: Condition, limits: Limits) -> None:
         raise Invalid("a value must be compared with bytes, and every other target with an integer")
     if isinstance(condition.operand, bytes):
         check_value(condition.operand, limits)
+    elif condition.target == "lease" and condition.operand:
+        check_lease_id(condition.operand)
     elif not 0 <= condition.operand < 1 << 63:
         raise Invalid("a compared number must be 0 to 2^63 - 1")
 

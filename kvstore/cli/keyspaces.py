@@ -13,6 +13,7 @@ from urllib.parse import quote
 
 import click
 
+from kvstore.base.policy_document import HISTORY_UNLIMITED, KIND_DEFAULTS
 from kvstore.cli.durations import parse_seconds
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.render import bytes_text, duration_text, print_json, print_table
@@ -39,7 +40,19 @@ async def _list_keyspaces(target: Target) -> None:
         print_json(rows)
         return
     print_table(
-        ("KEYSPACE", ">NUMBER", ">REPLICAS", "KEYS", ">HISTORY", ">USED", ">QUOTA", ">OPS/S", ">LIMIT", "STATE"),
+        (
+            "KEYSPACE",
+            ">NUMBER",
+            ">REPLICAS",
+            "KIND",
+            "KEYS",
+            ">HISTORY",
+            ">USED",
+            ">QUOTA",
+            ">OPS/S",
+            ">LIMIT",
+            "STATE",
+        ),
         [
             (row["name"], str(row["number"]), str(row["replication_factor"]), *_setting_cells(row), *_usage_cells(row))
             for row in rows
@@ -47,9 +60,17 @@ async def _list_keyspaces(target: Target) -> None:
     )
 
 
-def _setting_cells(row: dict[str, Any]) -> tuple[str, str]:
-    seconds = row.get("history_seconds")  # a 0.2 node has neither field
-    return "long" if row.get("long_keys") else "short", duration_text(seconds) if seconds else "off"
+def _setting_cells(row: dict[str, Any]) -> tuple[str, str, str]:
+    seconds = row.get("history_seconds", 0)  # a 0.2 node has none of these fields
+    return row.get("kind", "standard"), "long" if row.get("long_keys") else "short", _history_text(seconds)
+
+
+def _history_text(seconds: int) -> str:
+    return {0: "off", HISTORY_UNLIMITED: "unlimited"}.get(seconds) or duration_text(seconds)
+
+
+def _parse_history(text: str) -> int:
+    return HISTORY_UNLIMITED if text == "unlimited" else parse_seconds(text)
 
 
 def _usage_cells(row: dict[str, Any]) -> tuple[str, ...]:
@@ -86,15 +107,15 @@ history_option = click.option(
     "--history",
     "history_seconds",
     metavar="TIME",
-    type=parse_seconds,
-    help="How long to retain changes for watches and past reads, such as 1h; 0 = off.",
+    type=_parse_history,
+    help="How long to retain changes for watches and past reads, such as 1h or unlimited; 0 = off.",
 )
 history_size_option = click.option(
     "--history-size", "history_bytes", metavar="SIZE", type=parse_size, help="Maximum size of each shard's history."
 )
 
 
-def _given(**fields: int | None) -> dict[str, int]:
+def _given(**fields: int | str | None) -> dict[str, int | str]:
     return {name: value for name, value in fields.items() if value is not None}
 
 
@@ -129,25 +150,35 @@ async def set_limits(
     rate = f"{row['rate_limit']:,} operations per second" if row["rate_limit"] else "no rate limit"
     click.echo(f"keyspace {name}: {size}, {rate}" + (", suspended" if row["suspended"] else ""))
     if _given(**history):
-        retained = f"{duration_text(row['history_seconds'])}, up to {bytes_text(row['history_bytes'])} per shard"
+        retained = f"{_history_text(row['history_seconds'])}, up to {bytes_text(row['history_bytes'])} per shard"
         click.echo(f"history: {retained if row['history_seconds'] else 'off'}")
 
 
-@keyspaces.command(epilog="\b\nExamples:\n  kvctl keyspaces create orders\n  kvctl keyspaces create cache --replicas 1")
+@keyspaces.command(
+    epilog="\b\nExamples:\n  kvctl keyspaces create orders\n  kvctl keyspaces create cache --replicas 1\n"
+    "  kvctl keyspaces create k8s --kind etcd"
+)
 @click.argument("name")
 @click.option(
     "--replicas", metavar="N", type=click.IntRange(1, 7), help="Replication factor. [the replication_factor setting]"
+)
+@click.option(
+    "--kind",
+    type=click.Choice(list(KIND_DEFAULTS)),
+    help="etcd: one shard that etcd clients can use. Cannot change later. [standard]",
 )
 @click.option("--long-keys", is_flag=True, help="Allow keys of up to 4 KiB instead of 480 bytes. Cannot change later.")
 @history_option
 @history_size_option
 @kvctl_command
-async def create(target: Target, name: str, replicas: int | None, long_keys: bool, **history: int | None) -> None:
+async def create(
+    target: Target, name: str, replicas: int | None, kind: str | None, long_keys: bool, **history: int | None
+) -> None:
     """Create a keyspace: a namespace with its own shards.
 
     A keyspace cannot be renamed. Creating an existing keyspace is not an error.
     """
-    body = _given(replication_factor=replicas, long_keys=long_keys or None, **history)
+    body = _given(replication_factor=replicas, kind=kind, long_keys=long_keys or None, **history)
     async with target.rest(seconds=CHANGE_SECONDS) as rest:
         try:
             answer = await rest.change("PUT", f"/v1/keyspaces/{quote(name, safe='')}", body)

@@ -30,7 +30,14 @@ from kvstore.backup.files import BackupFiles
 from kvstore.backup.frames import BackupDamaged, LeaseGrant
 from kvstore.backup.manifest import PER_SHARD, Keyspace, Manifest
 from kvstore.backup.piece import PieceReader
-from kvstore.base.limits import KEYSPACE_PREFIX_BYTES, KIB, RESTORE_RECORDS_MAX, REVISION_RESTORED_MAX, SCAN_KEYS_MAX
+from kvstore.base.limits import (
+    KEYSPACE_PREFIX_BYTES,
+    KIB,
+    RESTORE_RECORDS_MAX,
+    REVISION_RESTORED_MAX,
+    SCAN_KEYS_MAX,
+    TTL_MS_MAX,
+)
 from kvstore.base.operations import Item
 from kvstore.base.snapshot_operations import Lifetime
 from kvstore.cli import failure
@@ -235,7 +242,7 @@ class KeyspaceRestore:
                 grants = PieceReader(self._files, piece.file).grants() if piece.leases else []
             except BackupDamaged as error:
                 raise CommandFailed("DAMAGED", str(error)) from None
-            self._lease_ttls_ms |= {one.id: one.ttl_ms for one in grants}
+            self._lease_ttls_ms |= {one.id: min(one.ttl_ms, TTL_MS_MAX) for one in grants}
             for first in range(0, len(grants), RESTORE_RECORDS_MAX):
                 await self.send(b"", 0, [], [], grants[first : first + RESTORE_RECORDS_MAX])
 

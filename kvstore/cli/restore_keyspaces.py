@@ -23,6 +23,12 @@ def check_keyspaces(manifest: Manifest, existing: Rows) -> None:
         raise CommandFailed("REFUSED", "the backup has TTLs or keyspace settings: the cluster must run 0.3.0 or later")
     for keyspace in manifest.keyspaces:
         row = existing.get(keyspace.name)
+        if row is not None and keyspace.settings.kind == "etcd" and row.get("kind") != "etcd":
+            raise CommandFailed(
+                "REFUSED",
+                f"the backup is of an etcd keyspace, but keyspace {keyspace.name} is a standard one",
+                hint="restore it --as a new name, or delete the keyspace first",
+            )
         if row is not None and keyspace.settings.long_keys and not row["long_keys"]:
             raise CommandFailed(
                 "REFUSED",

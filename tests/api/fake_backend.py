@@ -326,6 +326,9 @@ class FakeRouter:
 
     def begin_reads(self) -> None: ...
 
+    def is_etcd(self, keyspace: str) -> bool:
+        return False
+
     def acting_for(self, caller: object) -> FakeRouter:
         return self
 

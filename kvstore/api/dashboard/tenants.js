@@ -13,6 +13,7 @@ function tenantRow(row) {
   const cell = (label, text) => el("td", { class: "n", "data-label": label }, text);
   return el("tr", {},
     el("td", { "data-label": "Keyspace" }, el("span", { class: "key", title: row.name }, row.name)),
+    el("td", { "data-label": "Kind" }, row.kind),
     el("td", { "data-label": "State" }, el("span", { class: `pill ${level}` }, state)),
     cell("Used", bytes(row.used_bytes)), cell("Quota", bytes(row.quota_bytes || null)),
     cell("Operations/s", count(row.operations_per_second)), cell("Rate limit", count(row.rate_limit || null)),

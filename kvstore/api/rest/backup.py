@@ -181,7 +181,7 @@ class BackupEndpoint:
         operation = Restore(0, given.key, given.revision, given.records)
         if given.ttls_ms is not None:
             operation = TimedRestore(0, given.key, given.revision, given.records, given.ttls_ms)
-        check_restore(operation, self._limits)
+        check_restore(operation, self._limits.for_keyspace(etcd=self._service.is_etcd(keyspace)))
         lease_steps = plan_leases(given.records, given.leases, given.grants)
         service = self._service.acting_for(caller_of(request))
         result = single(await service.execute(keyspace, [operation], timeout_ms=timeout_ms))

@@ -85,7 +85,8 @@ class BatchEndpoint:
         timeout_ms = timeout_of(request, query, self._limits)
         session, fence = session_of(request, keyspace), fence_in(query)
         body = await self._bodies.read(request, self._limits.request_bytes_max, "batch")
-        operations = decode_batch(body, request.content_type, self._limits)
+        limits = self._limits.for_keyspace(etcd=self._service.is_etcd(keyspace))
+        operations = decode_batch(body, request.content_type, limits)
         call, batch = Call(self._service, request, keyspace, timeout_ms), Batch(session.seq, operations)
         result = await (call.write(batch, session) if fence is None else call.write_as_txn(batch, session, fence))
         if type(result) is Mismatch:

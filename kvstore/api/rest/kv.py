@@ -21,7 +21,7 @@ from kvstore.api.rest.arguments import (
     timeout_of,
     ttl_in,
 )
-from kvstore.api.rest.body import BodyReader
+from kvstore.api.rest.body import BodyReader, send_continue
 from kvstore.api.rest.call import Call
 from kvstore.api.rest.conditions import (
     CONDITION_PARAMETERS,
@@ -99,7 +99,10 @@ class KeyEndpoint:
         expected = expected_of(request, query)
         session = session_of(request, keyspace)
         call = Call(self._service, request, keyspace, timeout_of(request, query, self._limits))
-        value = await self._bodies.read(request, self._limits.value_bytes_max, "value")
+        bytes_max = self._limits.for_keyspace(etcd=self._service.is_etcd(keyspace)).value_bytes_max
+        if "Expect" in request.headers and self._limits.value_bytes_max < (request.content_length or 0) <= bytes_max:
+            await send_continue(request)
+        value = await self._bodies.read(request, bytes_max, "value")
         operation = with_ttl(conditional_put(session.seq, key, value, expected), ttl_ms)
         revision = await _write(call, operation, session, fence, lease)
         return document(request, {"revision": revision}, etag=revision)

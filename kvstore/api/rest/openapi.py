@@ -392,9 +392,10 @@ def _key_operations(limits: Limits) -> Json:
             codes=(*_DATA_CODES, Code.CONFLICT, Code.COMPACTED),
         ),
         "put": _operation(
-            "put", "data", f"Set a key; the body is the value, up to {limits.value_bytes_max} bytes.",
+            "put", "data",
+            f"Set a key; the body is the value, up to {limits.value_bytes_max} bytes (1.5 MiB in an etcd keyspace).",
             parameters=(*write, "ttl", "lease"),
-            body={RAW: {"schema": {"maxLength": limits.value_bytes_max}}},
+            body={RAW: {"schema": {"maxLength": limits.for_keyspace(etcd=True).value_bytes_max}}},
             success={"200": _document("The write is durable on a majority of replicas.", "PutDone", "ETag")},
             codes=_WRITE_CODES,
         ),

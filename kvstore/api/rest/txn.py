@@ -31,7 +31,7 @@ class TxnEndpoint:
         session, fence = session_of(request, keyspace), fence_in(query)
         call = Call(self._service, request, keyspace, timeout_of(request, query, self._limits))
         body = await self._bodies.read(request, self._limits.request_bytes_max, "transaction")
-        txn = decode_txn(body, request.content_type, self._limits)
+        txn = decode_txn(body, request.content_type, self._limits.for_keyspace(etcd=self._service.is_etcd(keyspace)))
         txn.seq = session.seq
         done = unfenced(await call.write(fenced(txn, fence), session), fence)
         return document(request, done_document(done, packed=format_of(request) is Format.MSGPACK))
