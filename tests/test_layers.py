@@ -172,8 +172,13 @@ def test_every_third_party_import_is_a_dependency() -> None:
 
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     named = {one.split(">")[0].split("<")[0].replace("-", "_") for one in project["dependencies"]}
+    etcd_extra = {"ngh2", "google"}
     optional = {"pytest", "pytest_asyncio"}  # kvstore.pytest_plugin is loaded by pytest only
-    imported = {module.split(".")[0] for path in _modules() for module in _imports(path)}
+    imported = set()
+    for path in _modules():
+        packages = {module.split(".")[0] for module in _imports(path)}
+        assert "ngh2" not in packages or _name(path) == "kvstore.api.etcd.http2"
+        imported |= packages - etcd_extra if _name(path).startswith("kvstore.api.etcd") else packages
     foreign = imported - set(sys.stdlib_module_names) - {"raft", "kvstore"} - optional
     assert foreign <= named, foreign - named
     assert named <= foreign, f"named in pyproject.toml and never imported: {named - foreign}"
