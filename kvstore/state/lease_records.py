@@ -23,8 +23,9 @@ from kvstore.storage.planes import LEASES
 from kvstore.storage.protocol import Record
 
 SWEEP = b"!"
+IMPORT_KEY = home_key(0) + b"import"  # in the LEASES plane, for etcd_import.py; no lease has the id 0
 HOME_BYTES = KEYSPACE_PREFIX_BYTES + len(home_key(1))
-_KEY_LEASE = struct.Struct(">QQ")
+_KEY_LEASE = struct.Struct(">qQ")
 
 
 class Lease(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=True):
@@ -60,7 +61,7 @@ def is_lease_key(stored: bytes) -> bool:
 
 
 def lease_id(timer_key: bytes) -> int:
-    return int(timer_key[HOME_BYTES - 17 : HOME_BYTES - 1], 16)
+    return int.from_bytes(bytes.fromhex(timer_key[HOME_BYTES - 17 : HOME_BYTES - 1].decode()), "big", signed=True)
 
 
 def entry_key(home: bytes, key: bytes) -> bytes:
