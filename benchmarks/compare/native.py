@@ -35,6 +35,7 @@ class Told:
     p50: float
     p99: float
     p999: float
+    data_bytes: int = 0  # of all response bodies; only h2load reports it
 
 
 def installed(name: str) -> bool:
@@ -104,7 +105,8 @@ def read_h2load(output: str, log: str, *, seconds: float) -> Told:
     latencies = Histogram()
     latencies.record_all(int(line.rsplit("\t", 1)[1]) * 1_000 for line in log.splitlines())
     p50, p99, p999 = percentiles(latencies)
-    return Told(operations=succeeded, seconds=seconds, errors=sum(bad), p50=p50, p99=p99, p999=p999)
+    size = int(data[1]) if (data := re.search(r"\((\d+)\) data", output)) else 0
+    return Told(operations=succeeded, seconds=seconds, errors=sum(bad), p50=p50, p99=p99, p999=p999, data_bytes=size)
 
 
 # -- redis-benchmark

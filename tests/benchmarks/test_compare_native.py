@@ -10,6 +10,7 @@ H2LOAD = """\
 finished in 2.00s, 25618.50 req/s, 1.63MB/s
 requests: 51237 total, 51237 started, 51237 done, 51230 succeeded, 4 failed, 2 errored, 1 timeout
 status codes: 51237 2xx, 0 3xx, 0 4xx, 0 5xx
+traffic: 3.26MB (3418357) total, 200.14KB (204948) headers (space savings 93.85%), 1.71MB (1793050) data
 """
 REDIS = """\
 ====== SET ======
@@ -40,6 +41,7 @@ def test_h2load() -> None:
     log = "".join(f"1795531281283338\t200\t{1_000 + at}\n" for at in range(1_000))
     told = read_h2load(H2LOAD, log, seconds=2)
     assert (told.operations, told.seconds, told.errors) == (51_230, 2, 7)
+    assert told.data_bytes == 1_793_050
     assert told.p50 == pytest.approx(1.5, rel=0.01)
     assert told.p99 == pytest.approx(1.99, rel=0.01)
     assert told.p999 == pytest.approx(1.999, rel=0.01)

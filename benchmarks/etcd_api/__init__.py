@@ -1,0 +1,1 @@
+"""Benchmarks of the etcd API, beside etcd. `move` and `idle` are commands of their own."""
