@@ -1,0 +1,74 @@
+"""One listener's RPCs, and the step that both transports take before a handler: authenticate and select the keyspace.
+
+Invariant: the listener and the credentials alone select the keyspace. Nothing in a request message can name one.
+Invariant: unless a method is public, its handler runs only for a caller with a grant on that keyspace.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+
+from kvstore.api.etcd import cluster, errors, unsupported
+from kvstore.api.etcd.auth import Auth
+from kvstore.api.etcd.directory import Directory
+from kvstore.api.etcd.maintenance import Maintenance
+from kvstore.api.etcd.rpc import Call, Method
+from kvstore.api.identity import identify
+from kvstore.base.errors import KVError
+from kvstore.router.router import ShardRouter
+from kvstore.service.authenticator import Authenticator
+from kvstore.service.protocol import DataService, TenantActions
+
+REQUEST_TIMEOUT_MS = 7_000  # etcd's, with its default election timeout
+
+
+class Endpoint:
+    def __init__(
+        self,
+        keyspace: str,
+        data_methods: Iterable[Method],
+        *,
+        fixed: bool,
+        service: DataService,
+        router: ShardRouter,
+        authenticator: Authenticator,
+        tenants: TenantActions,
+        cluster_id: str,
+        node_name: str,
+        client_urls: cluster.ClientUrls,
+        disk_full: Callable[[], bool],
+    ) -> None:
+        """Unless `fixed`, the listener's `keyspace` is only for callers without grants, such as root."""
+        directory = Directory(router, authenticator.policy, cluster_id, node_name)
+        self.keyspace = keyspace
+        self.maintenance = Maintenance(directory, router, tenants, disk_full)
+        self._service = service
+        self._authenticator = authenticator
+        self._auth = Auth(authenticator, directory, keyspace, fixed=fixed)
+        methods = (
+            *data_methods,
+            *cluster.methods(directory, client_urls),
+            *self.maintenance.methods(),
+            *self._auth.methods(),
+            *unsupported.methods(),
+        )
+        self.methods = {method.path: method for method in methods}
+
+    def call(
+        self, method: Method, token: str, transport: asyncio.BaseTransport | None, *, require_leader: bool = False
+    ) -> Call:
+        """`token` may be empty or start with "Bearer ". `transport` has the client certificate. Raises RpcError."""
+        if token and token[:7].lower() != "bearer ":
+            token = f"Bearer {token}"
+        caller = identify(self._authenticator, {"Authorization": token}, transport)
+        try:
+            keyspace = (self._auth.admit_public if method.public else self._auth.admit)(caller, method.path)
+        except KVError as error:
+            raise errors.rpc_error(error) from None
+        if require_leader and not method.public and not keyspace.has_leader():
+            raise errors.NO_LEADER()
+        service = self._service.acting_for(caller)
+        return Call(
+            service, caller, keyspace.name, keyspace.header, keyspace.has_leader, REQUEST_TIMEOUT_MS, require_leader
+        )

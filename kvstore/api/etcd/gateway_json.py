@@ -1,0 +1,186 @@
+"""Converts between messages and the JSON of etcd's gateway.
+
+protobuf's `json_format` does not fit. It drops invalid base64 characters, and it ignores unknown enum names whenever it
+ignores unknown fields, so a misspelt comparison would become EQUAL. It also cannot pause within a large response.
+
+Invariant: any input gives a message or an RpcError, after a bounded amount of work.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import binascii
+import json
+import re
+from collections.abc import Iterator
+from functools import cache
+from typing import Any
+
+import orjson
+
+from kvstore.api.etcd import errors
+from kvstore.api.etcd.rpc import Message, RpcError, Status
+
+DEPTH_MAX = 100  # the limit of protobuf's binary parser
+VALUES_MAX = 50_000  # in one request
+MESSAGES_PER_STEP = 500  # encoded between two turns of the event loop
+
+_INTEGER = re.compile(r"-?[0-9]{1,20}")
+_STRUCTURE = re.compile(rb'["{}\\]')
+_DECODER = json.JSONDecoder()
+
+
+def _malformed(problem: str) -> RpcError:
+    return RpcError(Status.INVALID_ARGUMENT, f"kvstore: malformed JSON request: {problem}")
+
+
+def decode(kind: Message, data: bytes) -> Message:
+    """Like etcd, accept an empty body, and ignore nulls, unknown fields and anything after the first value."""
+    if sum(map(data.count, (b",", b"{", b"["))) > VALUES_MAX:
+        raise errors.TOO_LARGE()
+    try:
+        document, _ = _DECODER.raw_decode(data.decode("utf-8-sig", "replace").strip() or "{}")
+    except (ValueError, RecursionError) as error:
+        raise _malformed(str(error)) from None
+    message = kind()
+    _fill(message, document, 0)
+    return message
+
+
+@cache
+def _fields(descriptor: Any) -> dict[str, Any]:
+    return {name: field for field in descriptor.fields for name in (field.name, field.json_name)}
+
+
+def _fill(message: Message, document: object, depth: int) -> None:
+    if document is None:
+        return
+    if not isinstance(document, dict):
+        raise _malformed(f"{message.DESCRIPTOR.name} must be an object")
+    if depth > DEPTH_MAX:
+        raise _malformed("it is nested too deeply")
+    message.SetInParent()
+    fields = _fields(message.DESCRIPTOR)
+    for name, value in document.items():
+        if value is not None and name in fields:
+            try:
+                _set(message, fields[name], value, depth + 1)
+            except (TypeError, ValueError, OverflowError) as error:
+                raise _malformed(f"{name}: {str(error)[:100]}") from None
+
+
+def _set(message: Message, field: Any, value: object, depth: int) -> None:
+    if not field.is_repeated:
+        if field.message_type:
+            _fill(getattr(message, field.name), value, depth)
+        else:
+            setattr(message, field.name, _parse_scalar(field, value))
+    elif not isinstance(value, list):
+        raise TypeError("expected an array")
+    elif field.message_type:
+        for item in value:
+            _fill(getattr(message, field.name).add(), item, depth)
+    else:
+        getattr(message, field.name).extend([_parse_scalar(field, item) for item in value])
+
+
+def _parse_scalar(field: Any, value: object) -> object:
+    match field.type, value:
+        case field.TYPE_BYTES, str(text):
+            try:
+                return binascii.a2b_base64(text.replace("\n", "").replace("\r", ""), strict_mode=True)
+            except ValueError:
+                raise ValueError("illegal base64 data") from None
+        case field.TYPE_BYTES, list(numbers):
+            return bytes(numbers)
+        case (field.TYPE_BOOL, bool()) | (field.TYPE_STRING, str()):
+            return value
+        case field.TYPE_ENUM, str(name):
+            for known in field.enum_type.values:
+                if known.name == name:
+                    return known.number
+            raise ValueError(f"expected one of {', '.join(known.name for known in field.enum_type.values)}")
+        case field.TYPE_INT64 | field.TYPE_UINT64, str(text) if _INTEGER.fullmatch(text):
+            return int(text)
+        case field.TYPE_INT64 | field.TYPE_UINT64 | field.TYPE_ENUM, int() if not isinstance(value, bool):
+            return value
+    raise TypeError("the value has the wrong type")
+
+
+async def encode(message: Message) -> bytearray:
+    """Zeros are omitted, 64-bit integers are strings and bytes are base64."""
+    output = bytearray()
+    for count, _ in enumerate(_write(message, output), 1):
+        if count % MESSAGES_PER_STEP == 0:
+            await asyncio.sleep(0)
+    return output
+
+
+def _write(message: Message, output: bytearray) -> Iterator[None]:
+    """Yields after each element of an array."""
+    output += b"{"
+    for number, (field, value) in enumerate(message.ListFields()):
+        output += b'%b"%b":' % (b"," if number else b"", field.name.encode())
+        if field.is_repeated:
+            for index, item in enumerate(value):
+                output += b"," if index else b"["
+                if field.message_type:
+                    yield from _write(item, output)
+                else:
+                    output += _format_scalar(field, item)
+                yield
+            output += b"]"
+        elif field.message_type:
+            yield from _write(value, output)
+        else:
+            output += _format_scalar(field, value)
+    output += b"}"
+
+
+def _format_scalar(field: Any, value: object) -> bytes:
+    if isinstance(value, bytes):
+        return b'"%b"' % binascii.b2a_base64(value, newline=False)
+    if field.enum_type:
+        value = field.enum_type.values_by_number[value].name
+    return b'"%d"' % value if type(value) is int else orjson.dumps(value)
+
+
+class Splitter:
+    """Divides a byte stream into JSON objects, which need no separator. It scans each byte once."""
+
+    def __init__(self, bytes_max: int) -> None:
+        self._bytes_max = bytes_max
+        self._buffer = bytearray()
+        self._scanned = 0
+        self._depth = 0
+        self._in_string = False
+
+    def feed(self, data: bytes) -> None:
+        self._buffer += data
+
+    def take(self) -> bytes | None:
+        """The next complete object. Raises RpcError."""
+        if not self._depth:
+            self._buffer = self._buffer.lstrip()
+            if self._buffer[:1] not in (b"", b"{"):
+                raise _malformed("a stream must consist of objects")
+        while found := _STRUCTURE.search(self._buffer, self._scanned, self._bytes_max):
+            self._scanned = end = found.end()
+            if found[0] == b"\\":
+                self._scanned += 1
+            elif found[0] == b'"':
+                self._in_string = not self._in_string
+            elif not self._in_string:
+                self._depth += 1 if found[0] == b"{" else -1
+                if not self._depth:
+                    complete, self._buffer, self._scanned = bytes(self._buffer[:end]), self._buffer[end:], 0
+                    return complete
+        if len(self._buffer) > self._bytes_max:
+            raise errors.TOO_LARGE()
+        self._scanned = max(self._scanned, len(self._buffer))
+        return None
+
+    def finish(self) -> None:
+        """Raises RpcError if the stream ended within an object."""
+        if self._depth:
+            raise _malformed("unexpected EOF")

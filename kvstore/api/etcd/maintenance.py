@@ -1,0 +1,96 @@
+"""Status, Alarm and the health checks. Alarms are computed on request, so they end with their cause."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from kvstore.api.etcd import errors
+from kvstore.api.etcd import messages as pb
+from kvstore.api.etcd.directory import RAFT_TERM, Directory
+from kvstore.api.etcd.rpc import Call, Message, Method, RpcError, Status, Stream
+from kvstore.base.errors import KVError
+from kvstore.base.etcd_operations import Describe, Described
+from kvstore.base.operations import Failure
+from kvstore.router.router import ShardRouter
+from kvstore.service.protocol import TenantActions
+
+SERVER_VERSION = "3.5.21"  # Kubernetes sends watch progress requests from 3.5.13 on
+CLUSTER_VERSION = "3.5.0"
+HEALTH_TIMEOUT_MS = 1_000
+
+
+class Maintenance:
+    def __init__(
+        self, directory: Directory, router: ShardRouter, tenants: TenantActions, disk_full: Callable[[], bool]
+    ) -> None:
+        self._directory = directory
+        self._router = router
+        self._tenants = tenants
+        self._disk_full = disk_full
+
+    def methods(self) -> list[Method]:
+        return [
+            Method("/etcdserverpb.Maintenance/Status", ("maintenance/status",), pb.StatusRequest, self._status),
+            Method("/etcdserverpb.Maintenance/Alarm", ("maintenance/alarm",), pb.AlarmRequest, self._alarm),
+            Method("/grpc.health.v1.Health/Check", (), pb.HealthCheckRequest, _check_health, public=True),
+            Method("/grpc.health.v1.Health/Watch", (), pb.HealthCheckRequest, streaming=_watch_health, public=True),
+        ]
+
+    def out_of_space(self, keyspace: str) -> bool:
+        number = self._directory.get(keyspace).number
+        if number and 0 < (usage := self._tenants.describe(number))["quota_bytes"] <= usage["used_bytes"]:
+            return True
+        return self._disk_full()
+
+    async def read_problem(self, keyspace: str) -> str:
+        """Why a linearizable read fails, or "". Probes have no credentials, so it bypasses the gate."""
+        try:
+            if not self._directory.require(keyspace).has_leader():
+                return "RAFT NO LEADER"
+            (result,), _, _ = await self._router.query(keyspace, [Describe(0)], timeout_ms=HEALTH_TIMEOUT_MS)
+        except (KVError, RpcError):
+            return "RANGE ERROR"
+        return "RANGE ERROR" if isinstance(result, Failure) else ""
+
+    async def _status(self, call: Call, _: Message) -> Message:
+        response = pb.StatusResponse(header=call.header(0), version=SERVER_VERSION, raftTerm=RAFT_TERM)
+        if call.has_leader():
+            (result,), _, _ = await call.service.query(call.keyspace, [Describe(0)], timeout_ms=call.timeout_ms)
+            if isinstance(result, Failure):
+                raise errors.rpc_error(result)
+            assert isinstance(result, Described)
+            response.header.revision = result.revision
+            response.dbSize = response.dbSizeInUse = result.data_bytes + result.history_bytes
+            response.raftIndex = response.raftAppliedIndex = result.applied_index
+        if leader := self._directory.get(call.keyspace).leader():
+            response.leader = self._directory.member_id(leader)
+        else:
+            response.errors.append(errors.NO_LEADER.message)
+        if self.out_of_space(call.keyspace):
+            response.errors.append(f"memberID:{response.header.member_id} alarm:NOSPACE ")
+        return response
+
+    async def _alarm(self, call: Call, request: Message) -> Message:
+        """DEACTIVATE succeeds without effect, so that scripts that compact and then disarm keep working."""
+        if request.action not in (pb.AlarmRequest.GET, pb.AlarmRequest.DEACTIVATE):
+            hint = "use `kvctl keyspaces set NAME --suspend`"
+            raise RpcError(Status.UNIMPLEMENTED, f"kvstore: raising an alarm is not supported; {hint}")
+        response = pb.AlarmResponse(header=call.header(0))
+        listed = request.action == pb.AlarmRequest.GET and request.alarm != pb.AlarmMember.CORRUPT
+        if listed and self.out_of_space(call.keyspace):
+            response.alarms.add(memberID=response.header.member_id, alarm=pb.AlarmMember.NOSPACE)
+        return response
+
+
+async def _check_health(_: Call, request: Message) -> Message:
+    """As in etcd, gRPC health reports only that the process is serving."""
+    if request.service:
+        raise RpcError(Status.NOT_FOUND, "unknown service")
+    return pb.HealthCheckResponse(status="SERVING")
+
+
+async def _watch_health(_: Call, stream: Stream) -> None:
+    if (request := await stream.receive()) is not None:
+        stream.send(pb.HealthCheckResponse(status="SERVICE_UNKNOWN" if request.service else "SERVING"))
+        await asyncio.Event().wait()  # until the client leaves or the node stops
