@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from kvstore.base.errors import DamagedRecord
 from kvstore.base.shards import ShardDescriptor
+from kvstore.base.versions import SINCE, Feature
 from kvstore.host import ranges
 from kvstore.host.core import HostCore
 from kvstore.host.merge_apply import MergeApply
@@ -104,6 +105,7 @@ class Lifecycle:
         )
         image = state.image()
         if etcd is not None:
+            environment.cluster_version.learn(SINCE[Feature.HISTORY])  # 0.2 cannot read this image
             meta = replace(decode_meta(image.meta), revision=1, settings=etcd, history=History.empty(descriptor, 1))
             image = replace(image, meta=encode_meta(meta))
         environment.state_store.create_shard(descriptor.id, image, lambda: environment.log_store.submit([write], done))
