@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from kvstore.base import operations as ops
 from kvstore.base.errors import Code
 from kvstore.base.etcd_operations import EtcdMutation
+from kvstore.base.import_operations import Import
 from kvstore.base.lease_operations import LeaseMutation
 from kvstore.base.limits import KEY_BYTES_MAX, LONG_KEY_BYTES_MAX
 from kvstore.base.operations import Batch, DeleteRange, Get, Mutation, Put, ReadChanges, ReadOperation, Restore, Scan
@@ -21,7 +22,7 @@ from kvstore.replica.environment import Environment
 from kvstore.replica.requests import refusal
 from kvstore.state.shard import ShardState
 
-_NEED_ACTIVATION = (ops.TimedPut, ops.TimedCas, ops.TimedRestore, ops.Incr, ops.SetTtl, ops.Txn, *TWO_PHASE)
+_NEED_ACTIVATION = (ops.TimedPut, ops.TimedCas, ops.TimedRestore, ops.Incr, ops.SetTtl, ops.Txn, Import, *TWO_PHASE)
 
 
 def check_features(

@@ -38,6 +38,7 @@ from kvstore.backup.frames import (
     encode_leases,
 )
 from kvstore.base.errors import DamagedRecord, Invalid, NotFound, TooLarge
+from kvstore.base.import_operations import Import, ImportStep
 from kvstore.base.limits import (
     LONG_KEY_BYTES_MAX,
     MIB,
@@ -67,6 +68,7 @@ class RestoreBody(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     ttls_ms: list[int] | None = None  # one per record; 0 = no TTL
     leases: list[int] | None = None  # one per record; 0 = none
     grants: Annotated[list[LeaseGrant], msgspec.Meta(max_length=RESTORE_RECORDS_MAX)] = []
+    step: ImportStep | None = None  # of an import from etcd
 
 
 _bodies = msgspec.msgpack.Decoder(RestoreBody)
@@ -181,6 +183,10 @@ class BackupEndpoint:
         operation = Restore(0, given.key, given.revision, given.records)
         if given.ttls_ms is not None:
             operation = TimedRestore(0, given.key, given.revision, given.records, given.ttls_ms)
+        if given.step is not None:
+            if given.ttls_ms or given.leases or given.grants:
+                raise Invalid("an import step carries its own leases, and takes no TTLs")
+            operation = Import(0, given.key, given.revision, given.records, given.step)
         check_restore(operation, self._limits.for_keyspace(etcd=self._service.is_etcd(keyspace)))
         lease_steps = plan_leases(given.records, given.leases, given.grants)
         service = self._service.acting_for(caller_of(request))
