@@ -165,13 +165,8 @@ class _Gateway:
             status = translated.status
             raise translated from None
         finally:
-            self._metrics.count_http(
-                method="POST",
-                route=f"/v3/{method.routes[0]}",
-                status=200 if status is Status.OK else _HTTP_STATUS.get(status, 500),
-                code=status.name,
-                seconds=None if method.streaming else time.perf_counter() - started,
-            )
+            seconds = None if method.streaming else time.perf_counter() - started
+            self._metrics.count_etcd(method.path.rpartition("/")[2], status.name, seconds)
 
     def _translate(self, error: Exception, method: Method) -> RpcError:
         match error:

@@ -52,6 +52,12 @@ def _fields(descriptor: Any) -> dict[str, Any]:
     return {name: field for field in descriptor.fields for name in (field.name, field.json_name)}
 
 
+@cache
+def _is_repeated(field: Any) -> bool:
+    """Old versions of protobuf lack `is_repeated`, and new ones lack `label`."""
+    return isinstance(field.default_value, list)
+
+
 def _fill(message: Message, document: object, depth: int) -> None:
     if document is None:
         return
@@ -70,7 +76,7 @@ def _fill(message: Message, document: object, depth: int) -> None:
 
 
 def _set(message: Message, field: Any, value: object, depth: int) -> None:
-    if not field.is_repeated:
+    if not _is_repeated(field):
         if field.message_type:
             _fill(getattr(message, field.name), value, depth)
         else:
@@ -121,7 +127,7 @@ def _write(message: Message, output: bytearray) -> Iterator[None]:
     output += b"{"
     for number, (field, value) in enumerate(message.ListFields()):
         output += b'%b"%b":' % (b"," if number else b"", field.name.encode())
-        if field.is_repeated:
+        if _is_repeated(field):
             for index, item in enumerate(value):
                 output += b"," if index else b"["
                 if field.message_type:
