@@ -20,7 +20,7 @@ from kvstore.service.watch.deltas import for_stream, next_page
 from kvstore.service.watch.feed import Feed
 from kvstore.service.watch.source import Source
 from kvstore.service.watch.tasks import Tasks, retrying
-from kvstore.service.watch.watcher import Watcher
+from kvstore.service.watch.watcher import RevisionWatch, Watcher
 
 WORKERS_MAX = 4
 LISTING_PIECES_MAX = POSITION_PIECES_MAX // 4  # each page may add a piece, and catching up joins them again
@@ -77,11 +77,12 @@ class CatchUp:
         elif missing:
             route = source.route(next((start for start, _ in missing if start >= watcher.cursor), missing[0][0]))
             watcher.cursor = route.end
+            divide = not isinstance(watcher.request, RevisionWatch)
             deltas = await source.changes(route, position, previous=previous)
-            self._send(watcher, next_page(position, deltas, previous=previous))
+            self._send(watcher, next_page(position, deltas, previous=previous, divide=divide))
             # No await separates this from joining, so a watcher can reach the frontier of busy shards.
             deltas = source.recent(position, position.start, position.end)
-            self._send(watcher, next_page(position, deltas, previous=previous))
+            self._send(watcher, next_page(position, deltas, previous=previous, divide=divide))
 
     def _send(self, watcher: Watcher, deltas: list[Delta], *, progress: bool = False) -> None:
         if deltas and watcher.is_ready():

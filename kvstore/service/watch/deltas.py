@@ -58,8 +58,11 @@ def between(changes: list[Change], start: bytes, end: bytes) -> list[Change]:
     return [one for one in changes if start <= one.key and (one.key < end or not end)]
 
 
-def next_page(position: Position, deltas: Iterable[Delta], *, previous: bool) -> list[Delta]:
-    """What the deltas add to the position, up to the size of one frame. The position is not modified."""
+def next_page(position: Position, deltas: Iterable[Delta], *, previous: bool, divide: bool = True) -> list[Delta]:
+    """What the deltas add to the position, up to the size of one frame. The position is not modified.
+
+    Without `divide`, the page has whole revisions. It still fits in a response, as a history block does.
+    """
     position = position.copy()
     page: list[Delta] = []
     size = 0
@@ -71,7 +74,7 @@ def next_page(position: Position, deltas: Iterable[Delta], *, previous: bool) ->
             last = changes[count - 1]
             if size >= PAGE_BYTES and last.revision != change.revision:
                 return [*page, Delta(part.start, part.end, part.after, last.revision, changes[:count])]
-            if size >= FRAME_BYTES_MAX:
+            if divide and size >= FRAME_BYTES_MAX:
                 if whole := [one for one in changes[:count] if one.revision < last.revision]:
                     return [*page, Delta(part.start, part.end, part.after, last.revision - 1, whole)]
                 return page or [Delta(part.start, key_after(last.key), part.after, last.revision, changes[:count])]

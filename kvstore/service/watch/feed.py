@@ -73,6 +73,7 @@ class Feed:
         if not watcher.is_ready() or any(one[2] == UNLISTED for one in pieces) or self.missing(watcher.position):
             return False
         self.groups[_key_of(watcher)].watchers[watcher] = True
+        watcher.frontier = self.frontier
         watcher.send(_progress(pieces), True)
         return True
 
@@ -144,7 +145,7 @@ class Feed:
                 watcher.send(data, progress)
                 sent += 1
             else:
-                group.watchers[watcher] = False
+                group.watchers[watcher], watcher.frontier = False, None
                 for start, end, revision in reached.within(group.start, group.end):
                     watcher.position.advance(start, end, revision)
                 self._on_behind(watcher)

@@ -28,7 +28,7 @@ from kvstore.service.watch.keyspace import KeyspaceWatches
 from kvstore.service.watch.source import Source
 from kvstore.service.watch.tail import Tail
 from kvstore.service.watch.tasks import Tasks
-from kvstore.service.watch.watcher import Sink, Watcher
+from kvstore.service.watch.watcher import RevisionWatch, Sink, Watcher
 
 logger = logging.getLogger(__name__)
 
@@ -111,7 +111,8 @@ class WatchHub:
         request = watcher.request
         try:
             number = await self._router.keyspace_number(request.keyspace)
-            self._gate.admit(number, [Scan(0, request.start, request.end)], write=False, caller=watcher.caller)
+            if not isinstance(request, RevisionWatch):  # whose caller's read was charged
+                self._gate.admit(number, [Scan(0, request.start, request.end)], write=False, caller=watcher.caller)
             keyspace = self._keyspace(number)
             if keyspace.weight + watcher.weight > KEYSPACE_WATCHES_MAX:
                 message = f"a node serves at most {KEYSPACE_WATCHES_MAX:,} watches of one keyspace"

@@ -21,7 +21,7 @@ from kvstore.service.watch.feed import Feed
 from kvstore.service.watch.follower import Followers
 from kvstore.service.watch.source import Source
 from kvstore.service.watch.tasks import Tasks, retrying
-from kvstore.service.watch.watcher import Watcher
+from kvstore.service.watch.watcher import RevisionWatch, Watcher
 
 SHARDS_AT_ONCE = 16  # per opening watch
 OPENING_MAX = 64  # watches that read their revisions at the same time
@@ -52,6 +52,19 @@ class KeyspaceWatches:
         self.weight += watcher.weight
         self.feed.add(watcher)
         request = watcher.request
+        if isinstance(request, RevisionWatch):
+            self._source.tail.observe(self._source.route(b"").id)
+            self.feed.begin(b"", b"", request.current)
+            self.followers.follow(b"", b"")
+            watcher.position.advance(request.start, request.end, request.after)
+        else:
+            await self._find_position(watcher, seconds)
+        watcher.sink.on_open(request.id, encode_token(self._origin, watcher.position))
+        if not self.feed.join(watcher):
+            self._on_behind(watcher)
+
+    async def _find_position(self, watcher: Watcher, seconds: float) -> None:
+        request = watcher.request
         current = watcher.position.copy()
         if request.resume is not None:
             watcher.position = resumed_position(request.resume, self._origin, request.start, request.end)
@@ -60,9 +73,6 @@ class KeyspaceWatches:
         await retrying(partial(self._read_revisions, watcher.position, current), seconds)
         if request.resume is None and not request.initial:
             watcher.position = current
-        watcher.sink.on_open(request.id, encode_token(self._origin, watcher.position))
-        if not self.feed.join(watcher):
-            self._on_behind(watcher)
 
     def _on_behind(self, watcher: Watcher) -> None:
         self._metrics.watch_catchups += 1

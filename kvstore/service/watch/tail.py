@@ -150,7 +150,8 @@ class Tail:
         position = Position(operation.pieces, operation.end)
         # The page is clipped to the position, which is the range that the caller was authorized for.
         deltas = self.recent.after(state.descriptor.keyspace, position, *user_bounds(state.descriptor))
-        page = next_page(position, deltas, previous=operation.previous)
+        etcd = state.settings is not None and state.settings.etcd  # the caller's frontier must stay one revision
+        page = next_page(position, deltas, previous=operation.previous, divide=not etcd)
         if not page:
             return None
         return Results(frame.id, 0, [ChangePage(page, True, *user_bounds(state.descriptor), state.revision)])

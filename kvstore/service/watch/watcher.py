@@ -16,6 +16,16 @@ from kvstore.service.authenticator import Caller
 WEIGHT_BYTES = 4_096  # a watch counts once more towards the limits for this much of bounds and token
 
 
+class RevisionWatch(Watch, gc=False):
+    """A watch of an etcd keyspace, whose position is one revision. No frame divides a revision.
+
+    It is not part of the wire protocol. Its caller has just read the keyspace, so opening it reads nothing.
+    """
+
+    after: int = 0  # the last revision that is not wanted
+    current: int = 0  # a recent revision of the keyspace, at least `after`
+
+
 class Sink(Protocol):
     """Receives the output of watches. Its methods must not call back into a watcher."""
 
@@ -29,7 +39,8 @@ class Sink(Protocol):
 
 class Watcher:
     __slots__ = (
-        "caller", "closed", "credit", "cursor", "on_close", "on_ready", "position", "request", "sink", "weight",
+        "caller", "closed", "credit", "cursor", "frontier", "on_close", "on_ready", "position", "request", "sink",
+        "weight",
     )  # fmt: skip
 
     def __init__(self, request: Watch, caller: Caller, sink: Sink, on_close: Callable[[Watcher], None]) -> None:
@@ -39,6 +50,7 @@ class Watcher:
         self.credit = request.credit
         self.weight = 1 + (len(request.start) + len(request.end) + len(request.resume or "")) // WEIGHT_BYTES
         self.position = Position([(request.start, UNLISTED)], request.end)  # not updated while the watcher is live
+        self.frontier: Position | None = None  # its feed's, while it is live
         self.cursor = b""  # where catching up continues, so that shards take turns
         self.closed = False
         self.on_close = on_close
@@ -60,7 +72,7 @@ class Watcher:
     def close(self, error: KVError | None = None) -> None:
         """End the watch, and pass the error, if any, to its sink."""
         if not self.closed:
-            self.closed = True
+            self.closed, self.frontier = True, None
             self.on_close(self)
             if error is not None:
                 self.sink.on_end(self.request.id, error)

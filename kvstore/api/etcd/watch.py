@@ -1,0 +1,280 @@
+"""etcd's Watch service: the requests of a stream, and what happens when one of its watches fails.
+
+Every request starts a linearizable read of the current revision. The reads overlap, and the batcher combines them.
+
+Invariant: creations and cancellations are answered in the order of their requests, which is how clients match them.
+Invariant: a progress response has a revision that every watch of the stream has reached, and no earlier response
+           exceeds. Clients resume all their watches from it.
+Invariant: a watch leaves the stream in the same step in which its `canceled` response is sent.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from kvstore.api.etcd import errors
+from kvstore.api.etcd import messages as pb
+from kvstore.api.etcd.batcher import Batcher
+from kvstore.api.etcd.rpc import Call, Message, Method, RpcError, Status, Stream
+from kvstore.api.etcd.watch_events import Frames
+from kvstore.api.etcd.watch_sink import EtcdWatch
+from kvstore.base.errors import Compacted, KVError, Overloaded, Retry, Unauthenticated
+from kvstore.base.etcd_operations import Describe, Described
+from kvstore.base.limits import LONG_KEY_BYTES_MAX
+from kvstore.base.operations import ReadChanges, ReadOperation
+from kvstore.base.position import UNLISTED
+from kvstore.service.watch.hub import STOPPING
+from kvstore.service.watch.tasks import Tasks
+
+STREAM_WATCHES_MAX = 20_000
+REQUESTS_MAX = 64  # unanswered requests of a stream; further ones wait in the transport
+PROGRESS_REQUESTS_MAX = 1_024  # beyond this many, waiting progress requests share responses
+PROGRESS_POLL_SECONDS_MIN = 0.001
+PROGRESS_POLL_SECONDS_MAX = 0.05
+RETRY_SECONDS = 0.1
+LEADER_CHECK_SECONDS = 1.0
+LEADERLESS_CHECKS_MAX = 4  # longer than an election, which clients should not notice
+NO_WATCH = -1
+
+EMPTY_RANGE = "mvcc: watcher range is empty"
+DUPLICATE_ID = "mvcc: duplicate watch ID provided on the WatchStream"
+
+_Answer = Callable[[], Awaitable[None]]
+
+
+def methods(batcher: Batcher) -> list[Method]:
+    frames = Frames()
+
+    async def watch(call: Call, stream: Stream) -> None:
+        await WatchStream(call, stream, batcher, frames).run()
+
+    return [Method("/etcdserverpb.Watch/Watch", ("watch",), pb.WatchRequest, streaming=watch)]
+
+
+class WatchStream:
+    """Implements `watch_sink.Owner`."""
+
+    def __init__(self, call: Call, stream: Stream, batcher: Batcher, frames: Frames) -> None:
+        self.frames = frames
+        self._call = call
+        self._stream = stream
+        self._batcher = batcher
+        self._failed: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
+        self._tasks = Tasks(self._fail)
+        self._answers: asyncio.Queue[_Answer] = asyncio.Queue(REQUESTS_MAX)
+        self._watches: dict[int, EtcdWatch] = {}
+        self._next_id = 0
+        self._revision = 0  # the highest in any response
+        # Each of these has a task while it is not empty.
+        self._blocked: dict[int, None] = {}  # the watches that wait for room
+        self._interrupted: list[EtcdWatch] = []
+        self._progress: deque[int] = deque(maxlen=PROGRESS_REQUESTS_MAX)  # the revision at each request
+
+    async def run(self) -> None:
+        """Serve until an error or cancellation. Watches continue after the client has finished sending."""
+        if self._call.require_leader:
+            if not self._call.has_leader():
+                raise errors.NO_LEADER()
+            self._tasks.spawn(self._check_leader())
+        self._tasks.spawn(self._receive())
+        self._tasks.spawn(self._answer())
+        try:
+            raise await self._failed
+        finally:
+            while self._watches:
+                self._watches.popitem()[1].close()
+            await self._tasks.close()
+
+    def _fail(self, error: BaseException) -> None:
+        if not self._failed.done():
+            self._failed.set_result(error)
+
+    async def _check_leader(self) -> None:
+        missed = 0
+        while missed < LEADERLESS_CHECKS_MAX:
+            await asyncio.sleep(LEADER_CHECK_SECONDS)
+            missed = 0 if self._call.has_leader() else missed + 1
+        raise errors.NO_LEADER()
+
+    # -- requests
+
+    async def _receive(self) -> None:
+        while (request := await self._stream.receive()) is not None:
+            match request.WhichOneof("request_union"):
+                case "create_request":
+                    answer = partial(self._create, EtcdWatch(self, request.create_request))
+                case "cancel_request":
+                    answer = partial(self._cancel, request.cancel_request.watch_id)
+                case "progress_request":
+                    answer = partial(self._request_progress)
+                case _:
+                    continue  # as in etcd, so that newer clients keep their stream
+            read = self._batcher.read(self._call, Describe(0))
+            read.add_done_callback(lambda done: done.cancelled() or done.exception())  # it may never be awaited
+            await self._answers.put(partial(answer, read))
+
+    async def _answer(self) -> None:
+        while True:
+            answer = await self._answers.get()
+            await self._stream.drain()
+            await answer()
+
+    async def _result(self, read: Awaitable[Any], operation: ReadOperation) -> Any:
+        """The read's result. It is repeated while the keyspace has no leader or is overloaded."""
+        while True:
+            try:
+                return await read
+            except RpcError as error:
+                temporary = error.status in (Status.UNAVAILABLE, Status.RESOURCE_EXHAUSTED)
+                if not temporary or error.message == errors.STOPPED.message:
+                    raise
+            await asyncio.sleep(RETRY_SECONDS)
+            read = self._batcher.read(self._call, operation)
+
+    async def _create(self, watch: EtcdWatch, read: Awaitable[Described]) -> None:
+        now: Described = await self._result(read, Describe(0))
+        revision = max(now.revision, self._revision)
+        watch.begin(revision)
+        compacted = watch.first < now.compacted  # recent changes in memory would hide this
+        try:
+            if not (reason := self._refusal(watch)) and not compacted:
+                watch.open(self._call)
+        except KVError as error:
+            if fatal := _stream_error(error):
+                raise fatal from None
+            reason = _reason(errors.rpc_error(error))
+        if reason:
+            self.send(pb.WatchResponse(watch_id=NO_WATCH, created=True, canceled=True, cancel_reason=reason), revision)
+            return
+        if not watch.id:
+            while self._next_id in self._watches:
+                self._next_id += 1
+            watch.id, self._next_id = self._next_id, self._next_id + 1
+        self._watches[watch.id] = watch
+        self.send(pb.WatchResponse(watch_id=watch.id, created=True), revision)
+        if compacted:
+            await self._end_compacted(watch)
+
+    def _refusal(self, watch: EtcdWatch) -> str:
+        """Raises KVError."""
+        if len(watch.start) > LONG_KEY_BYTES_MAX:
+            return f"kvstore: a key has at most {LONG_KEY_BYTES_MAX:,} bytes"
+        if watch.first < 0:
+            return errors.COMPACTED.message
+        if watch.start == watch.end:
+            return EMPTY_RANGE
+        self._call.service.check_range(self._call.keyspace, "read", watch.start, watch.end)
+        if watch.id and watch.id in self._watches:
+            return DUPLICATE_ID
+        if len(self._watches) >= STREAM_WATCHES_MAX:
+            return f"kvstore: a stream has at most {STREAM_WATCHES_MAX:,} watches"
+        return ""
+
+    async def _cancel(self, watch_id: int, read: Awaitable[Described]) -> None:
+        """As in etcd, this needs no leader, and an unknown id gets no response."""
+        if (watch := self._watches.get(watch_id)) is not None:
+            revision = 0
+            if self._call.has_leader():
+                with suppress(RpcError):
+                    revision = (await read).revision
+            self._end(watch, revision)
+
+    async def _request_progress(self, read: Awaitable[Described]) -> None:
+        now: Described = await self._result(read, Describe(0))
+        if not self._progress:
+            self._tasks.spawn(self._report_progress())
+        self._progress.append(now.revision)
+
+    async def _report_progress(self) -> None:
+        """This polls, so that a write costs nothing for the watches that it does not concern."""
+        delay = PROGRESS_POLL_SECONDS_MIN
+        while self._progress:
+            await self._stream.drain()
+            reached = min([watch.reached for watch in self._watches.values()], default=float("inf"))
+            while self._progress and (revision := max(self._progress[0], self._revision)) <= reached:
+                self._progress.popleft()
+                self.send(pb.WatchResponse(watch_id=NO_WATCH), revision)
+            if self._progress:
+                await asyncio.sleep(delay)
+                delay = min(2 * delay, PROGRESS_POLL_SECONDS_MAX)
+
+    # -- output
+
+    def send(self, response: Message, revision: int) -> None:
+        if not self._failed.done():
+            self._revision = max(self._revision, revision)
+            response.header.CopyFrom(self._call.header(revision))
+            self._stream.send(response)
+
+    def has_room(self, watch: EtcdWatch) -> bool:
+        if self._stream.has_room():
+            return True
+        if not self._blocked:
+            self._tasks.spawn(self._resume_blocked())
+        self._blocked[watch.id] = None
+        return False
+
+    async def _resume_blocked(self) -> None:
+        await self._stream.drain()
+        blocked, self._blocked = self._blocked, {}
+        for watch in filter(None, map(self._watches.get, blocked)):
+            watch.resume()
+
+    # -- watches that fail
+
+    def on_end(self, watch: EtcdWatch, error: KVError) -> None:
+        if fatal := _stream_error(error):
+            self._fail(fatal)
+        elif isinstance(error, Compacted):
+            self._tasks.spawn(self._end_compacted(watch))
+        elif error.info.retry == Retry.NEVER or isinstance(error, Overloaded):  # the latter: too many watches
+            self._end(watch, cancel_reason=_reason(errors.rpc_error(error)))
+        else:
+            self._interrupt(watch)
+
+    def _interrupt(self, watch: EtcdWatch) -> None:
+        if not self._interrupted:
+            self._tasks.spawn(self._reopen())
+        self._interrupted.append(watch)
+
+    async def _reopen(self) -> None:
+        await asyncio.sleep(RETRY_SECONDS)
+        interrupted, self._interrupted = self._interrupted, []
+        for watch in interrupted:
+            if self._watches.get(watch.id) is watch:
+                try:
+                    watch.open(self._call)
+                except KVError as error:
+                    self.on_end(watch, error)
+
+    async def _end_compacted(self, watch: EtcdWatch) -> None:
+        operation = ReadChanges(0, watch.start, [(watch.start, UNLISTED)], watch.end)
+        page = await self._result(self._batcher.read(self._call, operation), operation)
+        if watch.reached < page.oldest <= watch.first:  # it starts in the future, and needs nothing that was dropped
+            watch.begin(page.revision)
+            self._interrupt(watch)
+        else:
+            self._end(watch, page.revision, compact_revision=page.oldest)
+
+    def _end(self, watch: EtcdWatch, revision: int = 0, **fields: object) -> None:
+        if self._watches.get(watch.id) is watch:
+            del self._watches[watch.id]
+            watch.close()
+            self.send(pb.WatchResponse(watch_id=watch.id, canceled=True, **fields), max(revision, self._revision))
+
+
+def _stream_error(error: KVError) -> RpcError | None:
+    """The error for the whole stream, if the client has to authenticate again or move to another node."""
+    if error.message == STOPPING:
+        return errors.STOPPED()
+    return errors.rpc_error(error) if isinstance(error, Unauthenticated) else None
+
+
+def _reason(error: RpcError) -> str:
+    """Go's rendering of a gRPC error, which clients compare `cancel_reason` with."""
+    return f"rpc error: code = {error.status.name.title().replace('_', '')} desc = {error.message}"

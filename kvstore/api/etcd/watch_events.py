@@ -1,0 +1,119 @@
+"""Turns the frames of service/watch into etcd's events.
+
+Invariant: a revision's events are in one response, or in consecutive fragments, in the order of their writes.
+Invariant: a response's revision is at least that of its last event, and below that of the next revision with events.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from bisect import bisect_left
+from collections.abc import Iterator
+from itertools import groupby
+from operator import attrgetter
+from typing import NamedTuple
+
+import msgspec
+
+from kvstore.api.etcd import messages as pb
+from kvstore.api.etcd.rpc import Message
+from kvstore.base.limits import MIB
+from kvstore.base.operations import Change, Found
+from kvstore.base.stream import decode_deltas
+
+RESPONSE_BYTES = 2 * MIB  # only a single revision or, with fragments, a single event is larger
+RECORD_BYTES = 64  # an upper bound on an encoded KeyValue, apart from its key and value
+DELETE = 1  # Event.EventType
+
+_REVISION = attrgetter("revision")
+_ORDER = attrgetter("revision", "order")
+
+
+class Options(NamedTuple):
+    puts: bool = True
+    deletes: bool = True
+    previous: bool = False
+    fragment: bool = False
+
+
+class Frame:
+    """The changes of one range up to `revision`, which is 0 if the frame has no deltas."""
+
+    def __init__(self, data: msgspec.Raw) -> None:
+        deltas = decode_deltas(data)
+        self.data = data
+        self.revision = deltas[-1].upto if deltas else 0
+        self._changes = sorted([change for delta in deltas for change in delta.changes], key=_ORDER)
+        self._selection: tuple[int, Options] | None = None
+        self._responses: list[tuple[int, Message]] = []
+
+    def responses(self, first: int, options: Options) -> list[tuple[int, Message]]:
+        """(revision, response) for the events from revision `first` on. Watches share them, and must send copies."""
+        skipped = bisect_left(self._changes, first, key=_REVISION)
+        if self._selection != (skipped, options):
+            self._selection = skipped, options
+            wanted = [one for one in self._changes[skipped:] if (options.puts if one.record else options.deletes)]
+            self._responses = list(_responses(wanted, options, self.revision))
+        return self._responses
+
+
+class Frames:
+    """Decodes a frame once for all watches of a range, which receive it one after another."""
+
+    def __init__(self) -> None:
+        self._last: Frame | None = None
+
+    def decode(self, data: msgspec.Raw) -> Frame:
+        if self._last is None:
+            asyncio.get_running_loop().call_soon(self._forget)
+        elif self._last.data is data:
+            return self._last
+        self._last = Frame(data)
+        return self._last
+
+    def _forget(self) -> None:
+        self._last = None
+
+
+def _responses(changes: list[Change], options: Options, upto: int) -> Iterator[tuple[int, Message]]:
+    response, used = pb.WatchResponse(), 0
+    for revision, group in groupby(changes, _REVISION):
+        sized = [(change, _event_bytes(change, options)) for change in group]
+        if used and (used > RESPONSE_BYTES - sum([size for _, size in sized])):
+            yield revision - 1, response
+            response, used = pb.WatchResponse(), 0
+        for change, size in sized:
+            if options.fragment and used and used + size > RESPONSE_BYTES:
+                response.fragment = True
+                yield revision, response
+                response, used = pb.WatchResponse(), 0
+            _fill_event(response.events.add(), change, options)
+            used += size
+    if used:
+        yield upto, response
+
+
+def _event_bytes(change: Change, options: Options) -> int:
+    size = RECORD_BYTES + len(change.key) + (len(change.record.value) if change.record else 0)
+    if options.previous and change.previous:
+        size += RECORD_BYTES + len(change.key) + len(change.previous.value)
+    return size
+
+
+def _fill_event(event: Message, change: Change, options: Options) -> None:
+    if change.record is None:
+        event.type, event.kv.key, event.kv.mod_revision = DELETE, change.key, change.revision
+    else:
+        _fill_record(event.kv, change.key, change.record, change.lease)
+    if options.previous and change.previous:
+        _fill_record(event.prev_kv, change.key, change.previous, change.previous_lease)
+
+
+def _fill_record(message: Message, key: bytes, found: Found, lease: int) -> None:
+    message.key = key
+    message.value = found.value
+    message.mod_revision = found.mod_revision
+    message.create_revision = found.create_revision
+    message.version = found.version
+    if lease:
+        message.lease = lease
