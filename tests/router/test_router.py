@@ -301,3 +301,17 @@ async def test_without_a_known_shard_or_keyspace() -> None:
     router = Place().router(Script(OK))
     with pytest.raises(Unavailable, match="no route for the key"):
         await put(router, timeout_ms=50)
+
+
+@simulated
+async def test_an_operation_skipped_after_an_unknown_attempt_may_still_be_applied() -> None:
+    skipped = Results(0, 0, [Failure(int(Code.OVERLOADED), "not executed")])
+    for script, definite in ((Script(skipped), True), (Script(Timeout("broke"), skipped), False)):
+        (failure,) = await put(router_with(script), session=b"s" * 16)
+        assert failure.definite is definite
+
+
+@simulated
+async def test_a_failure_with_a_reason_is_not_taken_for_a_rejected_timestamp() -> None:
+    failure = Failure(int(Code.INVALID), "missing", reason="key_not_found")
+    assert await put(router_with(Script(Results(0, 0, [failure]), OK)), session=b"s" * 16) == [failure]

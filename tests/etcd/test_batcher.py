@@ -1,0 +1,159 @@
+"""The batcher on virtual time, with a service that records its calls."""
+
+import asyncio
+
+import pytest
+
+from jepsen.sim.loop import simulated
+from kvstore.api.etcd import batcher as batching
+from kvstore.api.etcd import errors
+from kvstore.api.etcd.batcher import Batcher
+from kvstore.api.etcd.rpc import Call, RpcError
+from kvstore.base.errors import DiskFull, Forbidden, Invalid, RateLimited, Timeout, TooLarge, Unavailable
+from kvstore.base.operations import Get, Put
+from kvstore.service.authenticator import ANONYMOUS, Caller
+from kvstore.state.apply import ANSWERS_TOO_LARGE
+from kvstore.state.exactly_once import ANSWER_HELD_BACK
+
+KEYS = [b"%d" % number for number in range(20)]
+
+
+class Service:
+    def __init__(self, respond=list):
+        self.respond = respond
+        self.calls = []
+
+    async def execute(self, keyspace, operations, **options):
+        keys = [one.key for one in operations]
+        self.calls.append({"keys": keys, "seqs": [one.seq for one in operations], **options})
+        await asyncio.sleep(0.001)
+        return self.respond(keys)
+
+    async def query(self, keyspace, operations, **options):
+        return await self.execute(keyspace, operations, **options), 0, 0
+
+    def call(self, caller=ANONYMOUS, keyspace="etcd", *, leader=True):
+        return Call(self, caller, keyspace, None, lambda: leader, 1_000)
+
+
+def put_all(batcher, call, keys=KEYS, value=b""):
+    return [batcher.write(call, Put(0, key, value)) for key in keys]
+
+
+async def outcomes(futures):
+    results = await asyncio.gather(*futures, return_exceptions=True)
+    return [(one.status, one.message) if isinstance(one, RpcError) else one for one in results]
+
+
+@simulated
+async def test_only_requests_with_the_same_keyspace_and_credentials_share_a_call():
+    service, batcher = Service(), Batcher()
+    callers = [Caller("a", "ann", b"1"), Caller("b", "ann", b"1"), Caller("a", "ann", b"2"), ANONYMOUS]
+    calls = [*map(service.call, callers), service.call(keyspace="other")]
+    assert await outcomes([one for call in calls for one in put_all(batcher, call)]) == KEYS * 5
+    assert [len(one["keys"]) for one in service.calls] == [40, 20, 20, 20]
+    assert len({one["session"] for one in service.calls}) == 4
+
+
+@simulated
+async def test_the_next_call_of_a_session_releases_its_earlier_results():
+    service, batcher = Service(), Batcher()
+    for _ in range(2):
+        await outcomes(put_all(batcher, service.call()))
+    first, second = service.calls
+    assert (first["session"], first["request"]) == (second["session"], second["request"])
+    assert max(first["seqs"]) < second["low"] == min(second["seqs"])
+
+
+@pytest.mark.parametrize("kind", [Forbidden, TooLarge, Invalid, DiskFull])
+def test_a_refusal_reaches_only_the_request_that_caused_it(kind):
+    applied = []
+
+    def respond(keys):
+        if b"7" in keys:
+            raise kind
+        applied.extend(keys)
+        return keys
+
+    @simulated
+    async def run():
+        results = await outcomes(put_all(Batcher(), Service(respond).call()))
+        assert results.pop(7)[1] == errors.rpc_error(kind()).message
+        assert results == sorted(applied, key=int) == KEYS[:7] + KEYS[8:]
+
+    run()
+
+
+@simulated
+async def test_unknown_outcomes_and_rate_limits_are_not_retried():
+    cases = {Timeout(): errors.TIMED_OUT, TooLarge(definite=False): errors.TIMED_OUT}
+    for error, expected in {**cases, RateLimited(): errors.TOO_MANY_REQUESTS}.items():
+
+        def respond(keys, error=error):
+            raise error
+
+        service = Service(respond)
+        assert set(await outcomes(put_all(Batcher(), service.call()))) == {expected}
+        assert len(service.calls) == 1
+    service = Service(lambda keys: [ANSWER_HELD_BACK, *keys[1:]])
+    assert await outcomes(put_all(Batcher(), service.call())) == [errors.TIMED_OUT, *KEYS[1:]]
+    assert len(service.calls) == 1
+
+
+@simulated
+async def test_operations_beyond_the_result_budget_are_retried_until_the_deadline():
+    service = Service(lambda keys: keys[:8] + [ANSWERS_TOO_LARGE] * len(keys[8:]))
+    assert await outcomes(put_all(Batcher(), service.call())) == KEYS
+    assert [one["keys"] for one in service.calls] == [KEYS, KEYS[8:], KEYS[16:]]
+    service = Service(lambda keys: [ANSWERS_TOO_LARGE] * len(keys))
+    assert set(await outcomes(put_all(Batcher(), service.call()))) == {errors.TOO_MANY_REQUESTS}
+    assert 10 < len(service.calls) <= 50
+
+
+def test_a_busy_keyspace_leaves_room_for_others_and_recovers(monkeypatch):
+    monkeypatch.setattr(batching, "PENDING_BYTES_MAX", 8_000_000)
+
+    @simulated
+    async def run():
+        service, batcher = Service(), Batcher()
+        for _ in range(2):
+            busy = put_all(batcher, service.call(), value=bytes(400_000))
+            assert await outcomes(put_all(batcher, service.call(keyspace="other"), [b"k"])) == [b"k"]
+            assert await outcomes(busy) == KEYS[:10] + [errors.TOO_MANY_REQUESTS] * 10
+        assert max(len(one["keys"]) for one in service.calls) == 2
+
+    run()
+
+
+@simulated
+async def test_cancelled_requests_do_not_affect_the_others():
+    service = Service()
+    futures = put_all(Batcher(), service.call())
+    futures[0].cancel()
+    await asyncio.sleep(0)
+    futures[1].cancel()
+    assert await outcomes(futures[2:]) == KEYS[2:]
+    assert [one["keys"] for one in service.calls] == [KEYS[1:]]
+
+
+@simulated
+async def test_closing_answers_every_request():
+    batcher, call = Batcher(), Service().call()
+    sent = put_all(batcher, call)
+    await asyncio.sleep(0)
+    unsent = put_all(batcher, call)
+    await batcher.close()
+    assert set(await outcomes(sent + unsent)) == {errors.TIMED_OUT}
+
+
+@simulated
+async def test_a_serializable_read_falls_back_to_the_local_replica():
+    def respond(keys):
+        if "max_staleness_ms" not in service.calls[-1]:
+            raise Unavailable
+        return keys
+
+    for leader, calls in ((True, 2), (False, 1)):
+        service = Service(respond)
+        assert await Batcher().read(service.call(leader=leader), Get(0, b"k"), serializable=True) == b"k"
+        assert len(service.calls) == calls

@@ -1,0 +1,120 @@
+"""Merging the parts of a range, against a shard that examines a few keys at a time."""
+
+import asyncio
+import random
+
+import pytest
+
+from jepsen.sim.loop import simulated
+from kvstore.api.etcd import errors, ranges
+from kvstore.api.etcd import messages as pb
+from kvstore.api.etcd.kv_requests import SORT_TARGETS
+from kvstore.api.etcd.rpc import Call, RpcError
+from kvstore.base.etcd_operations import KeyValue, Range, Ranged
+from kvstore.base.etcd_selection import select
+
+CALL = Call(None, None, "etcd", lambda revision: pb.ResponseHeader(), None, 1_000)
+
+
+class Shard:
+    """Takes the place of the batcher."""
+
+    def __init__(self, *, step=7):
+        self.rng = rng = random.Random(1)
+        self.versions = [[KeyValue(b"%03d" % n, rng.randbytes(1), *rng.choices(range(1, 9), k=3)) for n in range(100)]]
+        self.step = step
+        self.reads = self.compacted = 0
+        self.after_read = lambda: None
+        self.reader = ranges.RangeReader(self)
+
+    def delete_last(self):
+        self.versions.append(self.versions[-1][:-1])
+
+    async def read(self, call, operation, *, serializable):
+        await asyncio.sleep(0.1)
+        if 0 < operation.revision < self.compacted:
+            raise errors.COMPACTED()
+        rest = [one for one in self.versions[operation.revision - 1] if one.key >= operation.start]
+        items, more = select(operation, part := rest[: self.step])
+        result = Ranged(len(self.versions), items, len(part), more, rest[self.step].key if rest != part else None)
+        self.reads += 1
+        self.after_read()
+        return result
+
+    async def whole(self, operation):
+        async with self.reader.budget(CALL, serializable=False) as budget:
+            return await self.reader.read(CALL, operation, budget, serializable=False)
+
+
+@simulated
+async def test_merged_parts_equal_one_selection_despite_concurrent_writes():
+    rng = random.Random(2)
+    for _ in range(200):
+        shard = Shard(step=rng.choice((10, 33, 100)))
+        shard.after_read = shard.delete_last
+        read = Range(0, b"", b"", rng.choice((0, 1, 10, 20, 99, 100)), count_only=rng.random() < 0.1)
+        if rng.random() < 0.5:
+            read.sort, read.descending = rng.choice(SORT_TARGETS), rng.random() < 0.5
+        read.filters = rng.choice((None, (4, 0, 0, 0), (8, 0, 0, 1)))
+        items, more = select(read, shard.versions[0])
+        assert await shard.whole(read) == Ranged(1, items, 100, more), read
+
+
+@simulated
+async def test_later_pages_are_not_counted_again():
+    for revision in (0, 1):
+        shard = Shard()
+        page = await shard.whole(Range(0, b"", b"", 10))
+        shard.reads = 0
+        for at in range(10, 100, 10):
+            page = await shard.whole(Range(0, page.items[-1].key + b"\0", b"", 10, revision))
+            assert page == Ranged(1, shard.versions[0][at : at + 10], 100 - at, at < 90)
+        assert shard.reads == 2 * 9
+
+
+@simulated
+async def test_a_cached_count_applies_only_to_its_revision():
+    shard = Shard()
+    await shard.whole(Range(0, b"", b"", 10))
+    shard.delete_last()
+    assert [(await shard.whole(Range(0, b"009\0", b"", 10, revision))).count for revision in (0, 1, 2)] == [89, 90, 89]
+
+
+@simulated
+async def test_a_compaction_restarts_only_a_read_of_current_data():
+    def compact():
+        if shard.reads == 2:
+            shard.delete_last()
+            shard.compacted = 2
+
+    shard = Shard()
+    shard.after_read = compact
+    assert await shard.whole(Range(0, b"", b"")) == Ranged(2, shard.versions[1], 99)
+    with pytest.raises(RpcError, match="compacted"):
+        await shard.whole(Range(0, b"", b"", revision=1))
+
+
+@simulated
+async def test_a_read_without_progress_times_out():
+    with pytest.raises(RpcError, match="timed out"):
+        await Shard(step=0).whole(Range(0, b"000", b""))
+
+
+@simulated
+async def test_large_responses_are_bounded_in_size_and_number():
+    shard = Shard()
+
+    async def build(size, seconds):
+        async with shard.reader.budget(CALL, serializable=False) as budget:
+            await budget.charge(size)
+            await asyncio.sleep(seconds)
+
+    with pytest.raises(RpcError, match="read in pages"):
+        await build(ranges.RESPONSE_BYTES_MAX + 1, 0)
+    large = ranges.LARGE_BYTES + 1
+    holders = asyncio.gather(*[build(large, 1.5 * ranges.WAIT_SECONDS_MAX) for _ in range(ranges.LARGE_RESPONSES_MAX)])
+    assert (await shard.whole(Range(0, b"", b""))).count == 100
+    with pytest.raises(RpcError, match="too many requests"):
+        await build(large, 0)
+    await build(large, 0)
+    await holders
