@@ -3,12 +3,15 @@
 import contextlib
 
 import pytest
+from msgspec.structs import replace
 
 from kvstore.admin.tenant_usage import Ledger, Meters, Report, ShardSize
 from kvstore.base.errors import KeyspaceSuspended, NotFound, QuotaExceeded, RateLimited, TooLarge
+from kvstore.base.etcd_operations import CompactTo, NestedTxn, Range, Remove, Update
 from kvstore.base.operations import Batch, Cas, Delete, DeleteRange, Get, Put, Restore
 from kvstore.meta.policy import Policy, Tenant
 from kvstore.meta.policy_cache import PolicyCache
+from kvstore.replica.write_kinds import adds_no_data
 from kvstore.router.attempts import may_retry
 from kvstore.service.tenants import Tenants
 
@@ -83,3 +86,18 @@ def test_each_current_shard_counts_once():
     ledger.sum_sizes([(2, 1), (3, 1), (5, 2)])
     usage = ledger.usage_for("a", {}, 2)
     assert (usage[1].used_bytes, usage[1].complete, usage[2].complete) == (90, True, False)
+
+
+def test_nested_transactions_are_charged_and_classified_at_every_depth():
+    def nested(*steps):
+        return NestedTxn(0, [], [], [NestedTxn(0, [], list(steps))])
+
+    edge = Edge(Tenant(quota_bytes=5))
+    edge.meter.usage = replace(edge.meter.usage, used_bytes=5)
+    remove, compact, update = nested(Remove(b"", b"")), CompactTo(0, 1), nested(Update(b"k", None))
+    edge.write(remove, compact)
+    edge.tenants.admit(1, [nested(*[Range(0, b"", b"")] * 10)], write=False)
+    assert edge.meter.admitted == 12
+    with pytest.raises(QuotaExceeded):
+        edge.write(update)
+    assert list(map(adds_no_data, (remove, compact, update))) == [True, True, False]

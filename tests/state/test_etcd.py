@@ -1,0 +1,224 @@
+"""The operations of etcd keyspaces on one shard: against a model, at their limits, and as bytes."""
+
+import asyncio
+import contextlib
+import random
+
+import pytest
+from msgspec.structs import replace
+
+from kvstore.base.errors import Code, Invalid, TooLarge
+from kvstore.base.etcd_operations import (
+    FUTURE_REVISION,
+    NOT_ETCD,
+    Changed,
+    CompactTo,
+    CompareRange,
+    Describe,
+    Described,
+    KeyValue,
+    NestedDone,
+    NestedTxn,
+    Range,
+    Ranged,
+    Remove,
+    Update,
+)
+from kvstore.base.etcd_selection import select
+from kvstore.base.lease_operations import GrantLease
+from kvstore.base.limits import GIB, MIB, Limits
+from kvstore.base.operations import Change, Compare, Failure, Put, decode_mutations, decode_reads, encode
+from kvstore.base.two_phase import Attempt, Prepare
+from kvstore.state import etcd_reads, history_reads, nested, overlay
+from kvstore.state.change_log import change_bytes
+from kvstore.state.command import Maintain, Split
+from kvstore.state.conditional import READS_TOO_MUCH
+from kvstore.state.etcd_refusals import CHANGES_TOO_LARGE, TOO_MANY_RANGES
+from kvstore.state.history import Settings
+from kvstore.state.leases import NOT_OWNER
+from kvstore.state.locks import LOCKED
+from kvstore.state.maintenance import Configure
+from kvstore.state.split import ONE_SHARD
+from tests.state.etcd_model import LEASES, Model, random_range, random_txn, ranged
+from tests.state.machine import GROUP, PREFIX, STAMP, Machine, codes
+from tests.state.test_stores import load
+from tests.storage.backends import LmdbBackend, MemoryBackend, durable
+
+ALL = Range(0, b"", b"")
+
+
+def configured(machine=None, *, etcd=True):
+    machine = machine or Machine()
+    machine.entry(Maintain.of(1, [Configure(Settings(1, 1 << 40, GIB, True, etcd))]))
+    machine.plain(*[GrantLease(0, lease, 60_000, "alice") for lease in LEASES])
+    return machine
+
+
+def txn(*steps, seq=0, owner=""):
+    return NestedTxn(seq, [], list(steps), [], owner)
+
+
+def read(machine, operation):
+    return machine.state.read(1, decode_reads(encode([operation]), Limits()))[0]
+
+
+def read_all_parts(machine, whole):
+    request, items, count, more = replace(whole, keys_only=whole.keys_only and whole.sort != "value"), [], 0, False
+    for _ in range(1_000):
+        part = read(machine, request)
+        items, count, more = items + part.items, count + part.count, more or part.more
+        if part.cursor is None:
+            items, cut = select(whole, items)
+            return Ranged(part.revision, items, count, more or cut)
+        request.start = part.cursor
+    raise AssertionError("the cursor does not advance")
+
+
+@pytest.mark.parametrize("seed", range(6))
+async def test_random_operations_match_the_model_on_any_store(seed, tmp_path, monkeypatch):
+    if seed:  # small steps, so that every kind of cursor occurs
+        monkeypatch.setattr(etcd_reads, "PAGE_KEYS", 3)
+        monkeypatch.setattr(etcd_reads, "COUNT_KEYS", 1 + seed % 4)
+        monkeypatch.setattr(overlay, "OVERLAY_BYTES_MAX", seed * 1_500)
+        monkeypatch.setattr(history_reads, "READ_BYTES_MAX", 5_000)
+    rng, model, real, fake, oldest = random.Random(seed), Model(), Machine(), configured(), 1
+    loop = asyncio.get_running_loop()
+    with contextlib.closing(LmdbBackend(loop, tmp_path) if seed % 2 else MemoryBackend(loop)) as backend:
+        store = backend.state()
+        await durable(lambda done: store.create_shard(GROUP, real.store.images[GROUP], done))
+        real.state = load(store)
+        configured(real)
+        for step in range(120):
+            operations = [random_txn(rng, model.revision) for _ in range(2)]
+            results = real.plain(*decode_mutations(encode(operations), Limits()))
+            assert results == fake.plain(*operations)
+            assert [None if type(one) is Failure else one for one in results] == list(map(model.run, operations))
+            if step % 12 == 5:
+                store.freeze()
+                changes = {GROUP: real.state.change()}
+            elif step % 12 == 8:
+                await durable(lambda done, changes=changes: store.write_frozen(changes, done))
+                oldest = rng.randint(oldest + 1, model.revision)
+                assert real.plain(CompactTo(0, oldest)) == fake.plain(CompactTo(0, oldest)) == [model.revision]
+                fake.reload()
+            for revision in (0, 0, oldest, rng.randint(oldest, model.revision)):
+                request = replace(random_range(rng, model.revision), revision=revision)
+                expected = ranged(model.at[revision or model.revision], request, model.revision)
+                assert read_all_parts(real, request) == expected
+                assert read(real, txn(request)).results == [None if revision else expected]
+                uncounted = read_all_parts(real, replace(request, counted=False))
+                assert (uncounted.items, uncounted.more) == (expected.items, expected.more)
+        assert real.state.history == fake.state.history
+
+
+def test_other_keyspaces_refuse_the_operations_and_etcd_keyspaces_do_not_split():
+    machine = configured(etcd=False)
+    results = machine.plain(txn(), CompactTo(0, 0)) + machine.state.read(1, [ALL, txn(), Describe(0)])
+    assert [one.reason for one in results] == [NOT_ETCD] * 5
+    state = configured().state
+    assert state.apply_split(state.applied_index + 1, 1, STAMP, Split(1, 1, PREFIX + b"k", 9, 0)) == ONE_SHARD
+
+
+def test_revisions_outside_the_history_are_refused_without_effect():
+    machine = configured()
+    assert machine.plain(Put(0, b"k", b""), Put(0, b"k", b""), CompactTo(0, 3)) == [2, 3, 3]
+    for revision, expected in ((2, (Code.COMPACTED, "")), (4, (Code.INVALID, FUTURE_REVISION))):
+        past = replace(ALL, revision=revision)
+        results = [read(machine, past), *machine.plain(txn(Update(b"k", b""), past), CompactTo(0, revision))]
+        assert {(one.code, one.reason) for one in results} == {expected}
+    assert codes(machine.plain(CompactTo(0, 3), CompactTo(0, -1))) == [Code.COMPACTED] * 2
+    described = read(machine, Describe(0))
+    assert (described.revision, described.compacted, described.applied_index) == (3, 3, machine.state.applied_index)
+
+
+def test_a_retry_gets_the_stored_result_after_a_restart():
+    machine = configured()
+    operations = txn(Update(b"k", bytes(5_000), 7), txn(ALL, Remove(b"", b"", True)), seq=1), CompactTo(2, 2)
+    first = machine.do(*operations)
+    machine.reload()
+    assert machine.do(*operations) == first
+    assert first[1] == machine.state.revision == 2
+    assert machine.state.answer_bytes > 10_000
+
+
+def test_only_the_outermost_owner_may_attach_keys():
+    machine, attach = configured(), txn(Update(b"k", b"", 7), owner="alice")
+    assert machine.plain(txn(attach, owner="bob")) == [NOT_OWNER]
+    machine.plain(attach, txn(Update(b"k", b"new", None), owner="bob"))
+    assert read(machine, ALL).items == [KeyValue(b"k", b"new", 3, 2, 2, 7)]
+
+
+def test_the_lock_of_a_snapshot_delays_only_writes_to_its_range():
+    machine = configured()
+    machine.plain(Prepare(0, b"a", b"c", Attempt(bytes(16), None, 1, STAMP), None))
+    assert machine.plain(txn(txn(Update(b"b", b""))), txn(Remove(b"", b""))) == [LOCKED] * 2
+    assert codes(machine.plain(txn(ALL, Update(b"c", b""), Remove(b"b", b"b")))) == [None]
+
+
+def test_remove_is_atomic_up_to_its_limit(monkeypatch):
+    machine = configured()
+    machine.plain(*[Put(0, b"%05d" % number, b"") for number in range(25_001)])
+    assert machine.plain(txn(Remove(b"", b""))) == [READS_TOO_MUCH]
+    done, later = machine.plain(txn(Remove(b"00001", b"")), txn(ALL))
+    assert (done.results, later.code) == ([Changed(25_003, 25_000)], Code.OVERLOADED)
+    assert read_all_parts(machine, replace(ALL, revision=25_002, count_only=True)).count == 25_001
+    monkeypatch.setattr(nested, "_SEARCHED_MAX", 1)
+    assert machine.plain(txn(Remove(b"", b""), ALL, ALL)) == [TOO_MANY_RANGES]
+
+
+def test_large_values_are_refused_before_they_exceed_history_or_a_response(monkeypatch):
+    assert change_bytes(Change(b"", 1, None, None)) <= nested.CHANGE_BYTES
+    machine, keys = configured(), [b"%02d" % number for number in range(12)]
+    machine.plain(*[Put(0, key, bytes(MIB)) for key in keys])
+    for steps in ([Remove(b"", b"")], [Update(key, None) for key in keys[:6]]):
+        assert machine.plain(txn(*steps)) == [CHANGES_TOO_LARGE]
+    assert read(machine, txn(ALL)).code == Code.TOO_LARGE
+    gets = [Range(0, key, key + b"\0") for key in keys]
+    assert codes(machine.state.read(1, gets)) == [None] * 8 + [Code.OVERLOADED] * 4
+    monkeypatch.setattr(nested, "PREVIOUS_BYTES_MAX", 12 * MIB)
+    assert codes(machine.plain(txn(Remove(b"01", b"")), txn(Remove(b"", b"")))) == [None, Code.OVERLOADED]
+    assert machine.state.history.compacted_revision == 0
+
+
+def test_validation_bounds_depth_and_size():
+    deepest = txn(Update(b"k", b""))
+    for _ in range(127):
+        deepest = txn(deepest)
+    machine = configured()
+    results = machine.do(*decode_mutations(encode([deepest]), Limits()))
+    machine.reload()
+    assert encode(machine.do(deepest)) == encode(results)
+    for step in (deepest, txn(*[txn(*[ALL] * 100)] * 100), Update(b"k", bytes(2 * MIB)), Remove(b"", bytes(4_098))):
+        with pytest.raises(TooLarge):
+            decode_mutations(encode([txn(step)]), Limits())
+    for step in (Update(b"", b""), replace(ALL, limit=-1), NestedTxn(0, [Compare(b"k", "value", "<", 1)], [])):
+        with pytest.raises(Invalid):
+            decode_mutations(encode([txn(step)]), Limits())
+    for data in (encode([deepest]), b"\x91" + b"\x94\x31\x00\x90\x91" * 100_000):
+        with pytest.raises(Invalid):
+            decode_reads(data, Limits())
+
+
+def test_damaged_requests_are_refused_or_applied():
+    rng, machine, applied = random.Random(1), configured(), 0
+    for _ in range(1_000):
+        data = bytearray(encode([random_txn(rng, machine.state.revision, depth=1)]))
+        data[rng.randrange(min(len(data), 100))] = rng.choice([0, 0xC0, 0xFF, rng.randrange(256)])
+        with contextlib.suppress(Invalid, TooLarge):
+            applied += len(machine.plain(*decode_mutations(bytes(data), Limits())))
+    assert 100 < applied < 900
+
+
+def test_golden_bytes():
+    steps = [Update(b"k", None, 7), txn(Remove(b"a", b"b", True))]
+    operations = [NestedTxn(1, [CompareRange(b"a", "lease", "<", -1, b"b")], steps, [ALL], "o"), CompactTo(2, 3)]
+    stored = bytes.fromhex(
+        "92 963101 91 9603c40161a56c65617365a13cffc40162 92 952fc4016bc007c2 96310090 91 9430c40161c40162c3 90a0"
+        "91 9c2e00c400c4000000c2c2a36b6579c2c0c3 a16f 93320203"
+    )
+    assert encode(operations) == stored
+    assert decode_mutations(stored, Limits()) == operations
+    done = NestedDone(5, True, [Ranged(4, [KeyValue(b"k", b"v", 4, 3, 2, 7)], 1), Changed(5, 1), None])
+    assert encode([done, Describe(0), Described(1, 2, 3, 4, 5)]) == bytes.fromhex(
+        "93 941b05c3 93 961904 9196c4016bc4017604030207 01c2c0 941a050190 c0 923300 961c0102030405"
+    )
