@@ -35,8 +35,9 @@ class KeyValue(msgspec.Struct, array_like=True, gc=False, frozen=True):
 class Range(msgspec.Struct, array_like=True, tag=46, gc=False):
     """Selects keys at one revision, and returns Ranged.
 
-    As a read of its own, it examines a bounded part of the range and returns a cursor. That part may be empty, even
-    for a single key. In a NestedTxn it covers the whole range or fails with TOO_LARGE.
+    As a read of its own, it examines a bounded part of the range and returns a cursor. That part may be empty. A
+    single key at the current revision never has a cursor. In a NestedTxn it covers the whole range or fails with
+    TOO_LARGE.
     """
 
     seq: int

@@ -18,6 +18,7 @@ from kvstore.base.etcd_operations import (
     has_writes,
 )
 from kvstore.base.key_operations import Compare
+from kvstore.base.lease_operations import check_lease_id
 from kvstore.base.limits import LONG_KEY_BYTES_MAX, Limits
 from kvstore.base.validation import check_key, check_seq, check_value
 
@@ -74,6 +75,8 @@ def _check_txn(txn: NestedTxn, limits: Limits, depth: int, steps_left: int) -> i
         if isinstance(step, Update):
             check_key(step.key)
             check_value(step.value or b"", limits)
+            if step.lease:
+                check_lease_id(step.lease)
         elif isinstance(step, Range):
             _check_range(step)
         elif isinstance(step, Remove):

@@ -14,6 +14,7 @@ import msgspec
 from kvstore.base.errors import Invalid
 from kvstore.base.etcd_operations import EtcdMutation, EtcdRead, EtcdResult
 from kvstore.base.etcd_validation import check_etcd_mutation, check_etcd_read
+from kvstore.base.import_operations import Import
 from kvstore.base.key_operations import (
     Batch,
     BatchDone,
@@ -114,6 +115,7 @@ Mutation = (
     | TimedPut
     | TimedCas
     | TimedRestore
+    | Import
     | Incr
     | SetTtl
     | TwoPhaseOperation

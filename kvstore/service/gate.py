@@ -15,6 +15,7 @@ from kvstore.base import lease_operations as leases
 from kvstore.base import operations as ops
 from kvstore.base.errors import Forbidden, KeyspaceSuspended
 from kvstore.base.ids import SYSTEM_KEYSPACE
+from kvstore.base.import_operations import Import
 from kvstore.base.operations import Mutation, ReadOperation
 from kvstore.base.snapshot_operations import RenewSnapshot, ScanAt, TakeSnapshot
 from kvstore.base.turns import TakeTurn
@@ -24,7 +25,7 @@ from kvstore.service.tenants import Tenants
 
 PUBLIC_OPERATIONS: frozenset[type] = frozenset({
     ops.Put, ops.TimedPut, ops.Delete, ops.Cas, ops.TimedCas, ops.Incr, ops.SetTtl, ops.DeleteRange,
-    ops.Batch, ops.Txn, ops.Restore, ops.TimedRestore, TakeTurn,
+    ops.Batch, ops.Txn, ops.Restore, ops.TimedRestore, Import, TakeTurn,
     ops.Get, ops.GetTtl, ops.Scan, ops.ScanKeys, ops.ScanTtls, ops.Count,
     ops.GetAt, ops.KeyHistory, ops.ReadChanges, ScanAt, TakeSnapshot, RenewSnapshot,
     leases.GrantLease, leases.RenewLease, leases.RevokeLease, leases.InspectLease, leases.LeaseTtl, leases.ListLeases,

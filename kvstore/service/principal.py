@@ -16,6 +16,7 @@ from kvstore.base.etcd_operations import (
     Update,
     steps_of,
 )
+from kvstore.base.import_operations import Import
 from kvstore.base.lease_operations import GrantLease, LeaseRead, RenewLease, RevokeLease
 from kvstore.base.operations import (
     Batch,
@@ -45,7 +46,7 @@ from kvstore.base.turns import TakeTurn
 from kvstore.meta.policy import Access, Grant, Role
 
 _LEVELS: tuple[Access, ...] = get_args(Access)
-_RESTORES = frozenset({Restore, TimedRestore})
+_RESTORES = frozenset({Restore, TimedRestore, Import})
 _KEY_READS = (Get, GetTtl, GetAt, KeyHistory, Compare)
 _KEY_WRITES = (Put, Delete, Cas, Incr, SetTtl, Update)
 _ETCD_RANGES = (Range, CompareRange)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from kvstore.base.etcd_operations import EtcdMutation, NestedTxn
 from kvstore.base.footprint import footprint
+from kvstore.base.import_operations import Import
 from kvstore.base.lease_operations import LeaseMutation
 from kvstore.base.operations import (
     Batch,
@@ -16,9 +17,10 @@ from kvstore.base.operations import (
 )
 from kvstore.base.snapshot_operations import ChangePin
 from kvstore.base.two_phase import TWO_PHASE
-from kvstore.state.apply import STALE_ROUTE, Executor
+from kvstore.state.apply import ANSWERS_TOO_LARGE, STALE_ROUTE, Executor
 from kvstore.state.conditional import execute_txn
-from kvstore.state.etcd_refusals import WRONG_KEYSPACE, unreadable
+from kvstore.state.etcd_import import execute_import
+from kvstore.state.etcd_refusals import WRONG_KEYSPACE, entry_is_full, unreadable
 from kvstore.state.history_reads import compacted
 from kvstore.state.locks import LOCKED
 from kvstore.state.nested import execute_nested
@@ -36,6 +38,8 @@ def dispatch(executor: Executor, sessions: Sessions, recorder: Recorder, operati
         return STALE_ROUTE
     if executor.locks.parts and executor.locks.blocks(footprint(operation)):
         return LOCKED
+    if entry_is_full(executor) and footprint(operation):
+        return ANSWERS_TOO_LARGE
     if type(operation) in _COMMON:
         return executor.execute(operation)
     if isinstance(operation, EtcdMutation):
@@ -46,6 +50,8 @@ def dispatch(executor: Executor, sessions: Sessions, recorder: Recorder, operati
         return Participant(executor, sessions).execute(operation)
     if isinstance(operation, LeaseMutation):
         return executor.leases.execute(operation)
+    if isinstance(operation, Import):
+        return execute_import(executor, operation)
     if isinstance(operation, ChangePin):
         return PIN_IN_SESSION  # ShardState handles the others
     return executor.execute(operation)

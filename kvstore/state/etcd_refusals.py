@@ -8,7 +8,8 @@ from kvstore.base.errors import Code
 from kvstore.base.etcd_operations import FUTURE_REVISION, KEY_NOT_FOUND, NOT_ETCD
 from kvstore.base.limits import MIB
 from kvstore.base.operations import Failure
-from kvstore.state.change_log import REVISION_BYTES_MAX
+from kvstore.state.apply import Executor
+from kvstore.state.change_log import PREVIOUS_BYTES_MAX, REVISION_BYTES_MAX
 from kvstore.state.history import History
 from kvstore.state.history_reads import compacted
 
@@ -33,3 +34,11 @@ def unreadable(revision: int, current: int, history: History) -> Failure | None:
         return Failure(int(Code.INVALID), message, reason=FUTURE_REVISION)
     oldest = history.compacted_revision
     return compacted(revision, oldest) if revision < oldest else None
+
+
+def entry_is_full(executor: Executor) -> bool:
+    """Whether one more revision could replace so much data that the entry would drop an etcd keyspace's history."""
+    log, settings = executor.log, executor.settings
+    if log is None or log.previous_bytes + REVISION_BYTES_MAX <= PREVIOUS_BYTES_MAX:
+        return False
+    return settings is not None and settings.etcd and settings.retains  # without retention, not all replicas have a log

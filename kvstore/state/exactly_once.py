@@ -25,6 +25,7 @@ from kvstore.state.command import (
     Write,
 )
 from kvstore.state.dispatch import dispatch
+from kvstore.state.etcd_refusals import entry_is_full
 from kvstore.state.recorder import Recorder
 from kvstore.state.session import Answer, Session
 from kvstore.state.sessions import Sessions
@@ -81,13 +82,14 @@ class ExactlyOnce:
         issued_at = write.issued_at
         low = session.low
         locked = executor.locks.parts
+        etcd = executor.settings is not None and executor.settings.etcd
         results: list[Result] = []
         for operation in decoded.operations:
             seq = operation.seq
             result: Result
             if seq in answers or seq < low:
                 result = self._refuse(session, seq, SESSION_EXPIRED)
-            elif type(operation) is Put and not locked:  # the hot path
+            elif type(operation) is Put and not locked and not (etcd and entry_is_full(executor)):  # the hot path
                 key = executor.prefix + operation.key
                 if executor.start <= key < executor.end:
                     result = executor.revision = executor.revision + 1

@@ -22,7 +22,7 @@ from kvstore.base.etcd_selection import select
 from kvstore.base.limits import TXN_VISITED_KEYS_MAX
 from kvstore.base.operations import Compare, Failure, Found, LeasedPut, Put
 from kvstore.state.apply import ANSWERS_TOO_LARGE, Executor
-from kvstore.state.change_log import PREVIOUS_BYTES_MAX, REVISION_BYTES_MAX
+from kvstore.state.change_log import REVISION_BYTES_MAX
 from kvstore.state.conditional import Evaluation, Rejected, apply_intents, satisfies
 from kvstore.state.etcd_refusals import CHANGES_TOO_LARGE, MISSING_KEY, TOO_MANY_RANGES, unreadable
 from kvstore.state.history import History
@@ -63,16 +63,10 @@ class NestedEvaluation(Evaluation):
             done = self._follow(self._choose(self._txn))
         except Rejected as rejected:
             return rejected.failure, []
-        refused = self._unreadable or self._history_refusal() or self.charge(self._result_bytes)
-        return (done, self._intents) if refused is None else (refused, [])
-
-    def _history_refusal(self) -> Failure | None:
         if self._change_bytes > REVISION_BYTES_MAX:
-            return CHANGES_TOO_LARGE
-        log, settings = self._executor.log, self._executor.settings
-        if log is None or settings is None or not settings.retains:  # then only replicas with watches have a log
-            return None
-        return ANSWERS_TOO_LARGE if log.previous_bytes + self._change_bytes > PREVIOUS_BYTES_MAX else None
+            return CHANGES_TOO_LARGE, []
+        refused = self._unreadable or self.charge(self._result_bytes)
+        return (done, self._intents) if refused is None else (refused, [])
 
     def _choose(self, txn: NestedTxn) -> _Path:
         succeeded = all(map(self._compare, txn.conditions))

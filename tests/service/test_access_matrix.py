@@ -5,11 +5,13 @@ from typing import get_args
 from msgspec.structs import asdict
 
 from kvstore.api.rules import RULES, route_name
+from kvstore.base import etcd_operations as etcd
 from kvstore.base import lease_operations as leases
 from kvstore.base import operations as ops
 from kvstore.base import snapshot_operations as snapshots
 from kvstore.base import stream, two_phase
 from kvstore.base.errors import Code
+from kvstore.base.import_operations import Import
 from kvstore.base.position import Position
 from kvstore.base.turns import TakeTurn
 from kvstore.service import authenticator
@@ -80,6 +82,9 @@ OPERATIONS = [
     (ops.DeleteRange(0, b"a/", b"a0\0"), WRITERS),
     (ops.Restore(0, b"a/", 1, []), OWNERS),
     (ops.TimedRestore(0, b"a/", 1, [], []), OWNERS),
+    (Import(0, b"a/", 1, [], []), OWNERS),
+    (etcd.CompactTo(0, 1), WRITERS),
+    (etcd.Describe(0), READERS | {"prefix"}),
     (leases.GrantLease(0, 7, 600_000), WRITERS | {"prefix"}),
     (leases.RenewLease(0, 7), WRITERS | {"prefix"}),
     (leases.RevokeLease(0, 7), WRITERS | {"prefix"}),
@@ -104,6 +109,9 @@ RANGES = [(b"a0", READERS | {"prefix"}), (b"a0\0", READERS), (b"", READERS)]  # 
 for end, readers in RANGES:
     OPERATIONS += [(kind(0, b"a/", end), readers) for kind in (ops.ScanKeys, ops.Count, ops.ScanTtls)]
     OPERATIONS += [
+        (etcd.Range(0, b"a/", end), readers),
+        (etcd.NestedTxn(0, [etcd.CompareRange(b"a/", "version", ">", 0, end)], []), readers),
+        (etcd.NestedTxn(0, [], [etcd.Remove(b"a/", end)]), readers - {"reader"}),
         (snapshots.ScanAt(0, b"a/", end), readers),
         (snapshots.TakeSnapshot(0, b"a/", end, 1_000), readers),
         (snapshots.RenewSnapshot(0, b"a/", end, 0, SNAPSHOT), readers),
@@ -120,6 +128,8 @@ for key, also in ((b"a/1", {"prefix"}), (b"b", set())):
         (ops.Batch(0, [ops.TimedPut(0, key, b"", 600_000)]), WRITERS | also),
         (ops.Txn(0, [ops.Compare(key, "version", ">", 0)], [ops.Get(0, b"a/1")]), READERS | also),
         (ops.Txn(0, [], [ops.Get(0, b"a/1")], [ops.Delete(0, key)]), WRITERS | also),
+        (etcd.NestedTxn(0, [], [etcd.NestedTxn(0, [ops.Compare(key, "version", ">", 0)], [])]), READERS | also),
+        (etcd.NestedTxn(0, [], [], [etcd.NestedTxn(0, [], [], [etcd.Update(key, b"")])]), WRITERS | also),
         (TakeTurn(0, 1, [key], 0), WRITERS | also),
         (ops.Incr(0, key, 1), WRITERS | also),
         (ops.SetTtl(0, key, 0), WRITERS | also),

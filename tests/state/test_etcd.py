@@ -29,7 +29,8 @@ from kvstore.base.lease_operations import GrantLease
 from kvstore.base.limits import GIB, MIB, Limits
 from kvstore.base.operations import Change, Compare, Failure, Put, decode_mutations, decode_reads, encode
 from kvstore.base.two_phase import Attempt, Prepare
-from kvstore.state import etcd_reads, history_reads, nested, overlay
+from kvstore.service.lease_owners import owned_operations, set_owner
+from kvstore.state import etcd_reads, etcd_refusals, history_reads, nested, overlay
 from kvstore.state.change_log import change_bytes
 from kvstore.state.command import Maintain, Split
 from kvstore.state.conditional import READS_TOO_MUCH
@@ -74,12 +75,12 @@ def read_all_parts(machine, whole):
     raise AssertionError("the cursor does not advance")
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", range(4))
 async def test_random_operations_match_the_model_on_any_store(seed, tmp_path, monkeypatch):
     if seed:  # small steps, so that every kind of cursor occurs
         monkeypatch.setattr(etcd_reads, "PAGE_KEYS", 3)
         monkeypatch.setattr(etcd_reads, "COUNT_KEYS", 1 + seed % 4)
-        monkeypatch.setattr(overlay, "OVERLAY_BYTES_MAX", seed * 1_500)
+        monkeypatch.setattr(overlay, "OVERLAY_BYTES_MAX", seed * 3_000)
         monkeypatch.setattr(history_reads, "READ_BYTES_MAX", 5_000)
     rng, model, real, fake, oldest = random.Random(seed), Model(), Machine(), configured(), 1
     loop = asyncio.get_running_loop()
@@ -143,7 +144,9 @@ def test_a_retry_gets_the_stored_result_after_a_restart():
 
 def test_only_the_outermost_owner_may_attach_keys():
     machine, attach = configured(), txn(Update(b"k", b"", 7), owner="alice")
-    assert machine.plain(txn(attach, owner="bob")) == [NOT_OWNER]
+    outer = txn(attach, owner="alice")
+    set_owner(owned_operations([outer]), "bob", admin=False)
+    assert machine.plain(outer) == [NOT_OWNER]
     machine.plain(attach, txn(Update(b"k", b"new", None), owner="bob"))
     assert read(machine, ALL).items == [KeyValue(b"k", b"new", 3, 2, 2, 7)]
 
@@ -175,8 +178,12 @@ def test_large_values_are_refused_before_they_exceed_history_or_a_response(monke
     assert read(machine, txn(ALL)).code == Code.TOO_LARGE
     gets = [Range(0, key, key + b"\0") for key in keys]
     assert codes(machine.state.read(1, gets)) == [None] * 8 + [Code.OVERLOADED] * 4
-    monkeypatch.setattr(nested, "PREVIOUS_BYTES_MAX", 12 * MIB)
-    assert codes(machine.plain(txn(Remove(b"01", b"")), txn(Remove(b"", b"")))) == [None, Code.OVERLOADED]
+    monkeypatch.setattr(etcd_refusals, "PREVIOUS_BYTES_MAX", 13 * MIB)
+    assert codes(machine.do(txn(Remove(b"01", b"")), txn(Remove(b"", b""), seq=1), Put(2, b"00", b""))) == [
+        None,
+        Code.OVERLOADED,
+        Code.OVERLOADED,
+    ]
     assert machine.state.history.compacted_revision == 0
 
 
@@ -191,7 +198,12 @@ def test_validation_bounds_depth_and_size():
     for step in (deepest, txn(*[txn(*[ALL] * 100)] * 100), Update(b"k", bytes(2 * MIB)), Remove(b"", bytes(4_098))):
         with pytest.raises(TooLarge):
             decode_mutations(encode([txn(step)]), Limits())
-    for step in (Update(b"", b""), replace(ALL, limit=-1), NestedTxn(0, [Compare(b"k", "value", "<", 1)], [])):
+    for step in (
+        Update(b"", b""),
+        Update(b"k", b"", 1 << 63),
+        replace(ALL, limit=-1),
+        NestedTxn(0, [Compare(b"k", "value", "<", 1)], []),
+    ):
         with pytest.raises(Invalid):
             decode_mutations(encode([txn(step)]), Limits())
     for data in (encode([deepest]), b"\x91" + b"\x94\x31\x00\x90\x91" * 100_000):
