@@ -77,7 +77,9 @@ def test_a_refusal_reaches_only_the_request_that_caused_it(kind):
 
     @simulated
     async def run():
-        results = await outcomes(put_all(Batcher(), Service(respond).call()))
+        batcher = Batcher()
+        results = await outcomes(put_all(batcher, Service(respond).call()))
+        await batcher.close()
         assert results.pop(7)[1] == errors.rpc_error(kind()).message
         assert results == sorted(applied, key=int) == KEYS[:7] + KEYS[8:]
 
