@@ -85,6 +85,9 @@ class ConnectionSlots:
         if self._provisional[transport]:
             return
         self._provisional[transport] = True
+        self.count_refusal()
+
+    def count_refusal(self) -> None:
         self._metrics.connections_refused += 1
         remedy = REMEDY if self.budget.clients < CONNECTIONS_MAX else "spread the clients over more nodes"
         text = f"refusing client connections over the limit of {self.budget.clients}: {remedy}"

@@ -44,7 +44,11 @@ class BoundedServer(web.Server):
     """The protocol factory: serves the application of `plain` through a `Connection`."""
 
     def __init__(self, plain: web.Server, state: ServerState) -> None:
-        super().__init__(partial(_handle, plain, state), request_factory=plain.request_factory)
+        super().__init__(
+            partial(_handle, plain, state),
+            request_factory=plain.request_factory,
+            handler_cancellation=plain.handler_cancellation,
+        )
         self.state = state
 
     def __call__(self) -> Connection:  # type: ignore[override]  # the loop accepts any protocol
@@ -103,15 +107,21 @@ class ApiRunner(web.AppRunner):
         linger_seconds: float = LINGER_SECONDS,
         shutdown_timeout: float = 5.0,
         tls: NodeTls | None = None,
+        slots: ConnectionSlots | None = None,
+        handler_cancellation: bool = False,
     ) -> None:
-        super().__init__(app, access_log=None, shutdown_timeout=shutdown_timeout)
+        """Pass another runner's `slots` to share its connection limit."""
+        super().__init__(
+            app, access_log=None, shutdown_timeout=shutdown_timeout, handler_cancellation=handler_cancellation
+        )
         budget = budget_for(open_files_limit())
         budget = budget._replace(clients=min(budget.clients, connections_max))
+        self.slots = slots or ConnectionSlots(budget, metrics)
         self._shutdown_seconds = shutdown_timeout
         self._bounded: BoundedServer | None = None
         self._shared = state = ServerState(
             data_path=app.get(DATA_PATH),
-            slots=ConnectionSlots(budget, metrics),
+            slots=self.slots,
             refusals=app.get(REFUSALS) or RefusalPace(),
             metrics=metrics,
             header_seconds=header_seconds,

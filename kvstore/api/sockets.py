@@ -7,7 +7,8 @@ import contextlib
 import struct
 import sys
 from array import array
-from socket import SO_LINGER, SOL_SOCKET
+from socket import IPPROTO_TCP, SO_KEEPALIVE, SO_LINGER, SOL_SOCKET
+from socket import socket as Socket
 
 
 def waiting_bytes(transport: asyncio.Transport) -> int:
@@ -29,3 +30,14 @@ def reset(transport: asyncio.Transport) -> None:
         if (socket := transport.get_extra_info("socket")) is not None:
             socket.setsockopt(SOL_SOCKET, SO_LINGER, struct.pack("ii", 1, 0))
     transport.abort()
+
+
+def keep_alive(socket: Socket) -> None:
+    """Have the kernel close the connection about two minutes after the other host vanishes."""
+    with contextlib.suppress(OSError):
+        socket.setsockopt(SOL_SOCKET, SO_KEEPALIVE, 1)
+        if sys.platform == "linux":
+            from socket import TCP_KEEPCNT, TCP_KEEPIDLE, TCP_KEEPINTVL
+
+            for option, value in ((TCP_KEEPIDLE, 60), (TCP_KEEPINTVL, 15), (TCP_KEEPCNT, 4)):
+                socket.setsockopt(IPPROTO_TCP, option, value)

@@ -13,14 +13,19 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
+import ssl
 from contextlib import suppress
 from functools import partial
+from typing import TYPE_CHECKING
 
 from aiohttp import web
 
 from kvstore.api.connection import Connection
 from kvstore.api.server import BoundedServer
 from kvstore.transport.quiet_log import QuietLog
+
+if TYPE_CHECKING:
+    from kvstore.transport.tls import NodeTls
 
 logger = logging.getLogger(__name__)
 
@@ -49,12 +54,12 @@ class AcceptedSocket:
 
 
 class TlsSite(web.BaseSite):
-    """Takes ownership of a socket that is already listening."""
+    """Takes ownership of a socket that is already listening. Without TLS files it serves only plaintext."""
 
     def __init__(self, runner: web.AppRunner, listener: socket.socket) -> None:
         super().__init__(runner)
         server = runner.server
-        assert isinstance(server, BoundedServer) and server.state.tls is not None
+        assert isinstance(server, BoundedServer)
         self._bounded, self._state, self._tls = server, server.state, server.state.tls
         self._listener = listener
         listener.setblocking(False)
@@ -96,15 +101,24 @@ class TlsSite(web.BaseSite):
                 self._loop.call_later(ACCEPT_RETRY_SECONDS, self._listen)
                 return
             accepted = AcceptedSocket(raw, address[0])
-            has_client_slot = self._state.slots.accept(accepted)
+            has_client_slot = self._take_slot(accepted)
             task = self._loop.create_task(self._open(accepted, has_client_slot))
             self._opening[task] = accepted
             task.add_done_callback(self._opening.pop)
             if not has_client_slot:
                 return  # let an evicted socket close before taking another descriptor
 
+    def _take_slot(self, accepted: AcceptedSocket) -> bool:
+        return self._state.slots.accept(accepted)
+
+    def _protocol(self, accepted: AcceptedSocket, has_client_slot: bool) -> asyncio.Protocol:
+        return Connection(self._bounded, self._state, slot=accepted, has_client_slot=has_client_slot)
+
+    def _context(self, tls: NodeTls) -> ssl.SSLContext:
+        return tls.contexts.server
+
     async def _open(self, accepted: AcceptedSocket, has_client_slot: bool) -> None:
-        factory = partial(Connection, self._bounded, self._state, slot=accepted, has_client_slot=has_client_slot)
+        factory = partial(self._protocol, accepted, has_client_slot)
         handed_over = False
         try:
             accepted.raw.setblocking(False)
@@ -113,8 +127,8 @@ class TlsSite(web.BaseSite):
             if not first or accepted.is_closing():
                 return
             handed_over = True  # the transport closes the socket, even if the handshake fails
-            if first == _TLS_HANDSHAKE_RECORD:
-                await self._handshake(accepted, factory)
+            if first == _TLS_HANDSHAKE_RECORD and self._tls is not None:
+                await self._handshake(accepted, factory, self._context(self._tls))
             else:
                 await self._loop.connect_accepted_socket(factory, accepted.raw)
         except OSError as error:
@@ -136,7 +150,9 @@ class TlsSite(web.BaseSite):
             self._loop.remove_reader(raw.fileno())
         return raw.recv(1, socket.MSG_PEEK)
 
-    async def _handshake(self, accepted: AcceptedSocket, factory: partial[Connection]) -> None:
+    async def _handshake(
+        self, accepted: AcceptedSocket, factory: partial[asyncio.Protocol], context: ssl.SSLContext
+    ) -> None:
         if len(self._handshakes) >= HANDSHAKES_MAX:
             oldest = next(iter(self._handshakes))
             del self._handshakes[oldest]
@@ -146,7 +162,7 @@ class TlsSite(web.BaseSite):
             await self._loop.connect_accepted_socket(
                 factory,
                 accepted.raw,
-                ssl=self._tls.contexts.server,
+                ssl=context,
                 ssl_handshake_timeout=self._state.header_seconds,
                 ssl_shutdown_timeout=self._state.stall_seconds,
             )

@@ -51,7 +51,6 @@ class Call:
     has_leader: Callable[[], bool]  # whether this node knows a live leader of the keyspace
     timeout_ms: int  # for one operation of the store; the transport enforces the client's deadline
     require_leader: bool = False
-    authority: str = ""  # the host and port that the client dialled
 
 
 class Stream(Protocol):

@@ -1,0 +1,79 @@
+"""gRPC's encoding on HTTP/2: message frames, compression, timeouts and status trailers."""
+
+from __future__ import annotations
+
+import struct
+import zlib
+from urllib.parse import quote
+
+from google.protobuf.message import DecodeError
+
+from kvstore.api.etcd.rpc import Message, RpcError, Status
+from kvstore.base.limits import MIB
+
+MESSAGE_BYTES_MAX = 2 * MIB  # etcd's request limit plus its allowance for overhead
+PREFIX_BYTES = 5
+ENCODINGS = (b"identity", b"gzip", b"deflate")
+RESPONSE_HEADERS = ((b":status", b"200"), (b"content-type", b"application/grpc"))
+OK_TRAILERS = ((b"grpc-status", b"0"),)
+
+_PREFIX = struct.Struct(">BI")
+_UNIT_SECONDS = {b"H": 3_600.0, b"M": 60.0, b"S": 1.0, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
+_UNESCAPED = bytes(range(0x20, 0x7F)).replace(b"%", b"")
+_STATUS_TEXT_BYTES_MAX = 2_000  # clients limit trailers to 8 KiB, and escaping can triple the size
+
+
+def encode(message: Message) -> bytes:
+    data: bytes = message if type(message) is bytes else message.SerializeToString()
+    return _PREFIX.pack(0, len(data)) + data
+
+
+def frame_size(data: bytes | bytearray) -> int:
+    """The size of the frame that starts `data`, or of a prefix if even that is incomplete. Raises RpcError."""
+    if len(data) < PREFIX_BYTES:
+        return PREFIX_BYTES
+    size: int = _PREFIX.unpack_from(data)[1]
+    if size > MESSAGE_BYTES_MAX:
+        text = f"grpc: received message larger than max ({size} vs. {MESSAGE_BYTES_MAX})"
+        raise RpcError(Status.RESOURCE_EXHAUSTED, text)
+    return PREFIX_BYTES + size
+
+
+def decode(kind: Message, frame: bytes, encoding: bytes) -> tuple[Message, int]:
+    """The message in a complete frame, and its uncompressed size. Raises RpcError."""
+    data = _decompress(frame, encoding) if frame[0] else frame[PREFIX_BYTES:]
+    try:
+        return kind.FromString(data), len(data)
+    except (DecodeError, UnicodeDecodeError) as error:
+        raise RpcError(Status.INTERNAL, f"grpc: error unmarshalling request: {error}") from None
+
+
+def _decompress(frame: bytes, encoding: bytes) -> bytes:
+    if frame[0] != 1 or encoding == b"identity":
+        raise RpcError(Status.INTERNAL, "grpc: the compression flag does not match grpc-encoding")
+    if encoding not in ENCODINGS:
+        raise RpcError(Status.UNIMPLEMENTED, "grpc: unsupported grpc-encoding; use gzip, deflate or identity")
+    inflater = zlib.decompressobj(zlib.MAX_WBITS + (16 if encoding == b"gzip" else 0))
+    try:
+        data = inflater.decompress(frame[PREFIX_BYTES:], MESSAGE_BYTES_MAX + 1)
+    except zlib.error as error:
+        raise RpcError(Status.INTERNAL, f"grpc: cannot decompress the message: {error}") from None
+    if len(data) > MESSAGE_BYTES_MAX:
+        text = f"grpc: received message after decompression larger than max ({MESSAGE_BYTES_MAX})"
+        raise RpcError(Status.RESOURCE_EXHAUSTED, text)
+    if not inflater.eof or inflater.unused_data:
+        raise RpcError(Status.INTERNAL, "grpc: cannot decompress the message: wrong length")
+    return data
+
+
+def timeout_seconds(value: bytes) -> float:
+    """Parse grpc-timeout. Raises RpcError."""
+    digits, unit = value[:-1], _UNIT_SECONDS.get(value[-1:])
+    if unit is None or len(digits) > 8 or not digits.isdigit():
+        raise RpcError(Status.INTERNAL, "malformed grpc-timeout")
+    return int(digits) * unit
+
+
+def error_trailers(error: RpcError) -> tuple[tuple[bytes, bytes], ...]:
+    text = error.message.encode(errors="replace")[:_STATUS_TEXT_BYTES_MAX].decode(errors="ignore").strip()
+    return (b"grpc-status", b"%d" % error.status), (b"grpc-message", quote(text, _UNESCAPED).encode())
