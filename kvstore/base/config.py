@@ -45,7 +45,7 @@ class EtcdAddress(NamedTuple):
 
     host: str
     port: int
-    keyspace: str = ETCD_KEYSPACE
+    named: str = ""  # the keyspace after "="; without one, credentials may select another
 
     @classmethod
     def parse(cls, text: str, flag: str = "--etcd-listen") -> EtcdAddress:
@@ -55,14 +55,18 @@ class EtcdAddress(NamedTuple):
             raise StartRefused(f"{flag} {text!r} is not HOST:PORT or HOST:PORT=KEYSPACE")
         if match[3] == DEFAULT_KEYSPACE_NAME:
             raise StartRefused(f"{flag} {text}: {match[3]} is not an etcd keyspace; choose another name")
-        return cls(match[1].strip("[]"), int(match[2]), match[3] or ETCD_KEYSPACE)
+        return cls(match[1].strip("[]"), int(match[2]), match[3] or "")
+
+    @property
+    def keyspace(self) -> str:
+        return self.named or ETCD_KEYSPACE
 
     @property
     def address(self) -> str:
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
     def __str__(self) -> str:
-        return f"{self.address}={self.keyspace}"
+        return f"{self.address}={self.named}" if self.named else self.address
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -157,13 +161,13 @@ class NodeConfig:
             if one.port and (one.host, one.port) in taken:
                 raise StartRefused(f"--etcd-listen {one.address}: each listener needs its own port")
             taken.add((one.host, one.port))
-        served = {one.keyspace for one in self.etcd_listeners}
+        served = {one.named for one in self.etcd_listeners}
         for text in self.etcd_advertise:
             one = EtcdAddress.parse(text, "--etcd-advertise")
             if one.host in WILDCARD_HOSTS or not one.port:
                 raise StartRefused(f"--etcd-advertise {text}: clients cannot connect to this address")
-            if one.keyspace not in served:
-                raise StartRefused(f"--etcd-advertise {text}: no --etcd-listen serves the keyspace {one.keyspace}")
+            if one.named not in served:
+                raise StartRefused(f"--etcd-advertise {text}: no --etcd-listen has the same =KEYSPACE part")
 
     @property
     def etcd_listeners(self) -> list[EtcdAddress]:

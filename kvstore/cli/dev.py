@@ -18,6 +18,7 @@ from pathlib import Path
 import aiohttp
 import click
 
+from kvstore.base.config import EtcdAddress
 from kvstore.base.errors import StartRefused
 from kvstore.cli.dev_processes import (
     HOST,
@@ -67,13 +68,22 @@ _FILE = click.Path(dir_okay=False, path_type=Path)
 @click.option("--tls-key", type=_FILE, help="Private key of --tls-cert.")
 @click.option("--tls-ca", type=_FILE, help="CA bundle that verifies node and client certificates.")
 @click.option("--root-token-file", type=_FILE, help="File with the root token; turns authentication on.")
-def dev(nodes: int, port: int, data: Path | None, log_level: str, **files: Path | None) -> None:
+@click.option(
+    "--etcd-listen",
+    metavar="HOST:PORT[=KEYSPACE]",
+    multiple=True,
+    help="Serve the etcd v3 API here on the first node, and on the following ports on the others. Repeatable.",
+)
+def dev(
+    nodes: int, port: int, data: Path | None, log_level: str, etcd_listen: tuple[str, ...] = (), **files: Path | None
+) -> None:
     """Run a local development cluster."""
     security = DevSecurity(**{name: path.absolute() for name, path in files.items() if path})
     try:
         security.check(HOST)
+        etcd = [EtcdAddress.parse(part.strip()) for text in etcd_listen for part in text.split(",")]
         with temporary_data() if data is None else contextlib.nullcontext(data.resolve()) as folder:
-            planned = plan_nodes(nodes=nodes, port=port, data=folder, log_level=log_level, security=security)
+            planned = plan_nodes(nodes=nodes, port=port, data=folder, log_level=log_level, security=security, etcd=etcd)
             refuse_busy_ports(planned)
             kept = "" if data is None else ", kept"
             code = asyncio.run(Dev(planned, title=f"kvstore dev: {nodes} nodes, data in {folder}{kept}").run())

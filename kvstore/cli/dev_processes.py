@@ -17,14 +17,16 @@ import socket
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from kvstore.base.child_process import environment, tie_to_parent
+from kvstore.base.config import EtcdAddress
 from kvstore.base.errors import StartRefused
 from kvstore.base.private_files import FILE_MODE, make_private_directory
+from kvstore.base.security import is_loopback
 from kvstore.cli.dev_security import UNSECURED, DevSecurity
 from kvstore.cli.serve import EXIT_WITH_STDIN
 
@@ -46,6 +48,7 @@ class NodeProcess:
     process: asyncio.subprocess.Process | None = None
     exit_code: int | None = None
     security: DevSecurity = UNSECURED
+    etcd: Sequence[EtcdAddress] = ()
 
     @property
     def address(self) -> str:
@@ -90,12 +93,19 @@ def describe_exit(exit_code: int) -> str:
 
 
 def plan_nodes(
-    *, nodes: int, port: int, data: Path, log_level: str, security: DevSecurity = UNSECURED
+    *,
+    nodes: int,
+    port: int,
+    data: Path,
+    log_level: str,
+    security: DevSecurity = UNSECURED,
+    etcd: Sequence[EtcdAddress] = (),
 ) -> list[NodeProcess]:
     """Assign names, consecutive ports and command lines to the nodes."""
     names = [f"n{number}" for number in range(1, nodes + 1)]
     founders = ",".join(f"{name}={HOST}:{port + place}" for place, name in enumerate(names))
     planned = []
+    listeners = _plan_etcd(etcd, range(port, port + nodes))
     for place, name in enumerate(names):
         listen = f"{HOST}:{port + place}"
         command = (
@@ -116,9 +126,34 @@ def plan_nodes(
             "--reserve-bytes",
             "0",  # a development cluster does not need 256 MiB of reserve per node
             *security.flags(),
+            *(f"--etcd-listen={one}" for one in listeners[place]),
         )
-        planned.append(NodeProcess(name, port + place, data / name, data / f"{name}.log", command, security=security))
+        planned.append(
+            NodeProcess(
+                name, port + place, data / name, data / f"{name}.log", command, security=security, etcd=listeners[place]
+            )
+        )
     return planned
+
+
+def _plan_etcd(first: Sequence[EtcdAddress], node_ports: range) -> list[list[EtcdAddress]]:
+    """Each node's etcd listeners. Ports count up from the first node's, skipping those already assigned."""
+    taken = set(node_ports)
+    for one in first:
+        if not is_loopback(one.host):
+            raise StartRefused(f"--etcd-listen {one.address}: a development cluster listens on loopback only")
+        if one.port in taken or not one.port:
+            raise StartRefused(f"--etcd-listen {one.address}: each listener needs its own port, above 0")
+        taken.add(one.port)
+
+    def following(one: EtcdAddress) -> EtcdAddress:
+        for port in range(one.port, 65_536):
+            if port not in taken:
+                taken.add(port)
+                return one._replace(port=port)
+        raise StartRefused(f"--etcd-listen {one.address} leaves no ports for the other nodes")
+
+    return [list(first), *([following(one) for one in first] for _ in node_ports[1:])]
 
 
 def refuse_busy_ports(nodes: list[NodeProcess]) -> None:
@@ -134,6 +169,15 @@ def refuse_busy_ports(nodes: list[NodeProcess]) -> None:
                     f"port {node.port} is not free ({error.strerror}): is a cluster running already? "
                     "Choose other ports with --port"
                 ) from None
+        for one in node.etcd:
+            family = socket.AF_INET6 if ":" in one.host else socket.AF_INET
+            with socket.socket(family) as probe:
+                probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                try:
+                    probe.bind((one.host, one.port))
+                except OSError as error:
+                    text = f"port {one.port} is not free ({error.strerror}): choose another --etcd-listen"
+                    raise StartRefused(text) from None
 
 
 class Nodes:

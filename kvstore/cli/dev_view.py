@@ -9,7 +9,7 @@ import shlex
 import shutil
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
@@ -153,6 +153,12 @@ def kvctl_path() -> str:
         return str(beside)
 
 
+def _etcd_lines(nodes: Sequence[NodeProcess]) -> Iterator[str]:
+    for listeners in zip(*(node.etcd for node in nodes), strict=True):
+        urls = ",".join(f"{nodes[0].security.scheme}://{one.address}" for one in listeners)
+        yield f"etcd API   {urls}    (keyspace {listeners[0].keyspace})"
+
+
 def what_to_try(nodes: Sequence[NodeProcess]) -> list[str]:
     """Commands that work as they are printed, in another terminal."""
     kvctl = kvctl_path()
@@ -192,5 +198,6 @@ def what_to_try(nodes: Sequence[NodeProcess]) -> list[str]:
         f"Logs       {first.log.parent}/*.log",
         f"OpenAPI    {first.url}/openapi.json",
         f"Metrics    {first.url}/metrics",
+        *_etcd_lines(nodes),
         "",
     ]

@@ -44,7 +44,16 @@ def _settings_options(function: Callable[..., Any]) -> Callable[..., Any]:
     """Add a flag for each of SETTINGS. Values stay strings until `resolve` parses them."""
     for setting in reversed(SETTINGS):
         destination = setting.name.replace("-", "_")
-        if setting.metavar:
+        if setting.repeatable:
+            add = click.option(
+                setting.flag,
+                destination,
+                metavar=setting.metavar,
+                help=setting.help,
+                multiple=True,
+                callback=lambda _context, _option, values: ",".join(values) if values else None,
+            )
+        elif setting.metavar:
             add = click.option(setting.flag, destination, metavar=setting.metavar, help=setting.help)
         else:
             add = click.option(setting.flag, destination, is_flag=True, default=None, help=setting.help)

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from kvstore.base.config import NodeConfig, Phase, ReadMode, split_address
+from kvstore.base.config import WILDCARD_HOSTS, NodeConfig, Phase, ReadMode, split_address
 from kvstore.base.errors import StartRefused
 from kvstore.base.limits import MIB
 from kvstore.base.security import is_loopback
@@ -123,6 +123,7 @@ class Setting:
     parse: Callable[[Any], Any]
     metavar: str
     help: str
+    repeatable: bool = False
 
     @property
     def flag(self) -> str:
@@ -138,6 +139,11 @@ SETTINGS = (
     Setting("data", "data", _path, "DIR", "Data directory; created if missing."),
     Setting("listen", "listen", _text, "HOST:PORT", "Listen address for clients, peers and metrics. [127.0.0.1:7001]"),
     Setting("advertise", "advertise", _text, "HOST:PORT", "Address for peers and clients to use. [same as --listen]"),
+    Setting("etcd-listen", "etcd_listen", _addresses, "HOST:PORT[=KEYSPACE]",
+            "Serve the etcd v3 API here. The keyspace is created if missing. Repeatable. [keyspace: etcd]", True),
+    Setting("etcd-advertise", "etcd_advertise", _addresses, "HOST:PORT[=KEYSPACE]",
+            "Address that etcd's member list gives to clients. Repeatable. [same as --etcd-listen, with the host of "
+            "--advertise for a wildcard]", True),
     Setting("initial-cluster", "initial_cluster", _names, "n1=HOST:PORT,...",
             "Initial members, identical on each of them. Used only if the data directory is empty."),
     Setting("join", "join", _addresses, "HOST:PORT,...", "Join an existing cluster through any of these members."),
@@ -271,7 +277,7 @@ def resolve(*, flags: Mapping[str, Any], variables: Mapping[str, str], config_fi
 def _fill_advertise(chosen: dict[str, Any]) -> None:
     """With a wildcard --listen address, take the advertised address from --initial-cluster."""
     host, _ = split_address(chosen.get("listen", NodeConfig.__dataclass_fields__["listen"].default))
-    if host not in ("0.0.0.0", "::") or "advertise" in chosen:
+    if host not in WILDCARD_HOSTS or "advertise" in chosen:
         return
     own = chosen.get("initial_cluster", {}).get(chosen["name"])
     if own is None:
@@ -288,3 +294,9 @@ def _require_secret(config: NodeConfig) -> None:
             f"--listen {config.listen} is open to the network: give --cluster-secret-file FILE (the same on all "
             "nodes), or --insecure to run without a secret"
         )
+    for one in config.etcd_listeners:
+        if not is_loopback(one.host):
+            raise StartRefused(
+                f"--etcd-listen {one.address} is open to the network: give --root-token-file FILE to authenticate "
+                "clients, or --insecure"
+            )

@@ -20,6 +20,7 @@ from kvstore.admin.node_admin import NodeAdmin
 from kvstore.admin.peer_api import ADMIN_PATH, AUTH_HEADER, FOUNDING_PATH, check_headers, check_signature
 from kvstore.api.app import build_app
 from kvstore.api.browser_guard import BrowserGuard
+from kvstore.api.connection_slots import ConnectionSlots
 from kvstore.api.rest.body import BodyReader, decode_json
 from kvstore.api.rest.problems import problem_of
 from kvstore.api.server import ApiRunner
@@ -53,8 +54,12 @@ class AdminRequest(msgspec.Struct, forbid_unknown_fields=True):
 
 
 def bind(config: NodeConfig) -> socket.socket:
-    """The listening socket. Raises StartRefused."""
-    host, port = split_address(config.listen)
+    """The node's main listening socket. Raises StartRefused."""
+    return bind_address(config.listen)
+
+
+def bind_address(address: str) -> socket.socket:
+    host, port = split_address(address)
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     listener = socket.socket(family, socket.SOCK_STREAM)
     try:
@@ -63,7 +68,7 @@ def bind(config: NodeConfig) -> socket.socket:
         listener.listen(BACKLOG)
     except OSError as error:
         listener.close()
-        raise StartRefused(f"cannot listen on {config.listen}: {error.strerror}; is the port in use?") from None
+        raise StartRefused(f"cannot listen on {address}: {error.strerror}; is the port in use?") from None
     listener.setblocking(False)
     return listener
 
@@ -96,6 +101,10 @@ class NodeHttp:
         self._runners: list[ApiRunner] = []  # the last one serves
         self._admin: NodeAdmin | None = None
         self._refusal_logged_ms = -REFUSAL_LOG_MS
+
+    @property
+    def slots(self) -> ConnectionSlots:
+        return self._runners[-1].slots
 
     def set_secrets(self, secrets: Sequence[bytes]) -> None:
         """Replace the secrets that peers may sign requests with."""

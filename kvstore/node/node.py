@@ -80,6 +80,7 @@ from kvstore.transport.protocol import PeerTransport
 from kvstore.transport.settings import TransportSettings
 
 if TYPE_CHECKING:
+    from kvstore.node.etcd import NodeEtcd
     from kvstore.transport.tls import NodeTls
 
 logger = logging.getLogger(__name__)
@@ -167,6 +168,7 @@ class Node:
         self._stopping = False
         self.tls: NodeTls | None = None
         self._dialer = PLAINTEXT
+        self.etcd: NodeEtcd | None = None
 
     @property
     def name(self) -> str:
@@ -226,6 +228,7 @@ class Node:
     async def _start(self, started_ms: int) -> None:
         self.exits.enter_context(short_switch_interval())
         self._start_tls()
+        self._bind_etcd()
         stores = self.open_stores()
         self._identity = identity = self._load_identity(stores)
         environment = self._make_environment(stores, identity)
@@ -277,10 +280,7 @@ class Node:
         gossip.set_secrets(self._secrets)
         routes = [*transport.routes(), *gossip.routes()]
         service = self._make_service(environment, host, router, identity.cluster)
-        auth = self._authenticator
-        await server.serve(
-            service, self.admin, routes, cluster=identity.cluster, fatal=self.on_fatal, authenticator=auth
-        )
+        await self._serve(service, router, peers, routes, identity.cluster)
         gossip.start()
         self.exits.push_async_callback(gossip.close)
         host.on_leader_change = partial(_call_each, (host.on_leader_change, placement_service.wake))
@@ -290,6 +290,39 @@ class Node:
         add_byte_gauges(self.metrics, host, transport, stores.log, stores.state)
         self._start_cluster_tasks(coordinator, placement_service)
         self._start_disk_tasks(environment, stores)
+
+    def _bind_etcd(self) -> None:
+        if not self.config.etcd_listen:
+            return
+        try:
+            from kvstore.node.etcd import NodeEtcd
+        except ImportError as error:
+            raise StartRefused(f"--etcd-listen needs the etcd extra: pip install 'kvstore[etcd]' ({error})") from None
+        self.etcd = NodeEtcd(self.config, self.metrics, self.exits)
+
+    async def _serve(
+        self, service: Service, router: ShardRouter, peers: PeerClient, routes: list[web.RouteDef], cluster: str
+    ) -> None:
+        auth = self._authenticator
+        await self._http.serve(service, self.admin, routes, cluster=cluster, fatal=self.on_fatal, authenticator=auth)
+        if self.etcd is not None:
+            from kvstore.node.etcd import NodeParts
+
+            assert auth is not None and isinstance(self._http, NodeHttp)
+            parts = NodeParts(
+                service=service,
+                router=router,
+                admin=self.admin,
+                authenticator=auth,
+                gossip=self.gossip.driver,
+                peers=peers,
+                slots=self._http.slots,
+                tls=self.tls,
+                cluster=cluster,
+                disk_full=lambda: self.host.environment.disk_full,
+                fatal=self.on_fatal,
+            )
+            await self.etcd.start(parts)
 
     def _start_tls(self) -> None:
         config = self.config
@@ -322,6 +355,9 @@ class Node:
         self.metrics.add_gauge("kvstore_operators", placement_service.counts)
         self.metrics.add_gauge("kvstore_placement_shards", placement_service.shard_counts)
         self._spawn(self.admin.retention.run(), "retention")
+        if self.etcd is not None:
+            self._spawn(self.etcd.open_listeners(), "etcd-listeners")
+            self._spawn(self.etcd.urls.run(), "etcd-urls")
 
     def _start_disk_tasks(self, environment: Environment, stores: NodeStores) -> None:
         self._spawn(self._watch_disk(environment, stores), "disk-watch")
@@ -636,6 +672,8 @@ class Node:
         try:
             if self._admin is not None and not self.fatal.done():
                 await self.host.hand_over()
+                if self.etcd is not None:
+                    await self.etcd.drain()
                 await self.gossip.leave()
                 await self._http.drain()  # needs the groups and the peer links
         finally:

@@ -20,17 +20,18 @@ import shutil
 import socket
 import tempfile
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Self
 
-from kvstore.base.config import NodeConfig
+from kvstore.base.config import ETCD_KEYSPACE, EtcdAddress, NodeConfig
 from kvstore.base.errors import KVError
 from kvstore.base.limits import MIB
 from kvstore.client import Client, SyncClient
 from kvstore.client.loop_thread import LoopThread
 from kvstore.node import Node
 from kvstore.testing.access import client_options
+from kvstore.testing.ports import free_port
 
 START_SECONDS_MAX = 30.0
 TEST_MAP_BYTES = 1024 * MIB
@@ -44,6 +45,8 @@ class LocalCluster:
 
         `settings` are passed to every NodeConfig (election_ms, read_mode, ...). With `root_tokens` or `tls_cert`,
         clients use the first root token and `tls_ca` by default.
+
+        Port 0 in `etcd_listen`, as in `("127.0.0.1:0",)`, gives each node a free port; see `etcd_address`.
         """
         if nodes < 1:
             raise ValueError("a cluster needs at least one node")
@@ -52,6 +55,7 @@ class LocalCluster:
         self._names = [f"n{number}" for number in range(1, nodes + 1)]
         self._founders = list(self._names)
         self._addresses: dict[str, str] = {}
+        self._etcd: dict[str, list[EtcdAddress]] = {}
         self._temporary: Path | None = None
         self.nodes: dict[str, Node] = {}  # running nodes
         self._clients: list[Client] = []
@@ -121,6 +125,10 @@ class LocalCluster:
     def address(self, name: str) -> str:
         return self._addresses[name]
 
+    def etcd_address(self, name: str = "n1", keyspace: str = ETCD_KEYSPACE) -> str:
+        """HOST:PORT of a node's etcd API. A restart keeps it."""
+        return {one.keyspace: one.address for one in self._etcd[name]}[keyspace]
+
     def client(self, **options: Any) -> Client:
         """Create a client for `async with`. It is closed with the cluster if still open."""
         client = Client(self.endpoints, **client_options(self.credentials, options))
@@ -131,7 +139,7 @@ class LocalCluster:
 
     def _config(self, name: str, address: str, join: tuple[str, ...], folder: str) -> NodeConfig:
         founders = {one: self._addresses[one] for one in self._founders} if len(self._founders) > 1 else {}
-        return NodeConfig(
+        config = NodeConfig(
             name=name,
             data=self.folder / (folder or name),
             listen=address,
@@ -139,6 +147,9 @@ class LocalCluster:
             join=join,
             **self._settings,
         )
+        if name not in self._etcd:
+            self._etcd[name] = [one._replace(port=one.port or free_port()) for one in config.etcd_listeners]
+        return replace(config, etcd_listen=tuple(map(str, self._etcd[name])))
 
     async def _start(
         self, name: str, port: FreePort | None = None, join: tuple[str, ...] = (), folder: str = ""
@@ -188,7 +199,7 @@ class LocalCluster:
             await asyncio.gather(*(node.admin.ready() for node in self.nodes.values()))
         except KVError:
             return False
-        return True
+        return all(node.etcd is None or node.etcd.ready for node in self.nodes.values())
 
     async def leader(self, shard: int = 2) -> str:
         """Name of the node that leads the shard; waits for an election."""
@@ -231,6 +242,7 @@ class ThreadedCluster:
         self._clients: list[SyncClient] = []
         self.nodes = self._cluster.nodes
         self.address = self._cluster.address
+        self.etcd_address = self._cluster.etcd_address
 
     def __enter__(self) -> Self:
         self._thread = LoopThread(self._cluster, "kvstore-cluster")

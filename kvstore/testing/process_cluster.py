@@ -17,6 +17,7 @@ from typing import Any, Self
 
 import aiohttp
 
+from kvstore.base.config import ETCD_KEYSPACE
 from kvstore.client import Client
 from kvstore.client.credentials import Credentials
 from kvstore.client.tcp import ClosingConnector
@@ -76,11 +77,14 @@ class ProcessCluster:
         *,
         flags: Sequence[str] = (),
         disks: Mapping[str, Path] = MappingProxyType({}),
+        etcd: Sequence[str] = (),
     ) -> None:
         """`folder` must exist and receives logs and data. `flags` are passed to every `kvstore serve`.
 
         `disks` maps node names to other parent directories for their data. With --root-token-file or --tls-cert among
         the flags, clients and requests use the root token and --tls-ca by default.
+
+        Each node serves the etcd API of the keyspaces in `etcd`; see `etcd_address`.
         """
         ports = [free_port() for _ in range(nodes)]
         while len(set(ports)) < nodes:
@@ -90,8 +94,12 @@ class ProcessCluster:
         founding = ["--initial-cluster", founders] if nodes > 1 else []
         self.folder = folder
         self._flags = list(flags)
+        self._etcd_keyspaces = etcd
+        self._etcd: dict[str, dict[str, str]] = {}
         self.nodes = {
-            name: NodeProcess(name, folder, port=port, flags=[*founding, *flags], disk=disks.get(name))
+            name: NodeProcess(
+                name, folder, port=port, flags=[*founding, *flags, *self._etcd_flags(name)], disk=disks.get(name)
+            )
             for name, port in zip(names, ports, strict=True)
         }
         values = dict(itertools.pairwise(part for flag in flags for part in str(flag).split("=", 1)))
@@ -143,6 +151,17 @@ class ProcessCluster:
     def url(self, name: str) -> str:
         return f"{self._scheme}://{self.nodes[name].address}"
 
+    def etcd_address(self, name: str = "n1", keyspace: str = ETCD_KEYSPACE) -> str:
+        """HOST:PORT of a node's etcd API."""
+        return self._etcd[name][keyspace]
+
+    def _etcd_flags(self, name: str) -> list[str]:
+        self._etcd[name] = {keyspace: f"127.0.0.1:{free_port()}" for keyspace in self._etcd_keyspaces}
+        return [
+            f"--etcd-listen={address}={keyspace}".removesuffix(f"={ETCD_KEYSPACE}")
+            for keyspace, address in self._etcd[name].items()
+        ]
+
     def client(self, **options: Any) -> Client:
         """Create a client for `async with`."""
         return Client([self.url(name) for name in self.nodes], **client_options(self.credentials, options))
@@ -150,7 +169,12 @@ class ProcessCluster:
     def joining(self, name: str, *, folder: Path | None = None) -> NodeProcess:
         """Add a node that joins the cluster when the caller starts it. It stops with the cluster."""
         others = ",".join(node.address for node in self.nodes.values() if node.running)
-        node = NodeProcess(name, folder or self.folder, port=free_port(), flags=["--join", others, *self._flags])
+        node = NodeProcess(
+            name,
+            folder or self.folder,
+            port=free_port(),
+            flags=["--join", others, *self._flags, *self._etcd_flags(name)],
+        )
         self.nodes[name] = node
         return node
 

@@ -1,0 +1,168 @@
+"""Runs the node's etcd listeners. Imported only if there is one, because it needs the `etcd` extra.
+
+A port is bound at startup but accepts only once its keyspace exists, so early clients wait instead of failing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import socket
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING
+
+from kvstore.admin.node_admin import NodeAdmin
+from kvstore.admin.peer_api import PeerClient
+from kvstore.api.browser_guard import BrowserGuard
+from kvstore.api.connection_slots import ConnectionSlots
+from kvstore.api.etcd import election, gateway, kv, lease, lock, watch
+from kvstore.api.etcd.batcher import Batcher
+from kvstore.api.etcd.endpoint import Endpoint
+from kvstore.api.etcd.grpc_server import GrpcServer
+from kvstore.api.etcd.http2 import Http2Pool
+from kvstore.api.etcd.listener import EtcdSite
+from kvstore.api.rest.body import BodyReader
+from kvstore.api.server import ApiRunner
+from kvstore.base.config import EtcdAddress, NodeConfig
+from kvstore.base.errors import Conflict, Invalid, KVError, StartRefused
+from kvstore.base.metrics import Metrics
+from kvstore.gossip.driver import GossipDriver
+from kvstore.node.etcd_urls import OPERATION, EtcdUrls, own_urls
+from kvstore.node.http import SHUTDOWN_SECONDS, bind_address
+from kvstore.router.router import ShardRouter
+from kvstore.service.authenticator import Authenticator
+from kvstore.service.service import Service
+from kvstore.transport.quiet_log import QuietLog
+
+if TYPE_CHECKING:
+    from kvstore.transport.tls import NodeTls
+
+logger = logging.getLogger(__name__)
+
+HOLD_SECONDS = 10.0  # after this, clients get errors instead of waiting for the keyspace
+RETRY_SECONDS = 0.1
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeParts:
+    service: Service
+    router: ShardRouter
+    admin: NodeAdmin
+    authenticator: Authenticator
+    gossip: GossipDriver
+    peers: PeerClient
+    slots: ConnectionSlots
+    tls: NodeTls | None
+    cluster: str
+    disk_full: Callable[[], bool]
+    fatal: Callable[[BaseException], None]
+
+
+class NodeEtcd:
+    def __init__(self, config: NodeConfig, metrics: Metrics, exits: contextlib.AsyncExitStack) -> None:
+        """Binds the ports, which `exits` closes. Raises StartRefused."""
+        self._config = config
+        self._metrics = metrics
+        self._exits = exits
+        self.sockets: dict[EtcdAddress, socket.socket] = {}
+        for one in config.etcd_listeners:
+            listener = exits.enter_context(bind_address(one.address))
+            self.sockets[one._replace(port=listener.getsockname()[1])] = listener
+        self.ready = False  # all keyspaces exist
+        self._runners: list[ApiRunner] = []
+        self._held: dict[EtcdAddress, EtcdSite] = {}
+        self._pool: Http2Pool | None = None
+
+    async def start(self, parts: NodeParts) -> None:
+        """Build the servers. The caller then runs `open_listeners` and `urls.run`."""
+        config, metrics = self._config, self._metrics
+        self._keyspaces = parts.admin.keyspaces
+        self.urls = EtcdUrls(config.name, own_urls(config, self.sockets), parts.gossip, parts.peers)
+        parts.admin.extra_operations[OPERATION] = self.urls.describe
+        self._pool = pool = Http2Pool(metrics, parts.slots.release)
+        batcher, bodies = Batcher(), BodyReader()
+        self._exits.push_async_callback(batcher.close)
+        methods = [one for module in (kv, watch, lease, lock, election) for one in module.methods(batcher)]
+        guard = BrowserGuard(config.allowed_origins, (config.listen, config.advertise_address))
+        for address, listener in self.sockets.items():
+            endpoint = Endpoint(
+                address.keyspace,
+                methods,
+                fixed=bool(address.named),
+                service=parts.service,
+                router=parts.router,
+                authenticator=parts.authenticator,
+                tenants=parts.admin.tenants,
+                cluster_id=parts.cluster,
+                node_name=config.name,
+                client_urls=partial(self.urls.of, address.named),
+                disk_full=parts.disk_full,
+            )
+            runner = ApiRunner(
+                gateway.build_app(endpoint, guard=guard, bodies=bodies, metrics=metrics, fatal=parts.fatal),
+                metrics=metrics,
+                shutdown_timeout=SHUTDOWN_SECONDS,
+                tls=parts.tls,
+                slots=parts.slots,
+                handler_cancellation=True,
+            )
+            await runner.setup()
+            self._runners.append(runner)
+            grpc = GrpcServer(endpoint, metrics, parts.fatal)
+            self._exits.push_async_callback(grpc.close)
+            self._held[address] = EtcdSite(runner, listener, grpc, pool)
+        self._exits.push_async_callback(self._close)
+
+    async def open_listeners(self) -> None:
+        """Raises StartRefused if a keyspace can never be served."""
+        creating = asyncio.ensure_future(self._create_keyspaces())
+        try:
+            await asyncio.wait([creating], timeout=HOLD_SECONDS)
+            for address in list(self._held):
+                await self._open(address)
+            await creating
+        finally:
+            creating.cancel()
+            await asyncio.gather(creating, return_exceptions=True)
+
+    async def _create_keyspaces(self) -> None:
+        log, now = QuietLog(logger), asyncio.get_running_loop().time
+        missing = list(self.sockets)
+        while missing:
+            address = missing.pop(0)
+            try:
+                await self._keyspaces.ensure_etcd(address.keyspace)
+            except (Conflict, Invalid) as error:
+                raise StartRefused(f"--etcd-listen {address}: {error.message}") from None
+            except KVError as error:
+                if address not in self._held:
+                    log.warning("create", f"cannot create keyspace {address.keyspace} yet: {error.message}", now=now())
+                missing.append(address)
+                await asyncio.sleep(RETRY_SECONDS)
+            else:
+                await self._open(address)
+        self.ready = True
+
+    async def _open(self, address: EtcdAddress) -> None:
+        if (site := self._held.pop(address, None)) is not None:
+            await site.start()
+            logger.info("serving the etcd API of keyspace %s at %s", address.keyspace, address.address)
+
+    async def _stop_listening(self) -> None:
+        self._held.clear()
+        await asyncio.gather(*(site.stop() for runner in self._runners for site in runner.sites))
+
+    async def drain(self) -> None:
+        """Stop listening, end the streams, and wait a bounded time for unary calls."""
+        if self._pool is not None:
+            await self._stop_listening()
+            await asyncio.gather(self._pool.drain(SHUTDOWN_SECONDS), *(runner.drain() for runner in self._runners))
+
+    async def _close(self) -> None:
+        assert self._pool is not None
+        await self._stop_listening()
+        await self._pool.close()
+        await asyncio.gather(*(runner.cleanup() for runner in self._runners))

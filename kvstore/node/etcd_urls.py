@@ -1,0 +1,88 @@
+"""The URLs at which the cluster's nodes serve the etcd API, for MemberList.
+
+A node's URLs change only with a restart, which raises its gossip incarnation, so each incarnation is asked once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from typing import Any
+
+import msgspec
+
+from kvstore.admin.peer_api import PeerClient
+from kvstore.base.config import WILDCARD_HOSTS, EtcdAddress, NodeConfig, Phase, split_address
+from kvstore.base.errors import Invalid, KVError
+from kvstore.gossip.driver import GossipDriver
+from kvstore.gossip.member import Member
+
+OPERATION = "etcd_urls"
+ASK_SECONDS = 0.5
+REFRESH_SECONDS = 2.0
+
+Urls = dict[str, list[str]]
+
+
+def own_urls(config: NodeConfig, bound: Iterable[EtcdAddress]) -> Urls:
+    """By `EtcdAddress.named`. In --tls-mode accept, clients are not yet expected to trust the CA."""
+    scheme = "https" if config.tls_cert and config.tls_mode != Phase.ACCEPT else "http"
+    advertised = [EtcdAddress.parse(text) for text in config.etcd_advertise]
+    replaced = {one.named for one in advertised}
+    urls: Urls = {}
+    for one in (*advertised, *(one for one in bound if one.named not in replaced)):
+        host = split_address(config.advertise_address)[0] if one.host in WILDCARD_HOSTS else one.host
+        urls.setdefault(one.named, []).append(f"{scheme}://{one._replace(host=host).address}")
+    return urls
+
+
+class EtcdUrls:
+    def __init__(self, name: str, own: Urls, gossip: GossipDriver, peers: PeerClient) -> None:
+        self._name = name
+        self._own = own
+        self._gossip = gossip
+        self._peers = peers
+        self._known: dict[str, tuple[int, Urls]] = {}  # by node id, with the incarnation
+        self._refreshing = asyncio.Lock()
+
+    async def describe(self) -> dict[str, Any]:
+        """The response to a peer."""
+        return {"urls": self._own}
+
+    async def of(self, named: str) -> Urls:
+        """By node name, for the nodes with such a listener."""
+        await self._refresh()
+        members = sorted(self._others(), key=lambda one: not one.is_gone)  # a live node wins a reused name
+        nodes = {one.name: self._known[one.node][1] for one in members if one.node in self._known}
+        return {name: urls[named] for name, urls in {**nodes, self._name: self._own}.items() if named in urls}
+
+    async def run(self) -> None:
+        """Ask in advance, so that a node is still listed while it is down."""
+        while True:
+            await self._refresh()
+            await asyncio.sleep(REFRESH_SECONDS)
+
+    def _others(self) -> list[Member]:
+        return [view.member for view in self._gossip.members() if view.member.name != self._name]
+
+    async def _refresh(self) -> None:
+        shared = self._refreshing.locked()
+        async with self._refreshing:
+            if not shared:
+                members = self._others()
+                self._known = {one.node: self._known[one.node] for one in members if one.node in self._known}
+                await asyncio.gather(*map(self._ask, filter(self._is_outdated, members)))
+
+    def _is_outdated(self, member: Member) -> bool:
+        known = self._known.get(member.node)
+        return not member.is_gone and (known is None or known[0] != member.incarnation)
+
+    async def _ask(self, member: Member) -> None:
+        try:
+            answer = await self._peers.admin(member.address, OPERATION, {}, seconds=ASK_SECONDS)
+            urls = msgspec.convert(answer.get("urls"), Urls)
+        except (Invalid, msgspec.ValidationError):  # the node has no listener, or runs 0.2
+            urls = {}
+        except KVError:
+            return
+        self._known[member.node] = (member.incarnation, urls)
