@@ -29,7 +29,8 @@ def _inspect(store: ShardData, prefix: bytes, leases: Leases, operation: Inspect
     keys: list[bytes] = []
     unverified: list[bytes] = []
     cursor = None
-    if operation.limit and lease.listed:
+    # The sweeper must not see the keys of an ended etcd lease: it might delete them one by one.
+    if operation.limit and lease.listed and not (lease.ended and leases.etcd):
         start, end = LEASES + home + operation.cursor + b"\0", LEASES + group_end(home)
         pairs, last = store.page(start, end, limit=operation.limit, bytes_max=SCAN_BYTES_MAX)
         cursor = None if last is None else last.removeprefix(LEASES + home)

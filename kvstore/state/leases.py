@@ -22,6 +22,7 @@ from kvstore.base.key_groups import group_end
 from kvstore.base.lease_operations import (
     LEASE_KEYS_MAX,
     LEASE_PAGE_MAX,
+    LEASE_TTL_MS_MAX,
     DeleteLeased,
     ForgetKeys,
     GrantLease,
@@ -31,11 +32,12 @@ from kvstore.base.lease_operations import (
     RenewLease,
     home_key,
 )
-from kvstore.base.limits import KEYSPACE_PREFIX_BYTES
+from kvstore.base.limits import KEYSPACE_PREFIX_BYTES, MIB, TTL_MS_MAX
 from kvstore.base.operations import Failure, Result
 from kvstore.state.data import ShardData
+from kvstore.state.history import Settings
 from kvstore.state.lease_records import SWEEP, Lease, entry_key, entry_record, key_lease, key_lease_record, parse_entry
-from kvstore.state.timers import Timers, TimersMeta
+from kvstore.state.timers import Timer, Timers, TimersMeta
 from kvstore.storage.planes import KEY_LEASES, LEASE_TIMERS, LEASES
 from kvstore.storage.protocol import Held, Record
 
@@ -44,11 +46,15 @@ GRACES_MAX = 3  # between two renewals
 SWEEP_KEYS_MIN = 256  # a list is swept when it has this many entries, and twice as many as after its last sweep
 SWEEP_LARGE_MS = 30_000  # a list that is too long to double is swept periodically
 ENTRY_KEYS_MAX = 2_000  # once a log entry has examined this many keys of ended leases, the rest wait for the sweeper
+ETCD_REVISION_KEYS_MAX = 25_000  # of one lease, deleted at one revision in an etcd keyspace
+ETCD_REVISION_BYTES_MAX = 9 * MIB  # of those keys and their values; with their overhead, history can still hold them
+HELD_MS = LEASE_TTL_MS_MAX + 1  # the timer of an imported lease whose TTL has not started
 
 LEASE_NOT_FOUND: Final = Failure(
     int(Code.NOT_FOUND), "The lease does not exist: it has expired or was revoked.", reason=LeaseNotFound.reason
 )
 NOT_OWNER: Final = Failure(int(Code.FORBIDDEN), "The lease belongs to another principal.")
+ETCD_ONLY: Final = Failure(int(Code.INVALID), "A negative lease id or a TTL over 10 years needs an etcd keyspace.")
 TOO_MANY_KEYS: Final = Failure(int(Code.TOO_LARGE), f"A lease may have at most {LEASE_KEYS_MAX:,} keys.")
 
 
@@ -65,9 +71,10 @@ class Keys(Protocol):
     start: bytes
     end: bytes
     stamp: int
+    settings: Settings | None
 
     def is_locked(self, key: bytes) -> bool: ...
-    def delete_keys(self, keys: Sequence[bytes]) -> int: ...
+    def delete_keys(self, keys: Sequence[bytes], bytes_max: int = 0) -> int: ...
 
 
 class Leases:
@@ -89,10 +96,14 @@ class Leases:
         timers = self.timers.meta
         return LeasesMeta(timers, self._attached, self._uncounted) if timers or self.has_keys else None
 
+    @property
+    def etcd(self) -> bool:
+        return self._shard.settings is not None and self._shard.settings.etcd
+
     def begin_entry(self) -> None:
         self._before = (self._attached, self._uncounted)
         self._undo.clear()
-        self._examined = 0
+        self._examined = self._deleted_bytes = 0
         self.expired = 0  # leases, in the last entry
         self.timers.begin_entry()
 
@@ -203,6 +214,8 @@ class Leases:
             return self._forget(key, operation)
         lease = self.at(key)
         if isinstance(operation, GrantLease):
+            if (operation.lease < 0 or operation.ttl_ms > TTL_MS_MAX) and not self.etcd:
+                return ETCD_ONLY
             if lease is not None:
                 return 0
             lease = Lease(operation.lease, operation.ttl_ms, operation.owner)
@@ -216,6 +229,22 @@ class Leases:
             return LeaseRevoked(False, lease is None, 0)
         revision = self._end(key, lease)
         return LeaseRevoked(True, self.at(key) is None, revision)
+
+    def grant_held(self, lease: int, ttl_ms: int) -> None:
+        """Create a lease unless it exists. It cannot expire before `start_held` or a renewal."""
+        if self.at(home := self._home(lease)) is None:
+            self._put(LEASES + home, Lease(lease, ttl_ms, "").encode())
+            self.timers.start(home, HELD_MS, self._shard.stamp)
+
+    def start_held(self, cursor: bytes) -> bytes:
+        """Start the TTLs of the held leases on one page. Return the next cursor, or b"" after the last page."""
+        base, end = LEASE_TIMERS + self._shard.prefix, LEASE_TIMERS + self._shard.end
+        pairs, _ = self._store.scan(base + cursor, end, limit=LEASE_PAGE_MAX, bytes_max=sys.maxsize)
+        for key, record in pairs:
+            home = key.removeprefix(LEASE_TIMERS)
+            if Timer.decode(record).duration_ms == HELD_MS and (lease := self.at(home)) is not None:
+                self._renew(home, lease)
+        return pairs[-1][0].removeprefix(base) + b"\0" if len(pairs) == LEASE_PAGE_MAX else b""
 
     def _renew(self, home: bytes, lease: Lease) -> int:
         if lease.graces:
@@ -267,14 +296,28 @@ class Leases:
 
     def _delete_local_keys(self, home: bytes, lease: Lease) -> int:
         """Delete this shard's keys on the list's first page at one revision, or none of them if one is locked."""
-        if not lease.listed or self._examined >= ENTRY_KEYS_MAX:
+        if not lease.listed or self._examined >= ENTRY_KEYS_MAX or self._deleted_bytes >= ETCD_REVISION_BYTES_MAX:
             return 0
         start, end = LEASES + home + b"\0", LEASES + group_end(home)
-        pairs, _ = self._store.scan(start, end, limit=min(lease.listed, LEASE_PAGE_MAX), bytes_max=sys.maxsize)
+        keys_max = ETCD_REVISION_KEYS_MAX if self.etcd else LEASE_PAGE_MAX
+        pairs, _ = self._store.scan(start, end, limit=min(lease.listed, keys_max), bytes_max=sys.maxsize)
         self._examined += len(pairs)
         listed = [self._shard.prefix + parse_entry(record)[1] for _, record in pairs]
         keys = sorted(key for key in listed if self.holds(lease.id, key))
+        if self.etcd:  # which has one shard, and so no locks
+            return self._shard.delete_keys(self._fitting(keys), ETCD_REVISION_BYTES_MAX)
         return 0 if any(map(self._shard.is_locked, keys)) else self._shard.delete_keys(keys)
+
+    def _fitting(self, keys: list[bytes]) -> list[bytes]:
+        """The first keys that fit in one revision. They count towards the entry's deleted bytes."""
+        limit = self._deleted_bytes + ETCD_REVISION_BYTES_MAX
+        for count, key in enumerate(keys):
+            record = self._store.get(key)
+            assert record is not None, "an attachment has outlived its key"
+            self._deleted_bytes += len(key) - KEYSPACE_PREFIX_BYTES + len(record.value)
+            if self._deleted_bytes > limit:
+                return keys[: max(1, count)]
+        return keys
 
     def _remove(self, home: bytes) -> bool:
         """Remove the record of an ended lease, unless it has keys or a prepared transaction may still add one."""
