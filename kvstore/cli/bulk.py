@@ -29,6 +29,7 @@ from kvstore.base.operations import Item
 from kvstore.cli import failure
 from kvstore.cli.backup_snapshots import needs_upgrade
 from kvstore.cli.data import check_range, range_options
+from kvstore.cli.etcd_options import EtcdOptions, etcd_options
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.import_formats import FORMATS, ImportOptions, RecordParser
 from kvstore.cli.output_file import is_stdout, open_in_place, writing
@@ -296,22 +297,36 @@ def _delimiter(_context: click.Context, _parameter: click.Parameter, text: str |
     "and ttl_ms for a key that expires. CSV columns have the same names.\n\n"
     "\b\nExamples:\n  kvctl import users.ndjson.gz\n  kvctl import users.csv --encoding cp1252\n"
     "  etcdctl get '' --prefix -w json | kvctl import -\n  consul kv export | kvctl import -\n"
+    "  kvctl import --from-etcd http://10.0.0.5:2379 --keyspace etcd\n"
     "  kvctl import users.ndjson --from-line 120001     resume an interrupted import",
 )
-@click.argument("file", metavar="FILE")
+@click.argument("file", required=False)
 @click.option("--from-line", type=click.IntRange(min=1), default=1, metavar="N", help="Start at line N. [1]")
 @click.option("--skip-bad", is_flag=True, help="Report and skip bad records; exit with 1 if there were any.")
 @click.option("--format", type=click.Choice(FORMATS), default="auto", help="The format of the records. [auto]")
 @click.option("--encoding", metavar="NAME", callback=_encoding, help="The text encoding. [UTF-8, UTF-16 or UTF-32]")
 @click.option("--delimiter", metavar="CHAR", callback=_delimiter, help="The CSV separator. [detected]")
 @click.option("--no-header", is_flag=True, help="FILE is CSV with two columns, key and value, and no header row.")
+@etcd_options
 @kvctl_command
-async def import_command(target: Target, file: str, from_line: int, skip_bad: bool, **flags: Any) -> None:
-    """Import keys and values from a file.
+async def import_command(target: Target, file: str | None, from_line: int, skip_bad: bool, **flags: Any) -> None:
+    """Import keys and values from a file or a live etcd.
 
     FILE is JSON Lines, JSON, CSV, or a dump from etcd or Consul, and may be compressed; - is standard input.
+
+    --from-etcd keeps revisions and leases. It fills an empty etcd keyspace, "etcd" by default, and can create it.
     """
+    etcd = EtcdOptions.take(flags)
     options = ImportOptions(**flags)
+    if etcd is not None:
+        if file is not None or from_line != 1 or skip_bad or options != ImportOptions():
+            raise click.UsageError("--from-etcd cannot be combined with FILE or the options for files")
+        from kvstore.cli.etcd_import import import_etcd
+
+        await import_etcd(target, etcd)
+        return
+    if file is None:
+        raise click.UsageError("Missing argument 'FILE', or --from-etcd")
     if (options.delimiter or options.no_header) and options.format not in ("auto", "csv"):
         raise click.UsageError("--delimiter and --no-header only apply to CSV")
     begun = time.monotonic()

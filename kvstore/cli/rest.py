@@ -103,7 +103,7 @@ class Rest:
         assert self._session is not None, "use it as a context manager"
         try:
             async with self._session.get(endpoint + path) as response:
-                return await _answer(response, reading=True)
+                return await read_answer(response, reading=True)
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
             raise NotReached(describe(error)) from error
 
@@ -133,7 +133,7 @@ class Rest:
                     data=data,
                     headers={} if body is None else {"Content-Type": "application/json"},
                 ) as response:
-                    return await _answer(response, reading=False)
+                    return await read_answer(response, reading=False)
             except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
                 errors.append(error)  # never connected: certainly not sent
             except (aiohttp.ClientError, TimeoutError, OSError) as error:
@@ -146,7 +146,7 @@ class Rest:
         raise self.unreachable(errors)
 
 
-async def _answer(response: aiohttp.ClientResponse, *, reading: bool) -> Any:
+async def read_answer(response: aiohttp.ClientResponse, *, reading: bool) -> Any:
     data = await response.read()
     try:
         content = orjson.loads(data) if data else None

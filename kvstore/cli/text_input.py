@@ -19,7 +19,7 @@ from kvstore.base.limits import KIB, MIB
 
 BOM = "\ufeff"
 UNDECODABLE = "\udcff"
-RECORD_CHARS_MAX = 8 * MIB  # a value of 1 MiB takes 6 MiB when every byte is escaped
+RECORD_CHARS_MAX = 10 * MIB  # a value of 1.5 MiB takes 9 MiB when every byte is escaped
 _SIGNATURE_BYTES = 8
 _ERROR_HANDLER = "kvstore.undecodable"
 _ENCODINGS = (
