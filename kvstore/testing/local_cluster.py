@@ -55,7 +55,7 @@ class LocalCluster:
         self._names = [f"n{number}" for number in range(1, nodes + 1)]
         self._founders = list(self._names)
         self._addresses: dict[str, str] = {}
-        self._etcd: dict[str, list[EtcdAddress]] = {}
+        self._etcd_listeners: dict[str, list[EtcdAddress]] = {}
         self._temporary: Path | None = None
         self.nodes: dict[str, Node] = {}  # running nodes
         self._clients: list[Client] = []
@@ -127,7 +127,7 @@ class LocalCluster:
 
     def etcd_address(self, name: str = "n1", keyspace: str = ETCD_KEYSPACE) -> str:
         """HOST:PORT of a node's etcd API. A restart keeps it."""
-        return {one.keyspace: one.address for one in self._etcd[name]}[keyspace]
+        return {one.keyspace: one.address for one in self._etcd_listeners[name]}[keyspace]
 
     def client(self, **options: Any) -> Client:
         """Create a client for `async with`. It is closed with the cluster if still open."""
@@ -147,9 +147,9 @@ class LocalCluster:
             join=join,
             **self._settings,
         )
-        if name not in self._etcd:
-            self._etcd[name] = [one._replace(port=one.port or free_port()) for one in config.etcd_listeners]
-        return replace(config, etcd_listen=tuple(map(str, self._etcd[name])))
+        if name not in self._etcd_listeners:
+            self._etcd_listeners[name] = [one._replace(port=one.port or free_port()) for one in config.etcd_listeners]
+        return replace(config, etcd_listen=tuple(map(str, self._etcd_listeners[name])))
 
     async def _start(
         self, name: str, port: FreePort | None = None, join: tuple[str, ...] = (), folder: str = ""
