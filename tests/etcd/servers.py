@@ -1,14 +1,12 @@
 """Starts servers of the etcd API: a kvstore cluster, and etcd itself."""
 
-import collections
 import contextlib
-import dataclasses
 import os
 import subprocess
 import time
 
 from kvstore.base.child_process import tie_to_parent
-from kvstore.testing import START_SECONDS_MAX, LocalCluster, ThreadedCluster
+from kvstore.testing import START_SECONDS_MAX, ThreadedCluster
 from kvstore.testing.ports import free_port
 from tests.etcd.clients import GatewayClient, Refused
 
@@ -29,35 +27,11 @@ def wait_serving(address):
             time.sleep(0.02)
 
 
-class _Nodes(LocalCluster):
-    def __init__(self, nodes, addresses, **settings):
-        super().__init__(nodes, **settings)
-        self._etcd = addresses
-
-    def _config(self, name, *rest):
-        return dataclasses.replace(super()._config(name, *rest), etcd_listen=(self._etcd[name],))
-
-
 class EtcdCluster(ThreadedCluster):
     """Each node serves the keyspace "etcd" on a port that it keeps across restarts."""
 
     def __init__(self, nodes=3, **settings):
-        super().__init__(nodes)
-        self._etcd = collections.defaultdict(free_address)
-        self._cluster = _Nodes(nodes, self._etcd, **settings)
-        self.nodes, self.address = self._cluster.nodes, self._cluster.address
-
-    def __enter__(self):
-        with contextlib.ExitStack() as stack:
-            stack.push(super().__enter__())
-            if not any(self.credentials.values()):
-                for name in self.nodes:
-                    wait_serving(self.etcd_address(name))
-            stack.pop_all()
-        return self
-
-    def etcd_address(self, name):
-        return self._etcd[name]
+        super().__init__(nodes, **{"etcd_listen": ("127.0.0.1:0",), **settings})
 
 
 @contextlib.contextmanager

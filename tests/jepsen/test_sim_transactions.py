@@ -17,6 +17,7 @@ from kvstore.base.two_phase import Decide
 from kvstore.state import exactly_once
 from kvstore.state.apply import Executor
 from kvstore.state.dispatch import dispatch
+from kvstore.state.recorder import Recorder
 from kvstore.state.sessions import Sessions
 from tests.jepsen.test_sim_faults import in_cluster
 from tests.jepsen.test_simulate import run_briefly
@@ -25,9 +26,9 @@ from tests.jepsen.test_simulate import run_briefly
 def test_most_commits_span_shards(monkeypatch: pytest.MonkeyPatch) -> None:
     applied: Counter[type] = Counter()
 
-    def counting(executor: Executor, sessions: Sessions, operation: Mutation) -> Result:
+    def counting(executor: Executor, sessions: Sessions, recorder: Recorder, operation: Mutation) -> Result:
         applied[type(operation)] += 1
-        return dispatch(executor, sessions, operation)
+        return dispatch(executor, sessions, recorder, operation)
 
     monkeypatch.setattr(exactly_once, "dispatch", counting)
     result = run_briefly(1, ("txn-bank",), (), fault_seconds=3.0, shards=1)
