@@ -15,6 +15,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
+from operator import attrgetter
 from typing import Any
 
 from kvstore.api.etcd import errors
@@ -36,6 +37,7 @@ REQUESTS_MAX = 64  # unanswered requests of a stream; further ones wait in the t
 PROGRESS_REQUESTS_MAX = 1_024  # beyond this many, waiting progress requests share responses
 PROGRESS_POLL_SECONDS_MIN = 0.001
 PROGRESS_POLL_SECONDS_MAX = 0.05
+REPLICA_WAIT_SECONDS = 0.008  # then a progress request stops relying on the local replica
 RETRY_SECONDS = 0.1
 LEADER_CHECK_SECONDS = 1.0
 LEADERLESS_CHECKS_MAX = 4  # longer than an election, which clients should not notice
@@ -195,11 +197,14 @@ class WatchStream:
         delay = PROGRESS_POLL_SECONDS_MIN
         while self._progress:
             await self._stream.drain()
-            reached = min([watch.reached for watch in self._watches.values()], default=float("inf"))
+            slowest = min(self._watches.values(), key=attrgetter("reached"), default=None)
+            reached = float("inf") if slowest is None else slowest.reached
             while self._progress and (revision := max(self._progress[0], self._revision)) <= reached:
                 self._progress.popleft()
                 self.send(pb.WatchResponse(watch_id=NO_WATCH), revision)
-            if self._progress:
+            if self._progress and slowest is not None:
+                if delay >= REPLICA_WAIT_SECONDS:
+                    slowest.expect(self._progress[-1])
                 await asyncio.sleep(delay)
                 delay = min(2 * delay, PROGRESS_POLL_SECONDS_MAX)
 

@@ -77,6 +77,11 @@ class EtcdWatch:
         request.after, request.current = self._reached, max(self._reached, self._created)
         self._watcher = call.service.open_watch(request, self)
 
+    def expect(self, revision: int) -> None:
+        """Have the feed fetch the changes up to a revision that is known to exist."""
+        if self._watcher is not None and self._watcher.expect is not None:
+            self._watcher.expect(revision)
+
     def resume(self) -> None:
         if self._watcher is not None:
             self._watcher.grant(0)

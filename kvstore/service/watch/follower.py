@@ -61,14 +61,25 @@ class Followers:
             follower.end = end
             follower.wake.set()
 
+    def expect(self, revision: int) -> None:
+        """The only shard has reached this revision. If its replica here has not, poll the leader now.
+
+        A replica that was removed or cut off stops applying entries, and would otherwise wait for the next check.
+        """
+        follower = self._by_start.get(b"")
+        if follower is not None and self._is_behind(follower, revision):
+            follower.revision = max(follower.revision, revision)
+            follower.wake.set()
+
     def tick(self) -> None:
-        """Wake the followers whose check is due, or whose replica was replaced, changed its range or left a gap."""
+        """Wake the followers whose check is due, or whose replica lags, was replaced or resized, or left a gap."""
         self._feed.flush()
         for follower in self._by_start.values():
             if (state := follower.local) is not None and (
                 self._loop.time() - follower.checked_at >= CHECK_SECONDS
                 or self._source.tail.state_of(state.group) is not state
                 or state.descriptor.version != follower.version
+                or state.revision < follower.revision
                 or self._is_behind(follower, state.revision)
             ):
                 follower.wake.set()

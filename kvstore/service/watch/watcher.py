@@ -39,8 +39,8 @@ class Sink(Protocol):
 
 class Watcher:
     __slots__ = (
-        "caller", "closed", "credit", "cursor", "frontier", "on_close", "on_ready", "position", "request", "sink",
-        "weight",
+        "caller", "closed", "credit", "cursor", "expect", "frontier", "on_close", "on_ready", "position", "request",
+        "sink", "weight",
     )  # fmt: skip
 
     def __init__(self, request: Watch, caller: Caller, sink: Sink, on_close: Callable[[Watcher], None]) -> None:
@@ -51,6 +51,7 @@ class Watcher:
         self.weight = 1 + (len(request.start) + len(request.end) + len(request.resume or "")) // WEIGHT_BYTES
         self.position = Position([(request.start, UNLISTED)], request.end)  # not updated while the watcher is live
         self.frontier: Position | None = None  # its feed's, while it is live
+        self.expect: Callable[[int], None] | None = None  # `Followers.expect`, once a RevisionWatch is open
         self.cursor = b""  # where catching up continues, so that shards take turns
         self.closed = False
         self.on_close = on_close
