@@ -48,6 +48,7 @@ nav:
       - transactions.md
       - leases.md
       - recipes.md
+      - etcd.md
       - operations.md
       - security.md
       - dashboard.md
