@@ -129,7 +129,7 @@ class NodeEtcd:
             await asyncio.gather(creating, return_exceptions=True)
 
     async def _create_keyspaces(self) -> None:
-        log, now = QuietLog(logger), asyncio.get_running_loop().time
+        warnings, now = QuietLog(logger), asyncio.get_running_loop().time
         missing = list(self.sockets)
         while missing:
             address = missing.pop(0)
@@ -139,7 +139,9 @@ class NodeEtcd:
                 raise StartRefused(f"--etcd-listen {address}: {error.message}") from None
             except KVError as error:
                 if address not in self._held:
-                    log.warning("create", f"cannot create keyspace {address.keyspace} yet: {error.message}", now=now())
+                    warnings.warn(
+                        "create", f"cannot create keyspace {address.keyspace} yet: {error.message}", now=now()
+                    )
                 missing.append(address)
                 await asyncio.sleep(RETRY_SECONDS)
             else:

@@ -62,7 +62,7 @@ class Http2Pool:
         self.release = release
         self.connections: dict[Http2Connection, int] = {}
         self.bytes = 0
-        self.log = QuietLog(logger)
+        self.warnings = QuietLog(logger)
         metrics.add_gauge("kvstore_etcd_open", self._counts)
         metrics.add_gauge("kvstore_etcd_buffer_bytes", lambda: {"": self.bytes})
 
@@ -449,7 +449,7 @@ class Http2Connection(asyncio.Protocol):
     def disconnect(self, reason: str) -> None:
         self._pool.metrics.etcd_connections_dropped += 1
         text = f"etcd connection from {self._peer} closed: {reason}"
-        self._pool.log.warning("closed", text, now=self.loop.time())
+        self._pool.warnings.warn("closed", text, now=self.loop.time())
         self._end()
         reset(self.transport)
 
