@@ -11,6 +11,7 @@ spec:
   ports:
     - {name: https, port: 7001, protocol: TCP}
     - {name: gossip, port: 7001, protocol: UDP}
+    - {name: etcd, port: 2379, protocol: TCP}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -71,6 +72,7 @@ spec:
             - {name: DOMAIN, value: "kvstore.$(NAMESPACE).svc"}
             - {name: KVSTORE_LISTEN, value: "0.0.0.0:7001"}
             - {name: KVSTORE_ADVERTISE, value: "$(KVSTORE_NAME).$(DOMAIN):7001"}
+            - {name: KVSTORE_ETCD_LISTEN, value: "0.0.0.0:2379"}
             - {name: KVSTORE_LABELS, value: "host=$(HOST)"}
             - {name: KVSTORE_DATA, value: /var/lib/kvstore/data}
             - {name: KVSTORE_LOG_FORMAT, value: json}
@@ -86,6 +88,7 @@ spec:
           ports:
             - {name: https, containerPort: 7001, protocol: TCP}
             - {name: gossip, containerPort: 7001, protocol: UDP}
+            - {name: etcd, containerPort: 2379, protocol: TCP}
           startupProbe:
             httpGet: {path: /healthz, port: https, scheme: HTTPS}
             periodSeconds: 2

@@ -10,7 +10,8 @@ ROOT = Path(__file__).parents[2]
 
 
 def declared():
-    return [Requirement(one) for one in tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]]
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    return [Requirement(one) for one in (*project["dependencies"], *project["optional-dependencies"]["etcd"])]
 
 
 def test_every_dependency_is_locked_within_its_range():

@@ -1,0 +1,24 @@
+# Adds the etcd v3 API to docker-compose.yml. Containers reach it at n1:2379, n2:2379 and so on. See docs/etcd.md.
+#
+#   docker compose -f docker-compose.yml -f deploy/compose.etcd.yml up -d
+#   etcdctl --endpoints 127.0.0.1:23791 put greeting hello
+
+x-etcd: &etcd
+  KVSTORE_ETCD_LISTEN: "0.0.0.0:2379"
+
+services:
+  n1:
+    environment: *etcd
+    ports: ["${KVSTORE_PUBLISH:-127.0.0.1}:23791:2379"]
+  n2:
+    environment: *etcd
+    ports: ["${KVSTORE_PUBLISH:-127.0.0.1}:23792:2379"]
+  n3:
+    environment: *etcd
+    ports: ["${KVSTORE_PUBLISH:-127.0.0.1}:23793:2379"]
+  n4:
+    environment: *etcd
+    ports: ["${KVSTORE_PUBLISH:-127.0.0.1}:23794:2379"]
+  n5:
+    environment: *etcd
+    ports: ["${KVSTORE_PUBLISH:-127.0.0.1}:23795:2379"]
