@@ -82,6 +82,8 @@ def _phases(config: NodeConfig) -> dict[str, str]:
 
 def _beyond_loopback(config: NodeConfig) -> bool:
     """The advertised address counts, because a proxy may forward it to a loopback port."""
+    if not all(is_loopback(one.host) for one in config.etcd_listeners):
+        return True
     return not all(is_loopback(split_address(one)[0]) for one in (config.listen, config.advertise_address))
 
 
