@@ -7,6 +7,7 @@ import msgspec
 from msgspec.structs import replace
 
 from kvstore.base import operations, stream
+from kvstore.base.etcd_operations import NestedTxn, has_writes
 from kvstore.base.limits import STREAM_PROTOCOL
 from kvstore.meta.policy import Credential, Grant, hash_token
 from tests.node.test_http import running, url
@@ -76,7 +77,7 @@ async def ask(socket: aiohttp.ClientWebSocketResponse, request):
 
 def frame(operation, shard=2, **fields):
     raw = msgspec.Raw(operations.encode([operation]))
-    if isinstance(operation, operations.ReadOperation):
+    if isinstance(operation, operations.ReadOperation) and not (type(operation) is NestedTxn and has_writes(operation)):
         return stream.Read(1, shard, 1, 5_000, stream.LINEARIZABLE, raw, **fields)
     return stream.Mutate(1, shard, 1, 5_000, b"", 0, 0, raw, **fields)
 

@@ -11,7 +11,7 @@ from kvstore.base import operations as ops
 from kvstore.base import snapshot_operations as snapshots
 from kvstore.base import stream, two_phase
 from kvstore.base.errors import Code
-from kvstore.base.import_operations import Import
+from kvstore.base.import_operations import Import, ImportStep
 from kvstore.base.position import Position
 from kvstore.base.turns import TakeTurn
 from kvstore.service import authenticator
@@ -82,7 +82,7 @@ OPERATIONS = [
     (ops.DeleteRange(0, b"a/", b"a0\0"), WRITERS),
     (ops.Restore(0, b"a/", 1, []), OWNERS),
     (ops.TimedRestore(0, b"a/", 1, [], []), OWNERS),
-    (Import(0, b"a/", 1, [], []), OWNERS),
+    (Import(0, b"a/", 1, [], ImportStep("begin", "")), OWNERS),
     (etcd.CompactTo(0, 1), WRITERS),
     (etcd.Describe(0), READERS | {"prefix"}),
     (leases.GrantLease(0, 7, 600_000), WRITERS | {"prefix"}),

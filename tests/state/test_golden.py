@@ -201,18 +201,25 @@ def test_history_and_timers() -> None:
     machine = Machine()
     machine.entry_of(entry := encode_payload(STAMP, commands))
     meta = machine.state.image().meta
-    assert entry.hex() == (
+    earlier_entry = (  # without Settings.etcd and History.compaction
         "0192cf0000018bcfe5687b93961201c40000009192019403ce000927c0ce00100000c3960101c40000ce000f424095950900c40161c4"
         "01310a970a00c40162c4013200c014950c00c40163fd1e940d00c4016228960b00c400019195c40162c4000101019132961201c40000"
         "00939302cd07d0009303c401f09192c4050000000161cf00060a24182020789404c401f0cf00060a24182020799194cf00060a24182020"
         "78cf00060a2418202079d3fffffe74301a9780f9"
     )
-    assert meta.hex() == (
+    earlier_meta = (
         "019d970201c40400000001c4040000000201019193a26e31010104cf0000018bcfe5687b0096ce000927c0cd1388ce00030d40ce0100"
         "0000ce00800000ce0040000000c09000009403ce000927c0ce00100000c3959192c40000c400919900040201c400c400cf0000018bcf"
         "e5687bcf0000018bcfe5687bccbbccbb9092cf00060a241820207b9294cf00060a2418202078cf00060a2418202079d3fffffe74301a97"
         "80f994cf00060a241820207acf00060a241820207bd3fffffe74301a978500"
     )
+    settings = "9403ce000927c0ce00100000c3", "9503ce000927c0ce00100000c3c2"
+    assert entry.hex() == earlier_entry.replace(*settings)
+    assert meta.hex() == earlier_meta.replace(*settings).replace("c29591", "c29691").replace("ccbb90", "ccbb9000")
+    assert decode_meta(bytes.fromhex(earlier_meta)) == decode_meta(meta)
+    replayed = Machine()
+    replayed.entry_of(bytes.fromhex(earlier_entry))
+    assert replayed.state.image().meta == meta
     assert machine.store.get(TIMERS + PREFIX + b"b").value.hex() == ("00060a241820207b0000000000000028")
     assert machine.store.get(block_key(2, 3)).value.hex() == (
         "9394c40161019501c40131010101c094c40162029501c40132020201c094c40163039501c4022d33030301c0"
