@@ -8,6 +8,7 @@ from kvstore.api.etcd import errors
 from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.rpc import Message, RpcError, Status
 from kvstore.base.errors import Forbidden
+from kvstore.base.shards import ReplicaRole
 from kvstore.meta.policy_cache import PolicyCache
 from kvstore.router.router import ShardRouter
 from kvstore.service.authenticator import NO_GRANT
@@ -44,10 +45,13 @@ class Keyspace:
         if route is None:
             return None
         self._shard = route.id
+        # A route names the last leader until the term rises, which it does not without a quorum.
         replica = self._router.replica(route.id)
-        if replica is not None and not replica.failed and replica.leader_node is None:
-            return None  # a route names the last leader until the term rises, which it does not without a quorum
-        return route.leader
+        if replica is not None and not replica.failed:
+            return None if replica.leader_node is None else route.leader
+        alive = dict(self._router.routing().nodes)
+        voters = [name in alive for name, _, role in route.replicas if role == ReplicaRole.VOTER]
+        return route.leader if route.leader in alive and 2 * sum(voters) > len(voters) else None
 
     def has_leader(self) -> bool:
         return self.leader() is not None
