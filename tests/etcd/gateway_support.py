@@ -1,0 +1,38 @@
+"""Raw HTTP requests, and the list of all RPCs."""
+
+import contextlib
+import http.client
+import json
+import time
+from unittest.mock import Mock
+
+from kvstore.api.etcd import election, kv, lease, lock, watch
+from kvstore.api.etcd.endpoint import Endpoint
+
+
+def fetch(address, path, body=None, headers=None, *, method=None, tls=None):
+    """The status and the first line of the response, parsed if it is JSON."""
+    if tls is None:
+        connection = http.client.HTTPConnection(address, timeout=60)
+    else:
+        connection = http.client.HTTPSConnection(address, timeout=60, context=tls)
+    with contextlib.closing(connection):
+        body = json.dumps(body) if isinstance(body, dict) else body
+        connection.request(method or ("GET" if body is None else "POST"), path, body, headers or {})
+        with connection.getresponse() as response:
+            line = response.readline().decode()
+            return response.status, json.loads(line) if line.startswith("{") else line
+
+
+def eventually(condition):
+    deadline = time.monotonic() + 60
+    while not (result := condition()):
+        assert time.monotonic() < deadline, "the condition did not become true"
+        time.sleep(0.02)
+    return result
+
+
+def all_methods():
+    data = [method for module in (kv, watch, lease, lock, election) for method in module.methods(Mock())]
+    parts = dict.fromkeys(("service", "router", "authenticator", "tenants", "client_urls", "disk_full"), Mock())
+    return list(Endpoint("etcd", data, fixed=True, cluster_id="", node_name="", **parts).methods.values())

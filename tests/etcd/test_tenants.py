@@ -1,0 +1,220 @@
+"""Authentication, keyspace selection, isolation and alarms. n1 handles the administration."""
+
+import contextlib
+import itertools
+import json
+import ssl
+import urllib.request
+
+import grpc
+import pytest
+
+from kvstore.api.etcd import messages as pb
+from kvstore.base.certificates import make_ca, make_client, make_node
+from kvstore.base.config import Phase
+from kvstore.base.private_files import create_private
+from kvstore.testing import ThreadedCluster
+from tests.etcd.clients import GrpcClient, Refused
+from tests.etcd.gateway_support import all_methods, eventually, fetch
+
+ROOT = "root-token-for-the-etcd-tenant-tests"
+EVERYTHING = {"key": b"\0", "range_end": b"\0"}
+CA = make_ca()
+_names = (f"user{number}" for number in itertools.count())
+
+
+def write_files(folder, **contents):
+    for name, data in contents.items():
+        with create_private(folder / name) as file:
+            file.write(data)
+    return {name: folder / name for name in contents}
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    """A shared listener, and one each for the keyspaces red and blue. They accept TLS and plaintext."""
+    folder, node = tmp_path_factory.mktemp("tenants"), make_node(CA, "node", ["127.0.0.1"])
+    with ThreadedCluster(
+        2,
+        etcd_listen=("127.0.0.1:0", "127.0.0.1:0=red", "127.0.0.1:0=blue"),
+        root_tokens=(ROOT,),
+        audit_log=folder / "audit",
+        tls_mode=Phase.ACCEPT,
+        **write_files(folder, tls_ca=CA.cert, tls_cert=node.cert, tls_key=node.key),
+    ) as cluster:
+        yield cluster
+
+
+def administer(cluster, method, path, body=None):
+    """Returns once every node has the resulting policy."""
+    headers = {"Authorization": f"Bearer {ROOT}", "Content-Type": "application/json"}
+    status, document = fetch(cluster.address("n1"), f"/v1/{path}", body, headers, method=method)
+    assert status < 300, document
+    eventually(lambda: len({node.admin.policy.cache.current.version for node in cluster.nodes.values()}) == 1)
+    return document
+
+
+def create(cluster, *keyspaces, name=None, access="write", prefix="", **fields):
+    grants = [{"keyspace": keyspace, "access": access, "prefix": prefix} for keyspace in keyspaces]
+    return administer(cluster, "POST", "tokens", {"name": name or next(_names), "grants": grants, **fields}).get(
+        "token"
+    )
+
+
+@pytest.fixture
+def connect(cluster):
+    with contextlib.ExitStack() as stack:
+
+        def connect(token="", listener="etcd", node="n1", **options):
+            address = cluster.etcd_address(node, listener)
+            return stack.enter_context(GrpcClient(address, metadata=[("token", token)], **options))
+
+        yield connect
+
+
+def refusal(client, method, **fields):
+    try:
+        client.call(method, **fields)
+    except Refused as error:
+        return error.message.removeprefix("etcdserver: ")
+    return None
+
+
+def test_every_rpc_needs_a_grant_on_the_keyspace(cluster, connect):
+    private = [method for method in all_methods() if not method.public]
+    assert len(private) == 20
+    for token, texts in (
+        ("", ["user name is empty"]),
+        ("wrong", ["invalid auth token", "too many requests"]),
+        (create(cluster, "blue", access="admin", role="monitor"), ["permission denied"]),
+    ):
+        client, address = connect(token, "red", "n2"), cluster.etcd_address("n2", "red")
+        for method in private:
+            assert refusal(client, method.path.rpartition("/")[2]) in texts, method.path
+            _, body = fetch(address, f"/v3/{method.routes[0]}", {}, {"Authorization": token})
+            assert (body["error"] if method.streaming else body)["message"].removeprefix("etcdserver: ") in texts
+
+
+def test_tenants_of_one_listener_are_isolated(cluster, connect):
+    red, blue = (connect(create(cluster, keyspace, access="admin")) for keyspace in ("red", "blue"))
+    blue.call("DeleteRange", **EVERYTHING)
+    with blue.stream("Watch") as watch, blue.stream("Observe") as observe, blue.stream("LeaseKeepAlive") as renew:
+        watch.send(create_request=EVERYTHING)
+        assert watch.receive().created
+        red.call("LeaseGrant", ID=7, TTL=3_600)
+        first = red.call("Put", key=b"k", value=b"red", lease=7).header
+        held = red.call("Lock", name=b"lock", lease=7).key
+        leader = red.call("Campaign", name=b"vote", lease=7, value=b"red").leader
+        before = red.call("Range", **EVERYTHING)
+
+        observe.send(name=b"vote")
+        observe.finish()
+        renew.send(ID=7)
+        assert renew.receive().TTL == 0
+        assert blue.call("Range", **EVERYTHING).count == 0
+        assert blue.call("DeleteRange", **EVERYTHING).deleted == 0
+        assert not blue.call("Txn", compare=[{"key": b"k", "target": "VALUE", "value": b"red"}]).succeeded
+        assert blue.call("LeaseTimeToLive", ID=7).TTL == -1
+        assert not blue.call("LeaseLeases").leases
+        assert refusal(blue, "LeaseRevoke", ID=7) == "requested lease not found"
+        assert refusal(blue, "Leader", name=b"vote") == "election: no leader"
+        assert refusal(blue, "Proclaim", leader=leader) == "election: not leader"
+        blue.call("Resign", leader=leader)
+        blue.call("Unlock", key=held)
+        blue.call("LeaseGrant", ID=7, TTL=3_600)
+        blue.call("Put", key=b"k", value=b"blue")
+        blue.call("Lock", name=b"lock", lease=7)
+        blue.call("Campaign", name=b"vote", lease=7, value=b"blue")
+        assert watch.receive().events[0].kv.value == observe.receive().kv.value == b"blue"
+    last = blue.call("LeaseRevoke", ID=7).header
+    blue.call("Compact", revision=last.revision)
+    for method in ("Status", "Alarm", "MemberList"):
+        assert blue.call(method).header.cluster_id == last.cluster_id != first.cluster_id
+    assert red.call("Range", **EVERYTHING) == before
+    assert red.call("Range", key=b"k", revision=first.revision).count == 1
+
+
+def test_a_prefix_grant_confines_every_rpc(cluster, connect):
+    root, client = connect(ROOT, "red"), connect(create(cluster, "red", prefix="mine/"))
+    foreign, own = (one.call("LeaseGrant", TTL=3_600).ID for one in (root, client))
+    leader = root.call("Campaign", name=b"other", lease=foreign).leader
+    client.call("Put", key=b"mine/a")
+    key, named = {"key": leader.key}, {"name": b"other", "lease": own}
+    for method, fields in (
+        *((method, key) for method in ("Range", "Put", "DeleteRange", "Unlock")),
+        *((method, {"key": b"mine/", "range_end": b"\0"}) for method in ("Range", "DeleteRange")),
+        ("Txn", {"compare": [{"key": b"mine/", "range_end": b"\0"}]}),
+        ("Txn", {"failure": [{"request_txn": {"success": [{"request_range": key}]}}]}),
+        ("Compact", {"revision": leader.rev}),
+        ("Lock", named),
+        ("Campaign", named),
+        *((method, {"name": b"other"}) for method in ("Leader", "Observe")),
+        *((method, {"leader": leader}) for method in ("Proclaim", "Resign")),
+    ):
+        assert refusal(client, method, **fields) == "permission denied", method
+    assert refusal(client, "LeaseRevoke", ID=foreign)
+    with client.stream("Watch") as watch:
+        watch.send(create_request=key)
+        assert "permission denied" in watch.receive().cancel_reason
+
+
+def test_keyspace_selection(cluster, connect):
+    def selected(*arguments):
+        return connect(*arguments).call("Alarm").header.cluster_id
+
+    red, both = selected(ROOT, "red"), create(cluster, "red", "blue")
+    assert len({selected(ROOT), red, selected(ROOT, "blue")}) == 3
+    assert selected(create(cluster, "red", "default")) == selected(both, "red") == red
+    assert "several etcd keyspaces (blue, red)" in refusal(connect(both), "Alarm")
+    assert refusal(connect(create(cluster, "default")), "Alarm") == "permission denied"
+    for member in connect(listener="red").call("MemberList").members:
+        assert member.clientURLs == [f"http://{cluster.etcd_address(member.name, 'red')}"]
+
+
+def test_a_login_works_on_every_node_until_it_is_revoked(cluster, connect):
+    secret, failed = create(cluster, "red", name="alice"), "authentication failed, invalid user ID or password"
+    assert refusal(connect(), "Authenticate", name="root", password=secret) == failed
+    token = connect("outdated").call("Authenticate", name="alice", password=secret).token
+    connect(token, node="n2").call("Put", key=b"login")
+    url, body = f"http://{cluster.etcd_address()}/v3/watch", b'{"create_request":{"key":"YQ=="}}'
+    request = urllib.request.Request(url, body, {"Authorization": f"Bearer {token}"})
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=60) as watch:
+        assert b"canceled" not in watch.readline()
+        administer(cluster, "DELETE", "tokens/alice")
+        assert b"invalid auth token" in watch.readline()
+    assert refusal(connect(token), "Range", key=b"login") == "invalid auth token"
+    assert refusal(connect(), "Authenticate", name="alice", password=secret) == failed
+    audit = cluster.nodes["n1"].config.audit_log.read_text()
+    events = [(one["event"], one["principal"], one["action"]) for one in map(json.loads, audit.splitlines())]
+    assert ("unauthenticated", "alice", "/etcdserverpb.Auth/Authenticate") in events
+    assert secret not in audit
+
+
+def test_failed_logins_are_paced_without_blocking_valid_ones(connect):
+    client = connect(node="n2")
+    assert "too many requests" in (refusal(client, "Authenticate", name="root", password="no") for _ in range(1_000))
+    assert client.call("Authenticate", name="root", password=ROOT).token
+
+
+def test_a_client_certificate_selects_the_keyspace(cluster, connect, tmp_path):
+    create(cluster, "red", name="apiserver", certificate=True)
+    pair = make_client(CA, "apiserver")
+    connect(credentials=grpc.ssl_channel_credentials(CA.cert, pair.key, pair.cert)).call("Put", key=b"tls")
+    assert connect(ROOT, "red").call("Range", key=b"tls").count == 1
+    context = ssl.create_default_context(cadata=CA.cert.decode())
+    context.load_cert_chain(**write_files(tmp_path, certfile=pair.cert, keyfile=pair.key))
+    assert fetch(cluster.etcd_address(), "/v3/kv/range", {"key": "dGxz"}, tls=context)[1]["count"] == "1"
+
+
+def test_a_full_quota_raises_an_alarm_for_its_tenant_only(cluster, connect):
+    client, address = connect(ROOT), cluster.etcd_address()
+    client.call("Put", key=b"large", value=bytes(100))
+    administer(cluster, "PATCH", "keyspaces/etcd", {"quota_bytes": 1})
+    assert eventually(lambda: client.call("Alarm").alarms)[0].alarm == pb.AlarmMember.NOSPACE
+    assert refusal(client, "Put", key=b"more") == "mvcc: database space exceeded"
+    assert "NOSPACE" in client.call("Status").errors[-1]
+    assert fetch(address, "/health") == (503, {"health": "false", "reason": "ALARM NOSPACE"})
+    assert fetch(address, "/health?exclude=NOSPACE&serializable=true")[0] == 200
+    assert not connect(ROOT, "red").call("Alarm").alarms
+    administer(cluster, "PATCH", "keyspaces/etcd", {"quota_bytes": 0})
+    assert not client.call("Alarm").alarms
