@@ -1,6 +1,6 @@
 """Measure the etcd API beside etcd, on three nodes each. Prints a Markdown table.
 
-python -m benchmarks.etcd_api                   about 90 seconds; needs h2load (Debian: nghttp2-client)
+python -m benchmarks.etcd_api                   under 2 minutes; needs h2load (Debian: nghttp2-client)
 python -m benchmarks.etcd_api --parts put,get   selected parts
 """
 
@@ -23,7 +23,7 @@ from kvstore.api.etcd import messages as pb
 from kvstore.testing.process_cluster import ProcessCluster
 
 PARTS = {"get": samples.gets, "list": samples.listing, "put": samples.puts}  # puts leave background work behind
-SIZES = {"full": Sizes(rounds=4, seconds=3, keys=100_000), "smoke": Sizes(rounds=1, seconds=1, keys=1_200)}
+SIZES = {"full": Sizes(rounds=4, seconds=2, keys=100_000), "smoke": Sizes(rounds=1, seconds=1, keys=1_200)}
 SAMPLE_SECONDS_MAX = 120.0
 
 
