@@ -188,6 +188,7 @@ class _Streaming(_Rpc):
         self._room = asyncio.Event()
         self._turn = 0
         self._last_size = 0  # the handler may still hold the last message
+        self.hold(STREAM_BYTES)  # for the handler's tasks
         self._run(self._handle())
 
     async def _handle(self) -> None:

@@ -1,0 +1,340 @@
+"""The gRPC server on an in-memory transport, with stand-in handlers."""
+
+import asyncio
+import gzip
+import random
+import zlib
+from collections import defaultdict
+from types import SimpleNamespace
+
+import ngh2
+import pytest
+
+from kvstore.api.etcd import grpc_wire as wire
+from kvstore.api.etcd import http2
+from kvstore.api.etcd import messages as pb
+from kvstore.api.etcd.grpc_server import GrpcServer
+from kvstore.api.etcd.rpc import Method, RpcError, Status
+from kvstore.base.limits import KIB, MIB
+from kvstore.base.metrics import Metrics
+from kvstore.testing.process_cluster import until
+
+
+def message(size=1):
+    return wire.encode(pb.PutRequest(value=b"v" * size))
+
+
+def compressed(data):
+    return b"\1" + len(data).to_bytes(4) + data
+
+
+def frame(kind, stream, payload):
+    return len(payload).to_bytes(3) + bytes((kind, 0)) + stream.to_bytes(4) + payload
+
+
+class Server:
+    def __init__(self):
+        self.clients, self.waiting, self.fatal = [], [], []
+        self.metrics = Metrics(node="n", process=False)
+        self.pool = http2.Http2Pool(self.metrics, self.clients.remove)
+        unary = {"/echo": self.echo, "/wait": self.wait, "/large": self.large, "/fail": self.fail}
+        streaming = {"/chat": self.chat, "/deaf": self.wait, "/flood": self.flood}
+        methods = {path: Method(path, (), pb.PutRequest, unary=one) for path, one in unary.items()}
+        methods |= {path: Method(path, (), pb.PutRequest, streaming=one) for path, one in streaming.items()}
+        endpoint = SimpleNamespace(methods=methods, call=lambda *_, **__: None)
+        self.grpc = GrpcServer(endpoint, self.metrics, self.fatal.append)
+
+    async def echo(self, _, request):
+        return request
+
+    async def large(self, *_):
+        return pb.PutRequest(value=bytes(MIB))
+
+    def fail(self, *_):
+        raise RpcError(Status.NOT_FOUND, "é\r\n100%")
+
+    def wait(self, *_):
+        self.waiting.append(asyncio.get_running_loop().create_future())
+        return self.waiting[-1]
+
+    async def chat(self, _, stream):
+        while (request := await stream.receive()) is not None:
+            stream.send(request)
+            await stream.drain()
+
+    async def flood(self, _, stream):
+        for _ in range(200):
+            stream.send(pb.PutRequest(value=bytes(10_000)))
+            await stream.drain()
+
+
+class Client(asyncio.Transport):
+    """An HTTP/2 client, and the server's transport to it."""
+
+    def __init__(self, server):
+        super().__init__()
+        server.clients.append(self)
+        self.h2 = ngh2.Connection(ngh2.Role.CLIENT, ngh2.Configuration(peer_max_concurrent_streams=100_000))
+        self.h2.initiate_connection()
+        self.output, self.events, self.ended = [], [], {}
+        self.headers, self.bodies = defaultdict(dict), defaultdict(bytearray)
+        self.closed = self.paused = False
+        self.protocol = http2.Http2Connection(server.pool, self, server.grpc.accept)
+        self.protocol.connection_made(self)
+
+    def write(self, data):
+        self.output.append(data)
+
+    def get_write_buffer_size(self):
+        return 0
+
+    def is_closing(self):
+        return self.closed
+
+    def pause_reading(self):
+        self.paused = True
+
+    def resume_reading(self):
+        self.paused = False
+
+    def close(self):
+        if not self.closed:
+            self.closed = True
+            asyncio.get_running_loop().call_soon(self.protocol.connection_lost, None)
+
+    abort = close
+
+    def start(self, path, body=message(), *, end=True, **metadata):
+        headers = {":method": "POST", ":scheme": "http", ":authority": "h", ":path": path}
+        headers |= {f"grpc-{name}": value for name, value in metadata.items()}
+        stream = self.h2.send_request([(name.encode(), value.encode()) for name, value in headers.items()])
+        self.h2.send_data(stream, body, end_stream=end)
+        return stream
+
+    async def push(self, data=None):
+        """Send, and let the server work, without reading."""
+        self.protocol.data_received(self.h2.data_to_send() if data is None else data)
+        quiet = 0
+        while quiet < 6:
+            await asyncio.sleep(0)
+            quiet = 0 if self.paused and not self.closed else quiet + 1
+
+    async def settle(self):
+        await self.push()
+        while self.output:
+            self.h2.receive_data(b"".join(self.output))
+            self.output.clear()
+            for event in self.h2.events():
+                self.events.append(type(event))
+                match event:
+                    case ngh2.ResponseReceived(stream, headers) | ngh2.TrailersReceived(stream, headers):
+                        self.headers[stream].update(headers)
+                    case ngh2.DataReceived(stream, data):
+                        self.bodies[stream] += data
+                    case ngh2.StreamClosed(stream, code):
+                        self.ended[stream] = code
+            await self.push()
+
+    async def until(self, condition):
+        async def reached():
+            await self.settle()
+            return condition()
+
+        await until(reached)
+
+    def status(self, stream):
+        return int(self.headers[stream][b"grpc-status"])
+
+
+@pytest.fixture
+async def server(caplog):
+    server = Server()
+    yield server
+    await server.pool.close()
+    await server.grpc.close()
+    assert (server.pool.bytes, server.clients, server.fatal) == (0, [], [])
+    assert all(one.done() for one in server.waiting)
+    assert not [one for one in caplog.get_records("call") if one.levelname == "ERROR"]
+
+
+async def test_concurrent_responses_share_one_write(server):
+    client = Client(server)
+    streams = [client.start("/wait") for _ in range(50)]
+    client.h2.ping(b"12345678")
+    await client.settle()
+    assert ngh2.PingAcknowledged in client.events
+    for future in server.waiting:
+        future.set_result(pb.PutRequest(value=b"v"))
+    await client.push()
+    assert len(client.output) == 1
+    await client.settle()
+    assert all(client.bodies[one] == message() for one in streams)
+    assert server.metrics.etcd_requests == {("wait", "OK"): 50}
+
+
+@pytest.mark.parametrize("path", ["/echo", "/chat"])
+async def test_statuses(server, path):
+    client, plain = Client(server), message()[5:]
+    for body, metadata, status in [
+        (message(2 * MIB - 4), {}, Status.OK),
+        (message(2 * MIB - 3), {}, Status.RESOURCE_EXHAUSTED),
+        (compressed(gzip.compress(plain)), {"encoding": "gzip"}, Status.OK),
+        (compressed(zlib.compress(plain)), {"encoding": "deflate"}, Status.OK),
+        (compressed(gzip.compress(bytes(3 * MIB))), {"encoding": "gzip"}, Status.RESOURCE_EXHAUSTED),
+        (compressed(gzip.compress(plain)[:-1]), {"encoding": "gzip"}, Status.INTERNAL),
+        (compressed(plain), {"encoding": "snappy"}, Status.UNIMPLEMENTED),
+        (compressed(plain), {}, Status.INTERNAL),
+        (message()[:-1], {}, Status.INTERNAL),
+        (wire.encode(b"\xff"), {}, Status.INTERNAL),
+        (message() * 2, {}, Status.OK if path == "/chat" else Status.INTERNAL),
+        (b"", {}, Status.OK if path == "/chat" else Status.INTERNAL),
+        (message(), {"timeout": "-1S"}, Status.INTERNAL),
+        (message(), {"timeout": "0n"}, Status.DEADLINE_EXCEEDED),
+        (message(), {"timeout": "99999999H"}, Status.OK),
+    ]:
+        stream = client.start(path, body, **metadata)
+        await client.settle()
+        assert (client.status(stream), server.pool.bytes) == (status, 0), (body[:20], metadata)
+
+
+async def test_error_texts(server):
+    client = Client(server)
+    failed, unknown = client.start("/fail"), client.start("/other")
+    oversize = client.start("/echo", b"\0\xff\xff\xff\xff", end=False)
+    await client.settle()
+    assert client.headers[failed][b"grpc-message"] == b"%C3%A9%0D%0A100%25"
+    assert client.status(unknown) == Status.UNIMPLEMENTED
+    assert client.headers[oversize][b"grpc-message"].endswith(b"larger than max (4294967295 vs. 2097152)")
+    assert client.ended[oversize] == 0
+
+
+async def test_deadlines_and_resets_cancel_handlers(server):
+    client = Client(server)
+    long, later, first = (client.start("/wait", timeout=one) for one in ("1H", "60m", "1m"))
+    await client.until(lambda: {first, later} <= client.ended.keys())
+    assert client.status(first) == client.status(later) == Status.DEADLINE_EXCEEDED
+    assert [one.cancelled() for one in server.waiting] == [False, True, True]
+    client.h2.reset_stream(long)
+    await client.settle()
+    assert server.waiting[0].cancelled()
+
+
+async def test_a_handler_that_does_not_receive_blocks_only_its_stream(server):
+    client = Client(server)
+    client.start("/deaf", message(KIB) * 1_000)
+    other = client.start("/chat", message(KIB) * 1_000)
+    await client.until(lambda: other in client.ended)
+    assert client.bodies[other] == message(KIB) * 1_000
+    assert server.pool.bytes < 100 * KIB
+
+
+async def test_a_slow_reader_holds_back_the_handler(server):
+    client = Client(server)
+    stream = client.start("/flood")
+    await client.push()
+    assert 0 < server.pool.bytes < 2 * http2.SEND_QUEUE_BYTES
+    await client.settle()
+    assert len(client.bodies[stream]) == 200 * len(message(10_000))
+
+
+async def test_large_requests_wait_for_each_other(server, monkeypatch):
+    monkeypatch.setattr(http2, "UPLOADS_MAX", 2)
+    monkeypatch.setattr(http2, "CONNECTION_BYTES_MAX", 4 * MIB)
+    client = Client(server)
+    streams = [client.start("/echo", message(500 * KIB)) for _ in range(12)]
+    await client.settle()
+    assert {client.status(one) for one in streams} == {Status.OK}
+
+
+async def test_unread_responses_are_bounded_per_connection_and_node(server, monkeypatch):
+    monkeypatch.setattr(http2, "CONNECTION_BYTES_MAX", 4 * MIB)
+    monkeypatch.setattr(http2, "NODE_BYTES_MAX", 10 * MIB)
+    modest = Client(server)
+    for _ in range(6):
+        client = Client(server)
+        for _ in range(10):
+            client.start("/large")
+        await client.push()
+        assert 3 * MIB < max(server.pool.connections.values()) <= 5 * MIB
+        assert server.pool.bytes <= 10 * MIB
+    assert server.metrics.etcd_connections_dropped
+    stream = modest.start("/large")
+    await modest.settle()
+    assert modest.status(stream) == Status.OK
+
+
+async def test_a_stream_flood_is_spread_over_iterations_and_refused(server):
+    client = Client(server)
+    streams = [client.start("/wait") for _ in range(http2.STREAMS_MAX + 10)]
+    client.protocol.data_received(client.h2.data_to_send())
+    assert client.paused and len(client.protocol.exchanges) < http2.STREAMS_MAX
+    await client.settle()
+    assert len(server.waiting) == http2.STREAMS_MAX
+    assert client.ended[streams[-1]] == ngh2.ErrorCode.REFUSED_STREAM
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        pytest.param(b"\xff\xff\xff\0\0\0\0\0\1", id="oversize"),
+        pytest.param(frame(0, 0, b"x"), id="data-without-stream"),
+        pytest.param(frame(1, 3, b"") + frame(9, 3, b"") * 100, id="continuations"),
+        pytest.param(frame(3, 1, bytes(4)) * 200_000, id="resets"),
+        pytest.param(frame(4, 0, b"") * 5_000, id="settings"),
+    ],
+)
+async def test_bad_frames_close_the_connection(server, data):
+    client = Client(server)
+    client.start("/wait")
+    await client.settle()
+    await client.push(data)
+    assert client.closed and server.waiting[0].cancelled()
+
+
+async def test_stalled_and_idle_clients_are_dropped(server, monkeypatch):
+    for name in ("CHECK_SECONDS", "STALL_SECONDS", "IDLE_SECONDS", "HEADER_SECONDS_MAX"):
+        monkeypatch.setattr(http2, name, 0.001)
+    idle, partial, unread, full, watching = clients = [Client(server) for _ in range(5)]
+    partial.start("/echo", message()[:-1], end=False)
+    partial.start("/chat", message()[:-1], end=False)
+    unread.start("/large")
+    for client in (full, watching):
+        client.start("/chat", end=False)
+    for client in clients:
+        client.protocol.data_received(client.h2.data_to_send())
+    full.protocol.pause_writing()
+    await watching.until(lambda: all(one.closed for one in (idle, partial, unread, full)))
+    assert not watching.closed and not watching.ended
+
+
+async def test_shutdown_ends_streams_and_finishes_unary_calls(server):
+    client = Client(server)
+    unary, streaming = client.start("/wait"), client.start("/chat", end=False)
+    await client.settle()
+    client.protocol.shut_down()
+    await client.settle()
+    assert ngh2.GoAwayReceived in client.events and client.status(streaming) == Status.UNAVAILABLE
+    server.waiting[0].set_result(pb.PutRequest())
+    await client.settle()
+    assert client.status(unary) == Status.OK and client.closed
+
+
+async def test_fuzzed_connections_leave_nothing_behind(server):
+    rng = random.Random(1)
+    for _ in range(400):
+        client = Client(server)
+        for path in rng.choices(["/echo", "/chat", "/wait", "/deaf", "/fail"], k=4):
+            body = rng.choice([message(20), message() * 3, compressed(gzip.compress(b"")), rng.randbytes(7)])
+            client.start(path, body, end=rng.random() < 0.7, encoding="gzip", timeout="5S")
+        data = bytearray(client.h2.data_to_send())
+        for _ in range(rng.randrange(3)):
+            data += frame(rng.randrange(10), rng.randrange(8), rng.randbytes(rng.choice([0, 4, 4, 5, 6, 8])))
+        for _ in range(rng.randrange(3)):
+            data[rng.randrange(len(data))] = rng.randrange(256)
+        cut = rng.randrange(len(data))
+        await client.push(bytes(data[:cut]))
+        await client.push(bytes(data[cut:]))
+        client.close()
+        await client.push(b"")
+        assert (client.protocol.held, server.pool.bytes, server.grpc.running) == (0, 0, set())
+    assert {"OK", "INTERNAL", "CANCELLED"} <= {code for _, code in server.metrics.etcd_requests}
