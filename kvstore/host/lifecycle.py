@@ -106,7 +106,7 @@ class Lifecycle:
         image = state.image()
         if etcd is not None:
             environment.cluster_version.learn(SINCE[Feature.HISTORY])  # 0.2 cannot read this image
-            meta = replace(decode_meta(image.meta), revision=1, settings=etcd, history=History.empty(descriptor, 1))
+            meta = replace(decode_meta(image.meta), revision=1, settings=etcd, history=History.empty(descriptor, 0))
             image = replace(image, meta=encode_meta(meta))
         environment.state_store.create_shard(descriptor.id, image, lambda: environment.log_store.submit([write], done))
 
