@@ -50,6 +50,7 @@ def rows(title: str) -> list[list[str]]:
 INTERNAL = {*ops.Mutation.__args__, *ops.ReadOperation.__args__} - PUBLIC_OPERATIONS
 KINDS = {"int": int, "bytes": bytes, "str": str, "bool": bool, "nil": type(None), "map": dict}
 DEFAULTS: dict[str, Any] = {"empty": b"", '""': "", "0": 0, "[]": (), "nil": None, "true": True, "false": False}
+DEFAULTS['"key"'] = "key"
 
 
 def check_fields(text: str, struct: type[msgspec.Struct]) -> None:
