@@ -159,3 +159,13 @@ async def test_a_serializable_read_falls_back_to_the_local_replica():
         service = Service(respond)
         assert await Batcher().read(service.call(leader=leader), Get(0, b"k"), serializable=True) == b"k"
         assert len(service.calls) == calls
+
+
+@simulated
+async def test_an_error_from_converting_a_result_fails_only_its_request():
+    def refuse(call, result):
+        raise errors.LEASE_EXISTS()
+
+    batcher, call = Batcher(), Service().call()
+    futures = [batcher.write(call, Put(0, b"k", b""), refuse), *put_all(batcher, call)]
+    assert await outcomes(futures) == [errors.LEASE_EXISTS, *KEYS]

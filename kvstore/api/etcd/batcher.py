@@ -19,7 +19,7 @@ from typing import Any
 import msgspec
 
 from kvstore.api.etcd.errors import rpc_error
-from kvstore.api.etcd.rpc import Call
+from kvstore.api.etcd.rpc import Call, RpcError
 from kvstore.base import errors
 from kvstore.base.errors import KVError, Overloaded, Timeout, Unavailable
 from kvstore.base.etcd_operations import ANY_STALENESS
@@ -39,7 +39,7 @@ _CAUSED_BY_ONE = frozenset({errors.Forbidden, errors.TooLarge, errors.Invalid, e
 _TEMPORARY = frozenset({Overloaded, errors.Locked, Unavailable, errors.StaleRoute, errors.SessionExpired})
 
 Finish = Callable[[Call, Any], Any]
-"""Converts a result to the value of its future, which saves the caller a task."""
+"""Converts a result to the value of its future, which saves the caller a task. May raise RpcError."""
 
 
 class _Mode(IntEnum):
@@ -53,6 +53,13 @@ class _Request(msgspec.Struct, gc=False):
     operation: Any
     finish: Finish | None
     future: asyncio.Future[Any]
+
+    def succeed(self, result: Result) -> None:
+        if not self.future.done():
+            try:
+                self.future.set_result(result if self.finish is None else self.finish(self.call, result))
+            except RpcError as error:
+                self.future.set_exception(error)
 
     def fail(self, error: Exception) -> None:
         if not self.future.done():
@@ -183,8 +190,7 @@ def _deliver(requests: list[_Request], results: list[Result], *, may_retry: bool
     left = 0
     for request, result in zip(requests, results, strict=True):
         if type(result) is not Failure:
-            if not request.future.done():
-                request.future.set_result(result if request.finish is None else request.finish(request.call, result))
+            request.succeed(result)
         elif not result.definite:
             request.fail(rpc_error(Timeout(result.message)))
         elif may_retry and type(error_of_failure(result)) in _TEMPORARY:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final
+from typing import Literal
 
 from kvstore.api.etcd import errors
 from kvstore.api.etcd import messages as pb
@@ -17,10 +17,12 @@ WRITE_BYTES_MAX = 1_536 * KIB - 17  # etcd's limit includes the header of its lo
 BRANCH_OPERATIONS_MAX = 128
 TXN_STEPS_MAX = 2_048  # comparisons and operations at all depths; the duplicate check is quadratic
 
+_CompareTarget = Literal["version", "create_revision", "mod_revision", "value", "lease"]
+
 # Indexed by the values of the protobuf enums.
 SORT_TARGETS: tuple[SortTarget, ...] = ("key", "version", "create_revision", "mod_revision", "value")
-_COMPARE_TARGETS: Final = ("version", "create_revision", "mod_revision", "value", "lease")
-_OPERATORS: Final = ("==", ">", "<", "!=")
+_COMPARE_TARGETS: tuple[_CompareTarget, ...] = ("version", "create_revision", "mod_revision", "value", "lease")
+_OPERATORS: tuple[Literal["==", ">", "<", "!="], ...] = ("==", ">", "<", "!=")
 
 Step = Range | Update | Remove | NestedTxn
 
