@@ -64,6 +64,9 @@ class Nowhere:
     ) -> tuple[list[tuple[bytes, Record]], bool]:
         return [], False
 
+    def live_keys(self, start: bytes, end: bytes, *, limit: int) -> tuple[set[bytes], bytes | None]:
+        return set(), None
+
     def page(
         self, start: bytes, end: bytes, *, limit: int, bytes_max: int, reverse: bool = False
     ) -> tuple[list[tuple[bytes, Record]], bytes | None]:
