@@ -1,0 +1,177 @@
+"""Sends the same random requests to etcd and to a three-node cluster, and compares the whole responses.
+
+`normalize`, `Watches` and `Comparison.call` state each tolerated difference, and docs/testing.md lists them.
+"""
+
+import collections
+import contextlib
+import json
+import os
+import shutil
+import time
+
+import pytest
+
+from tests.etcd.clients import GatewayClient, GrpcClient, Refused, to_json
+from tests.etcd.random_requests import NO_DELETE, WATCH_AHEAD_MAX, RandomRequests
+from tests.etcd.servers import EtcdCluster, run_etcd
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(not shutil.which("etcd"), reason="etcd is not installed")]
+
+SEEDS = [int(seed) for seed in os.environ.get("KVSTORE_ETCD_SEEDS", "1").split()]
+ROUNDS = 25
+REQUESTS_PER_ROUND = 60
+CATCH_UP_SECONDS = 20
+
+
+def normalize(value):
+    if isinstance(value, list):
+        return [normalize(item) for item in value]
+    if not isinstance(value, dict):
+        return value
+    fields = {name: normalize(item) for name, item in value.items()}
+    for name in fields.keys() & {"cluster_id", "member_id", "raft_term"}:  # these identify the server
+        fields[name] = "nonzero"
+    for name in fields.keys() & {"keys", "leases"}:  # etcd lists these in the order of a Go map
+        fields[name].sort(key=str)
+    if "grantedTTL" in fields and 0 <= int(fields["grantedTTL"]) - int(fields.get("TTL", 0)) < 600:
+        fields["TTL"] = "most of the granted time"
+    if "compact_revision" in fields:  # etcd leaves the revision out of this header
+        fields["header"].pop("revision", None)
+    return fields
+
+
+class Server:
+    def __init__(self, address, stack):
+        self.address = address
+        self.grpc = stack.enter_context(GrpcClient(address))
+        self.gateway = stack.enter_context(GatewayClient(address))
+
+    def call(self, transport, method, fields):
+        if transport == "gateway":
+            with self.gateway.post(method, **fields) as response:
+                return normalize({"status": response.status, **json.load(response)})
+        try:
+            return normalize(to_json(self.grpc.call(method, **fields)))
+        except Refused as error:
+            return {"code": error.code, "message": error.message}
+
+
+class Watches:
+    """The watches of one stream. A server may group revisions into responses, and interleave watches, as it likes."""
+
+    def __init__(self, server, transport, requests, stack):
+        self.transcript = collections.defaultdict(list)
+        self.active = {}
+        self.seen = collections.Counter()  # the last revision of each watch
+        self.stream = stack.enter_context(server.grpc.stream("Watch")) if transport == "grpc" else None
+        for request in requests:
+            if self.stream:
+                self.stream.send(create_request=request)
+            else:
+                client = stack.enter_context(GatewayClient(server.address))
+                self.lines = stack.enter_context(client.post("Watch", create_request=request))
+            while not (response := self.receive()).get("created"):
+                pass
+            if not response.get("canceled"):
+                self.active[int(response.get("watch_id", 0))] = request
+
+    def receive(self):
+        response = to_json(self.stream.receive()) if self.stream else json.loads(self.lines.readline())["result"]
+        watch = int(response.get("watch_id", 0))
+        if events := response.get("events"):
+            revisions = [int(event["kv"]["mod_revision"]) for event in events]
+            assert self.seen[watch] < revisions[0], "a revision was repeated or split"
+            assert revisions[-1] <= int(response["header"]["revision"])
+            assert response.keys() <= {"header", "watch_id", "events"}
+            self.seen[watch] = revisions[-1]
+            self.transcript[watch] += events
+        else:
+            self.transcript[watch].append(normalize(response))
+            if response.get("canceled"):
+                self.active.pop(watch, None)
+        return response
+
+    def finish(self, revision):
+        """Every watched range had a deletion at `revision`, and a put just before it."""
+        for watch, request in list(self.active.items()):
+            last = revision - (NO_DELETE in request.get("filters", ()))
+            while watch in self.active and self.seen[watch] < last:
+                self.receive()
+        if self.stream:
+            for watch in self.active:
+                self.stream.send(cancel_request={"watch_id": watch})
+            while self.active:
+                self.receive()
+        return dict(self.transcript)
+
+
+class Comparison:
+    def __init__(self, seed, reference, nodes):
+        self.requests = RandomRequests(seed)
+        self.reference, self.nodes = reference, nodes
+        self.outcomes = collections.Counter()
+
+    def route(self):
+        return self.requests.pick(*self.nodes), self.requests.pick("grpc", "grpc", "gateway")
+
+    def check(self, actual, expected, *request):
+        assert actual == expected, f"at revision {self.requests.revision}: {request}"
+
+    def call(self, method, fields):
+        node, transport = self.route()
+        expected = self.reference.call(transport, method, fields)
+        actual = node.call(transport, method, fields)
+        if is_serializable(method, fields):  # a follower may lag, unlike the only member of an etcd cluster
+            deadline = time.monotonic() + CATCH_UP_SECONDS
+            while actual != expected and time.monotonic() < deadline:
+                time.sleep(0.005)
+                actual = node.call(transport, method, fields)
+        self.check(actual, expected, transport, method, fields)
+        self.outcomes[expected.get("message", method)] += 1
+        if "header" in expected:
+            self.requests.revision = int(expected["header"]["revision"])
+            if method == "Compact":
+                self.requests.compacted = fields["revision"]
+
+    def round(self):
+        """Compaction waits for the end of a round, because its effect on a running watch depends on timing."""
+        streams = []
+        with contextlib.ExitStack() as stack:
+            for _ in range(REQUESTS_PER_ROUND):
+                self.call(*self.requests.request())
+                if self.requests.chance(0.05):
+                    node, transport = self.route()
+                    watches = list(self.requests.watches(3 if transport == "grpc" else 1))
+                    pair = [Watches(server, transport, watches, stack) for server in (node, self.reference)]
+                    streams.append((transport, watches, pair))
+            self.mark_end({watch["key"] or b"\0" for _, watches, _ in streams for watch in watches})
+            for transport, watches, pair in streams:
+                actual, expected = (stream.finish(self.requests.revision) for stream in pair)
+                self.check(actual, expected, transport, "Watch", watches)
+                self.outcomes["Watch"] += sum(map(len, expected.values()))
+        self.call("Compact", self.requests.compact())
+
+    def mark_end(self, keys):
+        """Give every watch a known last event, so that nothing has to wait for silence."""
+        for operation in ["request_put"] * WATCH_AHEAD_MAX + ["request_delete_range"]:
+            self.call("Txn", {"success": [{operation: {"key": key}} for key in sorted(keys)]})
+
+
+def is_serializable(method, fields):
+    if method == "Txn":
+        operations = fields["success"] + fields.get("failure", [])
+        return all(operation.get("request_range", {}).get("serializable") for operation in operations)
+    return fields.get("serializable", False)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_responses_equal_those_of_etcd(seed, tmp_path):
+    with run_etcd(tmp_path) as address, EtcdCluster() as cluster, contextlib.ExitStack() as stack:
+        nodes = [Server(cluster.etcd_address(name), stack) for name in sorted(cluster.nodes)]
+        comparison = Comparison(seed, Server(address, stack), nodes)
+        for _ in range(ROUNDS):
+            comparison.round()
+    outcomes = comparison.outcomes
+    assert min(outcomes[method] for method in ("Range", "Put", "Txn", "Watch")) > 100, outcomes
+    assert sum(outcome.startswith("etcdserver:") for outcome in outcomes) >= 10, outcomes

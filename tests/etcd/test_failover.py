@@ -1,0 +1,92 @@
+"""Transactions and watches through the etcd API stay exact when the keyspace's leader dies."""
+
+import contextlib
+import http.client
+import json
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from kvstore.api.etcd.rpc import Status
+from tests.etcd.clients import GrpcClient, Refused
+from tests.etcd.servers import EtcdCluster
+
+KEY = b"counter"
+WRITERS = 6
+INCREMENTS = 40  # before the kill, and again after it
+
+
+def rest(cluster, method, path, body=None):
+    with contextlib.closing(http.client.HTTPConnection(cluster.address("n1"))) as connection:
+        connection.request(method, f"/v1/{path}", body and json.dumps(body), {"Content-Type": "application/json"})
+        response = connection.getresponse()
+        assert response.status == 200, response.read()
+        return json.load(response)
+
+
+def increment(addresses, writer, stop):
+    """Write "COUNT WRITER ATTEMPT" until stopped. Return each value's revision: 0 if it lost, None if unknown."""
+    outcomes = {}
+    turn = writer
+    while not stop.is_set():
+        turn += 1
+        try:
+            with GrpcClient(addresses[turn % len(addresses)]) as client:
+                while not stop.is_set():
+                    [item] = client.call("Range", key=KEY).kvs
+                    assert item.mod_revision >= max(filter(None, outcomes.values()), default=0)
+                    value = b"%d %d %d" % (int(item.value.split()[0]) + 1, writer, len(outcomes))
+                    outcomes[value] = None
+                    done = client.call(
+                        "Txn",
+                        compare=[{"key": KEY, "target": "MOD", "mod_revision": item.mod_revision}],
+                        success=[{"request_put": {"key": KEY, "value": value}}],
+                    )
+                    outcomes[value] = done.header.revision if done.succeeded else 0
+        except Refused as error:
+            if error.code != Status.UNAVAILABLE:
+                raise
+    return outcomes
+
+
+def read_until(watch, events, revision):
+    while not events or events[-1].kv.mod_revision < revision:
+        response = watch.receive()
+        assert not response.canceled
+        events += response.events
+
+
+@pytest.mark.slow
+def test_increments_and_a_watch_are_exact_across_a_leader_kill():
+    events, stop = [], threading.Event()
+    with EtcdCluster() as cluster, ThreadPoolExecutor(WRITERS) as pool:
+        rest(cluster, "PATCH", "settings", {"rebalance": False})
+        [shard] = [shard["id"] for shard in rest(cluster, "GET", "shards") if shard["keyspace"] == "etcd"]
+        leader = cluster.leader(shard)
+        addresses = [cluster.etcd_address(name) for name in cluster.nodes]
+        survivor = cluster.etcd_address(min(cluster.nodes.keys() - {leader}))
+        with GrpcClient(survivor) as client, client.stream("Watch") as watch:
+            start = client.call("Put", key=KEY, value=b"0").header.revision
+            watch.send(create_request={"key": KEY, "prev_kv": True})
+            assert watch.receive().created
+            writers = [pool.submit(increment, addresses, writer, stop) for writer in range(WRITERS)]
+            try:
+                read_until(watch, events, start + INCREMENTS)
+                cluster.kill(leader)
+                read_until(watch, events, events[-1].kv.mod_revision + INCREMENTS)
+            finally:
+                stop.set()
+            outcomes = {value: revision for writer in writers for value, revision in writer.result().items()}
+            end = client.call("DeleteRange", key=KEY).header.revision
+            read_until(watch, events, end)
+
+    puts = [event.kv for event in events[:-1]]
+    assert [put.mod_revision for put in puts] == list(range(start + 1, end))
+    assert [int(put.value.split()[0]) for put in puts] == list(range(1, end - start))
+    assert [event.prev_kv for event in events[1:]] == puts
+    applied = {put.value: put.mod_revision for put in puts}
+    assert applied.keys() <= outcomes.keys()
+    known = {value: revision for value, revision in outcomes.items() if revision is not None}
+    assert {value: applied.get(value, 0) for value in known} == known
+    assert 0 in known.values(), "the writers never conflicted"
