@@ -1,0 +1,178 @@
+"""Watch streams on simulated nodes, in virtual time: failures, slow readers and everything that has a timer."""
+
+import asyncio
+from itertools import permutations
+
+import pytest
+
+from kvstore.api.etcd import errors, watch
+from kvstore.api.etcd import messages as pb
+from kvstore.api.etcd.batcher import Batcher
+from kvstore.api.etcd.rpc import Call
+from kvstore.base.etcd_operations import CompactTo, NestedTxn, Remove
+from kvstore.base.operations import Put
+from kvstore.node.node import Node
+from kvstore.service.authenticator import ANONYMOUS
+from kvstore.service.watch import deltas
+from tests.service.test_watch import run
+
+
+@pytest.fixture(autouse=True)
+def _expose_services(monkeypatch):
+    make = Node._make_service
+    monkeypatch.setattr(Node, "_make_service", lambda node, *rest: vars(node).setdefault("service", make(node, *rest)))
+
+
+class Client:
+    """Implements `rpc.Stream` for the handler on one node."""
+
+    def __init__(self, world, name, **options):
+        self.node = world.cluster.machines[name].node
+        self.leader, self.responses, self.batcher = True, [], Batcher()
+        self.requests, self.room = asyncio.Queue(), asyncio.Event()
+        self.receive, self.send = self.requests.get, self.responses.append
+        self.has_room, self.drain = self.room.is_set, self.room.wait
+        self.room.set()
+        self.call = Call(self.node.service, ANONYMOUS, "etcd", header, lambda: self.leader, 7_000, **options)
+        self.task = asyncio.ensure_future(watch.methods(self.batcher)[0].streaming(self.call, self))
+
+    async def request(self, **fields):
+        self.requests.put_nowait(pb.WatchRequest(**fields))
+        await asyncio.sleep(0.1)
+        return self.responses[-1]
+
+    async def create(self, key=b"a", range_end=b"z", **fields):
+        return await self.request(create_request={"key": key, "range_end": range_end, **fields})
+
+    async def write(self, operation):
+        return await self.batcher.write(self.call, operation)
+
+    def revisions(self, watch_id=0):
+        """Of the watch's events. Also checks that a client could have resumed from any header."""
+        found, reported = [], 0
+        for response in self.responses:
+            if response.watch_id in (watch_id, -1) and not response.created:
+                new = [event.kv.mod_revision for event in response.events]
+                assert reported <= response.header.revision
+                assert all(reported < revision <= response.header.revision for revision in new)
+                found, reported = found + new, response.header.revision
+        return found
+
+
+def header(revision):
+    return pb.ResponseHeader(revision=revision)
+
+
+async def create_keyspace(world):
+    """Return a function that gives its replicas by node."""
+    await world.admin(lambda admin: admin.keyspaces.ensure_etcd("etcd"))
+    await asyncio.sleep(4)
+    return lambda: {name: one for name, one in world.cluster.replicas() if one.group > 2}
+
+
+def test_watches_on_every_node_outlive_leader_changes_moves_and_partitions(monkeypatch):
+    monkeypatch.setattr(deltas, "FRAME_BYTES_MAX", 500)  # a native watch would get a revision in parts
+
+    async def scenario(world):
+        replicas = await create_keyspace(world)
+        clients = {name: Client(world, name) for name in world.cluster.names}
+        for client in clients.values():
+            await client.create()
+            await client.create(b"quiet", b"")
+        written = []
+
+        async def write(writer):
+            for key in (b"a", b"b", b"c"):
+                written.append(await writer.write(Put(0, key, b"")))
+                await world.rng.choice(list(clients.values())).request(progress_request={})
+            written.extend([(await writer.write(NestedTxn(0, [], [Remove(b"a", b"d")]))).revision] * 3)
+
+        async def check():
+            for client in clients.values():
+                revision = await clients["n1"].write(Put(0, b"~unwatched", b""))
+                progress = await client.request(progress_request={})
+                assert (progress.watch_id, progress.header.revision) == (-1, revision)
+                assert (client.revisions(), client.revisions(1)) == (written, [])
+
+        await write(clients["n1"])
+        await check()
+        (spare,) = clients.keys() - replicas().keys()
+        leader, shard = next((name, one.group) for name, one in replicas().items() if one.is_leader)
+
+        async def move():
+            await world.admin(lambda admin: admin.add_replica(shard, spare))
+            await world.admin(lambda admin: admin.transfer(shard, spare))
+            await world.admin(lambda admin: admin.remove_replica(shard, leader))
+
+        moving = asyncio.ensure_future(move())
+        while not moving.done():
+            await write(clients[spare])
+        await moving
+        await asyncio.sleep(1)  # a poll may still be waiting at the former leader
+        await check()
+        leader = next(name for name, one in replicas().items() if one.is_leader)
+        links = [pair for pair in permutations(world.cluster.ends(), 2) if world.cluster.end_of(leader) in pair]
+        world.cluster.network.cut(links)
+        await asyncio.sleep(7)  # the hub gives up on the watchers there
+        await write(next(client for name, client in clients.items() if name != leader))
+        assert clients[leader].revisions() == written[:-6]
+        world.cluster.network.heal(links)
+        await asyncio.sleep(6)
+        await check()
+
+    run(scenario, nodes=4)
+
+
+def test_a_slow_reader_catches_up_from_history_unless_that_was_compacted():
+    async def scenario(world):
+        await create_keyspace(world)
+        slow, slower = Client(world, "n1"), Client(world, "n1")
+        await slower.create(start_revision=100, watch_id=5)
+        for client in (slow, slower):
+            await client.create()
+            client.room.clear()
+        written = [await slow.write(Put(0, b"a", bytes(100_000))) for _ in range(30)]
+        await slow.request(progress_request={})
+        await asyncio.sleep(16)
+        assert len(slow.responses) == 1
+        slow.room.set()
+        await asyncio.sleep(1)
+        assert slow.revisions() == written
+        assert slow.responses[-1].watch_id == -1
+        await slow.write(CompactTo(0, written[-1]))
+        slower.room.set()
+        await asyncio.sleep(1)
+        ended = [(one.watch_id, one.canceled, one.compact_revision) for one in slower.responses[2:]]
+        assert ended == [(0, True, written[-1])]
+        await asyncio.gather(*[slow.write(Put(0, b"a", b"")) for _ in range(101 - written[-1])])
+        await asyncio.sleep(1)
+        assert slower.revisions(5) == [100, 101]
+
+    run(scenario, nodes=1)
+
+
+def test_notifications_limits_and_the_end_of_a_stream(monkeypatch):
+    monkeypatch.setattr(watch, "STREAM_WATCHES_MAX", 3)
+
+    async def scenario(world):
+        await create_keyspace(world)
+        client, strict = Client(world, "n1"), Client(world, "n1", require_leader=True)
+        await strict.create()
+        await client.create(progress_notify=True, start_revision=1)
+        await client.create(progress_notify=True, start_revision=99)
+        await client.create()
+        assert "at most 3" in (await client.create()).cancel_reason
+        revision = await client.write(Put(0, b"~unwatched", b""))
+        strict.leader = client.leader = False
+        await asyncio.sleep(2)
+        assert not strict.task.done()
+        await asyncio.sleep(9)
+        assert strict.task.exception().message == errors.NO_LEADER.message
+        assert {(one.watch_id, one.header.revision) for one in client.responses[4:]} == {(0, revision)}
+        assert (await client.request(cancel_request={"watch_id": 2})).canceled
+        assert len(client.node.service._hub._watchers) == 2
+        client.node.service.end_watches()
+        await asyncio.sleep(0.1)
+        assert client.task.exception().message == errors.STOPPED.message
+
+    run(scenario, nodes=1)
