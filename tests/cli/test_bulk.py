@@ -216,8 +216,8 @@ def test_chunks_are_bounded_by_lines_and_by_bytes() -> None:
 
 
 def test_a_line_without_an_end_does_not_fill_the_memory() -> None:
-    endless = io.BytesIO(b'{"key": "a", "value": "' + b"x" * 9_000_000)
-    with pytest.raises(CommandFailed, match="longer than 8388608 bytes"):
+    endless = io.BytesIO(b'{"key": "a", "value": "' + b"x" * 11_000_000)
+    with pytest.raises(CommandFailed, match="longer than 10485760 bytes"):
         list(Reader(endless, "f", 1, False).chunks())
 
 
