@@ -125,14 +125,9 @@ class NodeAdmin:
             founders=founders,
         )
         self._shards = ShardAdmin(
-            host,
-            environment,
-            router,
-            node=self,
-            placement=self.placement,
-            merges=self.merges,
-            consistency=self.consistency,
-        )
+            host, environment, router,
+            node=self, placement=self.placement, merges=self.merges, consistency=self.consistency,
+        )  # fmt: skip
 
     @cached_property
     def defrag(self) -> DefragAdmin:
