@@ -76,6 +76,7 @@ JOURNAL_BYTES_MAX = 64 * MIB  # journal data not yet in LMDB; further writes wai
 SNAPSHOT_CHUNK_BYTES = 256 * KIB
 SNAPSHOT_LOG_KEEP_BYTES = 256 * MIB  # a snapshot is abandoned if it pins more log than this and than the data size
 SNAPSHOT_SECONDS_MAX = 600
+SNAPSHOT_BYTES_PER_SECOND_MIN = 1 * MIB  # a Raft snapshot gets another second for this much data
 SNAPSHOT_BYTES_PER_SECOND = 64 * MIB
 
 PEER_MESSAGE_BYTES_MAX = 16 * MIB  # one WebSocket message between nodes

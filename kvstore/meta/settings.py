@@ -48,8 +48,7 @@ class Thresholds(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     sending_max: Annotated[int, Meta(ge=1, le=100)] = 2
     """Concurrent outgoing replicas per node. The shard's leader is the sender."""
     snapshot_bytes_per_second: Annotated[int, Meta(ge=1 * MIB, le=16_384 * MIB)] = SNAPSHOT_BYTES_PER_SECOND
-    """Total outgoing snapshot bandwidth per node. A snapshot times out after 10 minutes, which limits a shard to 600
-    MiB at the lowest rate."""
+    """Total outgoing snapshot bandwidth per node. A snapshot times out after 10 minutes plus a second per MiB."""
     transfers_max: Annotated[int, Meta(ge=1, le=1_000)] = 8
     """Concurrent leader transfers in the cluster. Each pauses its shard for a few milliseconds."""
     disk_used_max: Annotated[float, Meta(gt=0, le=1)] = 0.9

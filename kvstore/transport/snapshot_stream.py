@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 
-from kvstore.base.limits import SNAPSHOT_CHUNK_BYTES
+from kvstore.base.limits import SNAPSHOT_BYTES_PER_SECOND_MIN, SNAPSHOT_CHUNK_BYTES
 from kvstore.transport.dial import Dialed
 from kvstore.transport.hello import HelloError, WebSocket
 from kvstore.transport.protocol import PeerHandler, SnapshotRefused
@@ -169,11 +169,24 @@ class SnapshotSender:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _send(self, node: str, header: bytes, read_chunk: ReadChunk) -> None:
+        """Each new chunk extends the time limit. Under a fixed one, a large shard could start over forever."""
+        began = asyncio.get_running_loop().time()
+        seconds, highest = self._settings.snapshot_seconds_max, -1
+        limit = asyncio.timeout_at(began + seconds)
+
+        async def read_and_extend(number: int) -> bytes | None:
+            nonlocal seconds, highest
+            data = await read_chunk(number)
+            if data is not None and number > highest and not limit.expired():
+                seconds, highest = seconds + len(data) / SNAPSHOT_BYTES_PER_SECOND_MIN, number
+                limit.reschedule(began + seconds)
+            return data
+
         try:
-            async with asyncio.timeout(self._settings.snapshot_seconds_max), self._slots:
-                await self._send_resuming(node, _Outgoing(header, read_chunk, self._bucket, self._settings))
+            async with limit, self._slots:
+                await self._send_resuming(node, _Outgoing(header, read_and_extend, self._bucket, self._settings))
         except TimeoutError:
-            raise ConnectionError(f"the snapshot took longer than {self._settings.snapshot_seconds_max} s") from None
+            raise ConnectionError(f"the snapshot took longer than {seconds:.0f} s") from None
 
     async def _send_resuming(self, node: str, outgoing: _Outgoing) -> None:
         settings, attempt, best = self._settings, 0, 0

@@ -14,7 +14,7 @@ import pytest
 
 from kvstore.base.limits import KIB, MIB
 from kvstore.transport.protocol import SnapshotRefused
-from kvstore.transport.snapshot_stream import SnapshotReceiver
+from kvstore.transport.snapshot_stream import SnapshotReceiver, SnapshotSender
 from tests.transport.proxy import Proxy
 from tests.transport.rig import FAST, Node, connect, stop_all
 
@@ -65,6 +65,19 @@ async def proxied() -> AsyncIterator[Proxied]:
     yield one, two, proxy
     await stop_all(one, two)
     await proxy.stop()
+
+
+async def test_only_new_chunks_extend_the_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def slow_transfer(node, outgoing):
+        for _ in range(1_000):
+            await outgoing._read_chunk(0)
+        await asyncio.sleep(0.1)
+
+    sender = SnapshotSender(replace(FAST, snapshot_seconds_max=0.01), None)
+    monkeypatch.setattr(sender, "_send_resuming", slow_transfer)
+    await sender.send("n2", HEADER, Source(1, 16 * MIB))
+    with pytest.raises(ConnectionError, match="took longer"):
+        await sender.send("n2", HEADER, Source(1))
 
 
 async def test_a_snapshot_arrives_in_both_directions(pair: tuple[Node, Node]) -> None:

@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 
+from kvstore.base.limits import SNAPSHOT_BYTES_PER_SECOND_MIN
 from kvstore.placement.model.operators import STEP_SECONDS_MAX, Kind, Operator, Plan, State, StepKind
 from kvstore.placement.model.safety import costs_quorum, danger
 from kvstore.placement.model.view import View
@@ -129,11 +130,14 @@ class OperatorController:
         if step.kind in GIVES_VOTE and self.view.silent_seconds(shard, step.node) > UNANSWERED_SECONDS_MAX:
             self.view.avoid(shard, step.node)
             return f"{self.view.name(step.node)} does not answer the shard's leader"
-        if self.view.now - operator.step_began > STEP_SECONDS_MAX[step.kind]:
+        seconds_max = STEP_SECONDS_MAX[step.kind]
+        if step.kind in GIVES_VOTE:
+            seconds_max += self.view.shards[shard].data_bytes // SNAPSHOT_BYTES_PER_SECOND_MIN
+        if self.view.now - operator.step_began > seconds_max:
             if step.kind in GIVES_VOTE:
                 self.view.avoid(shard, step.node)
             last = f"; last error: {operator.error}" if operator.error else ""
-            return f"{step.kind} timed out after {STEP_SECONDS_MAX[step.kind]:.0f} s{last}"
+            return f"{step.kind} timed out after {seconds_max:.0f} s{last}"
         return None
 
     def _end(self, operator: Operator, state: State, error: str) -> None:

@@ -67,18 +67,18 @@ def stored_ranges(group: int, start: bytes, end: bytes, history: Iterable[BlockR
 class Cut:
     """Collects pairs for one chunk. The count is limited as well as the size, since reading blocks the loop."""
 
-    __slots__ = ("_bytes", "pairs")
+    __slots__ = ("_room", "pairs")
 
-    def __init__(self) -> None:
+    def __init__(self, scale: int = 1) -> None:
         self.pairs: list[Pair] = []
-        self._bytes = 0
+        self._room = scale * SNAPSHOT_CHUNK_BYTES
 
     def add(self, key: bytes, record: bytes) -> bool:
         """Add the pair, or return False if the chunk is full."""
-        if self._bytes >= SNAPSHOT_CHUNK_BYTES or len(self.pairs) >= RECORDS_MAX:
+        if self._room <= 0 or len(self.pairs) >= RECORDS_MAX:
             return False
         self.pairs.append((key, record))
-        self._bytes += len(key) + len(record)
+        self._room -= len(key) + len(record)
         return True
 
 

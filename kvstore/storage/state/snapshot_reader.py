@@ -24,6 +24,11 @@ from kvstore.storage.state.chunks import RECORDS_MAX, Cut, encode_chunk, stored_
 from kvstore.storage.state.long_keys import iterate
 from kvstore.storage.state.window import read_window
 
+# Each chunk of a Raft snapshot costs a loop iteration here and a commit on the receiver. A shard beyond the usual split
+# size continues with larger ones, so that the transfer outruns the writes.
+SMALL_CHUNKS = 256
+LARGE_SCALE = 8
+
 
 class LmdbSnapshot:
     """See `protocol.SnapshotReader`."""
@@ -43,6 +48,7 @@ class LmdbSnapshot:
         self._lock = threading.Lock()
         ranges = stored_ranges(header.group, header.start, header.end, header.image.history)
         self._ranges = ranges if sessions else ranges[:1]
+        self._large_scale = LARGE_SCALE if sessions else 1
         self._starts: list[bytes | None] = [self._ranges[0][0]]  # first key of each chunk; None marks the end
 
     @contextmanager
@@ -70,18 +76,18 @@ class LmdbSnapshot:
         with self._reading():
             # Find the chunk's first key if the sender skipped earlier chunks.
             while len(self._starts) <= number and (last := self._starts[-1]) is not None:
-                self._starts.append(self._cut(last)[1])
+                self._starts.append(self._cut(len(self._starts) - 1, last)[1])
             start = self._starts[number] if number < len(self._starts) else None
             if start is None:
                 return None
-            cut, following = self._cut(start)
+            cut, following = self._cut(number, start)
             if number + 1 == len(self._starts):
                 self._starts.append(following)
             return encode_chunk(self.header.group, number, cut.pairs, last=following is None)
 
-    def _cut(self, start: bytes) -> tuple[Cut, bytes | None]:
+    def _cut(self, number: int, start: bytes) -> tuple[Cut, bytes | None]:
         """One chunk's pairs from `start` on, and where the next one begins."""
-        cut = Cut()
+        cut = Cut(1 if number < SMALL_CHUNKS else self._large_scale)
         for low, high in self._ranges:
             if start >= high:
                 continue
