@@ -77,7 +77,11 @@ class RandomRequests:
             return {"request_txn": self.txn(depth + 1)}
         if self.chance(0.15):
             return {"request_delete_range": self.delete()}
-        return {"request_put": self.put()} if self.chance(0.5) else {"request_range": self.range()}
+        if self.chance(0.5):
+            return {"request_put": self.put()}
+        # A negative revision means the current one, but inside a Txn etcd reports it as compacted.
+        read = self.range()
+        return {"request_range": read | {"revision": max(0, read.get("revision", 0))}}
 
     def txn(self, depth=0):
         if self.chance(0.01):

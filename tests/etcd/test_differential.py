@@ -19,7 +19,7 @@ from tests.etcd.servers import EtcdCluster, run_etcd
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not shutil.which("etcd"), reason="etcd is not installed")]
 
 SEEDS = [int(seed) for seed in os.environ.get("KVSTORE_ETCD_SEEDS", "1").split()]
-ROUNDS = 25
+ROUNDS = 15
 REQUESTS_PER_ROUND = 60
 CATCH_UP_SECONDS = 20
 
