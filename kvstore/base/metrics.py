@@ -273,9 +273,7 @@ class Metrics:
         self.stream_malformed = 0
         self.connections_refused = 0
         self.connections_cut = 0
-        self.etcd_connections_dropped = 0
-        self.etcd_requests: dict[tuple[str, str], int] = {}  # by method and status
-        self.etcd_seconds: dict[str, Histogram] = {}  # by method
+        self._init_etcd()
         self.auth_failures = 0
         self.auth_denials = 0
         self.auth_anonymous = 0
@@ -302,6 +300,11 @@ class Metrics:
         self.registry.register(_NodeCollector(self))
         if process:
             ProcessCollector(registry=self.registry)
+
+    def _init_etcd(self) -> None:
+        self.etcd_connections_dropped = 0
+        self.etcd_requests: dict[tuple[str, str], int] = {}  # by method and status
+        self.etcd_seconds: dict[str, Histogram] = {}  # by method
 
     def add_gauge(self, name: str, source: GaugeSource) -> None:
         """Register a callback that each scrape calls. It runs on the event loop and must be fast."""

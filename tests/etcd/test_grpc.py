@@ -104,8 +104,8 @@ class Client(asyncio.Transport):
 
     abort = close
 
-    def start(self, path, body=message(), *, end=True, **metadata):
-        headers = {":method": "POST", ":scheme": "http", ":authority": "h", ":path": path}
+    def start(self, path, body=message(), *, end=True, authority="h", **metadata):
+        headers = {":method": "POST", ":scheme": "http", ":authority": authority, ":path": path}
         headers |= {f"grpc-{name}": value for name, value in metadata.items()}
         stream = self.h2.send_request([(name.encode(), value.encode()) for name, value in headers.items()])
         self.h2.send_data(stream, body, end_stream=end)
@@ -195,6 +195,20 @@ async def test_statuses(server, path):
         stream = client.start(path, body, **metadata)
         await client.settle()
         assert (client.status(stream), server.pool.bytes) == (status, 0), (body[:20], metadata)
+
+
+@pytest.mark.parametrize("authority", ["http://127.0.0.1:2379", "#initially=[" + "host:2379;" * 30 + "]"], ids=len)
+async def test_an_invalid_authority_is_tolerated(server, authority):
+    client, rng = Client(server), random.Random(1)
+    # The changing field evicts the authority from the header table, so it is sent again.
+    streams = [client.start("/echo", authority=authority, other=f"{n:0200}") for n in range(100)]
+    data = client.h2.data_to_send()
+    while data:
+        size = rng.randrange(1, 400)
+        await client.push(data[:size])
+        data = data[size:]
+    await client.settle()
+    assert all(client.bodies[one] == message() for one in streams)
 
 
 async def test_error_texts(server):
@@ -325,7 +339,14 @@ async def test_fuzzed_connections_leave_nothing_behind(server):
         client = Client(server)
         for path in rng.choices(["/echo", "/chat", "/wait", "/deaf", "/fail"], k=4):
             body = rng.choice([message(20), message() * 3, compressed(gzip.compress(b"")), rng.randbytes(7)])
-            client.start(path, body, end=rng.random() < 0.7, encoding="gzip", timeout="5S")
+            client.start(
+                path,
+                body,
+                end=rng.random() < 0.7,
+                encoding="gzip",
+                timeout="5S",
+                authority=rng.choice(["h", "http://h"]),
+            )
         data = bytearray(client.h2.data_to_send())
         for _ in range(rng.randrange(3)):
             data += frame(rng.randrange(10), rng.randrange(8), rng.randbytes(rng.choice([0, 4, 4, 5, 6, 8])))

@@ -44,7 +44,8 @@ def post_http2(connection, path, document, *headers):
     with connection:
         while True:
             connection.sendall(h2.data_to_send())
-            assert (data := connection.recv(1 << 20))
+            data = connection.recv(1 << 20)
+            assert data
             h2.receive_data(data)
             body += b"".join(one.data for one in h2.events() if isinstance(one, ngh2.DataReceived))
             with contextlib.suppress(ValueError):

@@ -19,6 +19,7 @@ import ngh2
 from ngh2 import DataReceived, ErrorCode, NGH2Error, RequestReceived, Setting, StreamClosed
 
 from kvstore.api.connection_slots import SlotHolder
+from kvstore.api.etcd.authority import PREFACE, AuthorityFilter
 from kvstore.api.sockets import reset, waiting_bytes
 from kvstore.base.limits import HEADER_SECONDS_MAX, KIB, MIB
 from kvstore.base.metrics import Metrics
@@ -44,6 +45,7 @@ _WRITE_BYTES = 256 * KIB
 _UPLOAD_WINDOW = 4 * MIB
 _CONNECTION_WINDOW = 1_024 * MIB  # never the limit, so a blocked stream does not block the others
 _SETTINGS = {Setting.MAX_CONCURRENT_STREAMS: STREAMS_MAX, Setting.MAX_HEADER_LIST_SIZE: HEADER_BYTES_MAX}
+_EMPTY_SETTINGS = b"\0\0\0\4\0\0\0\0\0"
 _CONFIGURATION = ngh2.Configuration(
     auto_window_update=False,
     max_inbound_header_list_size=HEADER_BYTES_MAX,
@@ -52,6 +54,16 @@ _CONFIGURATION = ngh2.Configuration(
 )
 
 Headers = Sequence[tuple[bytes, bytes]]
+
+
+def _is_valid_request(headers_frame: bytes) -> bool:
+    trial = ngh2.Connection(ngh2.Role.SERVER, _CONFIGURATION)
+    trial.initiate_connection()
+    try:
+        trial.receive_data(PREFACE + _EMPTY_SETTINGS + headers_frame)
+    except NGH2Error:
+        return False
+    return any(type(event) is RequestReceived for event in trial.events())
 
 
 class Http2Pool:
@@ -144,6 +156,7 @@ class Http2Connection(asyncio.Protocol):
         self._pool = pool
         self._accept = accept
         self._h2 = ngh2.Connection(ngh2.Role.SERVER, _CONFIGURATION)
+        self._authority = AuthorityFilter(_is_valid_request)
         self._input = b""  # deferred, with reading paused
         self._events = 0  # since the last flush
         self._reading = True
@@ -189,8 +202,9 @@ class Http2Connection(asyncio.Protocol):
                         self._reading = False
                         self.transport.pause_reading()
                     return
-                self._h2.receive_data(data[start : start + _READ_BYTES])
-                self._events += 8  # frames that cause no event cost time too
+                piece = data[start : start + _READ_BYTES]
+                self._h2.receive_data(self._authority.feed(piece) if self._authority.active else piece)
+                self._events += 32  # frames that cause no event cost time too
                 self._dispatch()
                 if self._closed:
                     return
