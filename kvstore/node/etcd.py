@@ -34,6 +34,7 @@ from kvstore.node.etcd_urls import OPERATION, EtcdUrls, own_urls
 from kvstore.node.http import SHUTDOWN_SECONDS, bind_address
 from kvstore.router.router import ShardRouter
 from kvstore.service.authenticator import Authenticator
+from kvstore.service.availability import Availability
 from kvstore.service.service import Service
 from kvstore.transport.quiet_log import QuietLog
 
@@ -93,7 +94,7 @@ class NodeEtcd:
                 methods,
                 fixed=bool(address.named),
                 service=parts.service,
-                router=parts.router,
+                availability=Availability(parts.router),
                 authenticator=parts.authenticator,
                 tenants=parts.admin.tenants,
                 cluster_id=parts.cluster,

@@ -10,6 +10,7 @@ from kvstore.base.shards import ReplicaRole, Route
 from kvstore.meta.keyspace_names import Keyspaces
 from kvstore.meta.policy import Grant, Policy, Tenant
 from kvstore.meta.policy_cache import PolicyCache
+from kvstore.service.availability import Availability
 from kvstore.service.principal import Principal
 
 
@@ -24,7 +25,7 @@ def router():
 def directory(router):
     policy = PolicyCache()
     policy.learn(Policy(1, tenants={2: Tenant(etcd=True), 3: Tenant(etcd=True)}))
-    return Directory(router, policy, "cluster", "d")
+    return Directory(Availability(router), policy, "cluster", "d")
 
 
 def test_a_node_that_lacks_a_name_selects_no_keyspace(router, directory):
@@ -50,5 +51,6 @@ def test_a_node_without_a_replica_requires_a_live_leader_and_quorum(router, dire
     replicas = tuple((name, "", ReplicaRole.VOTER) for name in "abc")
     router.replica.return_value = None
     router.route_of.return_value = Route(9, 2, b"", b"", 1, 1, 1, "a", "", replicas)
+    router.routes.return_value = (1, {}, [router.route_of.return_value])
     router.routing.return_value.nodes = [(name, "") for name in alive]
     assert directory.get("red").leader() == leader

@@ -41,7 +41,7 @@ async def test_codec_agrees_with_protobuf():
     rng = random.Random(1)
     for kind in KINDS * 15:
         message = random_message(rng, kind)
-        encoded = bytes(await encode(message))
+        encoded = await encode(message)
         assert json.loads(encoded) == to_json(message)
         assert decode(kind, encoded) == message
         assert decode(kind, json_format.MessageToJson(message, use_integers_for_enums=True).encode()) == message

@@ -8,10 +8,9 @@ from kvstore.api.etcd import errors
 from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.rpc import Message, RpcError, Status
 from kvstore.base.errors import Forbidden
-from kvstore.base.shards import ReplicaRole
 from kvstore.meta.policy_cache import PolicyCache
-from kvstore.router.router import ShardRouter
 from kvstore.service.authenticator import NO_GRANT
+from kvstore.service.availability import Availability
 from kvstore.service.principal import Principal
 
 RAFT_TERM = 1
@@ -25,13 +24,12 @@ def _identifier(*parts: object) -> int:
 
 
 class Keyspace:
-    def __init__(self, router: ShardRouter, name: str, number: int, cluster_id: int, member_id: int) -> None:
+    def __init__(self, availability: Availability, name: str, number: int, cluster_id: int, member_id: int) -> None:
         self.name = name
         self.number = number  # 0 if it does not exist
-        self._router = router
+        self._availability = availability
         self._cluster_id = cluster_id
         self._member_id = member_id
-        self._shard = 0
 
     def header(self, revision: int) -> Message:
         return pb.ResponseHeader(
@@ -39,27 +37,15 @@ class Keyspace:
         )
 
     def leader(self) -> str | None:
-        """The name of the node that leads the keyspace's shard."""
-        route = self._router.route_of(self._shard)
-        route = route or next((one for one in self._router.routes()[2] if one.keyspace == self.number), None)
-        if route is None:
-            return None
-        self._shard = route.id
-        # A route names the last leader until the term rises, which it does not without a quorum.
-        replica = self._router.replica(route.id)
-        if replica is not None and not replica.failed:
-            return None if replica.leader_node is None else route.leader
-        alive = dict(self._router.routing().nodes)
-        voters = [name in alive for name, _, role in route.replicas if role == ReplicaRole.VOTER]
-        return route.leader if route.leader in alive and 2 * sum(voters) > len(voters) else None
+        return self._availability.leader(self.number)
 
     def has_leader(self) -> bool:
         return self.leader() is not None
 
 
 class Directory:
-    def __init__(self, router: ShardRouter, policy: PolicyCache, cluster: str, node: str) -> None:
-        self._router = router
+    def __init__(self, availability: Availability, policy: PolicyCache, cluster: str, node: str) -> None:
+        self._availability = availability
         self._policy = policy
         self._cluster = cluster
         self._node = node
@@ -71,11 +57,13 @@ class Directory:
 
     def get(self, name: str) -> Keyspace:
         """A keyspace that is created again has a new cluster ID, because its revisions start again."""
-        number = self._router.keyspaces.numbers().get(name, 0)
+        number = self._availability.keyspaces.numbers().get(name, 0)
         found = self._keyspaces.get(name)
         if found is None or found.number != number:
             cluster_id = _identifier("keyspace", self._cluster, number)
-            found = self._keyspaces[name] = Keyspace(self._router, name, number, cluster_id, self.member_id(self._node))
+            found = self._keyspaces[name] = Keyspace(
+                self._availability, name, number, cluster_id, self.member_id(self._node)
+            )
         return found
 
     def require(self, name: str) -> Keyspace:
@@ -93,7 +81,7 @@ class Directory:
 
         Invariant: with several candidates none is chosen, so creating a keyspace never redirects a client's writes.
         """
-        numbers = self._router.keyspaces.numbers()
+        numbers = self._availability.keyspaces.numbers()
         names = {grant.keyspace for grant in principal.grants}
         if not names <= numbers.keys() and self._is_behind():
             raise errors.NO_LEADER()
@@ -115,7 +103,7 @@ class Directory:
 
     def _is_behind(self) -> bool:
         """Whether there may be an etcd keyspace whose name this node has not learned yet."""
-        policy, names = self._policy.current, self._router.keyspaces
+        policy, names = self._policy.current, self._availability.keyspaces
         return policy is None or any(
             map(self._is_etcd, policy.tenants.keys() - names.numbers().values() - names.deleted)
         )

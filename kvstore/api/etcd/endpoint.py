@@ -16,8 +16,8 @@ from kvstore.api.etcd.maintenance import Maintenance
 from kvstore.api.etcd.rpc import Call, Method
 from kvstore.api.identity import identify
 from kvstore.base.errors import KVError
-from kvstore.router.router import ShardRouter
 from kvstore.service.authenticator import Authenticator
+from kvstore.service.availability import Availability
 from kvstore.service.protocol import DataService, TenantActions
 
 REQUEST_TIMEOUT_MS = 7_000  # etcd's, with its default election timeout
@@ -31,7 +31,7 @@ class Endpoint:
         *,
         fixed: bool,
         service: DataService,
-        router: ShardRouter,
+        availability: Availability,
         authenticator: Authenticator,
         tenants: TenantActions,
         cluster_id: str,
@@ -40,9 +40,9 @@ class Endpoint:
         disk_full: Callable[[], bool],
     ) -> None:
         """Unless `fixed`, the listener's `keyspace` is only for callers without grants, such as root."""
-        directory = Directory(router, authenticator.policy, cluster_id, node_name)
+        directory = Directory(availability, authenticator.policy, cluster_id, node_name)
         self.keyspace = keyspace
-        self.maintenance = Maintenance(directory, router, tenants, disk_full)
+        self.maintenance = Maintenance(directory, availability, tenants, disk_full)
         self._service = service
         self._authenticator = authenticator
         self._auth = Auth(authenticator, directory, keyspace, fixed=fixed)

@@ -113,13 +113,13 @@ def _parse_scalar(field: Any, value: object) -> object:
     raise TypeError("the value has the wrong type")
 
 
-async def encode(message: Message) -> bytearray:
+async def encode(message: Message) -> bytes:
     """Zeros are omitted, 64-bit integers are strings and bytes are base64."""
     output = bytearray()
     for count, _ in enumerate(_write(message, output), 1):
         if count % MESSAGES_PER_STEP == 0:
             await asyncio.sleep(0)
-    return output
+    return bytes(output)
 
 
 def _write(message: Message, output: bytearray) -> Iterator[None]:
@@ -168,7 +168,7 @@ class Splitter:
         """The next complete object. Raises RpcError."""
         if not self._depth:
             self._buffer = self._buffer.lstrip()
-            if self._buffer[:1] not in (b"", b"{"):
+            if self._buffer and not self._buffer.startswith(b"{"):
                 raise _malformed("a stream must consist of objects")
         while found := _STRUCTURE.search(self._buffer, self._scanned, self._bytes_max):
             self._scanned = end = found.end()

@@ -21,7 +21,7 @@ QUEUE_BYTES = 256 * KIB
 READ_BYTES = 8 * KIB
 
 
-async def encode_response(method: Method, response: Message) -> bytearray:
+async def encode_response(method: Method, response: Message) -> bytes:
     """A handler may have serialized the response already."""
     if isinstance(response, bytes):
         response = getattr(pb, method.request.DESCRIPTOR.name.replace("Request", "Response")).FromString(response)

@@ -9,23 +9,21 @@ from kvstore.api.etcd import errors
 from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.directory import RAFT_TERM, Directory
 from kvstore.api.etcd.rpc import Call, Message, Method, RpcError, Status, Stream
-from kvstore.base.errors import KVError
 from kvstore.base.etcd_operations import Describe, Described
 from kvstore.base.operations import Failure
-from kvstore.router.router import ShardRouter
+from kvstore.service.availability import Availability
 from kvstore.service.protocol import TenantActions
 
 SERVER_VERSION = "3.5.21"  # Kubernetes sends watch progress requests from 3.5.13 on
 CLUSTER_VERSION = "3.5.0"
-HEALTH_TIMEOUT_MS = 1_000
 
 
 class Maintenance:
     def __init__(
-        self, directory: Directory, router: ShardRouter, tenants: TenantActions, disk_full: Callable[[], bool]
+        self, directory: Directory, availability: Availability, tenants: TenantActions, disk_full: Callable[[], bool]
     ) -> None:
         self._directory = directory
-        self._router = router
+        self._availability = availability
         self._tenants = tenants
         self._disk_full = disk_full
 
@@ -44,14 +42,10 @@ class Maintenance:
         return self._disk_full()
 
     async def read_problem(self, keyspace: str) -> str:
-        """Why a linearizable read fails, or "". Probes have no credentials, so it bypasses the gate."""
-        try:
-            if not self._directory.require(keyspace).has_leader():
-                return "RAFT NO LEADER"
-            (result,), _, _ = await self._router.query(keyspace, [Describe(0)], timeout_ms=HEALTH_TIMEOUT_MS)
-        except (KVError, RpcError):
-            return "RANGE ERROR"
-        return "RANGE ERROR" if isinstance(result, Failure) else ""
+        """Why a linearizable read fails, or ""."""
+        if not self._directory.get(keyspace).has_leader():
+            return "RAFT NO LEADER"
+        return "" if await self._availability.can_read(keyspace) else "RANGE ERROR"
 
     async def _status(self, call: Call, _: Message) -> Message:
         response = pb.StatusResponse(header=call.header(0), version=SERVER_VERSION, raftTerm=RAFT_TERM)
