@@ -46,7 +46,7 @@ GRACES_MAX = 3  # between two renewals
 SWEEP_KEYS_MIN = 256  # a list is swept when it has this many entries, and twice as many as after its last sweep
 SWEEP_LARGE_MS = 30_000  # a list that is too long to double is swept periodically
 ENTRY_KEYS_MAX = 2_000  # once a log entry has examined this many keys of ended leases, the rest wait for the sweeper
-ETCD_REVISION_KEYS_MAX = 25_000  # of one lease, deleted at one revision in an etcd keyspace
+ETCD_REVISION_KEYS_MAX = 5_000  # of one lease at one revision; many more would stall apply into an election
 ETCD_REVISION_BYTES_MAX = 9 * MIB  # of those keys and their values; with their overhead, history can still hold them
 HELD_MS = LEASE_TTL_MS_MAX + 1  # the timer of an imported lease whose TTL has not started
 
