@@ -59,8 +59,16 @@ BYTES_HELP = "Pass a binary key or value in base64, as in @base64:AAEC."
 ttl_option = click.option(
     "--ttl", type=parse_ttl, metavar="TIME", help="Delete the key after TIME, such as 30, 30s or 5m. [never]"
 )
-LEASE_ID = click.IntRange(1, (1 << 63) - 1)
-lease_option = click.option("--lease", type=LEASE_ID, metavar="ID", help="Delete the key when this lease ends.")
+
+
+def parse_lease_id(text: str) -> int:
+    """Clients of the etcd API may choose negative ids."""
+    if not text.removeprefix("-").isdecimal() or not int(text) or not -(1 << 63) <= int(text) < 1 << 63:
+        raise ValueError("a lease id must be a signed 64-bit integer other than 0")
+    return int(text)
+
+
+lease_option = click.option("--lease", type=parse_lease_id, metavar="ID", help="Delete the key when this lease ends.")
 
 
 def _parse_fence(text: str) -> Fence:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from kvstore.base.errors import KVError, Retry
-from kvstore.cli.data import LEASE_ID, reading
+from kvstore.cli.data import parse_lease_id, reading
 from kvstore.cli.durations import parse_ttl
 from kvstore.cli.records import field, readable
 from kvstore.cli.render import duration_text, note, print_json, print_table
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from kvstore.client import LeaseInfo
 
 RETRY_SECONDS = 0.1
-id_argument = click.argument("lease_id", metavar="ID", type=LEASE_ID)
+id_argument = click.argument("lease_id", metavar="ID", type=parse_lease_id)
 
 
 @click.group(

@@ -8,6 +8,7 @@ from operator import index
 from typing import Any, Protocol
 
 from kvstore.base.errors import Invalid
+from kvstore.base.lease_operations import check_lease_id
 from kvstore.base.limits import TTL_MS_MAX
 
 
@@ -22,7 +23,9 @@ LeaseRef = int | _HasId
 
 def lease_id(lease: LeaseRef) -> int:
     number: Any = getattr(lease, "id", lease)
-    return int64("a lease id", number, 1)
+    checked = int64("a lease id", number)
+    check_lease_id(checked)
+    return checked
 
 
 def ttl_ms(seconds: float) -> int:

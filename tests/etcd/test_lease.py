@@ -5,9 +5,11 @@ import subprocess
 from contextlib import contextmanager
 
 import pytest
+from click.testing import CliRunner
 
 from kvstore.api.etcd.lease import RENEWALS_MAX
 from kvstore.api.etcd.rpc import Status
+from kvstore.cli.main import kvctl
 from tests.etcd.clients import TIMEOUT_SECONDS, GrpcClient, Refused
 
 
@@ -140,3 +142,14 @@ def test_elections_and_locks_answer_like_etcd(etcd, real_etcd, prefix):
 
     with GrpcClient(real_etcd) as reference:
         assert list(transcript(etcd)) == list(transcript(reference))
+
+
+def test_native_clients_accept_a_negative_id(etcd_cluster, etcd, prefix):
+    etcd.call("LeaseGrant", ID=-88, TTL=600)
+    with etcd_cluster.sync_client(keyspace="etcd") as client:
+        client.put(prefix, b"", lease=-88)
+        assert client.renew_lease(-88) == 600
+        assert list(client.lease_info(-88, keys=True).keys) == [prefix]
+    revoke = ["--endpoints", etcd_cluster.address("n1"), "--keyspace", "etcd", "lease", "revoke", "--"]
+    assert [CliRunner().invoke(kvctl, [*revoke, lease]).exit_code for lease in ("0", "-88")] == [2, 0]
+    assert etcd.call("Range", key=prefix).count == 0
