@@ -2,5 +2,5 @@
 
 Read `rpc` first: it is the interface between the two transports and the modules that implement etcd's services.
 
-Invariant: this package keeps no replicated state. Every request becomes operations of `service/`, which authorizes them.
+Invariant: this package keeps no replicated state. Requests become operations of `service/`, which authorizes them.
 """
