@@ -1,6 +1,7 @@
 """Sends the same random requests to etcd and to a three-node cluster, and compares the whole responses.
 
-`normalize`, `Watches` and `Comparison.call` state each tolerated difference, and docs/testing.md lists them.
+`normalize`, `without_rewrites`, `Watches` and `Comparison.call` state each tolerated difference. docs/testing.md lists
+them.
 """
 
 import collections
@@ -39,6 +40,19 @@ def normalize(value):
     if "compact_revision" in fields:  # etcd leaves the revision out of this header
         fields["header"].pop("revision", None)
     return fields
+
+
+def without_rewrites(transcript, all_events):
+    """If a Txn both puts and deletes a key, etcd reports each step, and kvstore only the net change."""
+
+    def write(event):
+        return event["kv"]["key"], event["kv"]["mod_revision"]
+
+    steps = collections.Counter(write(event) for event in all_events if "kv" in event)
+    return {
+        watch: [entry for entry in entries if "kv" not in entry or steps[write(entry)] < 2]
+        for watch, entries in transcript.items()
+    }
 
 
 class Server:
@@ -110,6 +124,7 @@ class Comparison:
     def __init__(self, seed, reference, nodes):
         self.requests = RandomRequests(seed)
         self.reference, self.nodes = reference, nodes
+        self.all_events = []  # from etcd
         self.outcomes = collections.Counter()
 
     def route(self):
@@ -138,6 +153,7 @@ class Comparison:
         """Compaction waits for the end of a round, because its effect on a running watch depends on timing."""
         streams = []
         with contextlib.ExitStack() as stack:
+            everything = Watches(self.reference, "grpc", [{"key": b"\0", "range_end": b"\0"}], stack)
             for _ in range(REQUESTS_PER_ROUND):
                 self.call(*self.requests.request())
                 if self.requests.chance(0.05):
@@ -145,9 +161,11 @@ class Comparison:
                     watches = list(self.requests.watches(3 if transport == "grpc" else 1))
                     pair = [Watches(server, transport, watches, stack) for server in (node, self.reference)]
                     streams.append((transport, watches, pair))
-            self.mark_end({watch["key"] or b"\0" for _, watches, _ in streams for watch in watches})
+            self.mark_end({b"\0"} | {watch["key"] for _, watches, _ in streams for watch in watches if watch["key"]})
+            end = self.requests.revision
+            self.all_events += everything.finish(end)[0]
             for transport, watches, pair in streams:
-                actual, expected = (stream.finish(self.requests.revision) for stream in pair)
+                actual, expected = (without_rewrites(stream.finish(end), self.all_events) for stream in pair)
                 self.check(actual, expected, transport, "Watch", watches)
                 self.outcomes["Watch"] += sum(map(len, expected.values()))
         self.call("Compact", self.requests.compact())
