@@ -15,6 +15,7 @@ class RandomRequests:
         self.random = random.Random(seed)
         self.revision = 1  # the caller keeps these two current
         self.compacted = 0
+        self.deletes = False  # whether the Txn being generated has a delete so far
 
     def chance(self, probability):
         return self.random.random() < probability
@@ -52,7 +53,8 @@ class RandomRequests:
             "key": self.key(),
             **self.some(0.7, value=self.pick(*VALUES), prev_kv=True),
             **self.some(0.25, lease=self.pick(*LEASES)),
-            **self.some(0.06, ignore_value=True, ignore_lease=True),
+            # etcd 3.4.23 panics if a Txn keeps the value or lease of a key that it has just deleted.
+            **self.some(0 if self.deletes else 0.06, ignore_value=True, ignore_lease=True),
         }
 
     def delete(self):
@@ -76,6 +78,7 @@ class RandomRequests:
         if depth < 3 and self.chance(0.15):
             return {"request_txn": self.txn(depth + 1)}
         if self.chance(0.15):
+            self.deletes = True
             return {"request_delete_range": self.delete()}
         if self.chance(0.5):
             return {"request_put": self.put()}
@@ -101,6 +104,7 @@ class RandomRequests:
 
     def request(self):
         """The name and fields of a request that has one response."""
+        self.deletes = False
         choices = [
             (25, "Range", self.range),
             (25, "Put", self.put),
