@@ -10,8 +10,8 @@ from __future__ import annotations
 import asyncio
 import ipaddress
 import re
-from collections.abc import Iterable, Sequence
-from typing import Protocol
+from collections.abc import Callable, Iterable, Sequence
+from typing import NoReturn, Protocol
 
 import aiohttp
 
@@ -101,6 +101,12 @@ class WebSocketConnection:
             await self._socket.close()
         except (aiohttp.ClientError, OSError, RuntimeError):
             return  # already closed
+
+
+async def deliver(connection: Connection, on_message: Callable[[bytes], None]) -> NoReturn:
+    """Pass every message to `on_message` until cancelled. Raises ConnectionLost, or what `on_message` raises."""
+    while True:
+        on_message(await connection.receive())
 
 
 class WebSocketConnector:

@@ -1,0 +1,33 @@
+"""Plain framing: length-prefixed messages in place of WebSocket frames, without I/O (docs/peers.md).
+
+The dialer offers it in the WebSocket handshake, as a hop-by-hop header. An HTTP proxy drops the offer and an older node
+ignores it, so the connection stays a WebSocket. The dialer sends first, once it has read the response.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Mapping
+
+FRAMING_HEADER = "Kv-Framing"
+PLAIN = "plain"
+OFFER = {"Connection": f"Upgrade, {FRAMING_HEADER}", FRAMING_HEADER: PLAIN}
+
+HEAD = struct.Struct(">BI")  # kind, payload length
+HEAD_BYTES = HEAD.size
+MESSAGE, PING, PONG, CLOSE = range(4)
+CONTROL_BYTES_MAX = 125  # the payload of every kind but MESSAGE
+
+
+def offered(request_headers: Mapping[str, str]) -> bool:
+    """Some proxies replace `Connection` but forward the headers that it lists, so both must be present."""
+    options = request_headers.get("Connection", "").lower().split(",")
+    return request_headers.get(FRAMING_HEADER) == PLAIN and FRAMING_HEADER.lower() in map(str.strip, options)
+
+
+def accepted(response_headers: Mapping[str, str]) -> bool:
+    return response_headers.get(FRAMING_HEADER) == PLAIN
+
+
+def framed(kind: int, payload: bytes = b"") -> bytes:
+    return HEAD.pack(kind, len(payload)) + payload
