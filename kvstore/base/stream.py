@@ -14,11 +14,17 @@ import msgspec
 
 from kvstore.base.errors import Invalid
 from kvstore.base.limits import DEADLINE_MS_DEFAULT, KIB, SESSION_BYTES
-from kvstore.base.operations import Delta, Result
+from kvstore.base.operations import Cas, Delete, Delta, Incr, Put, Result, SetTtl, TimedCas, TimedPut
 from kvstore.base.shards import Route
 
 LINEARIZABLE = -1
 """The `Read.max_staleness_ms` that requests a linearizable read."""
+
+HANDED_BACK = -1
+"""The result of an operation of Gets or Writes that had no effect. Send it to its shard in a Read or Mutate."""
+
+KEY_WRITES: frozenset[type] = frozenset({Put, Delete, Cas, TimedPut, TimedCas, Incr, SetTtl})
+"""The operations that Writes accepts."""
 
 FRAME_ENVELOPE_BYTES = 128
 """Upper bound on what a Mutate or Read adds to its operations: 11 numbers of 9 bytes, the session and a flag."""
@@ -115,7 +121,27 @@ class Poll(Read, tag=9, gc=False):
     wait_ms: int = 0
 
 
-Request = Hello | Mutate | Read | GetRoutes | Ping | Watch | Credit | Cancel | Poll
+class Gets(msgspec.Struct, array_like=True, tag=10, gc=False):
+    """Linearizable gets of keys in any shards that the node leads. Results has Found, None or HANDED_BACK for each."""
+
+    id: int
+    keyspace: KeyspaceNumber
+    keys: list[bytes]
+
+
+class Writes(msgspec.Struct, array_like=True, tag=11, gc=False):
+    """Single-key mutations for any shards that the node leads. The fields are those of Mutate; the reply is Written."""
+
+    id: int
+    keyspace: KeyspaceNumber
+    timeout_ms: int
+    session: bytes
+    low: int
+    issued_at: int
+    operations: msgspec.Raw  # of the types in KEY_WRITES
+
+
+Request = Hello | Mutate | Read | GetRoutes | Ping | Watch | Credit | Cancel | Poll | Gets | Writes
 
 
 class Welcome(msgspec.Struct, array_like=True, tag=1):
@@ -128,6 +154,7 @@ class Welcome(msgspec.Struct, array_like=True, tag=1):
     limits: dict[str, int]
     forwards: bool = False  # the node honours `forward` in Mutate and Read
     history: bool = False  # the node decodes watch frames, and the operations with tags 9 to 20
+    node_frames: bool = False  # the node serves Gets and Writes
 
 
 class Results(msgspec.Struct, array_like=True, tag=2):
@@ -185,7 +212,16 @@ class Changes(msgspec.Struct, array_like=True, tag=7, gc=False):
     progress: bool = False  # a progress event follows the deltas; never set before the initial listing is complete
 
 
-Reply = Welcome | Results | Refused | Routes | Pong | Watching | Changes
+class Written(msgspec.Struct, array_like=True, tag=8, gc=False):
+    """Results of a Writes frame. If some shards are slow, several replies together cover each operation once."""
+
+    id: int
+    stamp: int  # as in Pong
+    results: list[Result]  # may include HANDED_BACK
+    positions: list[int] | None = None  # of these results among the operations; None = all, in order
+
+
+Reply = Welcome | Results | Refused | Routes | Pong | Watching | Changes | Written
 
 _requests = msgspec.msgpack.Decoder(list[Request])
 _replies = msgspec.msgpack.Decoder(list[Reply])
@@ -200,7 +236,7 @@ def decode_requests(data: bytes) -> list[Request]:
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise Invalid(f"malformed message: {error}") from None
     for frame in frames:
-        if type(frame) is Mutate and len(frame.session) not in (0, SESSION_BYTES):
+        if (type(frame) is Mutate or type(frame) is Writes) and len(frame.session) not in (0, SESSION_BYTES):
             raise Invalid(f"a session id must be empty or {SESSION_BYTES} bytes long")
     return frames
 
