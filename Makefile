@@ -9,7 +9,7 @@
 ## make jepsen-long   an hour of fault injection on real processes
 ## make bugs          plant known bugs one at a time, and find a seed that exposes each
 ## make compose-test  inject faults into the containers (needs Docker with compose)
-## make bench         compare with etcd, ZooKeeper and Redis (30 minutes; 3 with BENCH_ARGS=--quick)
+## make bench         many shards and clients; then etcd, ZooKeeper and Redis (35 minutes; 5 with BENCH_ARGS=--quick)
 ## make scale         measure scaling by keys, shards, nodes and value size (4 minutes with SCALE_ARGS=--quick)
 ## make load          benchmark the running cluster; LOAD_ARGS goes to kvctl bench
 ## make docs          build the manual into site/
@@ -80,6 +80,7 @@ docs: $(VENV)/installed-docs
 	@$(BIN)/python -m docs.manual && echo "to read it: python3 -m http.server --directory site 8000"
 
 bench: $(VENV)/installed-bench
+	$(BIN)/python -m benchmarks.deployments $(filter --quick --smoke --folder=%,$(subst --folder ,--folder=,$(BENCH_ARGS)))
 	$(BIN)/python -m benchmarks.compare $(BENCH_ARGS)
 
 scale: $(VENV)/installed-bench

@@ -103,18 +103,19 @@ class Etcd:
 
     async def load(self, spec: Spec) -> Outcome:
         leader = await self._leader()
-        await self._let_go_of_buffer(leader)
+        await self.shrink_write_buffer()
         outcome = await by_wire(spec, [("127.0.0.1", self._clients[leader])], EtcdWire, self.pids(), "wire")
         if self._native and spec.workload in ("put", "get"):
-            return max(outcome, await self._h2load(spec, leader), key=lambda one: one.rate)
+            return max(outcome, await self.h2load(spec), key=lambda one: one.rate)
         return outcome
 
-    async def _h2load(self, spec: Spec, leader: int) -> Outcome:
+    async def h2load(self, spec: Spec) -> Outcome:
+        leader = await self._leader()
         key = key_of(0)
         put = spec.workload == "put"
         message = grpc_message(put_request(key, values()[0]) if put else range_request(key))
         connections = connections_for(spec.callers)
-        await self._let_go_of_buffer(leader)
+        await self.shrink_write_buffer()
         before = await self._revision(leader)
         told = native.h2load(
             f"127.0.0.1:{self._clients[leader]}",
@@ -130,10 +131,11 @@ class Etcd:
             raise native.GeneratorError("etcd acknowledged puts that it did not apply")
         return outcome
 
-    async def _let_go_of_buffer(self, leader: int) -> None:
+    async def shrink_write_buffer(self) -> None:
         """Up to 3.4 every read copies the buffer of writes that are not yet in the file, and after a burst of puts the
         buffer keeps its size until a commit finds it unused. A read after a burst costs five times as much then, and
         goes on doing so; a few commits that write no keys, before each load, spare etcd that."""
+        leader = await self._leader()
         for _ in range(COMMITS):
             await self._ask(leader, "lease/grant", {"TTL": LEASE_SECONDS})
             await asyncio.sleep(COMMIT_SECONDS)
@@ -146,7 +148,7 @@ class Etcd:
     async def web(self, spec: Spec) -> Outcome | None:
         """The JSON gateway."""
         leader = await self._leader()
-        await self._let_go_of_buffer(leader)
+        await self.shrink_write_buffer()
         value = base64.b64encode(values()[0]).decode()
         body = f'{{"key":"%s","value":"{value}"}}' if spec.workload == "put" else '{"key":"%s"}'
         method = "put" if spec.workload == "put" else "range"
