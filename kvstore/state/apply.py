@@ -25,6 +25,8 @@ from kvstore.base.operations import (
     BatchDone,
     Cas,
     Change,
+    Compare,
+    Condition,
     Delete,
     DeleteRange,
     Failure,
@@ -63,7 +65,6 @@ STALE_ROUTE: Final = Failure(int(Code.STALE_ROUTE), "The route is out of date: t
 ANSWERS_TOO_LARGE: Final = Failure(
     int(Code.OVERLOADED), "Too many large values were requested at once; this operation was not executed."
 )
-_OF_ONE_KEY: Final = (Put, Delete, Cas, Get)  # an inline union would be rebuilt on every use
 BATCH_TOO_LARGE: Final = Failure(
     int(Code.TOO_LARGE), "The values that this batch reads are too large for one response."
 )
@@ -145,8 +146,11 @@ class Executor:
     def begin_entry(self, stamp: int) -> None:
         assert not self._undo
         self.stamp, self.expired = stamp, 0
-        self.timers.begin_entry()
-        self.leases.begin_entry()
+        # Timers and leases that were never used are still in the state that they would roll back to.
+        if self.timers.serial:
+            self.timers.begin_entry()
+        if self.leases.had_keys or self.leases.timers.serial:
+            self.leases.begin_entry()
         self._revision_before = self.revision
         self._fresh_bytes_before = self.fresh_bytes
         self.budget = self.limits.result_bytes_max
@@ -167,17 +171,33 @@ class Executor:
         self.revision = self._revision_before
         self.fresh_bytes = self._fresh_bytes_before
 
+    def are_simple(self, operations: Sequence[Mutation | ReadOperation | Condition]) -> bool:
+        """Whether each operation has one short key in the shard and no lifetime, or is a Txn of such steps in an
+        activated shard. This implies `covers_all`, and that no feature gate or lease limit applies."""
+        start, end = self.user_bounds
+        for one in operations:
+            if type(one) is Put or type(one) is Compare or type(one) is Delete or type(one) is Cas or type(one) is Get:
+                key = one.key
+                if key < start or (end and key >= end) or len(key) > KEY_BYTES_MAX:
+                    return False
+            elif type(one) is Txn and self.settings is not None:
+                steps = (*one.conditions, *one.then, *one.otherwise)
+                if not steps or not self.are_simple(steps):
+                    return False
+            else:
+                return False
+        return True
+
     def covers_all(self, operations: Sequence[Mutation | ReadOperation]) -> bool:
         """Whether `covers` holds for every operation."""
-        keys = [operation.key for operation in operations if isinstance(operation, _OF_ONE_KEY)]
-        if keys and len(keys) == len(operations):  # the common case; 7x faster
-            return self.start <= self.prefix + min(keys) and self.prefix + max(keys) < self.end
-        return all(map(self.covers, operations))
+        return self.are_simple(operations) or all(map(self.covers, operations))
 
     def covers(self, operation: Mutation | ReadOperation) -> bool:
         """Every key and range of the operation lies in the shard."""
         if type(operation) is Put or type(operation) is Cas or type(operation) is Delete:
             return self.start <= self.prefix + operation.key < self.end
+        if isinstance(operation, Txn):
+            return self.are_simple((operation,)) or fits(operation, *self.user_bounds)
         match operation:
             case Batch():
                 prefix, start, end = self.prefix, self.start, self.end
@@ -185,8 +205,6 @@ class Executor:
             case DeleteRange() | Scan():
                 start, end = self.bounds(operation.start, operation.end)
                 return self.start <= start <= end <= self.end
-            case Txn():
-                return fits(operation, *self.user_bounds)
             case Prepare() | ChangePin():
                 start, end = self.user_bounds
                 return start <= operation.key and (not end or b"" < operation.end <= end)

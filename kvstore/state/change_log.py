@@ -38,16 +38,13 @@ _decode = msgspec.msgpack.Decoder(list[Change]).decode
 _decode_pinned = msgspec.msgpack.Decoder(list[PinnedChange]).decode
 
 
-class ChangeLog:
-    __slots__ = ("after", "changes", "complete", "lifetimes", "previous_bytes")
-
-    def __init__(self, after: int, *, pinned: bool = False) -> None:
-        self.after = after  # the shard's revision before the first change
-        self.changes: list[Change] = []
-        self.complete = True
-        self.previous_bytes = 0
-        self.lifetimes: dict[tuple[bytes, int], Lifetime] | None = {} if pinned else None
-        """By user key and revision: the key's lifetime before that change. Only pins need it."""
+class ChangeLog(msgspec.Struct, eq=False, gc=False):
+    after: int  # the shard's revision before the first change
+    lifetimes: dict[tuple[bytes, int], Lifetime] | None
+    """By user key and revision: the key's lifetime before that change. None unless the shard has pins."""
+    changes: list[Change] = []
+    complete: bool = True
+    previous_bytes: int = 0
 
     def add(self, change: Change) -> None:
         if change.previous is not None:
@@ -60,6 +57,11 @@ class ChangeLog:
     def combine(self, revision: int) -> None:
         """Reduce the writes of the latest revision to their net effect, in key order."""
         changes = self.changes
+        at = len(changes) - 1
+        while at > 0 and changes[at - 1].revision == revision and changes[at - 1].key < changes[at].key:
+            at -= 1
+        if at <= 0 or changes[at - 1].revision != revision:
+            return  # the keys are distinct and in order
         net: dict[bytes, Change] = {}
         while changes and changes[-1].revision == revision:
             change = changes.pop()
@@ -99,19 +101,15 @@ class ChangeLog:
         return _encode(changes)
 
 
-class EtcdChangeLog(ChangeLog):
+class EtcdChangeLog(ChangeLog, kw_only=True, gc=True):
     """Also records leases, and the order of the writes within a revision."""
 
-    __slots__ = ("_lease_of", "previous_lease")
-
-    def __init__(self, after: int, lease_of: Callable[[bytes], int], *, pinned: bool) -> None:
-        super().__init__(after, pinned=pinned)
-        self._lease_of = lease_of
-        self.previous_lease = 0  # of the next change; set before its key is detached
+    lease_of: Callable[[bytes], int]
+    previous_lease: int = 0  # of the next change; set before its key is detached
 
     def add(self, change: Change) -> None:
         if self.previous_lease:
-            change = _annotated(change, self._lease_of(change.key), self.previous_lease, 0)
+            change = _annotated(change, self.lease_of(change.key), self.previous_lease, 0)
             self.previous_lease = 0
         ChangeLog.add(self, change)
 
@@ -129,7 +127,7 @@ class EtcdChangeLog(ChangeLog):
                 orders[change.key], last = order, change.key
             super().combine(revision)
         for at, change in enumerate(changes[first:], first):
-            lease, order = self._lease_of(change.key) if change.record else 0, orders.get(change.key, 0)
+            lease, order = self.lease_of(change.key) if change.record else 0, orders.get(change.key, 0)
             if lease or order:
                 changes[at] = _annotated(change, lease, change.previous_lease, order)
 

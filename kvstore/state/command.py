@@ -159,12 +159,14 @@ def decode_payload(data: bytes) -> Payload:
             f"entry has unknown format {data[:1].hex() or '(empty)'}; this version reads format {FORMAT}"
         )
     try:
-        payload = _payloads.decode(memoryview(data)[1:])
+        payload = _payloads.decode(data[1:])
     except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
         raise DamagedRecord(f"entry cannot be decoded: {error}") from None
     if payload.stamp < 0:
         raise DamagedRecord(f"entry has a negative timestamp: {payload.stamp}")
     for command in payload.commands:
+        if type(command) is Write and len(command.session) == SESSION_BYTES:
+            continue
         if not isinstance(command, Write):
             if len(payload.commands) > 1:
                 raise DamagedRecord("entry combines a split or merge with other commands")
@@ -182,39 +184,59 @@ class DecodedWrite(msgspec.Struct, gc=False, eq=False, frozen=True):
     @classmethod
     def decode(cls, write: Write, limits: Limits | None = None) -> DecodedWrite:
         """With limits (a leader): raises Invalid or TooLarge. Without (a committed entry): raises DamagedRecord."""
-        if type(write) is Maintain:
-            return cls(write, [])
-        if limits is not None:
+        if limits is not None and type(write) is not Maintain:
             return cls(write, decode_mutations(write.operations, limits))
-        try:
-            operations = _mutations.decode(write.operations)
-        except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
-            raise DamagedRecord(f"operations of an entry cannot be decoded: {error}") from None
-        for operation in operations:
-            # A key that LMDB cannot store would fail the flush and crash every node at once.
-            if type(operation) is Put and 0 < len(operation.key) <= LONG_KEY_BYTES_MAX:
-                continue  # the hot path
-            if isinstance(operation, Batch):
-                for inner in operation.operations:
-                    _check_key(inner.key)
-            elif isinstance(operation, Restore):
-                for item in operation.records:
-                    _check_key(item.key)
-            elif isinstance(operation, DeleteRange | ChangePin):
-                if len(operation.start) > LONG_KEY_BYTES_MAX or len(operation.end) > LONG_KEY_BYTES_MAX:
-                    raise DamagedRecord("entry has a range with a bound that is too long")
-            elif isinstance(operation, Txn | Prepare):
-                txn = operation if isinstance(operation, Txn) else operation.txn
-                for step in () if txn is None else (*txn.then, *txn.otherwise):
-                    if isinstance(step, Put):
-                        _check_key(step.key)
-            elif isinstance(operation, NestedTxn):
-                for nested in steps_of(operation):
-                    if isinstance(nested, Update):
-                        _check_key(nested.key)
-            elif not isinstance(operation, TWO_PHASE) and type(operation) is not CompactTo:
-                _check_key(operation.key)
-        return cls(write, operations)
+        return _decode_committed(write)
+
+
+def decode_entry(data: bytes) -> tuple[int, AdminCommand | None, list[DecodedWrite]]:
+    """The timestamp of a committed entry, and either its admin command or its writes. Raises DamagedRecord."""
+    payload = decode_payload(data)
+    writes = []
+    for command in payload.commands:
+        if not isinstance(command, Write):
+            return payload.stamp, command, []
+        writes.append(_decode_committed(command))
+    return payload.stamp, None, writes
+
+
+def _decode_committed(write: Write) -> DecodedWrite:
+    if type(write) is Maintain:
+        return DecodedWrite(write, [])
+    try:
+        operations = _mutations.decode(write.operations)
+    except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
+        raise DamagedRecord(f"operations of an entry cannot be decoded: {error}") from None
+    for operation in operations:
+        if type(operation) is not Put or not 0 < len(operation.key) <= LONG_KEY_BYTES_MAX:
+            _check_keys(operation)
+    return DecodedWrite(write, operations)
+
+
+def _check_keys(operation: Mutation) -> None:
+    """A key that LMDB cannot store would fail the flush and crash every node at once."""
+    if isinstance(operation, Txn):
+        for step in (*operation.then, *operation.otherwise):
+            if isinstance(step, Put):
+                _check_key(step.key)
+    elif isinstance(operation, Batch):
+        for inner in operation.operations:
+            _check_key(inner.key)
+    elif isinstance(operation, Restore):
+        for item in operation.records:
+            _check_key(item.key)
+    elif isinstance(operation, DeleteRange | ChangePin):
+        if len(operation.start) > LONG_KEY_BYTES_MAX or len(operation.end) > LONG_KEY_BYTES_MAX:
+            raise DamagedRecord("entry has a range with a bound that is too long")
+    elif isinstance(operation, Prepare):
+        if operation.txn is not None:
+            _check_keys(operation.txn)
+    elif isinstance(operation, NestedTxn):
+        for nested in steps_of(operation):
+            if isinstance(nested, Update):
+                _check_key(nested.key)
+    elif not isinstance(operation, TWO_PHASE) and type(operation) is not CompactTo:
+        _check_key(operation.key)
 
 
 def _check_key(key: bytes) -> None:

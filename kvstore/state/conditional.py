@@ -12,7 +12,9 @@ import operator
 from collections.abc import Iterator, Sequence
 from heapq import merge
 from itertools import islice
-from typing import Final, NamedTuple
+from typing import Final
+
+import msgspec
 
 from kvstore.base.errors import Code
 from kvstore.base.footprint import contains
@@ -58,7 +60,7 @@ _VISIT_DISCOUNT: Final = 8  # reads also draw on the entry's result budget, whic
 _FIRST_STEP_KEYS: Final = 4
 
 
-class Plan(NamedTuple):
+class Plan(msgspec.Struct, frozen=True, gc=False):
     """What a branch returns and writes."""
 
     results: BranchResults | Failure
@@ -75,15 +77,15 @@ def execute_txn(executor: Executor, txn: Txn) -> TxnDone | Failure:
     """Run a transaction that lies in the shard and meets no lock."""
     evaluation = Evaluation(executor, executor.revision + 1)
     failed = evaluation.first_failed(txn.conditions)
-    if isinstance(failed, Failure):
+    if failed is not None and isinstance(failed, Failure):
         return failed
-    results, intents, size = evaluation.plan(txn.then if failed is None else txn.otherwise)
-    if isinstance(results, Failure):
-        return results
-    if size and (refused := evaluation.charge(size)):
+    plan = evaluation.plan(txn.then if failed is None else txn.otherwise)
+    if not isinstance(plan.results, list):
+        return plan.results
+    if plan.result_bytes and (refused := evaluation.charge(plan.result_bytes)):
         return refused
-    apply_intents(executor, intents)
-    return TxnDone(failed, results)
+    apply_intents(executor, plan.intents)
+    return TxnDone(failed, plan.results)
 
 
 def apply_intents(executor: Executor, intents: Sequence[Intent]) -> int:
@@ -91,7 +93,10 @@ def apply_intents(executor: Executor, intents: Sequence[Intent]) -> int:
     revision, changed = executor.revision + 1, False
     for intent in intents:
         key = executor.prefix + intent.key
-        if isinstance(intent, Put):
+        if type(intent) is Put:  # an isinstance check that fails is slow for a Struct
+            executor.write(key, intent.value, revision)
+            changed = True
+        elif isinstance(intent, Put):
             executor.write(key, intent.value, revision, intent.ttl_ms if isinstance(intent, TimedPut) else 0)
             if isinstance(intent, LeasedPut):
                 executor.leases.attach(key, intent.lease, revision)
@@ -143,14 +148,26 @@ class Evaluation:
         """The index of the first condition that does not hold. Call before `plan`."""
         if self._budget <= 0:
             return ANSWERS_TOO_LARGE
+        failed = None
         try:
-            failed = next((index for index, one in enumerate(conditions) if not self._holds(one)), None)
+            for index, condition in enumerate(conditions):
+                if not self._holds(condition):
+                    failed = index
+                    break
         except Rejected as refused:
             return refused.failure
         self._room = self._left
         return failed
 
     def plan(self, branch: Sequence[TxnOperation]) -> Plan:
+        puts: list[Intent] = []  # plain puts are their own plan
+        for one in branch:
+            if type(one) is not Put:
+                return self._plan_steps(branch)
+            puts.append(one)
+        return Plan([self._revision] * len(branch), puts)
+
+    def _plan_steps(self, branch: Sequence[TxnOperation]) -> Plan:
         self._written, self._intents, self._result_bytes, self._left = {}, [], 0, self._room
         blind = all([isinstance(one, Put) for one in branch])  # nothing can see the writes, so they need no reads
         try:
@@ -266,5 +283,5 @@ class Evaluation:
     def _visit(self, size: int, keys: int = 1) -> None:
         self._executor.budget -= keys * _ITEM_BYTES + size // _VISIT_DISCOUNT
         self._left = self._left[0] - keys, self._left[1] - size
-        if min(self._left) < 0:
+        if self._left[0] < 0 or self._left[1] < 0:
             raise Rejected(READS_TOO_MUCH)

@@ -42,10 +42,10 @@ def dispatch(executor: Executor, sessions: Sessions, recorder: Recorder, operati
         return ANSWERS_TOO_LARGE
     if type(operation) in _COMMON:
         return executor.execute(operation)
-    if isinstance(operation, EtcdMutation):
-        return _execute_etcd(executor, recorder, operation)
     if isinstance(operation, Txn):
         return execute_txn(executor, operation)
+    if isinstance(operation, EtcdMutation):
+        return _execute_etcd(executor, recorder, operation)
     if isinstance(operation, TWO_PHASE):
         return Participant(executor, sessions).execute(operation)
     if isinstance(operation, LeaseMutation):

@@ -53,33 +53,37 @@ class ExactlyOnce:
         self._executor = executor
         self._sessions = sessions
 
-    def apply(self, decoded: DecodedWrite) -> list[Result]:
-        """Apply a write with a session, except for operations that were already applied under its alias."""
+    def _apply_with_alias(self, decoded: DecodedWrite, alias: Session) -> list[Result]:
+        """Apply the operations that were not already applied under the session's other id."""
         write = decoded.write
-        alias = self._sessions.table.get(write.alias) if type(write) is OwnedWrite else None
-        if alias is None or self._is_reused(write):
-            return self._apply_in_session(decoded)
         done = {one.seq for one in decoded.operations if one.seq in alias.answers or one.seq < alias.low}
         rest = DecodedWrite(write, [one for one in decoded.operations if one.seq not in done])
-        results = iter(self._apply_in_session(rest))
+        results = iter(self.apply(rest, alias_checked=True))
         return [
             self._refuse(alias, one.seq, SESSION_EXPIRED) if one.seq in done else next(results)
             for one in decoded.operations
         ]
 
-    def _apply_in_session(self, decoded: DecodedWrite) -> list[Result]:
-        """The exactly-once guarantee depends on the order of the checks; see docs/state.md."""
-        write = decoded.write
-        fingerprint = write.fingerprint if isinstance(write, FingerprintedWrite) else b""
-        if fingerprint and self._is_reused(write):
-            return [KEY_REUSED] * len(decoded.operations)
-        session, added = self._sessions.enter(write.session, write.low, fingerprint)
-        refusal = self._refusal(write)
-        if refusal is not None:
-            return [self._refuse(session, operation.seq, refusal) for operation in decoded.operations]
-        executor = self._executor
+    def apply(self, decoded: DecodedWrite, alias_checked: bool = False) -> list[Result]:
+        """Apply a write with a session. The guarantee depends on the order of the checks; see docs/state.md."""
+        write, executor, sessions = decoded.write, self._executor, self._sessions
+        fingerprint = b""
+        if type(write) is FingerprintedWrite or type(write) is OwnedWrite:
+            fingerprint = write.fingerprint
+            if fingerprint and self._is_reused(write):
+                return [KEY_REUSED] * len(decoded.operations)
+            if type(write) is OwnedWrite and not alias_checked and write.alias in sessions.table:
+                return self._apply_with_alias(decoded, sessions.table[write.alias])
+        session, added = sessions.enter(write.session, write.low, fingerprint)
+        issued_at, limits = write.issued_at, sessions.limits
+        age_ms = executor.stamp - issued_at
+        if issued_at <= sessions.floor or age_ms >= limits.window_ms:  # at or before `Sessions.horizon`
+            return self._refuse_all(session, decoded, SESSION_EXPIRED)
+        if -age_ms > limits.ahead_ms:
+            return self._refuse_all(session, decoded, ISSUED_AHEAD)
+        if write.version != executor.version:
+            return self._refuse_all(session, decoded, STALE_ROUTE)
         answers = session.answers
-        issued_at = write.issued_at
         low = session.low
         locked = executor.locks.parts
         etcd = executor.settings is not None and executor.settings.etcd
@@ -99,27 +103,19 @@ class ExactlyOnce:
                 else:
                     result = STALE_ROUTE
             else:
-                result = dispatch(executor, self._sessions, self._recorder, operation)
+                result = dispatch(executor, sessions, self._recorder, operation)
                 if type(result) is not Failure:
                     answers[seq] = Answer(issued_at, result)
                     added.append(seq)
                     if type(result) is not int:
-                        self._sessions.weigh(session, seq, result)
+                        sessions.weigh(session, seq, result)
             results.append(result)
         if added:
-            self._sessions.keep(write.session, session, issued_at=issued_at, added=added)
+            sessions.keep(write.session, session, issued_at=issued_at, added=added)
         return results
 
-    def _refusal(self, write: Write) -> Failure | None:
-        """The reason to reject all operations of this write that have no stored result, if any."""
-        limits = self._sessions.limits
-        if write.issued_at <= self._sessions.horizon(self._executor.stamp):
-            return SESSION_EXPIRED
-        if write.issued_at > self._executor.stamp + limits.ahead_ms:
-            return ISSUED_AHEAD
-        if write.version != self._executor.version:
-            return STALE_ROUTE
-        return None
+    def _refuse_all(self, session: Session, decoded: DecodedWrite, refusal: Failure) -> list[Result]:
+        return [self._refuse(session, operation.seq, refusal) for operation in decoded.operations]
 
     def _refuse(self, session: Session, seq: int, refusal: Failure) -> Result:
         """Return the stored result if there is one, otherwise the failure."""

@@ -96,13 +96,30 @@ class History(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unk
             and after - last.upto < GAP_MAX
             and not self._is_complete(last, settings, stamp)
         ):
-            spans = (*spans[:-1], replace(last, upto=upto, last_stamp=stamp, size=last.size + size))
+            history = self.grown(upto, stamp, size)
         else:
             spans = (*spans, Span(after, upto, shard.id, shard.version, *user_bounds(shard), stamp, stamp, size))
-        history = History(self.floors, self.end, spans, self.size + size, self.pins, self.compaction)
+            history = replace(self, spans=spans, size=self.size + size)
         if history.size > settings.history_bytes or len(spans) > SPANS_MAX:
             return history.compacted(settings, stamp)
         return history
+
+    def headroom(self, shard: ShardDescriptor, settings: Settings) -> tuple[int, int, int]:
+        """Exclusive bounds on the bytes added, the timestamp and the revision, within which any number of calls to
+        `extended` equal one call to `grown`."""
+        if self.pins or not settings.retains or not 0 < len(self.spans) <= SPANS_MAX:
+            return 0, 0, 0
+        last = self.spans[-1]
+        if (last.origin, last.version) != (shard.id, shard.version):
+            return 0, 0, 0
+        size = min(settings.history_bytes // SPANS_PER_LIMIT - last.size, settings.history_bytes - self.size)
+        return size, last.first_stamp + settings.history_ms // SPANS_PER_LIMIT, last.upto + GAP_MAX
+
+    def grown(self, upto: int, stamp: int, size: int) -> History:
+        """Add blocks to the last span."""
+        last = self.spans[-1]
+        spans = (*self.spans[:-1], replace(last, upto=upto, last_stamp=stamp, size=last.size + size))
+        return History(self.floors, self.end, spans, self.size + size, self.pins, self.compaction)
 
     def _is_complete(self, span: Span, settings: Settings, stamp: int) -> bool:
         if self.pins and (not settings.retains or 2 * len(self.spans) > SPANS_MAX):  # pins must not run out of spans

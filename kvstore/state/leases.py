@@ -83,6 +83,7 @@ class Leases:
         self._store = store
         self._shard = shard
         self.timers = Timers(store, LEASE_TIMERS, meta.timers)
+        self.had_keys = False  # at any time since loading
         self._set_count(meta.attached, meta.uncounted)
         self._undo: list[tuple[bytes, Held]] = []
         self.begin_entry()
@@ -90,6 +91,7 @@ class Leases:
     def _set_count(self, attached: int, uncounted: bool) -> None:
         self._attached, self._uncounted = attached, uncounted
         self.has_keys = attached > 0 or uncounted  # if not, writes need not call `detach`
+        self.had_keys |= self.has_keys
 
     @property
     def meta(self) -> LeasesMeta | None:

@@ -1,5 +1,10 @@
 """Turns each entry's changes into history, under the shard's retention settings and pins, and reports them to watches.
 
+Most entries only lengthen the last span. That growth is kept as three numbers, and the immutable History is rebuilt
+when it is read.
+
+Invariant: the value of `history` does not depend on when or how often it was read.
+Invariant: whoever changes the settings also assigns `history`, which discards the headroom.
 Invariant: the observer hears of an entry only once it can no longer be rolled back.
 """
 
@@ -24,51 +29,91 @@ from kvstore.state.reader import NOT_ACTIVATED
 from kvstore.storage.planes import block_key
 from kvstore.storage.protocol import Record
 
+_NO_GROWTH = (0, 0, 0)
+
 
 class Recorder:
-    __slots__ = ("_executor", "_observed", "history", "observer")
+    __slots__ = (
+        "_before",
+        "_executor",
+        "_growth",
+        "_history",
+        "_observed",
+        "_revision_max",
+        "_room",
+        "_stamp_max",
+        "_version",
+        "observer",
+    )
 
     def __init__(self, executor: Executor, history: History | None) -> None:
         self._executor = executor
-        self.history = history
+        self._history = history
+        self._growth = _NO_GROWTH  # the arguments of `History.grown` that `_history` still lacks
+        self._before = history, self._growth  # at the start of the entry
+        self._room = self._stamp_max = self._revision_max = 0  # what is left of `History.headroom`
+        self._version = 0  # the shard version for which that holds
         self.observer: Callable[[Delta | None], None] | None = None
         """Local to this replica. Gets each entry's changes once it is applied, or None if they were not recorded."""
         self._observed: list[Delta | None] = []  # of the entry being applied
 
+    @property
+    def history(self) -> History | None:
+        if self._growth is not _NO_GROWTH:
+            assert self._history is not None
+            self._history, self._growth = self._history.grown(*self._growth), _NO_GROWTH
+        return self._history
+
+    @history.setter
+    def history(self, history: History | None) -> None:
+        self._history, self._growth, self._room = history, _NO_GROWTH, 0
+
+    def begin_entry(self) -> None:
+        self._before = self._history, self._growth
+        self.begin_changes()
+
     def begin_changes(self) -> None:
-        executor = self._executor
+        executor, history = self._executor, self._history
         settings = executor.settings
-        pinned = self.history is not None and bool(self.history.pins)
-        if settings is None or not (self.observer is not None or settings.retains or pinned):
+        pinned = history is not None and history.pins
+        # Headroom implies retention, and is cheaper to check.
+        if settings is None or not (self._room > 0 or self.observer is not None or settings.retains or pinned):
             executor.log = None
         elif settings.etcd:
-            executor.log = EtcdChangeLog(executor.revision, executor.lease_of, pinned=pinned)
+            executor.log = EtcdChangeLog(executor.revision, {} if pinned else None, lease_of=executor.lease_of)
         else:
-            executor.log = ChangeLog(executor.revision, pinned=pinned)
+            executor.log = ChangeLog(executor.revision, {} if pinned else None)
 
     def end_changes(self) -> None:
         """Store the changes since `begin_changes`. The resulting state must not depend on `observer`."""
-        executor, history = self._executor, self.history
+        executor, history = self._executor, self._history
         log, executor.log = executor.log, None
         settings, revision = executor.settings, executor.revision
         if settings is None or history is None:
             return
         blocks = [] if log is None else log.blocks()
-        if log is None or not log.complete or not (settings.retains or history.pins):
-            self.history = History.empty(self._executor.descriptor, revision)
+        if log is None or not log.complete or not (self._room > 0 or settings.retains or history.pins):
+            self.history = History.empty(executor.descriptor, revision)
         elif blocks:
-            size = 0
+            shard, stamp, size = executor.descriptor, executor.stamp, 0
             for last, data in blocks:
-                executor.put_internal(block_key(self._executor.descriptor.id, last), Record(data, last, 0, 0))
+                executor.put_internal(block_key(shard.id, last), Record(data, last, 0, 0))
                 size += len(data) + BLOCK_OVERHEAD_BYTES
-            self.history = history.extended(
-                self._executor.descriptor,
-                settings,
-                after=log.after,
-                upto=revision,
-                stamp=self._executor.stamp,
-                size=size,
-            )
+            if (
+                size < self._room
+                and stamp < self._stamp_max
+                and revision < self._revision_max
+                and shard.version == self._version
+            ):
+                self._room -= size
+                self._growth = revision, stamp, self._growth[2] + size
+            else:
+                current = self.history_or_empty()
+                self.history = new = current.extended(
+                    shard, settings, after=log.after, upto=revision, stamp=stamp, size=size
+                )
+                self._room, self._stamp_max, self._revision_max = new.headroom(shard, settings)
+                self._version = shard.version
         if log is not None and self.observer is not None and revision > log.after:
             delta = Delta(history.floors[0][0], history.end, log.after, revision, log.changes)
             self._observed.append(delta if log.complete else None)
@@ -128,6 +173,7 @@ class Recorder:
             if self.observer is not None:
                 self.observer(delta)
 
-    def roll_back(self, history: History | None) -> None:
-        self.history = history
+    def roll_back(self) -> None:
+        self._history, self._growth = self._before
+        self._room = 0
         self._observed.clear()

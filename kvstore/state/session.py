@@ -191,6 +191,11 @@ class Session(msgspec.Struct, gc=False, eq=False):
 
 def result_weight(result: Result | Changed) -> int:
     """Approximate memory size of a result in bytes; 0 for a number or nil."""
+    if type(result) is TxnDone or type(result) is BatchDone or type(result) is NestedDone:
+        weight = _ANSWER_BYTES
+        for one in result.results:
+            weight += 16 if one is None or type(one) is int else 16 + result_weight(one)
+        return weight
     match result:
         case Found():
             return _ANSWER_BYTES + len(result.value)
@@ -198,8 +203,6 @@ def result_weight(result: Result | Changed) -> int:
             return _ANSWER_BYTES + result_weight(result.current)
         case Committed() | Resolved():
             return _ANSWER_BYTES + len(_encode(result))
-        case BatchDone() | TxnDone() | NestedDone():
-            return _ANSWER_BYTES + 16 * len(result.results) + sum(map(result_weight, result.results))
         case RangeDeleted():
             return _ANSWER_BYTES + len(result.cursor or b"")
         case Restored():

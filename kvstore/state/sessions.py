@@ -18,7 +18,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from heapq import heappop, heappush
-from typing import NamedTuple
+
+import msgspec
 
 from kvstore.base.operations import Result
 from kvstore.state.session import Answer, Session, encode_session, result_weight
@@ -37,7 +38,7 @@ once would block the node for 0.5 s.
 """
 
 
-class _Visit(NamedTuple):
+class _Visit(msgspec.Struct, gc=False):
     """Undo record for one write's changes to a session."""
 
     session_id: bytes
@@ -209,7 +210,8 @@ class Sessions:
             session = Session(low, self._owner, fingerprint=fingerprint)
             self._visits.append(_Visit(session_id, session, True, low, 0, {}, added))
             return session, added
-        session = self._own(session_id, session)
+        if session.owner is not self._owner:
+            session = self._own(session_id, session)
         low_before = session.low
         dropped = self._raise_low(session_id, session, low) if low > low_before else {}
         self._visits.append(_Visit(session_id, session, False, low_before, session.newest, dropped, added))
@@ -236,16 +238,15 @@ class Sessions:
 
     def _raise_low(self, session_id: bytes, session: Session, low: int) -> dict[int, Answer]:
         answers = session.answers
-        if low - session.low <= len(answers):
-            dropped = {seq: answers.pop(seq) for seq in range(session.low, low) if seq in answers}
-        else:  # a large step or few results: iterate over the results instead of the seq range
-            dropped = {seq: answer for seq, answer in answers.items() if seq < low}
-            for seq in dropped:
-                del answers[seq]
+        dropped = {}
+        # Visit the seq range or the results, whichever is shorter.
+        for seq in range(session.low, low) if low - session.low <= len(answers) else [*answers]:
+            if seq < low and seq in answers:
+                dropped[seq] = answers.pop(seq)
         session.low = low
-        if session.weights:
-            for seq in [seq for seq in session.weights if seq < low]:
-                self.answer_bytes -= session.weights.pop(seq)
+        if weights := session.weights:
+            for seq in [seq for seq in weights if seq < low]:
+                self.answer_bytes -= weights.pop(seq)
         self.answers -= len(dropped)
         self._changed[session_id] = session
         return dropped

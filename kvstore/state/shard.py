@@ -76,6 +76,7 @@ class ShardState:
         "_flushed_bytes",
         "_frozen_bytes",
         "_limits",
+        "_once",
         "_recorder",
         "_sessions",
         "_store",
@@ -122,6 +123,7 @@ class ShardState:
         self._sessions = Sessions(
             meta.limits, meta.floor, answers_over=meta.answers_over, answer_bytes_over=meta.answer_bytes_over
         )
+        self._once = ExactlyOnce(self._executor, self._sessions, self._recorder)
 
     @classmethod
     def create(
@@ -244,27 +246,30 @@ class ShardState:
         if self.merging is not None:  # frozen: not even sessions may change
             self._advance(index, term)
             return [[STALE_ROUTE] * len(decoded.operations) for decoded in writes]
-        before = self.stamp, self.history, self._executor.settings
-        if stamp > self.stamp:
-            self.stamp = stamp
-        self._executor.begin_entry(self.stamp)
-        self._recorder.begin_changes()
-        once = ExactlyOnce(self._executor, self._sessions, self._recorder)
+        executor, recorder, once = self._executor, self._recorder, self._once
+        settings = executor.settings
+        if stamp < self.stamp:
+            stamp = self.stamp
+        executor.begin_entry(stamp)
+        recorder.begin_entry()
+        results = []
         try:
-            results = [
-                once.apply(decoded) if decoded.write.session else self._apply_plainly(decoded) for decoded in writes
-            ]
-            self._recorder.end_changes()
+            for decoded in writes:
+                answers = once.apply(decoded) if decoded.write.session else self._apply_plainly(decoded)
+                results.append(answers)
+            recorder.end_changes()
         except BaseException:
-            self._executor.roll_back()
+            executor.roll_back()
+            executor.settings = settings
             self._sessions.roll_back()
-            self.stamp, history, self._executor.settings = before
-            self._recorder.roll_back(history)
+            recorder.roll_back()
             raise
-        self._executor.end_entry()
+        executor.end_entry()
+        self.stamp = stamp
         self._advance(index, term)  # before the irreversible step, so that data and index always agree
-        self._sessions.end_entry(self.stamp)
-        self._recorder.publish()
+        self._sessions.end_entry(stamp)
+        if recorder.observer is not None:
+            recorder.publish()
         return results
 
     def _maintain(self, command: Maintain) -> None:
@@ -323,6 +328,7 @@ class ShardState:
         image = ShardImage(FOUNDING_INDEX, FOUNDING_TERM, members, encode_meta(meta))
         child = ShardState(right.id, image, meta, self._store)
         child._sessions = self._sessions.fork()
+        child._once = ExactlyOnce(child._executor, child._sessions, child._recorder)
         child.observer = self.observer
         child.dirty = True
         self._flushed_bytes -= right_bytes
@@ -466,6 +472,11 @@ class ShardState:
 
     # -- read
 
+    def are_simple(self, version: int, operations: Sequence[Mutation | ReadOperation]) -> bool:
+        """Whether the shard epoch matches and the operations need no other check; see `Executor.are_simple`."""
+        executor = self._executor
+        return version == executor.version and executor.are_simple(operations)
+
     def check_keys(self, version: int, operations: Sequence[Mutation | ReadOperation]) -> Code | None:
         """Return STALE_ROUTE if the epoch differs or a key or range is outside the shard, otherwise None.
 
@@ -476,10 +487,10 @@ class ShardState:
         return None
 
     def known_answers(self, write: Write, seqs: Sequence[int]) -> list[Result] | None:
-        return ExactlyOnce(self._executor, self._sessions, self._recorder).known_answers(write, seqs)
+        return self._once.known_answers(write, seqs)
 
     def knows_any(self, write: Write, seqs: Sequence[int]) -> bool:
-        return ExactlyOnce(self._executor, self._sessions, self._recorder).knows_any(write, seqs)
+        return self._once.knows_any(write, seqs)
 
     def get(self, key: bytes) -> Found | None:
         """Read a user key. The caller must call `check_keys` in the same synchronous step."""

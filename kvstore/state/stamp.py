@@ -15,22 +15,20 @@ Invariant: a timestamp exceeds an earlier trusted one by at most twice the real 
 from __future__ import annotations
 
 from collections import deque
-from typing import NamedTuple
+
+import msgspec
 
 PROOF_MS = 2_000  # two remote timestamps this far apart, at a plausible rate, show a live leader rather than replay
 SLACK_MS = 500  # arrival jitter tolerated by that check
 JUMP_MS = 1_000  # a wall clock this far outside the bounds counts as a jump
 
 
-class _Anchor(NamedTuple):
+class _Anchor(msgspec.Struct, frozen=True, gc=False):
     """A timestamp and when it was seen. Uses half milliseconds so that half-speed steps are not rounded away."""
 
+    stamp: int  # halves // 2
     halves: int
     boot_ms: int
-
-    @property
-    def stamp(self) -> int:
-        return self.halves // 2
 
 
 class StampClock:
@@ -43,7 +41,7 @@ class StampClock:
         self.last = stamp  # ms; highest timestamp applied, or issued and not known to be lost
         self.jumps = 0  # times the wall clock was seen to leave the bounds; for a metric
         self._jumping = False
-        self._applied = _Anchor(2 * stamp, boot_ms)  # last remote timestamp and when it was applied
+        self._applied = _Anchor(stamp, 2 * stamp, boot_ms)  # last remote timestamp and when it was applied
         self._trusted: _Anchor | None = None  # last timestamp with a known creation time
         self._probe: _Anchor | None = None  # remote timestamp awaiting a second one to confirm it
         self._given: deque[_Anchor] = deque()  # issued here but not yet applied, ascending
@@ -58,7 +56,7 @@ class StampClock:
     @property
     def is_bounded(self) -> bool:
         """Whether the next stamp is bounded from above, whatever the wall clock says."""
-        return bool(self._given) or self._trusted is not None
+        return self._trusted is not None or bool(self._given)
 
     def next(self, wall_ms: int, boot_ms: int) -> int:
         """Issue the timestamp for a new proposal."""
@@ -70,7 +68,7 @@ class StampClock:
         stamp = halves // 2
         if self._given and self._given[-1].stamp == stamp:
             self._given.pop()  # one anchor per timestamp, so at most one per ms
-        self._given.append(_Anchor(halves, boot_ms))
+        self._given.append(_Anchor(stamp, halves, boot_ms))
         assert stamp >= self.last
         self.last = stamp
         return stamp
@@ -86,9 +84,13 @@ class StampClock:
             # Another leader's entry. Our earlier unapplied entries were overwritten, so discard their timestamps, which
             # may come from a wrong clock. If one is applied anyway, the state's timestamp keeps it and never decreases.
             given.clear()
-            self.last = max(self._applied.stamp, self._trusted.stamp if self._trusted else 0, stamp)
-            self._applied = _Anchor(2 * stamp, boot_ms)
-            self._prove(self._applied)
+            trusted, probe, last = self._trusted, self._probe, self._applied.stamp
+            if trusted is not None and trusted.stamp > last:
+                last = trusted.stamp
+            self.last = stamp if stamp > last else last
+            self._applied = _Anchor(stamp, 2 * stamp, boot_ms)
+            if probe is None or boot_ms - probe.boot_ms >= PROOF_MS:
+                self._prove(self._applied)
 
     def peek(self, wall_ms: int, boot_ms: int) -> int:
         """The value `next` would return now. A client without a timestamp can base issued_at on it."""
@@ -97,20 +99,21 @@ class StampClock:
     def _halves(self, wall_ms: int, boot_ms: int) -> int:
         """The wall clock clamped to the current bounds, in half milliseconds."""
         made = self._given[-1] if self._given else self._trusted
-        low = max(2 * self.last, self._applied.halves + (boot_ms - self._applied.boot_ms))
-        if made is None:
-            return max(low, 2 * wall_ms)
-        low = max(low, made.halves + (boot_ms - made.boot_ms))
-        return max(low, min(2 * wall_ms, made.halves + 4 * (boot_ms - made.boot_ms)))
+        halves, applied = 2 * wall_ms, self._applied
+        if made is not None:
+            passed = boot_ms - made.boot_ms
+            if halves > (high := made.halves + 4 * passed):
+                halves = high
+            if halves < (low := made.halves + passed):
+                halves = low
+        if halves < (low := applied.halves + boot_ms - applied.boot_ms):
+            halves = low
+        return low if halves < (low := 2 * self.last) else halves
 
     def _prove(self, seen: _Anchor) -> None:
         """Trust a remote timestamp if it and the probe arrived as far apart as they were created."""
-        if self._probe is None:
-            self._probe = seen
-            return
-        made_ms = seen.stamp - self._probe.stamp
-        passed_ms = seen.boot_ms - self._probe.boot_ms
-        if passed_ms >= PROOF_MS:
+        probe, self._probe = self._probe, seen
+        if probe is not None:
+            made_ms, passed_ms = seen.stamp - probe.stamp, seen.boot_ms - probe.boot_ms
             if passed_ms // 2 - SLACK_MS <= made_ms <= 2 * passed_ms + SLACK_MS:
                 self._trusted = seen
-            self._probe = seen
