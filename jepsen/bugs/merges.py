@@ -77,7 +77,7 @@ BUGS = (
         patches=(
             Edit("kvstore.state.shard:ShardState.apply_entry", "if self.merging is not None:", "if False:"),
             Edit(
-                "kvstore.replica.replica:Replica.collect",
+                "kvstore.replica.replica:Replica.propose",
                 "held = self.holds_requests",
                 "held = False",
             ),

@@ -50,12 +50,12 @@ BUGS = (
         seen="classic (a command that outlives its epoch)",
         patches=(
             Edit(
-                "kvstore.state.exactly_once:ExactlyOnce._refusal",
-                "if write.version != self._executor.version:",
+                "kvstore.state.exactly_once:ExactlyOnce.apply",
+                "if write.version != executor.version:",
                 "if False:",
             ),
             Edit(
-                "kvstore.state.exactly_once:ExactlyOnce._apply_in_session",
+                "kvstore.state.exactly_once:ExactlyOnce.apply",
                 "if executor.start <= key < executor.end:",
                 "if True:",
             ),

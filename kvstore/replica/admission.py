@@ -44,7 +44,8 @@ class Admission:
         if self._began_ms < 0 or now_ms - self._began_ms > 4 * INTERVAL_MS:  # the queue was idle
             self._begin(now_ms)
         self._done += operations
-        self._least_ms = min(self._least_ms, waited_ms)
+        if waited_ms < self._least_ms:
+            self._least_ms = waited_ms
         lasted = now_ms - self._began_ms
         if lasted < INTERVAL_MS:
             return

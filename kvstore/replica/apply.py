@@ -11,19 +11,23 @@ from __future__ import annotations
 import logging
 
 from kvstore.base.errors import DamagedRecord
+from kvstore.base.operations import Failure, Result
 from kvstore.base.stream import Results
 from kvstore.replica.membership import changed_descriptor, decode_context
 from kvstore.replica.merges import HandOver, apply_merge_step
 from kvstore.replica.proposals import ProposedEntry
 from kvstore.replica.replica import Replica
+from kvstore.replica.requests import RELEASED, WriteRequest
 from kvstore.replica.splits import PendingChild, apply_split
 from kvstore.state.apply import STALE_ROUTE
-from kvstore.state.command import DecodedWrite, Split, decode_payload
+from kvstore.state.command import AdminCommand, DecodedWrite, Split, decode_entry
 from kvstore.state.exactly_once import SESSION_EXPIRED
 from kvstore.state.shard import ShardState
 from raft import Entry, EntryKind, Ready, decode_change
 
 logger = logging.getLogger(__name__)
+
+_CONF_CHANGE = EntryKind.CONF_CHANGE  # looking up an enum member costs as much as a call
 
 
 class Applier:
@@ -38,7 +42,8 @@ class Applier:
         if ready.role_changed:
             replica.on_role_change()
         replica.committed += ready.committed
-        replica.on_read_states(ready.read_states, replica.environment.slow.iteration_ms)
+        if ready.read_states:
+            replica.on_read_states(ready.read_states, replica.environment.slow.iteration_ms)
         self.apply_committed(replica)
 
     def apply_committed(self, replica: Replica) -> None:
@@ -62,7 +67,8 @@ class Applier:
                 replica.fail(f"apply failed after index {applied}: {error!r}")
             return
         replica.note_held(held)
-        replica.serve_confirmed()
+        if replica.reads.confirmed:
+            replica.serve_confirmed()
 
     def _apply_entry(self, replica: Replica, entry: Entry) -> bool:
         """Return False if the entry has to wait for a merge source."""
@@ -71,32 +77,31 @@ class Applier:
             return True  # the pending snapshot covers this entry
         if entry.index <= state.applied_index:
             # A snapshot covers this entry, but Raft kept its matching log and still needs the configuration.
-            if entry.kind == EntryKind.CONF_CHANGE:
+            if entry.kind == _CONF_CHANGE:
                 replica.raw.apply_conf_change(decode_change(entry.data))
             return True
-        if entry.kind == EntryKind.CONF_CHANGE:
+        if entry.kind == _CONF_CHANGE:
             self._apply_conf_change(replica, entry)
-        elif not entry.data:
+            return True
+        proposals = replica.proposals
+        own = proposals.take(index=entry.index, term=entry.term) if proposals.proposed else None
+        if not entry.data:
             state.apply_empty(entry.index, entry.term)
-            replica.proposals.take(index=entry.index, term=entry.term)
             if replica.on_empty_entry is not None:
                 replica.on_empty_entry(entry.index)
+            return True
+        if own is None:
+            stamp, admin, writes = decode_entry(entry.data)
         else:
-            return self._apply_commands(replica, state, entry)
+            stamp, admin, writes = own.stamp, own.admin, [request.write for request in own.requests]
+        if admin is not None:
+            return self._apply_admin(replica, entry, stamp, admin, own)
+        self._apply_writes(replica, state, entry, stamp, writes, own)
         return True
 
-    def _apply_commands(self, replica: Replica, state: ShardState, entry: Entry) -> bool:
-        own = replica.proposals.take(index=entry.index, term=entry.term)
-        if own is None:
-            payload = decode_payload(entry.data)
-            stamp, admin = payload.stamp, payload.reshape
-            writes = [DecodedWrite.decode(command) for command in payload.writes]
-        else:
-            stamp, admin = own.stamp, own.admin
-            writes = [request.write for request in own.requests]
-        if admin is None:
-            self._apply_writes(replica, state, entry, stamp, writes, own)
-            return True
+    def _apply_admin(
+        self, replica: Replica, entry: Entry, stamp: int, admin: AdminCommand, own: ProposedEntry | None
+    ) -> bool:
         if isinstance(admin, Split):
             apply_split(replica, entry, stamp, admin, own, self.pending_children)
         elif not apply_merge_step(replica, entry, stamp, admin, own, self.hand_over):
@@ -122,33 +127,21 @@ class Applier:
             if own is not None:
                 replica.proposals.put_back(own)  # stopping the replica then reports an unknown outcome
             raise
-        replica.stamps.on_applied(state.stamp, environment.clock.boot_ms())
+        replica.stamps.on_applied(state.stamp, environment.slow.iteration_ms)
         environment.upkeep_wanted[replica.group] = None
-        if state.timers.changed or state.timers.measured:
+        timers, lease_timers = state.timers, state.leases.timers
+        if timers.changed or timers.measured:
             replica.countdown.follow()
-        if state.leases.timers.changed or state.leases.timers.measured:
+        if lease_timers.changed or lease_timers.measured:
             replica.lease_clock.follow(leads=own is not None)
-        environment.metrics.applies += (operations := sum(map(len, answers)))
-        environment.apply_left -= max(operations, state.changes)
+        operations, changes = 0, state.changes
+        for results in answers:
+            operations += len(results)
+        environment.metrics.applies += operations
+        environment.apply_left -= operations if operations > changes else changes
         if own is not None:
-            environment.metrics.commit_seconds.observe(environment.clock.perf() - own.proposed_at)
-            environment.metrics.keys_expired += state.expired
-            environment.metrics.leases_expired += state.leases.expired
-            environment.slow.on_write(replica.group, own)
-            replica.proposals.on_done(own, environment.slow.iteration_ms)
-            stamp = state.stamp
-            replica.splits.note_writes(own)
-            for request, results in zip(own.requests, answers, strict=True):
-                environment.metrics.sessions_expired += results.count(SESSION_EXPIRED)
-                if request.reply is None:  # expired, or already refused by a split
-                    pass
-                elif results and all(result is STALE_ROUTE for result in results):
-                    request.answer(replica.refuse_route(request.frame_id, request.write.operations))
-                elif state.locks.parts or state.locks.releases != releases:
-                    replica.lock_waits.answer(request, Results(request.frame_id, stamp, results))
-                else:
-                    request.answer(Results(request.frame_id, stamp, results))
-                request.release()
+            _account(replica, state, own)
+            _answer(replica, state, own.requests, answers, releases)
 
     def _apply_conf_change(self, replica: Replica, entry: Entry) -> None:
         state = replica.state
@@ -164,3 +157,43 @@ class Applier:
         replica.learn_membership()
         replica.raw.store_commit()
         logger.info("group %d: configuration changed at index %d: %s", replica.group, entry.index, conf_state)
+
+
+def _account(replica: Replica, state: ShardState, own: ProposedEntry) -> None:
+    """Report an applied proposal to metrics, the slow log, admission control and the key sample."""
+    environment = replica.environment
+    metrics, slow = environment.metrics, environment.slow
+    seconds = environment.clock.perf() - own.proposed_at
+    metrics.commit_seconds.observe(seconds)
+    if state.timers.serial or state.leases.expired:
+        metrics.keys_expired += state.expired
+        metrics.leases_expired += state.leases.expired
+    began_ms, now_ms = own.staged_ms or own.proposed_ms, slow.iteration_ms
+    if now_ms - began_ms + 1_000 * seconds + 1 >= slow.threshold_ms:  # an upper bound, which saves reading the clock
+        slow.on_write(replica.group, own)
+    replica.proposals.admission.on_done(own.operations, waited_ms=now_ms - began_ms, now_ms=now_ms)
+    sample = replica.splits.key_sample
+    if sample.is_due(own.operations):
+        sample.take(request.write.operations for request in own.requests)
+
+
+def _answer(
+    replica: Replica, state: ShardState, requests: list[WriteRequest], answers: list[list[Result]], releases: int
+) -> None:
+    """Answer the requests of an applied entry. `releases` is the lock table's count before the entry."""
+    stamp, locks = state.stamp, state.locks
+    for at, request in enumerate(requests):
+        results, stale = answers[at], 0
+        for result in results:
+            if type(result) is Failure:
+                stale += result is STALE_ROUTE
+                replica.environment.metrics.sessions_expired += result == SESSION_EXPIRED
+        if request.reply is None:  # expired, or already refused by a split
+            pass
+        elif stale and stale == len(results):
+            request.answer(replica.refuse_route(request.frame_id, request.write.operations))
+        elif locks.parts or locks.releases != releases:
+            replica.lock_waits.answer(request, Results(request.frame_id, stamp, results))
+        else:
+            request.answer(Results(request.frame_id, stamp, results))
+        request.write = RELEASED

@@ -10,6 +10,8 @@ from collections import UserDict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
+import msgspec
+
 from kvstore import __version__
 from kvstore.base.clock import Clock
 from kvstore.base.config import NodeConfig
@@ -46,6 +48,14 @@ class NodeAddresses(UserDict[str, NodeAddress]):
     def __delitem__(self, node: str) -> None:
         del self.data[node]
         self.on_change(node)
+
+
+class Instant(msgspec.Struct, frozen=True, gc=False):
+    """One reading of the clocks, shared by all proposals of an iteration."""
+
+    wall_ms: int
+    boot_ms: int
+    perf: float
 
 
 def _no_routes(_keyspace: int, _keys: Sequence[bytes]) -> tuple[Route, ...]:
@@ -89,6 +99,10 @@ class Environment:
     def __post_init__(self) -> None:
         self.slow = SlowLog(self.config.slow_request_ms, self.clock, self.metrics)
         self.cluster_time = ClusterTime(self.clock)
+
+    def instant(self) -> Instant:
+        clock = self.clock
+        return Instant(clock.wall_ms(), clock.boot_ms(), clock.perf())
 
     def may_apply(self) -> bool:
         """Whether this iteration's budget allows another entry."""

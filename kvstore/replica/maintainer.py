@@ -25,13 +25,14 @@ FULL_DISK = Compact(FULL_DISK_HISTORY_MS, MIB)
 
 
 class Maintainer:
-    __slots__ = ("_configuring", "_environment", "_pending", "_proposals")
+    __slots__ = ("_configuring", "_environment", "_pending", "_proposals", "_settled")
 
     def __init__(self, proposals: Proposals, environment: Environment) -> None:
         self._proposals = proposals
         self._environment = environment
         self._pending: list[type[Step]] = []
         self._configuring: tuple[int, int, Settings] | None = None  # (term, shard version, settings) last staged
+        self._settled: tuple[Settings | None, Settings | None] = None, None  # (wanted, current) that need no step
 
     def pending(self, kind: type[Step]) -> int:
         return self._pending.count(kind)
@@ -61,7 +62,7 @@ class Maintainer:
     def configure(self, state: ShardState, term: int) -> bool:
         """Activate the shard or update its settings, if needed. Return whether that staged a step."""
         wanted, current = self._environment.settings_of(state.descriptor.keyspace), state.settings
-        if wanted is None or wanted == current:
+        if wanted is None or (wanted is self._settled[0] and current is self._settled[1]):
             return False
         if current is None:
             if not self._environment.cluster_version.allows(Feature.HISTORY):
@@ -69,6 +70,7 @@ class Maintainer:
         elif wanted.etcd != current.etcd:
             return False  # the kind never changes: this node's policy predates the keyspace
         elif wanted.version <= current.version or replace(wanted, version=current.version) == current:
+            self._settled = wanted, current
             return False  # most policy changes concern something else, and must not wake every shard
         attempt = (term, state.descriptor.version, wanted)
         if attempt == self._configuring and self.pending(Configure):

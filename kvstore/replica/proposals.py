@@ -13,7 +13,8 @@ Invariant: a write is refused definitely only if it was never proposed, another 
 from __future__ import annotations
 
 from collections import deque
-from dataclasses import dataclass
+
+import msgspec
 
 from kvstore.base.errors import Code
 from kvstore.base.limits import ENTRY_BYTES_MAX, ENTRY_OPERATIONS_MAX, STAGED_BYTES_MAX
@@ -21,14 +22,13 @@ from kvstore.base.shards import Route
 from kvstore.base.stream import Refused
 from kvstore.replica.admission import Admission
 from kvstore.replica.requests import AdminRequest, WriteRequest, refusal
-from kvstore.state.command import AdminCommand, encode_payload
+from kvstore.state.command import AdminCommand, Command, encode_payload
 from raft import ProposalDropped, RawNode, UncommittedLimit
 
 LOST = "the leadership changed before the write was committed"
 
 
-@dataclass(slots=True)
-class ProposedEntry:
+class ProposedEntry(msgspec.Struct, gc=False, eq=False):
     index: int
     term: int
     stamp: int
@@ -43,7 +43,7 @@ class ProposedEntry:
     def admin(self) -> AdminCommand | None:
         """The entry's admin command, if it has one."""
         first = self.requests[0]
-        return first.admin if isinstance(first, AdminRequest) else None
+        return first.admin if type(first) is AdminRequest else None
 
 
 class Proposals:
@@ -57,7 +57,7 @@ class Proposals:
         self.staged: list[WriteRequest] = []
         self.staged_bytes = 0
         self.proposed: deque[ProposedEntry] = deque()
-        self._term = 0  # of the last applied entry; `proposed` holds no earlier term
+        self._term = 0  # of the last entry passed to `take`; `proposed` holds no earlier term
         self.shed = 0  # total operations refused by the limit on uncommitted entries
 
     def stage(self, request: WriteRequest) -> bool:
@@ -91,44 +91,60 @@ class Proposals:
                 return True
         return False
 
-    def propose(
-        self, raw: RawNode, *, stamp: int, now: float, now_ms: int = 0, only_admin_commands: bool = False
-    ) -> int:
+    def propose(self, raw: RawNode, stamp: int, now: float, now_ms: int = 0, only_admin_commands: bool = False) -> int:
         """Propose the staged requests and return the number of entries. Requests that Raft drops are refused. With
-        `only_admin_commands`, writes stay staged."""
-        staged = self._take_staged()
-        if only_admin_commands:
-            for request in staged:
-                if not isinstance(request, AdminRequest) and request.reply is not None:
-                    self.add(request)
-            staged = [request for request in staged if isinstance(request, AdminRequest)]
-        groups = _cut([request for request in staged if request.reply is not None])
-        payloads = [encode_payload(stamp, [request.command for request in group]) for group in groups]
-        if not payloads:
+        `only_admin_commands`, writes stay staged. An admin command gets an entry of its own."""
+        staged, self.staged, self.staged_bytes = self.staged, [], 0
+        entries: list[ProposedEntry] = []
+        payloads: list[bytes] = []
+        commands: list[Command] = []  # of the last entry
+        room = 0  # bytes left in it
+        for request in staged:
+            count, alone = request.operations, type(request) is AdminRequest
+            self.operations -= count
+            if request.reply is None:
+                continue
+            if only_admin_commands and not alone:
+                self.add(request)
+                continue
+            if not commands or alone or request.bytes > room or entries[-1].operations + count > ENTRY_OPERATIONS_MAX:
+                if commands:
+                    payloads.append(encode_payload(stamp, commands))
+                entry = ProposedEntry(0, 0, stamp, [], now, request.arrived_ms, now_ms)
+                entries.append(entry)
+                commands, room = [], 0 if alone else ENTRY_BYTES_MAX
+            commands.append(request.command if alone else request.write.write)
+            entry.requests.append(request)
+            entry.operations += count
+            room -= request.bytes
+        if not commands:
             return 0
+        payloads.append(encode_payload(stamp, commands))
         try:
-            term, first_index = raw.propose_many(payloads)
-        except UncommittedLimit:
-            self.shed += sum([len(request.write.operations) for request in staged])
-            _refuse(staged, Code.OVERLOADED, "too many writes to this shard are waiting to be committed")
+            term, index = raw.propose_many(payloads)
+        except (UncommittedLimit, ProposalDropped) as error:
+            self._refuse_dropped(entries, error)
             return 0
-        except ProposalDropped as error:
-            _refuse(staged, Code.NOT_LEADER, str(error))
-            return 0
-        overlaps = bool(self.proposed) and self.proposed[-1].index >= first_index
-        for offset, group in enumerate(groups):
-            for request in group:
+        proposed = self.proposed
+        overlaps = proposed[-1].index >= index if proposed else False
+        for entry in entries:
+            entry.index, entry.term = index, term
+            index += 1
+            for request in entry.requests:
                 request.proposed = True
-            operations = sum([request.operations for request in group])
-            self.operations += operations
-            self.proposed.append(
-                ProposedEntry(
-                    first_index + offset, term, stamp, group, now, group[0].arrived_ms, now_ms, operations=operations
-                )
-            )
+            self.operations += entry.operations
+            proposed.append(entry)
         if overlaps:
-            self.proposed = deque(sorted(self.proposed, key=lambda one: (one.index, one.term)))
-        return len(groups)
+            self.proposed = deque(sorted(proposed, key=lambda one: (one.index, one.term)))
+        return len(entries)
+
+    def _refuse_dropped(self, entries: list[ProposedEntry], error: Exception) -> None:
+        requests = [request for entry in entries for request in entry.requests]
+        if isinstance(error, UncommittedLimit):
+            self.shed += sum([len(request.write.operations) for request in requests])
+            _refuse(requests, Code.OVERLOADED, "too many writes to this shard are waiting to be committed")
+        else:
+            _refuse(requests, Code.NOT_LEADER, str(error))
 
     def on_durable(self, index: int, now_ms: int) -> None:
         """Record when the entries up to `index` became durable locally."""
@@ -174,11 +190,6 @@ class Proposals:
         self.operations -= entry.operations
         return entry
 
-    def on_done(self, entry: ProposedEntry, now_ms: int) -> None:
-        """Report an applied entry to admission control."""
-        waited_ms = now_ms - (entry.staged_ms or entry.proposed_ms)
-        self.admission.on_done(entry.operations, waited_ms=waited_ms, now_ms=now_ms)
-
     def put_back(self, entry: ProposedEntry) -> None:
         """Undo the last `take`, because the entry was not applied."""
         self.operations += entry.operations
@@ -214,21 +225,6 @@ class Proposals:
         while self.proposed:
             for request in self._pop().requests:
                 request.expire()
-
-
-def _cut(requests: list[WriteRequest]) -> list[list[WriteRequest]]:
-    """Batch requests in order within the entry size limits. An admin command gets an entry of its own."""
-    groups: list[list[WriteRequest]] = []
-    room = operations = 0
-    for request in requests:
-        alone = isinstance(request, AdminRequest)
-        if alone or not groups or request.bytes > room or request.operations > operations:
-            groups.append([])
-            room, operations = ENTRY_BYTES_MAX, ENTRY_OPERATIONS_MAX
-        groups[-1].append(request)
-        room = 0 if alone else room - request.bytes
-        operations -= request.operations
-    return groups
 
 
 def _refuse(requests: list[WriteRequest], code: Code, message: str, routes: tuple[Route, ...] = ()) -> None:

@@ -26,7 +26,7 @@ from kvstore.base.two_phase import Prepare
 from kvstore.base.versions import Feature
 from kvstore.replica import admin_command
 from kvstore.replica.countdown import Countdown
-from kvstore.replica.environment import Environment
+from kvstore.replica.environment import Environment, Instant
 from kvstore.replica.feature_gate import check_features
 from kvstore.replica.healing import Healing
 from kvstore.replica.lease_clock import LeaseClock
@@ -48,6 +48,8 @@ from kvstore.storage.protocol import GroupLog
 from raft import Entry, RaftError, RawNode, ReadState, Ready, Role, Status
 
 logger = logging.getLogger(__name__)
+
+_LEADER = Role.LEADER  # looking up an enum member costs as much as a call
 
 HELD_TIMEOUTS_MAX = 10
 """Election timeouts for which a CommitMerge waits for the local source replica. The source already has the entries it
@@ -113,7 +115,7 @@ class Replica:
     @property
     def is_leader(self) -> bool:
         """False for a stopped replica, whatever role its Raft core last had."""
-        return self.raw.role == Role.LEADER and not self.failed
+        return self.raw.role == _LEADER and not self.failed
 
     @property
     def leads(self) -> ShardDescriptor | None:
@@ -171,7 +173,7 @@ class Replica:
         """Whether a merge currently blocks writes and reads."""
         if self._freezing is not None and not self.proposals.has(self._freezing):
             self._freezing = None  # applied or dropped; an expired request may still be applied
-        return self._freezing is not None or self.is_frozen
+        return self._freezing is not None or (self.state is not None and self.state.merging is not None)
 
     @property
     def is_indivisible(self) -> bool:
@@ -252,41 +254,43 @@ class Replica:
 
     def stage_write(self, frame: Mutate, operations: list[Mutation], reply: ReplyTo) -> WriteRequest | None:
         """Check and queue a frame of mutations, or refuse it definitely at once."""
-        refused = self._check_frame(frame, operations)
+        state, environment, count = self.state, self.environment, len(operations)
+        if self.failed or self.raw.role != _LEADER or state is None:
+            reply(self._refuse_as_follower(frame, operations))
+            return None
+        refused = None if state.are_simple(frame.version, operations) else self._check_frame(state, frame, operations)
         if refused is None:
-            only_deletes = self.environment.disk_full and all(map(adds_no_data, operations))
-            code = self.environment.refuses_writes(only_deletes=only_deletes)
+            only_deletes = environment.disk_full and all(map(adds_no_data, operations))
+            code = environment.refuses_writes(only_deletes=only_deletes)
             if code is not None and not is_essential(operations):
                 refused = refusal(frame.id, code)
         if refused is not None:
-            self.environment.metrics.proposals_dropped += len(operations) if refused.code == Code.OVERLOADED else 0
+            environment.metrics.proposals_dropped += count if refused.code == Code.OVERLOADED else 0
             reply(self._known_answer(frame, operations) or refused)
             return None
-        assert self.state is not None
         if self.lock_waits.waiters and self.lock_waits.overtakes(operations):
-            self.environment.metrics.lock_refusals += len(operations)
-            reply(Results(frame.id, self.state.stamp, [LOCKED] * len(operations)))
+            environment.metrics.lock_refusals += count
+            reply(Results(frame.id, state.stamp, [LOCKED] * count))
             return None
-        self.maintainer.configure(self.state, self.raw.term)  # first, so that the settings apply to this write
-        write = command_of(frame, self.environment)
-        now_ms = self.environment.clock.boot_ms()
+        self.maintainer.configure(state, self.raw.term)  # first, so that the settings apply to this write
+        now_ms = environment.clock.boot_ms()
         request = WriteRequest(
             frame_id=frame.id,
             reply=reply,
             deadline_ms=now_ms + bounded(frame.timeout_ms),
-            write=DecodedWrite(write=write, operations=operations),
-            operations=len(operations),
-            bytes=memoryview(frame.operations).nbytes + 64,
+            write=DecodedWrite(command_of(frame, environment), operations),
+            operations=count,
+            bytes=len(frame.operations) + 64,
             arrived_ms=now_ms,
         )
         if not self.proposals.stage(request):
             if not is_essential(operations):
-                self.environment.metrics.proposals_dropped += len(operations)
+                environment.metrics.proposals_dropped += count
                 reply(refusal(frame.id, Code.OVERLOADED, "too many writes are queued for this shard"))
                 return None
             self.proposals.add(request)
-        if self.environment.disk_full and self.state.settings is not None:
-            self.maintainer.stage(self.state, FULL_DISK)  # or a flush would store the deleted values as history
+        if environment.disk_full and state.settings is not None:
+            self.maintainer.stage(state, FULL_DISK)  # or a flush would store the deleted values as history
         return request
 
     def stage_admin(self, admin: AdminCommand, *, timeout_ms: int, reply: ReplyTo) -> AdminRequest | None:
@@ -313,10 +317,8 @@ class Replica:
             self._freezing = request
         return request
 
-    def _check_frame(self, frame: Mutate, operations: Sequence[Mutation]) -> Refused | None:
-        state = self.state
-        if self.failed or not self.is_leader or state is None:
-            return self._refuse_as_follower(frame, operations)
+    def _check_frame(self, state: ShardState, frame: Mutate, operations: Sequence[Mutation]) -> Refused | None:
+        """Every frame for which `ShardState.are_simple` holds must pass, because it skips these checks."""
         if state.check_keys(frame.version, operations) is not None:
             return self.refuse_route(frame.id, operations)
         if self.lease_clock.lacks_room(operations):
@@ -339,12 +341,9 @@ class Replica:
 
     def stamp_now(self) -> int:
         """The timestamp that an entry proposed now would get. Clients derive `issued_at` from it."""
-        return self.stamps.peek(self._wall_ms(), self.environment.clock.boot_ms())
-
-    def _wall_ms(self) -> int:
-        """Use the cluster's median clock until a recent timestamp bounds the error of the local one."""
-        environment = self.environment
-        return environment.clock.wall_ms() if self.stamps.is_bounded else environment.cluster_time.wall_ms()
+        environment, stamps = self.environment, self.stamps
+        wall_ms = environment.clock.wall_ms() if stamps.is_bounded else environment.cluster_time.wall_ms()
+        return stamps.peek(wall_ms, environment.clock.boot_ms())
 
     def deadline(self, timeout_ms: int) -> int:
         return self.environment.clock.boot_ms() + bounded(timeout_ms)
@@ -528,30 +527,37 @@ class Replica:
         if 0 <= self._held_at_ms < now_ms - HELD_TIMEOUTS_MAX * self.environment.config.election_ms:
             self.mark_corrupt(DamagedRecord("the local replica of the merge source is unavailable"))
 
-    def collect(self) -> Ready | None:
+    def collect(self, now: Instant | None = None) -> Ready | None:
         """Propose what is staged, and take the core's Ready."""
         if self.failed or self.installing or self.starting:
             return None
-        environment = self.environment
-        staged = self.proposals.staged
-        if staged:
-            held = self.holds_requests
-            jumps = self.stamps.jumps
-            issued_at = max([request.write.write.issued_at for request in staged])
-            wall_ms = environment.cluster_time.for_writes(self._wall_ms(), issued_at)
-            stamp = self.stamps.next(wall_ms, environment.clock.boot_ms())
-            environment.metrics.clock_jumps += self.stamps.jumps - jumps
-            now_ms = environment.clock.boot_ms()
-            shed = self.proposals.shed
-            entries = self.proposals.propose(
-                self.raw, stamp=stamp, now=environment.clock.perf(), now_ms=now_ms, only_admin_commands=held
-            )
-            environment.metrics.proposals_dropped += self.proposals.shed - shed
-            if entries:
-                commands = sum([len(request.write.operations) for request in staged])
-                environment.metrics.proposals += commands
-                environment.metrics.entry_commands.observe(commands / entries, entries)
+        if self.proposals.staged:
+            self.propose(now or self.environment.instant())
         return self.raw.ready() if self.raw.has_ready() else None
+
+    def propose(self, now: Instant) -> None:
+        """Turn the staged requests into entries."""
+        environment, proposals, stamps = self.environment, self.proposals, self.stamps
+        held = self.holds_requests
+        issued_at = commands = 0
+        for request in proposals.staged:
+            decoded = request.write
+            commands += len(decoded.operations)
+            if decoded.write.issued_at > issued_at:
+                issued_at = decoded.write.issued_at
+        # Use the cluster's median clock until a recent timestamp bounds the error of the local one.
+        wall_ms = now.wall_ms if stamps.is_bounded else environment.cluster_time.wall_ms()
+        if issued_at > wall_ms:
+            wall_ms = environment.cluster_time.for_writes(wall_ms, issued_at)
+        metrics, jumps, shed = environment.metrics, stamps.jumps, proposals.shed
+        stamp = stamps.next(wall_ms, now.boot_ms)
+        if stamps.jumps != jumps:
+            metrics.clock_jumps += 1
+        if entries := proposals.propose(self.raw, stamp, now.perf, now.boot_ms, held):
+            metrics.proposals += commands
+            metrics.entry_commands.observe(commands / entries, entries)
+        else:
+            metrics.proposals_dropped += proposals.shed - shed
 
     def note_held(self, held: bool) -> None:
         if not held:
@@ -674,4 +680,4 @@ class Replica:
 
 def bounded(timeout_ms: int) -> int:
     """Clamp a request's timeout to the allowed range."""
-    return max(1, min(timeout_ms, DEADLINE_MS_MAX))
+    return 1 if timeout_ms < 1 else timeout_ms if timeout_ms < DEADLINE_MS_MAX else DEADLINE_MS_MAX

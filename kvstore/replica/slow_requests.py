@@ -33,7 +33,7 @@ class SlowLog:
 
     def __init__(self, threshold_ms: int, clock: Clock, metrics: Metrics) -> None:
         """A `threshold_ms` of 0 disables the slow read and slow write lines."""
-        self._threshold_ms = threshold_ms or 1 << 62
+        self.threshold_ms = threshold_ms or 1 << 62
         self._clock = clock
         self._metrics = metrics
         self.iteration_ms = 0  # start of the current apply phase; taken as the commit time of its entries
@@ -45,7 +45,7 @@ class SlowLog:
         """Call after applying the entry and before answering its requests."""
         now_ms = self._clock.boot_ms()
         began_ms = entry.staged_ms or entry.proposed_ms
-        if now_ms - began_ms < self._threshold_ms:
+        if now_ms - began_ms < self.threshold_ms:
             return
         self._metrics.slow_requests += len(entry.requests)
         committed_ms = max(self.iteration_ms, entry.proposed_ms)
@@ -73,7 +73,7 @@ class SlowLog:
         """Call when the round's index is applied, before answering its requests."""
         now_ms = self._clock.boot_ms()
         began_ms = round_.since_ms or round_.began_ms
-        if now_ms - began_ms < self._threshold_ms or not round_.requests:
+        if now_ms - began_ms < self.threshold_ms or not round_.requests:
             return
         self._metrics.slow_requests += len(round_.requests)
         confirmed_ms = max(round_.confirmed_ms, round_.began_ms)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from kvstore.base.shards import Route, ShardDescriptor
 from kvstore.replica.environment import Environment
 from kvstore.replica.key_sample import KeySample
-from kvstore.replica.proposals import ProposedEntry
 from kvstore.replica.routes import route_of
 from kvstore.state.shard_meta import CHILD_FIRST_TERM
 
@@ -20,11 +19,6 @@ class SplitHints:
     def note_search(self, version: int, *, found: bool) -> None:
         """Record the result of a split point search at this shard version."""
         self.indivisible_version = 0 if found else version
-
-    def note_writes(self, entry: ProposedEntry) -> None:
-        """Sample the keys of an applied entry."""
-        if self.key_sample.is_due(entry.operations):
-            self.key_sample.take(request.write.operations for request in entry.requests)
 
     def note_child(self, child: ShardDescriptor, *, leads: bool) -> None:
         self._child, self._leads_child = child, leads

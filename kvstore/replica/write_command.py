@@ -13,6 +13,8 @@ from kvstore.state.command import PRINCIPAL_BYTES_MAX, FingerprintedWrite, Owned
 
 
 def command_of(frame: Mutate, environment: Environment) -> Write:
+    if not frame.principal and not frame.fingerprint:
+        return Write(frame.version, frame.session, frame.low, frame.issued_at, frame.operations)
     config, version = environment.config, environment.cluster_version
     session, rest = frame.session, (frame.low, frame.issued_at, frame.operations)
     if frame.principal and session and config.root_tokens and version.allows(Feature.POLICY):
