@@ -1,9 +1,10 @@
 """Packs the operations of one event loop iteration into as few frames as possible.
 
-New single-key mutations and linearizable gets take a fast path with their own lists. Retries, scans, batches and stale
-reads go through `_sort`.
+New single-key mutations and linearizable gets take a fast path with their own lists. They share one frame per node if
+their shard's leader is confirmed (see leaders.py), and otherwise one per shard. A node's frame has no route.
+A lone caller's operation skips the lists. Retries, scans, batches and stale reads go through `_sort`.
 
-Invariant: a frame's operations share a shard, a mode and `issued_at`. A resent mutation keeps its sequence number and
+Invariant: a frame's operations share a mode, a session and `issued_at`. A resent mutation keeps its sequence number and
            timestamp (see pending.py for the exception).
 Invariant: frames respect the node's operation and byte limits.
 """
@@ -18,12 +19,14 @@ import msgspec
 
 from kvstore.base.errors import Invalid, KVError, TooLarge
 from kvstore.base.lease_operations import RenewLease
-from kvstore.base.operations import Txn, encode
+from kvstore.base.limits import LONG_KEY_BYTES_MAX
+from kvstore.base.operations import Mutation, ReadOperation, Txn, encode
 from kvstore.base.shards import Route
 from kvstore.base.snapshot_operations import OfRange
-from kvstore.base.stream import FRAME_ENVELOPE_BYTES, LINEARIZABLE, Mutate, Read
+from kvstore.base.stream import FRAME_ENVELOPE_BYTES, LINEARIZABLE, Gets, Mutate, Read, Writes
 from kvstore.base.turns import TakeTurn
-from kvstore.client.held import key_of
+from kvstore.client.held import Key, key_of
+from kvstore.client.leaders import Leaders
 from kvstore.client.link import Flight, Link, timeout_ms
 from kvstore.client.nodes import needs_forwarding
 from kvstore.client.pending import MUTATION, UNSTAMPED, KeySet, Pending, is_extended
@@ -36,11 +39,16 @@ ONE_SHARD_ONLY = "the keys are in different shards, and must stay within one sha
 class Placer(Protocol):
     """What the batcher asks of the dispatcher."""
 
+    waiting: int
+
     def place(self, route: Route, pendings: list[Pending], mode: int, now: float, *, fresh: bool) -> Link | None:
         """Return an open link with capacity, or None after queueing or parking the operations.
 
         `fresh` marks fast path operations, which may be held back and returned through `go_first`.
         """
+
+    def hold(self, link: Link, key: Key, pendings: list[Pending], *, fresh: bool) -> bool:
+        """Take over the operations if they must wait for the link or for a frame in flight."""
 
     def on_sent(self, flight: Flight) -> None:
         """Track the deadline of a frame that was sent."""
@@ -55,17 +63,19 @@ class Placer(Protocol):
 
 class Batcher:
     def __init__(
-        self, *, loop: asyncio.AbstractEventLoop, routes: RouteTable, session: Session, placer: Placer
+        self, *, loop: asyncio.AbstractEventLoop, routes: RouteTable, leaders: Leaders, session: Session, placer: Placer
     ) -> None:
-        self.mutations: list[Pending] = []  # never sent, one key each
+        self.mutations: list[Pending] = []  # never sent, of the types in KEY_WRITES
         self.gets: list[Pending] = []  # never sent, linearizable
         self.others: list[Pending] = []
-        self._released: dict[int, list[tuple[Route, list[Pending]]]] = {MUTATION: [], LINEARIZABLE: []}
+        self._released: dict[int, list[Pending]] = {MUTATION: [], LINEARIZABLE: []}
+        self.lone = False  # at the last flush, no calls overlapped
         self.scheduled = False
         self.before_flush: Callable[[], None] | None = None
         self._submitted: dict[Link, None] = {}  # links to push at the end of this flush
         self._loop = loop
         self._routes = routes
+        self._leaders = leaders
         self._session = session
         self._placer = placer
 
@@ -75,9 +85,37 @@ class Batcher:
             self.scheduled = True
             self._loop.call_soon(self.flush)
 
-    def go_first(self, route: Route, pendings: list[Pending], mode: int) -> None:
-        """Queue held-back operations ahead of newer ones for the same shard."""
-        self._released[mode].append((route, pendings))
+    def send_alone(self, pending: Pending, now: float) -> bool:
+        """Send the only pending operation without waiting for a flush. False means that it must be queued after all.
+
+        Nothing is held back behind its frame, so calls that follow in the same iteration lose no time.
+        """
+        route = self._routes.only or self._routes.find(pending.key)
+        if route is None or (link := self._leaders.links.get(route.id)) is None:
+            return False
+        frame: Gets | Mutate
+        if pending.mode == LINEARIZABLE:
+            frame = Gets(0, route.keyspace, [pending.key])
+            flight = Flight([pending], None, LINEARIZABLE, pending.deadline, None)
+        else:
+            session = self._session
+            pending.block = block = session.begin(1)
+            pending.operation.seq = block.first
+            if isinstance(operations := _encoded([pending.operation], link), KVError):
+                self._placer.fail(pending, operations)
+                return True
+            pending.issued_at = stamp = session.stamp_ms(route.id, now) or link.stamp_ms(now)
+            left = timeout_ms(pending.deadline - now, link.deadline_ms_max)
+            low = session.low()
+            frame = Mutate(0, route.id, route.version, left, session.id, low, stamp, operations, route.keyspace)
+            flight = Flight([pending], route, MUTATION, pending.deadline, block)
+        link.submit(flight, frame, alone=True)
+        self._placer.on_sent(flight)
+        return True
+
+    def go_first(self, pendings: list[Pending], mode: int) -> None:
+        """Queue held-back operations ahead of newer ones."""
+        self._released[mode] += pendings
         # Wait one more iteration, to include the next operations of the callers that were just woken.
         self._loop.call_soon(self.schedule)
 
@@ -86,7 +124,7 @@ class Batcher:
         everything = self.mutations + self.gets + self.others
         self.mutations, self.gets, self.others = [], [], []
         for released in self._released.values():
-            everything += [pending for _, pendings in released for pending in pendings]
+            everything += released
             released.clear()
         return everything
 
@@ -95,12 +133,13 @@ class Batcher:
         if self.before_flush is not None:
             self.before_flush()
         now = self._loop.time()
+        self.lone = self._placer.waiting <= 1
         if self.mutations or self._released[MUTATION]:
             mutations, self.mutations = self.mutations, []
-            self._by_shard(mutations, MUTATION, now)
+            self._by_node(mutations, MUTATION, now)
         if self.gets or self._released[LINEARIZABLE]:
             gets, self.gets = self.gets, []
-            self._by_shard(gets, LINEARIZABLE, now)
+            self._by_node(gets, LINEARIZABLE, now)
         if self.others:
             others, self.others = self.others, []
             self._sort(others, now)
@@ -108,14 +147,33 @@ class Batcher:
         for link in submitted:
             link.push()
 
-    def _by_shard(self, pendings: list[Pending], mode: int, now: float) -> None:
-        groups, astray = self._take_released(mode)
-        pendings = astray + pendings
-        only = self._routes.only
-        if only is not None:
-            _, first = groups.get(only.id, (only, []))
-            self._send(only, first + pendings, mode, UNSTAMPED, now, fresh=True)
+    def _by_node(self, pendings: list[Pending], mode: int, now: float) -> None:
+        if released := self._released[mode]:
+            pendings, self._released[mode] = released + pendings, []
+        if mode == MUTATION and self._routes.only is not None:  # Mutate spares the node from sorting the keys
+            self._by_shard(pendings, mode, now)
             return
+        for link, group in self._leaders.group(pendings).items():
+            if link is None:
+                self._by_shard(group, mode, now)
+            else:
+                self._send_to_node(link, group, mode, now)
+
+    def _send_to_node(self, link: Link, pendings: list[Pending], mode: int, now: float) -> None:
+        key = key_of(None, mode)
+        while pendings and not self._placer.hold(link, key, pendings, fresh=True):
+            size = link.frame_operations_max if mode == MUTATION else _gets_max(link)
+            if link.held.makes_two(key, len(pendings)):
+                size = min(size, (len(pendings) + 1) // 2)
+            self._frame(link, None, pendings[:size], mode, UNSTAMPED, now, fresh=True)
+            link.push()  # the node can begin while the next frame is encoded
+            pendings = pendings[size:]
+
+    def _by_shard(self, pendings: list[Pending], mode: int, now: float) -> None:
+        if (only := self._routes.only) is not None:
+            self._send(only, pendings, mode, UNSTAMPED, now, fresh=True)
+            return
+        groups: dict[int, tuple[Route, list[Pending]]] = {}
         find = self._routes.find
         unrouted: list[Pending] = []
         for pending in pendings:
@@ -130,21 +188,6 @@ class Batcher:
             self._send(route, group_pendings, mode, UNSTAMPED, now, fresh=True)
         if unrouted:
             self._placer.on_unrouted(unrouted)
-
-    def _take_released(self, mode: int) -> tuple[dict[int, tuple[Route, list[Pending]]], list[Pending]]:
-        """Return the released operations by shard, and separately those whose shard has changed."""
-        groups: dict[int, tuple[Route, list[Pending]]] = {}
-        astray: list[Pending] = []
-        for before, pendings in self._released[mode]:
-            route = self._routes.get(before.id)
-            if route is None or route.version != before.version:
-                astray += pendings
-            elif (group := groups.get(route.id)) is not None:
-                group[1].extend(pendings)
-            else:
-                groups[route.id] = (route, pendings)
-        self._released[mode].clear()
-        return groups, astray
 
     def _sort(self, pendings: list[Pending], now: float) -> None:
         """The general path: group operations of any shape and mode, including retries."""
@@ -164,7 +207,7 @@ class Batcher:
                 if type(shape) is KeySet and shape.spans:
                     self._send_spanning(route, pending, shape, now)
                     continue
-            elif isinstance(pending.operation, (OfRange, TakeTurn)):  # the node carries it out, and needs it alone
+            elif pending.session or isinstance(pending.operation, (OfRange, TakeTurn)):  # these need their own frame
                 self._send(route, [pending], pending.mode, pending.issued_at, now)
                 continue
             # Retries stay apart: their frame may have to be smaller, and a stale read falls back to the leader.
@@ -216,46 +259,49 @@ class Batcher:
             pendings = pendings[size:]
 
     def _frame(
-        self, link: Link, route: Route, pendings: list[Pending], mode: int, issued_at: int, now: float, *, fresh: bool
+        self,
+        link: Link,
+        route: Route | None,
+        pendings: list[Pending],
+        mode: int,
+        issued_at: int,
+        now: float,
+        *,
+        fresh: bool,
     ) -> None:
+        session, keyspace, first = self._session, self._routes.keyspace, pendings[0]
+        assert keyspace is not None
         block = None
         if mode == MUTATION and issued_at == UNSTAMPED:
-            issued_at = self._session.stamp_ms(route.id, now, link.stamp_ms(now))
+            issued_at = (route and session.stamp_ms(route.id, now)) or link.stamp_ms(now)
             block = self._number(pendings, issued_at)
-        bytes_max = link.request_bytes_max - FRAME_ENVELOPE_BYTES
-        error: KVError | None = None
-        try:
-            encoded = encode([pending.operation for pending in pendings])
-        except (TypeError, OverflowError) as reason:  # a caller's own Put or Cas may hold anything
-            error = Invalid(f"the operation can't be sent: {reason}")
-        else:
-            if len(encoded) > bytes_max:
-                error = TooLarge(f"the request is over the limit of {bytes_max} bytes")
-        if error is not None:
-            self._divide(error, link, route, pendings, mode, issued_at, now, fresh=fresh)
-            return
         deadlines = [pending.deadline for pending in pendings]
-        remaining_ms = timeout_ms(max(deadlines) - now, link.deadline_ms_max)
-        operations = msgspec.Raw(encoded)
-        frame: Mutate | Read
-        if mode == MUTATION:
-            session = self._session
-            low = session.low()
-            frame = Mutate(
-                0, route.id, route.version, remaining_ms, session.id, low, issued_at, operations, route.keyspace
-            )
+        deadlines.sort()  # almost in order already, so this is faster than min and max
+        left = timeout_ms(deadlines[-1] - now, link.deadline_ms_max)
+        frame: Mutate | Read | Gets | Writes
+        if route is None and mode == LINEARIZABLE:
+            frame = Gets(0, keyspace, [pending.key for pending in pendings])
+        elif isinstance(operations := _encoded([pending.operation for pending in pendings], link), KVError):
+            self._divide(operations, link, route, pendings, mode, issued_at, now, fresh=fresh)
+            return
+        elif route is None:
+            frame = Writes(0, keyspace, left, session.id, session.low(), issued_at, operations)
         else:
-            frame = Read(0, route.id, route.version, remaining_ms, mode, operations, route.keyspace)
-        if route.leader != link.node:
-            frame.forward = needs_forwarding(link, route, any_replica=mode >= 0 and pendings[0].attempts == 0)
-        flight = Flight(pendings=pendings, route=route, mode=mode, earliest=min(deadlines), block=block, fresh=fresh)
+            any_replica = mode >= 0 and first.attempts == 0
+            forward = route.leader != link.node and needs_forwarding(link, route, any_replica=any_replica)
+            if mode == MUTATION:
+                owner, low = (first.session, first.operation.seq) if first.session else (session.id, session.low())
+                frame = Mutate(0, route.id, route.version, left, owner, low, issued_at, operations, keyspace, forward)
+            else:
+                frame = Read(0, route.id, route.version, left, mode, operations, keyspace, forward)
+        flight = Flight(pendings, route, mode, deadlines[0], block, fresh)
         link.submit(flight, frame)
         self._submitted[link] = None
         self._placer.on_sent(flight)
 
     def _number(self, pendings: list[Pending], issued_at: int) -> SeqBlock | None:
         """Assign the timestamp and any missing sequence numbers. Returns the block if it covers all of `pendings`."""
-        new = [pending for pending in pendings if pending.block is None]
+        new = [pending for pending in pendings if pending.block is None and not pending.session]
         for pending in pendings:
             pending.issued_at = issued_at
         if not new:
@@ -272,7 +318,7 @@ class Batcher:
         self,
         error: KVError,
         link: Link,
-        route: Route,
+        route: Route | None,
         pendings: list[Pending],
         mode: int,
         issued_at: int,
@@ -287,3 +333,20 @@ class Batcher:
         middle = len(pendings) // 2
         self._frame(link, route, pendings[:middle], mode, issued_at, now, fresh=fresh)
         self._frame(link, route, pendings[middle:], mode, issued_at, now, fresh=fresh)
+
+
+def _encoded(operations: list[Mutation | ReadOperation], link: Link) -> msgspec.Raw | KVError:
+    """The operations of a frame, or the reason why they cannot be sent."""
+    try:
+        encoded = encode(operations)
+    except (TypeError, OverflowError) as reason:  # a caller's own Put or Cas may hold anything
+        return Invalid(f"the operation can't be sent: {reason}")
+    bytes_max = link.request_bytes_max - FRAME_ENVELOPE_BYTES
+    if len(encoded) > bytes_max:
+        return TooLarge(f"the request is over the limit of {bytes_max} bytes")
+    return msgspec.Raw(encoded)
+
+
+def _gets_max(link: Link) -> int:
+    """How many keys a Gets frame may carry, whatever their length. Each has a header of up to 3 bytes."""
+    return min(link.reads_max(scans=False), (link.request_bytes_max - FRAME_ENVELOPE_BYTES) // (LONG_KEY_BYTES_MAX + 3))

@@ -18,10 +18,11 @@ from kvstore.base.errors import Code, Forbidden, KVError, Locked, NotFound, Over
 from kvstore.base.limits import BATCH_OPERATIONS_MAX, ETCD_VALUE_BYTES_MAX, REQUEST_BYTES_MAX
 from kvstore.base.operations import Failure
 from kvstore.base.shards import Route
-from kvstore.base.stream import LINEARIZABLE, Refused, Results, Routes
+from kvstore.base.stream import HANDED_BACK, LINEARIZABLE, Refused, Results, Routes, Written
 from kvstore.client.batcher import Batcher
 from kvstore.client.connection import ConnectionLost, Connector
 from kvstore.client.held import Key, key_of
+from kvstore.client.leaders import Leaders
 from kvstore.client.link import Flight, Link
 from kvstore.client.nodes import Nodes
 from kvstore.client.pending import MUTATION, UNSTAMPED, Pending, is_extended, yields_to_locks
@@ -43,6 +44,8 @@ SWEEP_SECONDS_MIN = 0.005
 REDIAL_MISSES = 20  # about one second of looking for a leader
 UNKNOWN_OPERATION = "malformed operations: Invalid value"  # how version 0.2 refuses a tag that it does not know
 DIVISOR = 8  # isolates one bad operation out of 4,096 in four rounds
+
+_HANDED_BACK = Failure(Code.UNAVAILABLE, "handed back")
 
 
 class StaleAnswer:
@@ -109,7 +112,8 @@ class Dispatcher:
 
         self.nodes = Nodes(endpoints, make=make, rng=rng)
         self._session = session
-        self.batcher = Batcher(loop=loop, routes=self.routes, session=self._session, placer=self)
+        self._leaders = Leaders(self.routes)
+        self.batcher = Batcher(loop=loop, routes=self.routes, leaders=self._leaders, session=session, placer=self)
         self._paces: dict[int, Pace] = {}  # by shard, during a leader search
         self._unrouted: list[Pending] = []
         self._parked: set[Parked] = set()
@@ -199,16 +203,19 @@ class Dispatcher:
         if link is None:
             self._miss(route, pendings, now, news=False)
             return None
+        return None if self.hold(link, key_of(route, mode), pendings, fresh=fresh) else link
+
+    def hold(self, link: Link, key: Key, pendings: list[Pending], *, fresh: bool) -> bool:
         if not link.is_open or not link.has_room:
             link.queued += pendings
             link.wake()
-        elif fresh and link.held.must_wait(key := key_of(route, mode), len(pendings)):
+        elif fresh and link.held.must_wait(key, len(pendings)):
             if link.held.add(key, pendings):
                 self._loop.call_later(link.held.patience, self._lose_patience, link, key, pendings)
         else:
-            return link
+            return False
         self._watch_deadlines(pendings)
-        return None
+        return True
 
     def redial(self, link: Link) -> bool:
         """Drop the connection if it may go through a load balancer, which can pick a better node next time. Never with
@@ -224,20 +231,29 @@ class Dispatcher:
         if flight.earliest < self._sweep_at:
             self._arm_sweep(flight.earliest)
 
-    def on_released(self, route: Route, pendings: list[Pending], mode: int) -> None:
+    def on_released(self, pendings: list[Pending], mode: int) -> None:
         waiting = [pending for pending in pendings if not pending.future.done()]
         if len(waiting) < len(pendings):
             for pending in pendings:
                 if pending.future.done():
                     self.settle(pending)
         if waiting:
-            self.batcher.go_first(route, waiting, mode)
+            self.batcher.go_first(waiting, mode)
 
     def _lose_patience(self, link: Link, key: Key, pendings: list[Pending]) -> None:
         """Send operations that are still held back, regardless of frames in flight."""
         if link.held.waiting.get(key) is pendings:
             del link.held.waiting[key]
             self._again(pendings)
+            for flight in link.flights.values():
+                if flight.route is None and flight.fresh and flight.key == key:
+                    self.on_delayed(link, flight)
+
+    def on_delayed(self, link: Link, flight: Flight) -> None:
+        """Keep a slow shard from holding up the node's other shards."""
+        self._leaders.drop_shards_of(flight.pendings)
+        if flight.fresh:
+            link.stop_holding(flight)
 
     def on_unrouted(self, pendings: list[Pending]) -> None:
         self._unrouted += pendings
@@ -314,40 +330,52 @@ class Dispatcher:
         queued, link.queued = link.queued, []
         self._again(queued)
 
-    def on_results(self, link: Link, flight: Flight, reply: Results) -> None:
+    def on_results(self, link: Link, flight: Flight, reply: Results | Written, now: float) -> None:
         results: list[Any] = reply.results
-        if flight.mode >= 0:
+        pendings, route = flight.pendings, flight.route
+        if flight.mode >= 0 and type(reply) is Results:
             results = [
                 result if type(result) is Failure else StaleAnswer(result, reply.applied, reply.age_ms)
                 for result in results
             ]
         failures: list[tuple[Pending, Failure]] = []
-        for pending, result in zip(flight.pendings, results, strict=True):
-            if type(result) is Failure:
+        for position, result in enumerate(results):
+            pending, kind = pendings[position], type(result)
+            if kind is Failure:
                 failures.append((pending, result))
+            elif kind is int and result == HANDED_BACK and route is None:
+                failures.append((pending, _HANDED_BACK))
             elif not pending.future.done():
                 pending.future.set_result(result)
-        self._session.heard(flight.route.id, reply.stamp, self._loop.time())
-        if self._paces and len(failures) < len(results):
-            self._paces.pop(flight.route.id, None)
-        if not failures:
-            self._settle_all(flight)
-        else:
+        if route is not None:
+            self._session.heard(route.id, reply.stamp, now)
+            if self._paces and len(failures) < len(results):
+                self._paces.pop(route.id, None)
+            if flight.fresh and not failures and route.id not in self._leaders.links:
+                self._confirm(link, route, reply.stamp, now)
+        if failures:
             self._on_failures(flight, failures)
-
-    def _settle_all(self, flight: Flight) -> None:
-        count = len(flight.pendings)
-        if flight.mode != MUTATION:
-            self.waiting -= count
+        elif flight.mode != MUTATION:
+            self.waiting -= len(pendings)
         elif flight.block is not None:
-            self.waiting -= count
-            flight.block.remaining -= count
+            self.waiting -= len(pendings)
+            flight.block.remaining -= len(pendings)
             assert flight.block.remaining >= 0
         else:
-            for pending in flight.pendings:
+            for pending in pendings:
                 self.settle(pending)
 
+    def _confirm(self, link: Link, route: Route, stamp: int, now: float) -> None:
+        """The shard has answered through this link. If that is its leader, it may share the node's frames."""
+        assert link.welcome is not None
+        leads = route.leader == link.node and self.routes.get(route.id) is route
+        if leads and link.welcome.node_frames and link.agrees_with(stamp, now):
+            self._leaders.links[route.id] = link
+            for mode in (MUTATION, LINEARIZABLE):  # or newer operations would overtake those that are held
+                self.on_released(link.held.waiting.pop(key_of(route, mode), []), mode)
+
     def _on_failures(self, flight: Flight, failures: list[tuple[Pending, Failure]]) -> None:
+        self._leaders.drop_shards_of(pending for pending, _ in failures)
         refused = {id(pending) for pending, _ in failures}
         for pending in flight.pendings:
             if id(pending) not in refused:
@@ -356,6 +384,9 @@ class Dispatcher:
         for pending, failure in failures:
             groups.setdefault(failure, []).append(pending)
         for failure, pendings in groups.items():
+            if failure is _HANDED_BACK:
+                self._again(pendings)
+                continue
             error = error_of(failure.code, failure.message, definite=failure.definite, reason=failure.reason)
             if failure.code in (Code.NOT_LEADER, Code.STALE_ROUTE):
                 self.refresh()  # a single operation's refusal carries no routes
@@ -367,6 +398,13 @@ class Dispatcher:
         error = error_of(
             reply.code, reply.message, definite=reply.definite, retry_after_ms=reply.retry_after_ms, reason=reply.reason
         )
+        self._leaders.drop_shards_of(flight.pendings)
+        if before is None:
+            if error.definite and not isinstance(error, Overloaded):
+                self._again(flight.pendings)  # per-shard frames find out which operations it concerns
+            else:
+                self._on_refusal(flight, flight.pendings, error, news=False, crowd=len(flight.pendings))
+            return
         if reply.message.startswith(UNKNOWN_OPERATION) and all(is_extended(one.operation) for one in flight.pendings):
             error = NodeTooOld("this operation needs version 0.3 on every node: see `kvctl members`")
         after = self.routes.get(before.id)
@@ -401,6 +439,9 @@ class Dispatcher:
             if pending.future.done():
                 self.settle(pending)
                 continue
+            if flight.route is None and not error.definite:
+                again.append(pending)  # its shard knows the outcome
+                continue
             applied = crowd == 0 and pending.mode == MUTATION
             match judge(error.code, uncertain=pending.uncertain, crowd=crowd > 1, applied=applied):
                 case Verdict.RAISE:
@@ -418,7 +459,9 @@ class Dispatcher:
                 case Verdict.BACKOFF:
                     backoff.append(pending)
         self._again(again)
-        if reroute:
+        if flight.route is None:
+            self._again(reroute)
+        elif reroute:
             self._miss(flight.route, reroute, now, news=news)
         if backoff:
             self._back_off(backoff, error, now)
@@ -446,6 +489,7 @@ class Dispatcher:
 
     def on_lost(self, link: Link, flights: list[Flight], error: KVError) -> None:
         self.nodes.on_lost(link)
+        self._leaders.drop_link(link)
         assert not self.closed or not flights
         if self.closed:
             return
@@ -539,6 +583,7 @@ class Dispatcher:
     def _learn(self, routes: tuple[Route, ...]) -> None:
         if routes and self.routes.merge(routes):
             self.nodes.add(self.routes.addresses())
+            self._leaders.drop_outdated()
 
     # -- deadlines
     def _watch_deadlines(self, pendings: list[Pending]) -> None:
@@ -624,6 +669,6 @@ class Dispatcher:
             return error
         if pending.mode != MUTATION and pending.mode != LINEARIZABLE:
             return Unavailable("no replica answered within the deadline")
-        if pending.block is None:
+        if pending.block is None and not pending.session:
             return self._unreachable()
         return Unavailable("no answer within the deadline")

@@ -2,7 +2,7 @@
 
 A frame and its Raft round cost about the same for one operation as for a hundred. Each shard and mode therefore has one
 frame in flight, and a lone caller never waits. Under heavy load on few shards, two frames alternate so that client and
-node work in parallel.
+node work in parallel. All shards that share a node's frames (see leaders.py) count as one.
 
 Invariant: operations are held only while their `Key` has frames in flight. They are released when the last frame
            completes, when another completes and they fill a frame, or after `patience`, since the response may never
@@ -34,8 +34,9 @@ Key = tuple[int, int, int]
 """Shard id, shard version and mode. The version fixes the key range."""
 
 
-def key_of(route: Route, mode: int) -> Key:
-    return route.id, route.version, mode
+def key_of(route: Route | None, mode: int) -> Key:
+    """Without a route, the key of the node's shared frames."""
+    return (0, 0, mode) if route is None else (route.id, route.version, mode)
 
 
 class Held:

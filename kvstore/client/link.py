@@ -2,7 +2,8 @@
 
 There is one link per address, and it outlives its connections. Retry decisions belong to its owner (dispatcher.py).
 
-Invariant: each submitted frame ends exactly once: in on_results, on_refused, on_lost or `discard`.
+Invariant: each submitted frame ends exactly once: in on_results, on_refused, on_lost or `discard`. Parts of a Writes
+           frame may end earlier, in on_results.
 Invariant: `submit` is called only while the link is open and has capacity; other operations wait in `queued`.
 Invariant: a connection with requests or watches is dropped if it is silent for `_silence_max` despite a ping, so that
            a paused or partitioned node cannot hold operations until their deadline.
@@ -37,6 +38,7 @@ from kvstore.base.stream import (
     Changes,
     Credit,
     GetRoutes,
+    Gets,
     Hello,
     Mutate,
     Ping,
@@ -49,11 +51,13 @@ from kvstore.base.stream import (
     Watch,
     Watching,
     Welcome,
+    Writes,
+    Written,
     decode_deltas,
     decode_replies,
     encode,
 )
-from kvstore.client.connection import DENIALS, Connection, ConnectionLost, Connector
+from kvstore.client.connection import DENIALS, Connection, ConnectionLost, Connector, deliver
 from kvstore.client.held import Held, Key, key_of
 from kvstore.client.pending import MUTATION, Pending
 from kvstore.client.retry import error_of
@@ -66,11 +70,14 @@ SILENCE_SECONDS = 1.5  # below the time of an election, so that the client is re
 SLOW_BYTES_PER_SECOND = 1 * MIB  # a network slower than this may be taken for a silent node
 RECONNECT_SECONDS_MIN = 0.02
 RECONNECT_SECONDS_MAX = 1.0
+CLOCKS_APART_MS_MAX = 1_000  # well below STAMP_AHEAD_MS_MAX
 FLIGHTS_MAX = 256  # frames in flight; well below the server's limit, since more would only be smaller
 WATCH_OPENS_MAX = 128  # at a time; thousands would stall the node until they all time out
 FLIGHT_BYTES_MAX = 16 * MIB
 READ_REPLY_BYTES = MIB  # target response size for a read frame
 SCAN_REPLY_BYTES = MIB // 8  # smaller for scans: the node answers a frame in one step, and many records are slow
+
+_ARRAY_OF_ONE = b"\x91"
 
 
 class State(Enum):
@@ -80,34 +87,32 @@ class State(Enum):
     CLOSED = "closed"
 
 
-class Flight:
-    """A frame in flight and its operations, in order."""
+class Flight(msgspec.Struct, eq=False):
+    """A frame in flight and its unanswered operations, in order."""
 
-    __slots__ = ("block", "earliest", "fresh", "id", "mode", "pendings", "route", "sent_at", "size")
-
-    def __init__(
-        self,
-        *,
-        pendings: list[Pending],
-        route: Route,
-        mode: int,
-        earliest: float,
-        block: SeqBlock | None,
-        fresh: bool = False,
-    ) -> None:
-        self.id = 0  # given by the link
-        self.pendings = pendings
-        self.route = route
-        self.mode = mode
-        self.earliest = earliest  # the first deadline among the operations that still wait
-        self.block = block  # set when all are mutations of this block
-        self.fresh = fresh  # a fast path frame, which others wait for (see held.py)
-        self.size = 0
-        self.sent_at = 0.0  # loop time
+    pendings: list[Pending]
+    route: Route | None  # None for Gets and Writes, which address a node
+    mode: int
+    earliest: float  # the first deadline among the operations that still wait
+    block: SeqBlock | None  # set when all are mutations of this block
+    fresh: bool = False  # a fast path frame, which others wait for (see held.py)
+    id: int = 0  # given by the link
+    size: int = 0
+    sent_at: float = 0.0  # loop time
+    unanswered: dict[int, Pending] | None = None  # by position in the frame, after a partial reply
 
     @property
     def key(self) -> Key:
         return key_of(self.route, self.mode)
+
+    def take(self, positions: list[int]) -> Flight:
+        """Split off the operations that a partial reply answers. Raises Invalid, and then changes nothing."""
+        unanswered = self.unanswered or dict(enumerate(self.pendings))
+        if len(unanswered.keys() & positions) != len(positions):
+            raise Invalid("a reply has unknown or repeated positions")
+        taken = [unanswered.pop(position) for position in positions]
+        self.unanswered, self.pendings = unanswered, list(unanswered.values())
+        return Flight(taken, self.route, self.mode, self.earliest, self.block)
 
 
 class LinkOwner(Protocol):
@@ -119,9 +124,12 @@ class LinkOwner(Protocol):
     def on_slow(self, link: Link) -> None:
         """Connecting continues, but `link.queued` should not wait for it."""
 
-    def on_results(self, link: Link, flight: Flight, reply: Results) -> None: ...
+    def on_results(self, link: Link, flight: Flight, reply: Results | Written, now: float) -> None: ...
     def on_refused(self, link: Link, flight: Flight, reply: Refused) -> None: ...
-    def on_released(self, route: Route, pendings: list[Pending], mode: int) -> None:
+    def on_delayed(self, link: Link, flight: Flight) -> None:
+        """The node has answered only part of the frame."""
+
+    def on_released(self, pendings: list[Pending], mode: int) -> None:
         """Held operations may now be sent (see held.py)."""
 
     def on_lost(self, link: Link, flights: list[Flight], error: KVError) -> None:
@@ -248,24 +256,38 @@ class Link:
         """Estimate the node's clock, for shards that have not reported a timestamp yet."""
         return self._stamp + max(0, int((now - self._stamp_at) * 1000))
 
+    def agrees_with(self, stamp: int, now: float) -> bool:
+        """Whether the node's clock can stand in for that of a shard which has just reported `stamp`."""
+        if abs(self.stamp_ms(now) - stamp) <= CLOCKS_APART_MS_MAX:
+            return True
+        if now - self._stamp_at > PING_SECONDS:  # the estimate may be what is wrong
+            self._set_stamp(self.stamp_ms(now), now)
+            self._post(encode(Ping(self._next_id())))
+        return False
+
     def reads_max(self, *, scans: bool) -> int:
         """How many reads one frame should carry, by the size of the answers so far."""
         reply_bytes = SCAN_REPLY_BYTES if scans else READ_REPLY_BYTES
         return max(1, min(self.frame_operations_max, int(reply_bytes / self.answer_bytes)))
 
-    def submit(self, flight: Flight, frame: Mutate | Read) -> None:
-        """Assign the frame's id and track it as in flight. The next `push` sends it."""
-        assert self.state is State.OPEN
-        frame.id = flight.id = self._next_id()
+    def submit(self, flight: Flight, frame: Mutate | Read | Gets | Writes, *, alone: bool = False) -> None:
+        """Assign the frame's id and track it as in flight. The next `push` sends it, unless it travels `alone`."""
+        connection = self._connection
+        assert connection is not None
+        frame.id = flight.id = self._last_id = self._last_id + 1
         encoded = encode(frame)
-        flight.size = len(encoded)
-        self._expect_answer()
+        flight.size = size = len(encoded)
+        if self._check is None:
+            self._expect_answer()
         self.flights[flight.id] = flight
-        self.flight_bytes += flight.size
+        self.flight_bytes += size
         if flight.fresh:
             flight.sent_at = self._loop.time()
             self.held.on_sent(flight.key)
-        self._outbox.append((encoded, flight.size))
+        if not alone:
+            self._outbox.append((encoded, size))
+        elif self._outbox or self._writing or not connection.send_at_once(_ARRAY_OF_ONE + encoded):
+            self._post(encoded)
 
     def push(self) -> None:
         """Send submitted frames in one message, or wake the writer task if that would block or exceed the limit."""
@@ -289,9 +311,13 @@ class Link:
         del self.flights[flight.id]
         self.flight_bytes -= flight.size
         if flight.fresh:
-            released = self.held.on_back(flight.key, self._loop.time() - flight.sent_at)
-            if released:
-                self._owner.on_released(flight.route, released, flight.mode)
+            self.stop_holding(flight)
+
+    def stop_holding(self, flight: Flight) -> None:
+        """Newer operations no longer wait for this frame."""
+        flight.fresh = False
+        if released := self.held.on_back(flight.key, self._loop.time() - flight.sent_at):
+            self._owner.on_released(released, flight.mode)
 
     async def get_routes(self, seconds: float, *, version: int = 0, wait_ms: int = 0) -> Routes:
         """`version`, `wait_ms`: see GetRoutes. Raises KVError or TimeoutError."""
@@ -349,8 +375,7 @@ class Link:
             self._connection = connection
             self._open(welcome)
             writer = asyncio.ensure_future(self._write(connection))
-            while True:
-                self._on_message(await connection.receive())
+            await deliver(connection, self._on_message)
         except TimeoutError:
             self._fail(Unavailable(f"{self.address} did not answer within {DIAL_SECONDS_MAX} s"))
         except DENIALS as error:
@@ -481,24 +506,24 @@ class Link:
 
     def _on_reply(self, reply: Reply, now: float) -> int:
         """Handle a reply, and return the number of reads it answered."""
-        if isinstance(reply, (Results, Refused)):
-            if type(reply) is Refused and reply.code == Code.UNAUTHENTICATED:
-                self._revoked = True
-            flight = self.flights.get(reply.id)
-            if flight is None:
-                return self._on_stray(reply)
-            if isinstance(reply, Results) and len(reply.results) != len(flight.pendings):
-                raise Invalid(f"{len(reply.results)} results for {len(flight.pendings)} operations")
+        if type(reply) is Results or type(reply) is Written:
+            if (flight := self.flights.get(reply.id)) is None:
+                return 0
+            if type(reply) is Written:
+                self._set_stamp(reply.stamp, now)
+                if reply.positions is not None:
+                    self._on_part(flight, reply, reply.positions, now)
+                    return 0
+            if (count := len(reply.results)) != len(flight.pendings):
+                raise Invalid(f"{count} results for {len(flight.pendings)} operations")
             self.failures = 0
             # Discard the flight last, so that its operations can still be found if the owner raises.
-            if isinstance(reply, Refused):
-                self._owner.on_refused(self, flight, reply)
-                self.discard(flight)
-                return 0
-            self._owner.on_results(self, flight, reply)
+            self._owner.on_results(self, flight, reply, now)
             self.discard(flight)
-            return len(reply.results) if flight.mode != MUTATION else 0
-        if type(reply) is Changes:
+            return count if flight.mode != MUTATION else 0
+        if type(reply) is Refused:
+            self._on_refused(reply)
+        elif type(reply) is Changes:
             self._on_changes(reply)
         elif type(reply) is Watching:
             if (subscriber := self._subscribers.get(reply.id)) is not None:
@@ -522,21 +547,31 @@ class Link:
             subscriber.on_changes(self._decoded[1], len(encoded), reply.progress)
             self.failures = 0
 
-    def _on_stray(self, reply: Results | Refused) -> int:
-        """An answer to a frame that nobody waits for, or the refusal of a watch or of a request for routes."""
-        if type(reply) is Refused:
-            error = error_of(
-                reply.code,
-                reply.message,
-                definite=reply.definite,
-                retry_after_ms=reply.retry_after_ms,
-                reason=reply.reason,
-            )
-            if (ask := self._ask_of(reply.id)) is not None:
-                ask.set_exception(error)
-            elif (subscriber := self._subscribers.pop(reply.id, None)) is not None:
-                subscriber.on_interrupted(error)
-        return 0
+    def _on_part(self, flight: Flight, reply: Written, positions: list[int], now: float) -> None:
+        if len(reply.results) != len(positions):
+            raise Invalid(f"{len(reply.results)} results for {len(positions)} positions")
+        self._owner.on_results(self, flight.take(positions), reply, now)
+        self.failures = 0
+        if flight.pendings:
+            self._owner.on_delayed(self, flight)
+        else:
+            self.discard(flight)
+
+    def _on_refused(self, reply: Refused) -> None:
+        if reply.code == Code.UNAUTHENTICATED:
+            self._revoked = True
+        if (flight := self.flights.get(reply.id)) is not None:
+            self.failures = 0
+            self._owner.on_refused(self, flight, reply)
+            self.discard(flight)
+            return
+        error = error_of(
+            reply.code, reply.message, definite=reply.definite, retry_after_ms=reply.retry_after_ms, reason=reply.reason
+        )
+        if (ask := self._ask_of(reply.id)) is not None:
+            ask.set_exception(error)
+        elif (subscriber := self._subscribers.pop(reply.id, None)) is not None:
+            subscriber.on_interrupted(error)
 
     def _ask_of(self, request: int) -> asyncio.Future[Routes] | None:
         ask = self._asks.get(request) or self._listens.get(request)
@@ -600,4 +635,5 @@ def _message(frames: list[bytes]) -> bytes:
 
 def timeout_ms(seconds: float, ms_max: int) -> int:
     """A frame's timeout, rounded up, at least 1."""
-    return max(1, math.ceil(min(seconds * 1000, ms_max)))
+    ms = seconds * 1000
+    return ms_max if ms >= ms_max else math.ceil(ms) if ms > 1 else 1

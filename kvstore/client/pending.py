@@ -51,6 +51,7 @@ class Pending(msgspec.Struct, eq=False):
     crowd_max: int = 0  # frame size limit after a shared frame was rejected; 0 = none
     rechecked: bool = False  # routes were refreshed once because it did not fit its shard
     error: KVError | None = None  # the latest error
+    session: bytes = b""  # set if it was numbered in another session, as that session's only pending mutation
 
 
 def yields_to_locks(pending: Pending) -> bool:

@@ -23,7 +23,8 @@ class RouteTable:
     def __init__(self) -> None:
         self.keyspace: int | None = None  # number; None until a node reports it
         self.only: Route | None = None  # set when one shard is the whole keyspace: saves the search
-        self._starts: list[bytes] = []  # of _routes, for bisect
+        self.starts: list[bytes] = []  # of _routes, for bisect
+        self.shards: list[int] = []  # their ids
         self._routes: list[Route] = []
         self._by_id: dict[int, Route] = {}
 
@@ -38,7 +39,7 @@ class RouteTable:
 
     def find(self, key: bytes) -> Route | None:
         """The route whose range holds the key."""
-        position = bisect_right(self._starts, key) - 1
+        position = bisect_right(self.starts, key) - 1
         if position < 0:
             return None
         route = self._routes[position]
@@ -46,7 +47,7 @@ class RouteTable:
 
     def find_below(self, end: bytes) -> Route | None:
         """The route that holds the keys just below `end`; b"" = the last of the keyspace."""
-        position = (bisect_left(self._starts, end) if end else len(self._starts)) - 1
+        position = (bisect_left(self.starts, end) if end else len(self.starts)) - 1
         if position < 0:
             return None
         route = self._routes[position]
@@ -98,23 +99,24 @@ class RouteTable:
         for old in self._routes[first:last]:
             del self._by_id[old.id]
         self._routes[first:last] = [new]
-        self._starts[first:last] = [new.start]
+        self.starts[first:last] = [new.start]
         if new.id in self._by_id:  # the shard's older range did not even touch the new one
             position = self._routes.index(self._by_id[new.id])
-            del self._routes[position], self._starts[position]
+            del self._routes[position], self.starts[position]
         self._by_id[new.id] = new
         return True
 
     def _overlap(self, new: Route) -> tuple[int, int]:
         """[first, last) positions of the routes that overlap the new one, or where it belongs if none does."""
-        first = bisect_right(self._starts, new.start) - 1
+        first = bisect_right(self.starts, new.start) - 1
         if first < 0 or (self._routes[first].end and self._routes[first].end <= new.start):
             first += 1
-        last = bisect_left(self._starts, new.end) if new.end else len(self._starts)
+        last = bisect_left(self.starts, new.end) if new.end else len(self.starts)
         return first, max(first, last)
 
     def _check(self) -> None:
-        """Update `only` and assert the invariant."""
+        """Update `only` and `shards`, and assert the invariant."""
+        self.shards = [route.id for route in self._routes]
         whole = len(self._routes) == 1 and not self._routes[0].start and not self._routes[0].end
         self.only = self._routes[0] if whole else None
         for left, right in zip(self._routes, self._routes[1:], strict=False):

@@ -15,17 +15,16 @@ import random
 from collections import deque
 from collections.abc import Container
 
+import msgspec
+
 from kvstore.base.limits import SESSION_BYTES
 
 
-class SeqBlock:
+class SeqBlock(msgspec.Struct, eq=False, gc=False):
     """The numbers of one frame's mutations."""
 
-    __slots__ = ("first", "remaining")
-
-    def __init__(self, first: int, count: int) -> None:
-        self.first = first
-        self.remaining = count  # of them not settled yet
+    first: int
+    remaining: int  # of them not settled yet
 
 
 class Session:
@@ -59,13 +58,13 @@ class Session:
         """Record the shard's reported time, in ms."""
         self._stamps[shard] = (stamp, now)
 
-    def stamp_ms(self, shard: int, now: float, default: int) -> int:
+    def stamp_ms(self, shard: int, now: float, default: int = 0) -> int:
         """Estimate the shard's clock, or return `default` if it has not reported one."""
         heard = self._stamps.get(shard)
         if heard is None:
             return default
         stamp, heard_at = heard
-        return stamp + max(0, int((now - heard_at) * 1000))
+        return stamp + int((now - heard_at) * 1000)
 
     def forget_stamps(self, shards: Container[int]) -> None:
         """Drop the timestamps of all shards except `shards`."""

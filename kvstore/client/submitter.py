@@ -19,6 +19,7 @@ from kvstore.client.answers import StaleRead, outcome_of, unexpected
 from kvstore.client.batch import check_size
 from kvstore.client.dispatcher import StaleAnswer
 from kvstore.client.pending import MUTATION, Pending, Shape
+from kvstore.client.retry import final_error
 from kvstore.client.runtime import Runtime
 
 MANY_WINDOW = 8_192  # operations in flight per get_many or put_many
@@ -45,29 +46,48 @@ class Submitter:
         return self.loop.time() + self.seconds(timeout)
 
     def change(self, operation: Mutation, key: bytes, timeout: float | None) -> asyncio.Future[Any]:
-        """The fast path of a validated mutation on one key."""
+        """The fast path of a validated mutation, of one of the types in KEY_WRITES."""
         dispatcher = self.runtime.checked()
-        loop = self.loop
-        deadline = loop.time() + (self._timeout if timeout is None else _time_left(timeout))
+        now = self.loop.time()
+        deadline = now + (self._timeout if timeout is None else _time_left(timeout))
         dispatcher.admit()
-        future: asyncio.Future[Any] = loop.create_future()
+        future: asyncio.Future[Any] = self.loop.create_future()
+        pending = Pending(future, operation, key, deadline, MUTATION)
         batcher = dispatcher.batcher
-        batcher.mutations.append(Pending(future, operation, key, deadline, MUTATION))
-        if not batcher.scheduled:
+        if batcher.scheduled:
+            batcher.mutations.append(pending)
+        elif not (batcher.lone and dispatcher.waiting == 1 and batcher.send_alone(pending, now)):
+            batcher.mutations.append(pending)
             batcher.schedule()
         return future
 
     def get(self, key: bytes, timeout: float | None) -> asyncio.Future[Any]:
         """The fast path of a linearizable read of one validated key."""
         dispatcher = self.runtime.checked()
-        loop = self.loop
-        deadline = loop.time() + (self._timeout if timeout is None else _time_left(timeout))
+        now = self.loop.time()
+        deadline = now + (self._timeout if timeout is None else _time_left(timeout))
         dispatcher.admit()
-        future: asyncio.Future[Any] = loop.create_future()
+        future: asyncio.Future[Any] = self.loop.create_future()
+        pending = Pending(future, Get(0, key), key, deadline, LINEARIZABLE)
         batcher = dispatcher.batcher
-        batcher.gets.append(Pending(future, Get(0, key), key, deadline, LINEARIZABLE))
-        if not batcher.scheduled:
+        if batcher.scheduled:
+            batcher.gets.append(pending)
+        elif not (batcher.lone and dispatcher.waiting == 1 and batcher.send_alone(pending, now)):
+            batcher.gets.append(pending)
             batcher.schedule()
+        return future
+
+    def resume(
+        self, operation: Mutation, key: bytes, *, session: bytes, issued_at: int, timeout: float, uncertain: bool
+    ) -> asyncio.Future[Any]:
+        """Take over the retries of a single-key mutation that was first sent elsewhere, keeping its number and
+        timestamp. It must be the only pending mutation of `session`."""
+        try:
+            future = self.submit(operation, key, MUTATION, None, timeout)
+        except KVError as error:
+            raise final_error(error, uncertain=uncertain) from None
+        pending = self.dispatcher.batcher.others[-1]
+        pending.session, pending.issued_at, pending.uncertain, pending.attempts = session, issued_at, uncertain, 1
         return future
 
     def submit(
