@@ -7,17 +7,19 @@ Invariant: every network failure is raised as `ConnectionLost`. Messages arrive 
 
 from __future__ import annotations
 
-import asyncio
 import ipaddress
 import re
 from collections.abc import Callable, Iterable, Sequence
+from contextvars import ContextVar
 from typing import NoReturn, Protocol
 
 import aiohttp
 
-from kvstore.base.at_once import hand_over, room
+from kvstore.base.channel import Channel, ChannelClosed, as_channel
 from kvstore.base.errors import Forbidden, Invalid, Unauthenticated
+from kvstore.base.framing import OFFER
 from kvstore.base.limits import KIB, MIB, STREAM_REPLY_BYTES_MAX
+from kvstore.base.plain_channel import dialed_channel
 from kvstore.client.credentials import Credentials, InvalidCredentials, TLSError, tls_problem
 from kvstore.client.resolver import DaemonResolver
 from kvstore.client.tcp import ClosingConnector
@@ -27,6 +29,9 @@ CLOSE_SECONDS_MAX = 0.5  # limit for the closing handshake
 TLS_REQUIRED = "requires TLS"  # in a node's 400 response to a plaintext request
 DENIALS = (Unauthenticated, Forbidden, TLSError)
 """Connection failures that waiting does not resolve."""
+_MESSAGE_BYTES_MAX = STREAM_REPLY_BYTES_MAX + MIB  # the bound is on results; their envelope comes on top
+_responses: ContextVar[list[aiohttp.ClientResponse]] = ContextVar("responses")
+"""Collects the responses to this task's handshake, which `ws_connect` does not expose."""
 
 
 class ConnectionLost(Exception):
@@ -59,60 +64,52 @@ class Connector(Protocol):
 
 
 class WebSocketConnection:
-    """A binary WebSocket of aiohttp."""
+    """A stream that began with a WebSocket handshake, in either framing. `response` owns the socket."""
 
-    def __init__(self, socket: aiohttp.ClientWebSocketResponse) -> None:
-        self._socket = socket
-        self._full: asyncio.Future[None] | None = None  # done when the socket accepts data again
+    def __init__(
+        self, socket: Channel | aiohttp.ClientWebSocketResponse, response: aiohttp.ClientResponse | None = None
+    ) -> None:
+        self.channel = as_channel(socket)
+        self.response = response
 
     def send_at_once(self, message: bytes) -> bool:
-        if self._full is not None and not self._full.done():
-            return False
-        try:
-            self._full = hand_over(self._socket.send_bytes(message))
-        except (aiohttp.ClientError, OSError, RuntimeError):
-            return False  # `send` raises the error
-        return True
+        return self.channel.writable and self.channel.send(message)
 
     async def send(self, message: bytes) -> None:
-        try:
-            if self._full is not None:
-                await room(self._full)
-            await self._socket.send_bytes(message)
-        except (aiohttp.ClientError, OSError, RuntimeError) as error:
-            raise ConnectionLost(f"sending failed: {error}") from error
+        await self.channel.wait_writable()
+        if not self.channel.send(message):
+            raise ConnectionLost("sending failed: the connection was closed")
 
     async def receive(self) -> bytes:
         try:
-            message = await self._socket.receive()
-        except (aiohttp.ClientError, OSError, RuntimeError) as error:
-            raise ConnectionLost(f"receiving failed: {error}") from error
-        if message.type is aiohttp.WSMsgType.BINARY:
-            data: bytes = message.data
-            return data
-        if message.type is aiohttp.WSMsgType.TEXT:
-            raise ConnectionLost("the node sent a text message; expected binary")
-        if message.type is aiohttp.WSMsgType.ERROR:
-            raise ConnectionLost(f"the connection broke: {message.data}")
-        raise ConnectionLost(f"the node closed the connection (code {self._socket.close_code})")
+            return await self.channel.receive()
+        except ChannelClosed as error:
+            raise ConnectionLost(str(error)) from error
 
     async def close(self) -> None:
         try:
-            await self._socket.close()
-        except (aiohttp.ClientError, OSError, RuntimeError):
-            return  # already closed
+            await self.channel.close()
+        finally:
+            if self.response is not None:
+                self.response.close()
 
 
 async def deliver(connection: Connection, on_message: Callable[[bytes], None]) -> NoReturn:
     """Pass every message to `on_message` until cancelled. Raises ConnectionLost, or what `on_message` raises."""
+    if type(connection) is WebSocketConnection:  # a subclass may override `receive`
+        try:
+            await connection.channel.run(on_message)
+        except ChannelClosed as error:
+            raise ConnectionLost(str(error)) from error
     while True:
         on_message(await connection.receive())
 
 
 class WebSocketConnector:
-    """Dials a node's `/v1/stream`."""
+    """Dials a node's `/v1/stream`. With `plain_framing=False`, the stream always remains a WebSocket."""
 
-    def __init__(self, credentials: Credentials | None = None) -> None:
+    def __init__(self, credentials: Credentials | None = None, *, plain_framing: bool = True) -> None:
+        self._offer = OFFER if plain_framing else {}
         self._credentials = credentials or Credentials()
         self._session: aiohttp.ClientSession | None = None  # made on the loop that dials
 
@@ -130,16 +127,23 @@ class WebSocketConnector:
         if self._session is None:
             tcp = ClosingConnector(limit=0, ttl_dns_cache=10, resolver=DaemonResolver())
             self._session = aiohttp.ClientSession(connector=tcp, middlewares=[_check_upgrade])
+        responses: list[aiohttp.ClientResponse] = []
+        _responses.set(responses)
         try:
             socket = await self._session.ws_connect(
                 credentials.url(address) + STREAM_PATH,
-                headers=headers,
+                headers=headers | self._offer,
                 ssl=credentials.ssl_context() or True,
                 timeout=aiohttp.ClientWSTimeout(ws_close=CLOSE_SECONDS_MAX),
-                max_msg_size=STREAM_REPLY_BYTES_MAX + MIB,  # the bound is on results; their envelope comes on top
+                max_msg_size=_MESSAGE_BYTES_MAX,
                 compress=0,
                 autoping=True,
             )
+            channel = dialed_channel(
+                socket, responses[-1], message_bytes_max=_MESSAGE_BYTES_MAX, linger_seconds=CLOSE_SECONDS_MAX
+            )
+        except ChannelClosed as error:
+            raise ConnectionLost(str(error)) from None
         except aiohttp.WSServerHandshakeError as error:  # never chained: aiohttp's errors hold the request's headers
             raise self._refusal(error.status, has_token=bool(headers)) from None
         except InvalidCredentials as error:  # unpickled where the files are missing
@@ -152,7 +156,7 @@ class WebSocketConnector:
             if dropped:
                 raise TLSError(f"the node disconnects after the TLS handshake{hint}") from None
             return await self._upgrade(address, headers, dropped=True)  # a crashed node completes no second handshake
-        return WebSocketConnection(socket)
+        return WebSocketConnection(channel, responses.pop())
 
     def _refusal(self, status: int, *, has_token: bool) -> Exception:
         if status == 401:
@@ -183,6 +187,8 @@ async def _check_upgrade(request: aiohttp.ClientRequest, send: aiohttp.ClientHan
             if TLS_REQUIRED.encode() in await response.content.read(4 * KIB):
                 raise TLSError("the node requires TLS: use https:// and the cluster's CA file")
         raise ConnectionLost("the node refused the stream: HTTP 400")
+    if response.status == 101:
+        _responses.get().append(response)
     return response
 
 

@@ -1,7 +1,7 @@
-"""One authenticated peer connection, with a bounded send queue, a writer and a reader.
+"""One authenticated peer connection, with a bounded send queue.
 
-`send` only queues. The writer coalesces queued messages, so all groups share one WebSocket message per loop iteration.
-A caller that has finished queueing can send immediately instead of waiting for the writer.
+`send` queues, and `_flush` coalesces the queue, so all groups share one frame per loop iteration. A caller that has
+finished queueing can send immediately instead.
 
 Invariant: the handler receives frames in the order that the peer queued them, and none after `stop`.
 Invariant: messages beyond settings.queue_bytes_max are dropped and counted; Raft retransmits them.
@@ -16,11 +16,9 @@ import logging
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 
-import aiohttp
-from aiohttp import WSMsgType
-
-from kvstore.base.at_once import hand_over, room
+from kvstore.base.channel import Channel, ChannelClosed
 from kvstore.base.limits import KIB, PEER_MESSAGE_BYTES_MAX
 from kvstore.transport.frames import (
     FRAME_MESSAGES_MAX,
@@ -32,7 +30,7 @@ from kvstore.transport.frames import (
     encode,
     message_bytes_max,
 )
-from kvstore.transport.hello import Fault, HelloError, WebSocket, fault_of, refuse
+from kvstore.transport.hello import Fault, HelloError, fault_of_closed, refuse
 from kvstore.transport.protocol import GroupMessage, PeerHandler, PeerHello
 from kvstore.transport.settings import TransportSettings
 
@@ -55,7 +53,7 @@ class LinkStats:
     bytes_sent: int = 0
     bytes_received: int = 0
     frames_refused: int = 0  # malformed ones; each ended its connection
-    heard: int = 0  # WebSocket messages received: frames, frame parts and keepalives
+    heard: int = 0  # channel messages received: frames, frame parts and keepalives
 
 
 class PeerConnection:
@@ -63,7 +61,7 @@ class PeerConnection:
 
     def __init__(
         self,
-        websocket: WebSocket,
+        channel: Channel,
         hello: PeerHello,
         cut: Callable[[], None],
         settings: TransportSettings,
@@ -72,7 +70,7 @@ class PeerConnection:
         self.hello = hello
         self.queued_bytes = 0
         self.ending: HelloError | None = None  # the close reason, once known
-        self._websocket = websocket
+        self._channel = channel
         self._cut = cut
         self._settings = settings
         self._stats = stats
@@ -80,7 +78,9 @@ class PeerConnection:
         self._loop = loop
         self._queue: deque[tuple[int, list[GroupMessage]]] = deque()
         self._removed: list[Removed] = []
-        self._writer_waits: asyncio.Future[None] | None = None
+        self._parts: deque[bytes] = deque()  # the unsent rest of the current frame
+        self._assembler = Assembler()
+        self._flush_scheduled = False
         self._stopped: asyncio.Future[None] = loop.create_future()
         self._ended: asyncio.Future[None] = loop.create_future()
         self._open = True
@@ -88,7 +88,6 @@ class PeerConnection:
         self._heard = True
         self._silent_beats = 0
         self._beat_due = False
-        self._full: asyncio.Future[None] | None = None  # resolves when the socket is writable again
 
     @property
     def open(self) -> bool:
@@ -118,15 +117,17 @@ class PeerConnection:
         else:
             self._queue.extend((size, [one]) for size, one in zip(sizes, messages, strict=True))
         self.queued_bytes += size
-        if not at_once or not self._push():
-            self._wake_writer()
+        if at_once and self.queued_bytes <= _AT_ONCE_BYTES_MAX:
+            self._flush()
+        else:
+            self._flush_soon()
         return True
 
     def send_removed(self, group: int, replica_id: int) -> None:
         """Send a tombstone notice. Dropped if the queue is full, since the removed replica retries."""
         if self._open and len(self._removed) < self._settings.removed_max:
             self._removed.append(Removed(group, replica_id))
-            self._wake_writer()
+            self._flush_soon()
 
     def beat(self) -> None:
         """Run the keepalive, every settings.beat_seconds.
@@ -135,7 +136,7 @@ class PeerConnection:
         """
         if not self._sent:
             self._beat_due = True
-            self._wake_writer()
+            self._flush_soon()
         self._sent = False
         self._silent_beats = 0 if self._heard else self._silent_beats + 1
         self._heard = False
@@ -159,18 +160,18 @@ class PeerConnection:
     async def run(self, handler: PeerHandler) -> None:
         """Exchange messages until either side closes. Raises only the handler's exceptions."""
         reader = asyncio.create_task(self._read(handler), name=f"peer-reader {self.hello.name}")
-        writer = asyncio.create_task(self._write(), name=f"peer-writer {self.hello.name}")
+        self._channel.on_writable = self._flush
         try:
-            await asyncio.wait((reader, writer, self._stopped), return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait((reader, self._stopped), return_when=asyncio.FIRST_COMPLETED)
         finally:
             self._open = False
+            self._channel.on_writable = None
             reader.cancel()
-            writer.cancel()
-            outcomes = await asyncio.gather(reader, writer, return_exceptions=True)
+            (outcome,) = await asyncio.gather(reader, return_exceptions=True)
             try:
                 if self.ending is not None and not self.ending.remote:
                     await refuse(
-                        self._websocket,
+                        self._channel,
                         self.ending.fault,
                         self.ending.text,
                         seconds_max=self._settings.farewell_seconds_max,
@@ -178,36 +179,29 @@ class PeerConnection:
             finally:
                 self._cut()
                 self._queue.clear()
+                self._parts.clear()
                 self._removed.clear()
                 self._ended.set_result(None)
-        for outcome in outcomes:
-            if isinstance(outcome, Exception):
-                raise outcome
+        if isinstance(outcome, Exception):
+            raise outcome
 
     async def _read(self, handler: PeerHandler) -> None:
-        assembler = Assembler()
-        receive = self._websocket.receive
-        while True:
-            message = await receive()
-            self._heard = True
-            self._stats.heard += 1
-            if not self._open:
-                return
-            if message.type is not WSMsgType.BINARY:
-                self._note_end(message)
-                return
-            try:
-                whole = assembler.feed(message.data)
-                if whole is not None:
-                    self._deliver(whole, handler)
-            except FrameError as error:
-                self._stats.frames_refused += 1
-                self.stop(Fault.MALFORMED, str(error))
-                return
+        try:
+            await self._channel.run(partial(self._on_message, handler))
+        except FrameError as error:
+            self._stats.frames_refused += 1
+            self.stop(Fault.MALFORMED, str(error))
+        except ChannelClosed as closed:
+            if self._open:
+                self.ending = fault_of_closed(closed)
 
-    def _deliver(self, data: bytes, handler: PeerHandler) -> None:
-        frame = decode(data)
+    def _on_message(self, handler: PeerHandler, message: bytes) -> None:
         stats = self._stats
+        self._heard = True
+        stats.heard += 1
+        if not self._open or (data := self._assembler.feed(message)) is None:
+            return
+        frame = decode(data)
         stats.frames_received += 1
         stats.bytes_received += len(data)
         stats.messages_received += len(frame.messages)
@@ -216,27 +210,20 @@ class PeerConnection:
         for removed in frame.removed:
             handler.on_removed(self.hello.node, removed.group, removed.replica_id)
 
-    def _note_end(self, message: aiohttp.WSMessage) -> None:
-        if (refusal := fault_of(message)) is not None:
-            self.ending = refusal
-        elif message.type is WSMsgType.TEXT:
-            self.stop(Fault.MALFORMED, "unexpected text message")
+    def _flush_soon(self) -> None:
+        if not self._flush_scheduled:
+            self._flush_scheduled = True
+            self._loop.call_soon(self._flush)
 
-    async def _write(self) -> None:
-        send_bytes = self._websocket.send_bytes
-        try:
-            while True:
-                while not self._queue and not self._removed and not self._beat_due:
-                    self._writer_waits = self._loop.create_future()
-                    await self._writer_waits
-                    if self._full is not None:
-                        await room(self._full)
-                        self._full = None
-                frame = self._next_frame()
-                for part in cut(frame):
-                    await send_bytes(part)
-        except (ConnectionError, aiohttp.ClientError):
-            return
+    def _flush(self) -> None:
+        """Send until nothing is queued or the socket is full. The channel calls this again when it has room."""
+        self._flush_scheduled = False
+        channel, parts = self._channel, self._parts
+        while (parts or self._queue or self._removed or self._beat_due) and channel.writable:
+            if not parts:
+                parts.extend(cut(self._next_frame()))
+            if not channel.send(parts.popleft()):
+                return  # the reader detects the close
 
     def _next_frame(self) -> bytes:
         """Build one frame from the queue. An empty frame is a keepalive."""
@@ -260,20 +247,3 @@ class PeerConnection:
         stats.bytes_sent += len(frame)
         stats.messages_sent += len(messages)
         return frame
-
-    def _push(self) -> bool:
-        """Send the queue directly if it is small and the writer is idle."""
-        if self._writer_waits is None or self.queued_bytes > _AT_ONCE_BYTES_MAX:
-            return False
-        try:
-            self._full = hand_over(self._websocket.send_bytes(self._next_frame()))
-        except (ConnectionError, aiohttp.ClientError):
-            return True  # the reader detects the close
-        return self._full is None  # else the writer waits for room
-
-    def _wake_writer(self) -> None:
-        waits = self._writer_waits
-        if waits is not None:
-            self._writer_waits = None
-            if not waits.done():
-                waits.set_result(None)

@@ -13,6 +13,9 @@ from dataclasses import dataclass
 
 import aiohttp
 
+from kvstore.base.channel import Channel
+from kvstore.base.framing import OFFER
+from kvstore.base.plain_channel import dialed_channel
 from kvstore.transport.frames import WEBSOCKET_BYTES_MAX
 from kvstore.transport.hello import HelloError, Identity, Purpose, greet_as_dialer, refuse
 from kvstore.transport.peer_dialer import PLAINTEXT, PeerDialer
@@ -35,7 +38,8 @@ class TlsFailed(ConnectionError):
 
 @dataclass(slots=True)
 class Dialed:
-    websocket: aiohttp.ClientWebSocketResponse
+    websocket: aiohttp.ClientWebSocketResponse  # Raft connections must use `channel` instead
+    channel: Channel
     hello: PeerHello
     sockets: list[socket.socket]
 
@@ -59,16 +63,8 @@ async def dial(
     """An authenticated connection to `node` at HOST:PORT. Raises HelloError, ConnectionError; the latter also when
     it takes longer than settings.hello_seconds_max."""
     sockets: list[socket.socket] = []
-
-    def make_socket(info: tuple[int, int, int, str, tuple[object, ...]]) -> socket.socket:
-        made = socket.socket(info[0], info[1], info[2])
-        sockets.append(made)
-        return made
-
-    connector = aiohttp.TCPConnector(limit=1, force_close=True, use_dns_cache=False, socket_factory=make_socket)
-    session = aiohttp.ClientSession(
-        connector=connector, cookie_jar=aiohttp.DummyCookieJar(), timeout=aiohttp.ClientTimeout(total=None)
-    )
+    responses: list[aiohttp.ClientResponse] = []
+    session = _recording_session(sockets, responses)
     websocket: aiohttp.ClientWebSocketResponse | None = None
     try:
         try:
@@ -76,16 +72,23 @@ async def dial(
                 websocket = await session.ws_connect(
                     dialer.url(address, PATHS[purpose]),
                     ssl=dialer.ssl,
+                    headers=OFFER if purpose is Purpose.RAFT and settings.plain_framing else None,
                     max_msg_size=WEBSOCKET_BYTES_MAX,
                     timeout=aiohttp.ClientWSTimeout(ws_close=settings.farewell_seconds_max),
                     heartbeat=heartbeat,
                 )
                 set_socket_options(websocket)
+                channel = dialed_channel(
+                    websocket,
+                    responses[-1],
+                    message_bytes_max=WEBSOCKET_BYTES_MAX,
+                    linger_seconds=settings.farewell_seconds_max,
+                )
                 try:
-                    hello = await greet_as_dialer(websocket, identity, secrets, node=node, purpose=purpose)
+                    hello = await greet_as_dialer(channel, identity, secrets, node=node, purpose=purpose)
                 except HelloError as error:
                     if not error.remote:
-                        await refuse(websocket, error.fault, error.text, seconds_max=settings.farewell_seconds_max)
+                        await refuse(channel, error.fault, error.text, seconds_max=settings.farewell_seconds_max)
                     raise
         except TimeoutError:
             raise ConnectionError(
@@ -95,15 +98,35 @@ async def dial(
             raise TlsFailed(f"TLS with {address} failed: {error.__cause__ or error}") from error
         except (aiohttp.ClientError, ValueError, OSError) as error:
             raise ConnectionError(f"{address}: {error}") from error
-        yield Dialed(websocket, hello, sockets)
+        yield Dialed(websocket, channel, hello, sockets)
     finally:
         _shut(sockets)
+        responses.clear()  # they refer to the session, which refers to this list
         try:
             if websocket is not None:
                 await websocket.close()  # without a socket, this only releases the connection
                 let_go(websocket)
         finally:  # also runs on a second cancellation
             await session.close()
+
+
+def _recording_session(sockets: list[socket.socket], responses: list[aiohttp.ClientResponse]) -> aiohttp.ClientSession:
+    """A session for one connection. It records what `ws_connect` does not expose."""
+
+    def make_socket(info: tuple[int, int, int, str, tuple[object, ...]]) -> socket.socket:
+        sockets.append(socket.socket(info[0], info[1], info[2]))
+        return sockets[-1]
+
+    async def record(request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
+        responses.append(await send(request))
+        return responses[-1]
+
+    return aiohttp.ClientSession(
+        connector=aiohttp.TCPConnector(limit=1, force_close=True, use_dns_cache=False, socket_factory=make_socket),
+        cookie_jar=aiohttp.DummyCookieJar(),
+        timeout=aiohttp.ClientTimeout(total=None),
+        middlewares=[record],
+    )
 
 
 def set_socket_options(websocket: aiohttp.ClientWebSocketResponse | aiohttp.web.WebSocketResponse) -> None:

@@ -28,6 +28,7 @@ import aiohttp
 import msgspec
 from aiohttp import WSMsgType, web
 
+from kvstore.base.channel import Channel, ChannelClosed, TextMessage, as_channel
 from kvstore.base.cluster_secrets import accepts_unsigned, signing_secret
 from kvstore.base.limits import PEER_PROTOCOL
 from kvstore.transport.protocol import PeerHello
@@ -194,26 +195,27 @@ def check_proof(proof: bytes, secrets: Sequence[bytes], role: bytes, dialer: byt
 
 
 async def greet_as_dialer(
-    socket: WebSocket, identity: Identity, secrets: Sequence[bytes], *, node: str, purpose: Purpose
+    socket: Channel | WebSocket, identity: Identity, secrets: Sequence[bytes], *, node: str, purpose: Purpose
 ) -> PeerHello:
     """Run the dialer's handshake with `node` ("" = any). Raises HelloError, ConnectionError.
 
     The caller sets the timeout, and calls `refuse` on HelloError.
     """
+    channel = as_channel(socket)
     mine = encode_greeting(_hello(identity, to_node=node), purpose, random_source.token_bytes(NONCE_BYTES))
-    await socket.send_bytes(mine)
-    theirs = await _receive(socket)
+    channel.send(mine)
+    theirs = await _receive(channel)
     hello, answered = decode_greeting(theirs)
     check_hello(hello, identity, expected=node)
     if answered is not purpose:
         raise HelloError(Fault.MALFORMED, "the greeting is for a different connection type")
-    await socket.send_bytes(prove(signing_secret(secrets), b"dialer", mine, theirs))
-    check_proof(await _receive(socket), secrets, b"listener", mine, theirs)
+    channel.send(prove(signing_secret(secrets), b"dialer", mine, theirs))
+    check_proof(await _receive(channel), secrets, b"listener", mine, theirs)
     return hello
 
 
 async def greet_as_listener(
-    socket: WebSocket,
+    socket: Channel | WebSocket,
     identity: Identity,
     secrets: Sequence[bytes],
     *,
@@ -224,38 +226,49 @@ async def greet_as_listener(
 
     Raises like `greet_as_dialer`.
     """
-    theirs = await _receive(socket)
+    channel = as_channel(socket)
+    theirs = await _receive(channel)
     hello, asked = decode_greeting(theirs)
     check_hello(hello, identity, expected="")
     if asked is not purpose:
         raise HelloError(Fault.MALFORMED, "the greeting is for a different connection type")
     mine = encode_greeting(_hello(identity, to_node=hello.node), purpose, random_source.token_bytes(NONCE_BYTES))
-    await socket.send_bytes(mine)
-    proof = await _receive(socket)
+    channel.send(mine)
+    proof = await _receive(channel)
     check_proof(proof, secrets, b"dialer", theirs, mine)
     admit(hello)
     # A dialer that proved nothing gets no proof to test guesses against.
-    await socket.send_bytes(prove(signing_secret(secrets), b"listener", theirs, mine) if proof else b"")
+    channel.send(prove(signing_secret(secrets), b"listener", theirs, mine) if proof else b"")
     return hello
 
 
-async def refuse(socket: WebSocket, fault: Fault, text: str, *, seconds_max: float) -> None:
+async def refuse(socket: Channel | WebSocket, fault: Fault, text: str, *, seconds_max: float) -> None:
     """Close with the fault's name for the peer to log, and wait a bounded time for its response."""
     reason = f"{fault.name}: {text}".encode()[:_REASON_BYTES_MAX].decode("utf-8", "ignore").encode()
     try:
         async with asyncio.timeout(seconds_max):
-            await socket.close(code=int(fault), message=reason)
-    except (TimeoutError, ConnectionError, aiohttp.ClientError):
-        pass  # the peer is gone or unresponsive; the caller aborts the connection anyway
+            await as_channel(socket).close(int(fault), reason)
+    except TimeoutError:
+        pass  # the peer is unresponsive; the caller aborts the connection anyway
 
 
 def fault_of(message: aiohttp.WSMessage) -> HelloError | None:
     """The error in a close frame, or None if its code is not a Fault."""
-    if message.type is not WSMsgType.CLOSE or message.data not in _FAULTS:
+    return _remote_fault(message.data, message.extra or "") if message.type is WSMsgType.CLOSE else None
+
+
+def fault_of_closed(closed: ChannelClosed) -> HelloError | None:
+    """The error that ended a channel, or None if it was simply lost."""
+    if isinstance(closed, TextMessage):
+        return HelloError(Fault.MALFORMED, "unexpected text message")
+    return _remote_fault(closed.code or 0, closed.reason)
+
+
+def _remote_fault(code: int, reason: str) -> HelloError | None:
+    if code not in _FAULTS:
         return None
-    fault = Fault(message.data)
-    text = (message.extra or "").removeprefix(f"{fault.name}: ")
-    return HelloError(fault, text, remote=True)
+    fault = Fault(code)
+    return HelloError(fault, reason.removeprefix(f"{fault.name}: "), remote=True)
 
 
 _FAULTS = frozenset(int(fault) for fault in Fault)
@@ -274,13 +287,9 @@ def _hello(identity: Identity, *, to_node: str) -> PeerHello:
     )
 
 
-async def _receive(socket: WebSocket) -> bytes:
-    message = await socket.receive()
-    if message.type is WSMsgType.BINARY:
-        data: bytes = message.data
-        return data
-    if (refusal := fault_of(message)) is not None:
-        raise refusal
-    if message.type is WSMsgType.TEXT:
-        raise HelloError(Fault.MALFORMED, "unexpected text message")
-    raise ConnectionResetError("the peer closed the connection during the handshake")
+async def _receive(channel: Channel) -> bytes:
+    try:
+        return await channel.receive()
+    except ChannelClosed as closed:
+        lost = "the peer closed the connection during the handshake"
+        raise fault_of_closed(closed) or ConnectionResetError(lost) from None

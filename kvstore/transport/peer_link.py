@@ -21,21 +21,21 @@ from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import Any
 
-import aiohttp
 from aiohttp import web
 
+from kvstore.base.channel import Channel, WebSocketChannel
 from kvstore.transport.backoff import Backoff
 from kvstore.transport.connection import LinkStats, PeerConnection
 from kvstore.transport.crash_detection import Reach, probe
 from kvstore.transport.dial import PATHS, Dialed, TlsFailed, dial, let_go, set_socket_options
 from kvstore.transport.frames import WEBSOCKET_BYTES_MAX
-from kvstore.transport.hello import Fault, HelloError, Identity, Purpose, WebSocket, greet_as_listener, refuse
+from kvstore.transport.hello import Fault, HelloError, Identity, Purpose, greet_as_listener, refuse
 from kvstore.transport.peer_dialer import PLAINTEXT, PeerDialer
 from kvstore.transport.protocol import GroupMessage, PeerHandler, PeerHello
 from kvstore.transport.quiet_log import QuietLog
 from kvstore.transport.settings import TransportSettings
 from kvstore.transport.snapshot_stream import SnapshotReceiver, SnapshotSender
-from kvstore.transport.upgrade import GONE_STATUS, upgrade
+from kvstore.transport.upgrade import GONE_STATUS, accept_channel, upgrade
 
 log = logging.getLogger(__name__)
 
@@ -280,7 +280,7 @@ class WebSocketTransport:
                 if peer.address != address or peer.connection is not None or self._closed:
                     return None
                 began = loop.time()
-                await self._carry(dialed.websocket, dialed.hello, dialed.cut)
+                await self._carry(dialed.channel, dialed.hello, dialed.cut)
                 return loop.time() - began
         except HelloError as error:
             self._log_refusal(error, f"node {peer.node[:8]} at {address}")
@@ -326,13 +326,17 @@ class WebSocketTransport:
             timeout=settings.farewell_seconds_max,
             heartbeat=settings.snapshot_heartbeat_seconds if purpose is Purpose.SNAPSHOT else None,
         )
-        if not await upgrade(websocket, request):
+        if purpose is Purpose.RAFT:
+            channel = await accept_channel(websocket, request, message_bytes_max=WEBSOCKET_BYTES_MAX)
+        else:
+            channel = WebSocketChannel(websocket) if await upgrade(websocket, request) else None
+        if channel is None:
             return web.Response(status=GONE_STATUS)
         try:
             set_socket_options(websocket)
-            hello = await self._greet(websocket, purpose, request)
+            hello = await self._greet(channel, purpose, request)
             if hello is not None and purpose is Purpose.RAFT:
-                await self._carry(websocket, hello, lambda: _abort(request))
+                await self._carry(channel, hello, lambda: _abort(request))
             elif hello is not None:
                 await self._snapshot_receiver.serve(websocket, hello.node, handler)
         except AssertionError as error:
@@ -342,9 +346,7 @@ class WebSocketTransport:
             let_go(websocket)
         return websocket
 
-    async def _greet(
-        self, websocket: web.WebSocketResponse, purpose: Purpose, request: web.Request
-    ) -> PeerHello | None:
+    async def _greet(self, channel: Channel, purpose: Purpose, request: web.Request) -> PeerHello | None:
         """Run an inbound handshake. Returns the peer's hello, or None if rejected."""
         assert self._identity is not None
         task = asyncio.current_task()
@@ -353,19 +355,19 @@ class WebSocketTransport:
         try:
             async with asyncio.timeout(self._settings.hello_seconds_max):
                 return await greet_as_listener(
-                    websocket, self._identity, self._secrets, purpose=purpose, admit=partial(self._admit, purpose)
+                    channel, self._identity, self._secrets, purpose=purpose, admit=partial(self._admit, purpose)
                 )
         except TimeoutError:
             refusal = HelloError(Fault.TOO_SLOW, "the handshake timed out")
         except HelloError as error:
             refusal = error
-        except (ConnectionError, aiohttp.ClientError):
+        except ConnectionError:
             return None
         finally:
             del self._greetings[task]
         self._log_refusal(refusal, f"a connection from {request.remote}")
         if not refusal.remote:
-            await refuse(websocket, refusal.fault, refusal.text, seconds_max=self._settings.farewell_seconds_max)
+            await refuse(channel, refusal.fault, refusal.text, seconds_max=self._settings.farewell_seconds_max)
         return None
 
     def _admit(self, purpose: Purpose, hello: PeerHello) -> None:
@@ -379,11 +381,11 @@ class WebSocketTransport:
         if stranger and len(self._peers) >= self._settings.peers_max:
             raise HelloError(Fault.BUSY, "too many peers")
 
-    async def _carry(self, websocket: WebSocket, hello: PeerHello, cut: Callable[[], None]) -> None:
+    async def _carry(self, channel: Channel, hello: PeerHello, cut: Callable[[], None]) -> None:
         """Make the connection active and run it until it closes."""
         assert self._handler is not None
         peer = self._peer(hello.node)
-        connection = PeerConnection(websocket, hello, cut, self._settings, peer.stats)
+        connection = PeerConnection(channel, hello, cut, self._settings, peer.stats)
         if peer.connection is not None:
             peer.connection.stop(Fault.REPLACED, "replaced by a new connection from the same node")
         peer.connection = connection

@@ -31,6 +31,7 @@ class TransportSettings:
     silent_beats_max: int = 16  # silent keepalive intervals before the connection is closed
     farewell_seconds_max: float = 0.5  # how long a close waits for the peer's answer
 
+    plain_framing: bool = True  # offer it on Raft connections
     queue_bytes_max: int = PEER_QUEUE_BYTES_MAX
     coalesce_bytes_max: int = 256 * KIB  # queued messages are joined up to this size; a larger single one goes alone
     removed_max: int = 1_024  # queued removal notices per peer; the replica retries if one is dropped

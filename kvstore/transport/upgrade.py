@@ -1,11 +1,16 @@
-"""Upgrades an incoming HTTP request to a WebSocket."""
+"""Upgrades an incoming HTTP request to a WebSocket, or to plain framing."""
 
 from __future__ import annotations
 
 from aiohttp import web
 
+from kvstore.base.channel import Channel, WebSocketChannel
+from kvstore.base.framing import FRAMING_HEADER, PLAIN, offered
+from kvstore.base.plain_channel import PlainChannel
+
 GONE_STATUS = 400
 """For the response that aiohttp requires even though the client is gone."""
+_LINGER_SECONDS = 0.25  # short, because an idle blocking client never responds to a close frame
 
 
 async def upgrade(websocket: web.WebSocketResponse, request: web.Request) -> bool:
@@ -15,3 +20,15 @@ async def upgrade(websocket: web.WebSocketResponse, request: web.Request) -> boo
     except ConnectionResetError:
         return False
     return True
+
+
+async def accept_channel(
+    websocket: web.WebSocketResponse, request: web.Request, *, message_bytes_max: int
+) -> Channel | None:
+    """Upgrade, to plain framing if offered, or return None. The handler must end the connection before it returns."""
+    if not offered(request.headers):
+        return WebSocketChannel(websocket) if await upgrade(websocket, request) else None
+    websocket.headers[FRAMING_HEADER] = PLAIN
+    if not await upgrade(websocket, request) or request.transport is None or request.transport.is_closing():
+        return None
+    return PlainChannel(request.transport, message_bytes_max=message_bytes_max, linger_seconds=_LINGER_SECONDS)

@@ -48,7 +48,7 @@ class Shown(WebSocketConnector):
 
 class ShownConnection(WebSocketConnection):
     def __init__(self, connection: WebSocketConnection, sent: list[Request]) -> None:
-        super().__init__(connection._socket)
+        super().__init__(connection.channel, connection.response)
         self._sent = sent
 
     def send_at_once(self, message: bytes) -> bool:

@@ -91,7 +91,7 @@ async def test_nodelay_is_set(pair: tuple[Node, Node]) -> None:
     for node, other in (pair, pair[::-1]):
         connection = node.transport._peers[other.node].connection
         assert connection is not None
-        raw = connection._websocket.get_extra_info("socket")
+        raw = connection._channel.get_extra_info("socket")
         assert raw.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY) == 1
 
 

@@ -1,7 +1,7 @@
-"""GET /v1/stream: drives a StreamSession over an aiohttp WebSocket.
+"""GET /v1/stream: drives a StreamSession over a channel.
 
-Each connection has a reader (the request handler) and a sender task, which block only on their own client. `_flush`
-sends an iteration's replies as one message. The sender task takes over for slow clients, pings and closing.
+The channel calls `_on_message`, and `_flush` sends an iteration's replies as one message. Replies for a slow client
+stay in the session, which pauses input when it holds too many.
 
 Invariant: a client that is silent for two heartbeats despite a ping is disconnected, unless the node itself has paused
            it. connection.Connection disconnects clients that stop reading.
@@ -10,23 +10,21 @@ Invariant: a client that is silent for two heartbeats despite a ping is disconne
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 from collections.abc import Callable, Mapping
-from functools import partial
 
-from aiohttp import WSMsgType, web
+from aiohttp import web
 
 from kvstore.api.identity import caller_of, watch_access
 from kvstore.api.refusal_pace import RefusalPace
 from kvstore.api.stream.session import CloseCode, StreamSession
-from kvstore.base.at_once import hand_over, room
+from kvstore.base.channel import Channel, ChannelClosed, TextMessage
 from kvstore.base.limits import Limits
 from kvstore.base.metrics import Metrics
 from kvstore.service.authenticator import ANONYMOUS, Caller
 from kvstore.service.protocol import DataService
 from kvstore.transport.dial import let_go
-from kvstore.transport.upgrade import GONE_STATUS, upgrade
+from kvstore.transport.upgrade import GONE_STATUS, accept_channel
 
 logger = logging.getLogger(__name__)
 
@@ -66,10 +64,11 @@ class StreamEndpoint:
         socket: web.WebSocketResponse = web.WebSocketResponse(
             timeout=CLOSE_SECONDS, autoping=False, compress=False, max_msg_size=self._limits.request_bytes_max
         )
-        if not await upgrade(socket, request):
+        channel = await accept_channel(socket, request, message_bytes_max=self._limits.request_bytes_max)
+        if channel is None:
             return web.Response(status=GONE_STATUS)
         connection = _Connection(
-            request, socket, self._refusals, self._heartbeat_seconds, self._service.after_iteration
+            request, channel, self._refusals, self._heartbeat_seconds, self._service.after_iteration
         )
         connection.session = self.session(connection.wake, caller_of(request))
         connection.session.peer = caller_of(request).peer
@@ -114,14 +113,14 @@ REFUSALS = web.AppKey("refusals", RefusalPace)
 
 
 class _Connection:
-    """One WebSocket and its session."""
+    """One channel and its session."""
 
     session: StreamSession
 
     def __init__(
         self,
         request: web.Request,
-        socket: web.WebSocketResponse,
+        channel: Channel,
         refusals: RefusalPace,
         heartbeat_seconds: float,
         after_iteration: Callable[[Callable[[], None]], None],
@@ -129,108 +128,110 @@ class _Connection:
         self._loop = asyncio.get_running_loop()
         self._after_iteration = after_iteration
         self._request = request
-        self._socket = socket
+        self._channel = channel
         self._refusals = refusals
         self._heartbeat_seconds = heartbeat_seconds
-        self._sender_waiter: asyncio.Future[None] | None = None
         self._flush_scheduled = False
-        self._full: asyncio.Future[None] | None = None  # resolves when the socket is writable again
-        self._reader_waiter: asyncio.Future[None] | None = None
-        self._heard = True  # since the last heartbeat
+        self._step_scheduled = False
         self._pinged = False  # and not heard since
-        self._ping_due = False
+        self._closer: asyncio.Task[None] | None = None
         self.finished: asyncio.Future[None] = self._loop.create_future()
 
-    def wake(self) -> None:
-        """Called by the session when it has output, can accept input again, or wants to close."""
-        if not self._flush_scheduled:
-            self._flush_scheduled = True
-            self._after_iteration(self._flush)
-        waiter = self._reader_waiter
-        if waiter is not None and not (self.session.paused and self.session.closing is None):
-            self._reader_waiter = None
-            if not waiter.done():
-                waiter.set_result(None)
-
-    def _run_and_flush(self, step: Callable[[], None]) -> None:
-        """Run `step` and send its synchronous replies, such as leader lease reads, as one message."""
-        if self._flush_scheduled:
-            step()
-            return
-        self._flush_scheduled = True
+    async def run(self) -> None:
+        self._heartbeat = self._loop.call_later(self._heartbeat_seconds, self._on_heartbeat)
+        self._channel.on_writable = self._flush
         try:
-            step()
-        finally:
-            self._flush()
-
-    def _flush(self) -> None:
-        self._flush_scheduled = False
-        waiter = self._sender_waiter
-        if waiter is None:
-            return  # the sender task is running and will pick up the output
-        session = self.session
-        while self._full is None and (message := session.take()) is not None:
             try:
-                self._full = hand_over(self._socket.send_bytes(message))
-            except ConnectionError:
-                return  # the reader handles the disconnect
-        if self._full is not None or self._ping_due or session.closing is not None:
-            self._sender_waiter = None
-            if not waiter.done():
-                waiter.set_result(None)
+                await self._channel.run(self._on_message)
+            except TextMessage:
+                self.session.fail(CloseCode.UNSUPPORTED, "the stream accepts only binary messages")
+                self._flush()
+            except ChannelClosed:
+                self.session.lost()
+            await (self._closer or self._channel.close())
+        except BaseException:
+            self.abort()
+            raise
+        finally:
+            self._heartbeat.cancel()
+            self._channel.on_writable = None
+            if self._closer is not None:
+                self._closer.cancel()
+            self.session.lost()
+            if not self.finished.done():
+                self.finished.set_result(None)
 
     def abort(self) -> None:
         transport = self._request.transport
         if transport is not None:
             transport.abort()
 
-    async def run(self) -> None:
-        sender = self._loop.create_task(self._send())
-        self._heartbeat = self._loop.call_later(self._heartbeat_seconds, self._on_heartbeat)
+    def wake(self) -> None:
+        """Called by the session when it has output, can accept input again, or wants to close."""
+        if not self._flush_scheduled:
+            self._flush_scheduled = True
+            self._after_iteration(self._flush)
+
+    def _on_message(self, message: bytes) -> None:
+        """Synchronous replies, such as leader lease reads, are sent immediately as one message."""
+        scheduled, self._flush_scheduled = self._flush_scheduled, True
+        self.session.receive(message)
+        if not scheduled:
+            self._flush()
+        self._after_input()
+
+    def _step(self) -> None:
+        """Dispatch the next part of a large message."""
+        self._step_scheduled = False
         try:
-            await self._read()
-        finally:
-            self._heartbeat.cancel()
-            if self.session.closing is None:  # the client disconnected, so discard pending output
-                self.session.lost()
-                sender.cancel()
-            with contextlib.suppress(ConnectionError, asyncio.CancelledError):
-                await sender
+            self.session.go_on()
+        except Exception:
             self.session.lost()
-            if not self.finished.done():
-                self.finished.set_result(None)
+            self.abort()
+            raise
+        finally:
+            self._after_input()
+            self._resume_input()
 
-    async def _read(self) -> None:
-        socket = self._socket
-        session = self.session
-        while True:
-            message = await socket.receive()
-            self._heard = True
-            if message.type is WSMsgType.BINARY:
-                self._run_and_flush(partial(session.receive, message.data))
-                await self._readable()
-                while session.has_more:
-                    await asyncio.sleep(0)
-                    self._run_and_flush(session.go_on)
-                    await self._readable()
-            elif message.type is WSMsgType.PING:
-                with contextlib.suppress(ConnectionError):
-                    await socket.pong(message.data)
-            elif message.type is WSMsgType.TEXT:
-                session.fail(CloseCode.UNSUPPORTED, "the stream accepts only binary messages")
-            elif message.type is not WSMsgType.PONG:
-                return  # closed, or an error for which aiohttp has sent the close code (1002, 1007, 1009)
-            if session.closing is not None:
-                return
-
-    async def _readable(self) -> None:
-        """Wait until the session accepts more input."""
+    def _after_input(self) -> None:
         session = self.session
         if session.overloaded and not session.peer:  # all tenants share a peer's stream; it paces its own clients
             self._throttle()
-        while session.paused and session.closing is None:
-            self._reader_waiter = self._loop.create_future()
-            await self._reader_waiter
+        if session.paused or session.has_more or session.closing is not None:
+            self._channel.pause()
+            self._resume_input()
+
+    def _resume_input(self) -> None:
+        """Continue if the session allows it. The channel stays paused until a large message is fully dispatched."""
+        session = self.session
+        if self._step_scheduled or session.paused or session.closing is not None:
+            return
+        if session.has_more:
+            self._step_scheduled = True
+            self._loop.call_soon(self._step)
+        else:
+            self._channel.resume()
+
+    def _flush(self) -> None:
+        self._flush_scheduled = False
+        channel, session = self._channel, self.session
+        while channel.writable and (message := session.take()) is not None:
+            channel.send(message)
+        if session.closing is not None:
+            if self._closer is None and not session.closed:
+                self._closer = self._loop.create_task(self._close(*session.closing))
+        elif channel.paused:
+            self._resume_input()
+
+    async def _close(self, code: CloseCode, reason: str) -> None:
+        """Send the remaining replies, and then the close frame."""
+        self._flush()
+        while not self._channel.writable:
+            await self._channel.wait_writable()
+            self._flush()
+        if code is not CloseCode.GOING_AWAY:
+            logger.info("stream from %s closed: %s", self._request.remote, reason)
+        await self._channel.close(code, reason.encode())
 
     def _throttle(self) -> None:
         """After an OVERLOADED reply, pause reading until the reserved slot."""
@@ -245,44 +246,14 @@ class _Connection:
         self.session.throttled = False
         self.wake()
 
-    async def _send(self) -> None:
-        try:
-            await self._send_until_closed()
-        except BaseException:
-            self.abort()  # the reader must not wait for a client that gets no answers
-            raise
-
-    async def _send_until_closed(self) -> None:
-        socket = self._socket
-        session = self.session
-        while True:
-            if self._full is not None:
-                await room(self._full)
-                self._full = None
-            message = session.take()
-            if message is not None:
-                await socket.send_bytes(message)
-            elif self._ping_due:
-                self._ping_due = False
-                await socket.ping()
-            elif session.closing is not None:
-                code, reason = session.closing
-                if code is not CloseCode.GOING_AWAY:
-                    logger.info("stream from %s closed: %s", self._request.remote, reason)
-                await socket.close(code=code, message=reason.encode())
-                return
-            else:
-                self._sender_waiter = self._loop.create_future()
-                await self._sender_waiter
-
     def _on_heartbeat(self) -> None:
         """Ping a silent client, or disconnect it if it ignored the previous ping."""
         self._heartbeat = self._loop.call_later(self._heartbeat_seconds, self._on_heartbeat)
-        if self._heard or self.session.paused or self._request.protocol.writing_paused:
-            self._heard = self._pinged = False
+        if self._channel.heard or self.session.paused or self._request.protocol.writing_paused:
+            self._channel.heard = self._pinged = False
         elif self._pinged:
             logger.info("stream from %s closed: ping timed out", self._request.remote)
             self.abort()
         else:
-            self._pinged = self._ping_due = True
-            self.wake()
+            self._pinged = True
+            self._channel.ping()
