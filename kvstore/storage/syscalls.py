@@ -55,6 +55,12 @@ def drop_cache(descriptor: int) -> None:
         os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
 
 
+def prefetch(descriptor: int, offset: int, size: int) -> None:
+    """Load part of a file into the page cache, where the platform supports it."""
+    if hasattr(os, "posix_fadvise"):
+        os.posix_fadvise(descriptor, offset, size, os.POSIX_FADV_WILLNEED)
+
+
 def allocate(descriptor: int, size: int) -> None:
     """Extend a file towards `size` with allocated blocks.
 

@@ -10,11 +10,11 @@ from pathlib import Path
 
 from kvstore.base.limits import KIB
 from kvstore.base.private_files import FILE_MODE
-from kvstore.storage.syscalls import drop_cache, sync_data, sync_path
+from kvstore.storage.syscalls import drop_cache, prefetch, sync_data, sync_path
 
 _PREFIX = "journal-"
 _PAGE_BYTES = 4 * KIB
-_ZEROS = bytes(_PAGE_BYTES)
+_PREFETCH_BYTES = 128 * KIB  # Linux's default readahead limit
 
 
 class FolderFiles:
@@ -47,19 +47,21 @@ class FolderFiles:
         return content
 
     def fill(self, segment: int, offset: int, size: int) -> None:
-        """Write zeros one page at a time.
+        """Extend the file with zeros, in few calls because each one waits for the GIL.
 
-        Larger writes, like readahead, make Linux use large folios, and each small write then dirties a whole folio.
+        A large write makes Linux cache large folios, and each small write then dirties a whole folio. So the last page
+        goes first, and the hole before it is cached as single pages, which takes no disk reads.
         """
-        for at in range(offset, offset + size, _PAGE_BYTES):
-            self.write(segment, at, _ZEROS)
+        hole = max(size - _PAGE_BYTES, 0)
+        self.write(segment, offset + hole, bytes(size - hole))
+        for at in range(offset, offset + hole, _PREFETCH_BYTES):
+            prefetch(self._descriptors[segment], at, _PREFETCH_BYTES)
+        self.write(segment, offset, bytes(hole))
 
     def write(self, segment: int, offset: int, data: bytes) -> None:
-        left = memoryview(data)
-        while left:
-            written = os.pwrite(self._descriptors[segment], left, offset)
-            left = left[written:]
-            offset += written
+        written = os.pwrite(self._descriptors[segment], data, offset)
+        while written < len(data):
+            written += os.pwrite(self._descriptors[segment], memoryview(data)[written:], offset + written)
 
     def truncate(self, segment: int, size: int) -> None:
         os.ftruncate(self._descriptors[segment], size)
