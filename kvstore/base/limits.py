@@ -70,7 +70,7 @@ STAMP_AHEAD_MS_MAX = 5_000  # how far in the future a mutation may have been iss
 
 LOG_KEEP_BYTES = 64 * MIB  # log retained before the flushed index for slow followers, per replica
 COMMIT_LAG_ENTRIES_MAX = 64  # entries between commit-index-only writes, which are costly with many shards
-LOG_CACHE_BYTES = 16 * MIB  # recent entries in memory, per replica
+LOG_CACHE_BYTES = 16 * MIB  # recent entries in memory, divided among the replicas that are being written
 JOURNAL_STORE_BYTES = 8 * MIB  # journal size that triggers a transfer to LMDB
 JOURNAL_BYTES_MAX = 64 * MIB  # journal data not yet in LMDB; further writes wait
 SNAPSHOT_CHUNK_BYTES = 256 * KIB

@@ -19,9 +19,13 @@ Invariant: data keys sort by full key, and entries by index.
 from __future__ import annotations
 
 import struct
+from collections.abc import Iterator
 from enum import IntEnum
+from itertools import repeat
 
 _LOG_KEY = struct.Struct(">QBQ")
+LOG_KEY_FORMAT = _LOG_KEY.format
+LOG_KEY_BYTES = _LOG_KEY.size
 _U64 = struct.Struct(">Q")
 
 NODE = 0
@@ -40,6 +44,11 @@ class LogKind(IntEnum):
 
 def log_key(group: int, kind: LogKind, index: int = 0) -> bytes:
     return _LOG_KEY.pack(group, kind, index)
+
+
+def entry_keys(group: int, low: int, high: int) -> Iterator[bytes]:
+    """The keys of the entries [low, high)."""
+    return map(_LOG_KEY.pack, repeat(group), repeat(LogKind.ENTRY), range(low, high))
 
 
 def parse_log_key(key: bytes | memoryview) -> tuple[int, int, int]:

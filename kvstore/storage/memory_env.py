@@ -9,7 +9,7 @@ Invariant: at most one write transaction is open. It sees its own writes, and ab
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from types import TracebackType
 from typing import Any
 
@@ -188,6 +188,11 @@ class MemoryCursor:
 
     def prev(self) -> bool:
         return self._at(self._position() - 1)
+
+    def putmulti(self, items: Iterable[tuple[bytes, bytes]]) -> None:
+        for key, value in items:
+            self._txn.put(key, value)
+            self._key = key
 
     def delete(self) -> bool:
         """Moves on to the next key, as LMDB does."""

@@ -75,8 +75,7 @@ class ReplicaIdentity(msgspec.Struct, array_like=True, frozen=True):
     absorbed_at: int = 0
 
 
-@dataclass(slots=True)
-class LogWrite:
+class LogWrite(msgspec.Struct, gc=False):
     """One group's changes to persist, applied in field order."""
 
     group: int

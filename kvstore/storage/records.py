@@ -20,6 +20,7 @@ from zlib import crc32
 import msgspec
 
 from kvstore.base.errors import DamagedRecord
+from kvstore.storage.keys import LOG_KEY_BYTES, LOG_KEY_FORMAT, LogKind
 from kvstore.storage.planes import without_plane
 from kvstore.storage.protocol import Record, ReplicaIdentity, ShardImage
 from raft.types import Entry, EntryKind, HardState
@@ -34,7 +35,10 @@ _DATA_BYTES_MIN = _DATA_HEAD_BYTES + CRC_BYTES
 _KINDS = tuple(EntryKind)
 assert all(kind == position for position, kind in enumerate(_KINDS))
 
-_pack_entry = _ENTRY_HEAD.pack
+_ENTRY = int(LogKind.ENTRY)
+
+_pack_key_and_entry = struct.Struct(LOG_KEY_FORMAT + _ENTRY_HEAD.format[1:]).pack
+_pack_crc = struct.Struct("<I").pack
 _unpack_entry = _ENTRY_HEAD.unpack_from
 _pack_data = _DATA_HEAD.pack
 _unpack_data = _DATA_HEAD.unpack_from
@@ -61,11 +65,10 @@ def check(key: bytes, record: bytes | memoryview) -> None:
         raise DamagedRecord(f"the record {key!r} ({len(record)} bytes) does not match its checksum")
 
 
-def encode_entry(key: bytes, entry: Entry) -> bytes:
-    head = _pack_entry(entry.term, entry.kind)
+def encode_entry(group: int, entry: Entry) -> bytes:
+    prefix = _pack_key_and_entry(group, _ENTRY, entry.index, entry.term, entry.kind)
     data = entry.data
-    total = crc32(data, crc32(head, crc32(key)))
-    return b"".join((head, data, total.to_bytes(CRC_BYTES, "little")))
+    return b"".join((prefix[LOG_KEY_BYTES:], data, _pack_crc(crc32(data, crc32(prefix)))))
 
 
 def decode_entry(key: bytes, record: bytes | memoryview, index: int) -> Entry:

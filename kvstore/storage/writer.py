@@ -148,25 +148,19 @@ class WriterThread(Generic[Job]):
 
     def _step(self) -> bool:
         """Commit one batch. Returns False when the thread should exit."""
-        batch, ending = self._take()
-        if batch:
-            begun = time.perf_counter()
-            self._commit([job for job, _ in batch])
-            self._notify(self._finish, time.perf_counter() - begun, [done for _, done in batch])
-        return not ending
-
-    def _take(self) -> tuple[list[tuple[Job, Done]], bool]:
-        """Wait for work. Returns all queued jobs and whether `close` was called."""
-        queue = self._queue
+        jobs, dones = [], []
         item = self._first()
-        batch = []
-        try:
-            while item is not None:
-                batch.append(item)
-                item = queue.get_nowait()
-        except Empty:
-            return batch, False
-        return batch, True
+        while item is not None:
+            jobs.append(item[0])
+            dones.append(item[1])
+            if self._queue.empty():
+                break
+            item = self._queue.get()
+        if jobs:
+            begun = time.perf_counter()
+            self._commit(jobs)
+            self._notify(self._finish, time.perf_counter() - begun, dones)
+        return item is not None
 
     def _first(self) -> tuple[Job, Done] | None:
         """Wait for the next job, doing idle work meanwhile."""

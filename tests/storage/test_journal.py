@@ -36,7 +36,10 @@ STAMP = b"s" * STAMP_BYTES
 def write(number: int, *, size: int = 50, count: int = 1) -> GroupWrite:
     """Of group 1 and 2 in turn; its vote is `number`, so that it can be told from all others."""
     new = tuple(Entry(number, number * 100 + at, EntryKind.NORMAL, b"%d" % number + bytes(size)) for at in range(count))
-    return GroupWrite(WriteHead(1 + number % 2, hard_state=(number, 1, 0), first=number * 100), new)
+    group = 1 + number % 2
+    encoded = tuple(records.encode_entry(group, entry) for entry in new)
+    head = WriteHead(group, hard_state=(number, 1, 0), first=number * 100, sizes=tuple(map(len, encoded)))
+    return GroupWrite(head, encoded)
 
 
 def votes(found: list[Found]) -> list[int]:

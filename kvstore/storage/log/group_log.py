@@ -12,12 +12,13 @@ Updated by `log.store`; read by the Raft core through LogReader.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections import deque
 from collections.abc import Sequence
 from typing import Protocol
 
-from kvstore.base.limits import KIB, LOG_CACHE_BYTES
+from kvstore.base.limits import KIB
+from kvstore.storage.log.writes import GroupWrite, Sweep, WriteHead
 from kvstore.storage.protocol import LogWrite, ReplicaIdentity
+from kvstore.storage.records import encode_entry
 from raft.errors import LogCompacted, LogUnavailable
 from raft.types import ConfState, Entry, HardState, SnapshotMeta
 
@@ -38,23 +39,23 @@ class EntryReader(Protocol):
 class GroupLogView:
     """Implements `protocol.GroupLog`. Only the store changes it."""
 
-    def __init__(self, group: int, reader: EntryReader, *, cache_bytes_max: int = LOG_CACHE_BYTES) -> None:
+    def __init__(self, group: int, reader: EntryReader) -> None:
         self.group = group
         self.identity = ReplicaIdentity(0)
         self.conf_state = ConfState()
         self.hard_state = HardState()
         self._snapshot: SnapshotMeta | None = None
         self._reader = reader
-        self._cache_bytes_max = cache_bytes_max
         self._start = 0  # index of the last compacted entry
         self._start_term = 0
         self._last = 0
         self._last_term = 0
         self._cache: dict[int, Entry] = {}  # recent entries by index; a list would be traversed by the GC
         self._cache_bytes = 0
-        self._unstored: deque[int] = deque()  # lowest index affected by each write not yet in LMDB
+        self._unstored: list[int] = []  # lowest index affected by each write not yet in LMDB
         # (index, cumulative bytes), sampled every _MARK_BYTES. _base is the cumulative size at _start.
         self._marks: list[tuple[int, int]] = []
+        self._mark_due = 0  # the cumulative size at which to take the next sample
         self._total = 0
         self._base = 0
 
@@ -84,6 +85,8 @@ class GroupLogView:
         return self._reader.read_term(self.group, index)
 
     def entries(self, *, low: int, high: int, bytes_max: int) -> Sequence[Entry]:
+        if high == low + 1 and (entry := self._cache.get(low)) is not None:
+            return [entry]
         if low <= self._start:
             raise LogCompacted(f"group {self.group}: entry {low} is compacted, the log begins at {self._start + 1}")
         if high > self._last + 1:
@@ -140,88 +143,102 @@ class GroupLogView:
         self._cache.clear()
         self._cache_bytes = 0
         self._marks.clear()
-        self._total = self._base = 0
+        self._total = self._base = self._mark_due = 0
 
     def load_entry(self, *, index: int, term: int, data_bytes: int) -> None:
         """Register an entry found on disk. Call in index order."""
         assert index == self._last + 1
-        self._count(index, data_bytes)
+        self._total += data_bytes + ENTRY_OVERHEAD_BYTES
+        if self._total >= self._mark_due:
+            self._mark(index)
         self._last = index
         self._last_term = term
 
-    def apply(self, write: LogWrite) -> tuple[int, int]:
-        """Make a write visible, and return the range [low, high) of entries that it truncates or resets.
-
-        Entries at or below the old or new log start are excluded; a sweep deletes them later.
-        """
-        last_before = self._last
-        touched = self._last + 1
-        stale = (0, 0)
+    def apply(self, write: LogWrite) -> GroupWrite:
+        """Make a write visible, and return what the journal and LMDB must store for it."""
+        start, last = self._start, self._last
+        touched = last + 1
+        head = WriteHead(self.group)
+        records: tuple[bytes, ...] = ()
         if write.identity is not None:
-            self.identity = write.identity
+            self.identity = head.identity = write.identity
         if write.reset is not None:
             index, term = write.reset
             assert (index == 0) == (term == 0), f"group {self.group}: no entry {index} has term {term}"
-            stale = (max(index, self._start) + 1, last_before + 1)
             self.load(start=index, start_term=term)
             touched = 0
         if write.entries:
-            touched = min(touched, write.entries[0].index)
-            self._append(write.entries)
-            stale = (max(self._last + 1, stale[0]), last_before + 1)
-        if write.hard_state is not None:
-            commit, known = write.hard_state.commit, self.hard_state.commit
-            self.hard_state = write.hard_state
+            records = self._append(write.entries, head)
+            if head.first < touched:
+                touched = head.first
+        if self._last < last:  # entries up to the old start are left to their sweep
+            head.stale = (max(self._last, start) + 1, last + 1)
+        state = write.hard_state
+        if state is not None:
             # A log that was reset after losing records keeps its earlier commit index.
-            assert commit <= max(self._last, known), (
-                f"group {self.group}: commit {commit} is past the last index {self._last}"
+            assert state.commit <= self._last or state.commit <= self.hard_state.commit, (
+                f"group {self.group}: commit {state.commit} is past the last index {self._last}"
             )
+            self.hard_state = state
+            head.hard_state = (state.term, state.vote, state.commit)
         if write.compact_to > self._start:
             self._compact(write.compact_to)
         if write.destroy:
-            self.hard_state = HardState()
-            self.conf_state = ConfState()
-            self._snapshot = None
-            self.load(start=0, start_term=0)
+            self._destroy()
             touched = 0
-            stale = (0, 0)
+            head.destroy, head.start, head.stale = True, (last, 0), (0, 0)
+            head.sweep = Sweep(start + 1, last + 1, then_start=True)
+        elif self._start != start or write.reset is not None:
+            head.start = (self._start, self._start_term)
+            if start < min(self._start, last):
+                head.sweep = Sweep(start + 1, min(self._start, last) + 1, then_start=False)
         self._unstored.append(touched)
-        return stale
+        return GroupWrite(head, records)
 
-    def stored(self, count: int) -> None:
-        """The oldest `count` writes of `apply` are in LMDB now."""
-        for _ in range(count):
-            self._unstored.popleft()
-        if self._cache_bytes > self._cache_bytes_max:
-            self._trim()
+    def stored(self, count: int, *, cache_bytes_max: int) -> None:
+        """The oldest `count` writes of `apply` are in LMDB now. Shrink the cache, evicting only what LMDB has."""
+        del self._unstored[:count]
+        size, evict = self._cache_bytes, self._cache.pop
+        for index in range(self._cache_first, min([self._last + 1, *self._unstored])):
+            if size <= cache_bytes_max:
+                break
+            size -= len(evict(index).data) + ENTRY_OVERHEAD_BYTES
+        self._cache_bytes = size
 
-    def _append(self, entries: Sequence[Entry]) -> None:
-        first = entries[0].index
-        assert first > self._start, (
-            f"group {self.group}: entry {first} is in the compacted prefix (up to {self._start})"
-        )
-        assert first <= self._last + 1, f"group {self.group}: entry {first} would leave a gap after {self._last}"
-        if first <= self._last:
-            self._truncate(first)
-        cache = self._cache
-        index = first
+    def _append(self, entries: Sequence[Entry], head: WriteHead) -> tuple[bytes, ...]:
+        """Cache the entries, describe them in `head` and return their records."""
+        index = head.first = entries[0].index
+        if index != self._last + 1:
+            self._truncate(index)
+        newest = entries[-1]
+        self._last, self._last_term = newest.index, newest.term
+        records, sizes = [], []
         for entry in entries:
             assert entry.index == index
+            self._cache[entry.index] = entry
+            size = len(entry.data) + ENTRY_OVERHEAD_BYTES
+            self._cache_bytes += size
+            self._total += size
+            if self._total >= self._mark_due:
+                self._mark(index)
+            record = encode_entry(self.group, entry)
+            records.append(record)
+            sizes.append(len(record))
             index += 1
-            size = len(entry.data)
-            self._cache_bytes += size + ENTRY_OVERHEAD_BYTES
-            self._count(entry.index, size)
-            cache[entry.index] = entry
-        self._last = entries[-1].index
-        self._last_term = entries[-1].term
+        head.sizes = tuple(sizes)
+        return tuple(records)
 
     def _truncate(self, first: int) -> None:
         """Drop entries from `first` on. The caller appends next, which sets the last term."""
+        assert first > self._start, (
+            f"group {self.group}: entry {first} is in the compacted prefix (up to {self._start})"
+        )
+        assert first <= self._last, f"group {self.group}: entry {first} would leave a gap after {self._last}"
         cache_first = self._cache_first
-        for index in range(max(first, cache_first), self._last + 1):
-            self._total -= self._evict(index)
+        self._total -= self._evict(max(first, cache_first), self._last + 1)
         while self._marks and self._marks[-1][0] >= first:
             self._marks.pop()
+        self._mark_due = self._marks[-1][1] + _MARK_BYTES if self._marks else 0
         if first < cache_first:
             self._total = self._marks[-1][1] if self._marks else self._base
         self._last = first - 1
@@ -230,28 +247,26 @@ class GroupLogView:
         assert index <= self._last, f"group {self.group}: compaction to {index} is past the last index {self._last}"
         self._start_term = self.term(index)
         self._base += self.bytes_behind(index)
-        for old in range(self._cache_first, index + 1):
-            self._evict(old)
+        self._evict(self._cache_first, index + 1)
         self._start = index
         del self._marks[: bisect_right(self._marks, index, key=lambda mark: mark[0])]
+        if not self._marks:
+            self._mark_due = 0
         if self._start == self._last:
             self._base = self._total
 
-    def _count(self, index: int, data_bytes: int) -> None:
-        self._total += data_bytes + ENTRY_OVERHEAD_BYTES
-        if not self._marks or self._total - self._marks[-1][1] >= _MARK_BYTES:
-            self._marks.append((index, self._total))
+    def _destroy(self) -> None:
+        self.hard_state = HardState()
+        self.conf_state = ConfState()
+        self._snapshot = None
+        self.load(start=0, start_term=0)
 
-    def _trim(self) -> None:
-        """Shrink the cache to its limit, evicting only entries that are in LMDB."""
-        limit = min(self._unstored, default=self._last + 1)
-        for index in range(self._cache_first, min(limit, self._last + 1)):
-            if self._cache_bytes <= self._cache_bytes_max:
-                break
-            self._evict(index)
+    def _mark(self, index: int) -> None:
+        self._marks.append((index, self._total))
+        self._mark_due = self._total + _MARK_BYTES
 
-    def _evict(self, index: int) -> int:
-        """Evict an entry and return its size."""
-        size = len(self._cache.pop(index).data) + ENTRY_OVERHEAD_BYTES
+    def _evict(self, low: int, high: int) -> int:
+        """Evict the entries [low, high) and return their size."""
+        size = sum(len(self._cache.pop(index).data) + ENTRY_OVERHEAD_BYTES for index in range(low, high))
         self._cache_bytes -= size
         return size

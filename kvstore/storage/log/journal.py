@@ -48,6 +48,9 @@ _TAG = struct.Struct("<4sI")
 _SEGMENT = struct.Struct("<4sIQI32s")
 _RECORD = struct.Struct("<4sIQQII")
 _MARK = struct.Struct("<4sIQQ")
+_RECORD_BODY = struct.Struct("<QQII")  # what follows the tag and the crc
+_MARK_BODY = struct.Struct("<QQ")
+_MARK_PADDING = bytes(BLOCK_BYTES - _MARK.size)  # the kernel need not read a block that is written whole
 _SEGMENT_TAG, _RECORD_TAG, _MARK_TAG = b"KVJS", b"KVJR", b"KVJM"
 
 _encode_heads = msgspec.msgpack.Encoder().encode
@@ -119,29 +122,26 @@ class Journal:
 
     def append(self, writes: Sequence[GroupWrite]) -> int:
         """Durably append a record and return its size on disk. After an OSError, do not append again."""
+        head_list: list[WriteHead] = []
+        entry_list: list[bytes] = []
         for write in writes:
-            write.make_records()
-        heads = _encode_heads([write.head for write in writes])
-        entries = b"".join([record for write in writes for record in write.records])
+            head_list.append(write.head)
+            entry_list += write.records
+        heads, entries = _encode_heads(head_list), b"".join(entry_list)
         number = self._number + 1
-        body = _RECORD.pack(_RECORD_TAG, 0, self._epoch, number, len(heads), len(entries))[_TAG.size :]
-        tag = _TAG.pack(_RECORD_TAG, crc32(heads, crc32(body, self._seed)))
-        size = _RECORD.size + len(heads) + len(entries)
-        padding = -size % BLOCK_BYTES
-        self._make_room(size + padding)
-        self._files.write(self._segment, self._offset, b"".join((tag, body, heads, entries, bytes(padding))))
+        body = _RECORD_BODY.pack(self._epoch, number, len(heads), len(entries)) + heads
+        tag = _TAG.pack(_RECORD_TAG, crc32(body, self._seed))
+        padding = -(len(tag) + len(body) + len(entries)) % BLOCK_BYTES
+        record = b"".join((tag, body, entries, bytes(padding)))
+        body = _MARK_BODY.pack(self._epoch, number)
+        mark = _TAG.pack(_MARK_TAG, crc32(body, self._seed)) + body + _MARK_PADDING
+        self._make_room(len(record))
+        self._files.write(self._segment, self._offset, record)
         self._files.sync(self._segment)
         self._number = self._last[self._segment] = number
-        self._offset += size + padding
-        self._mark()
-        return size + padding
-
-    def _mark(self) -> None:
-        """Mark the last record durable. The mark is not synced, and the next record overwrites it."""
-        body = _MARK.pack(_MARK_TAG, 0, self._epoch, self._number)[_TAG.size :]
-        mark = _TAG.pack(_MARK_TAG, crc32(body, self._seed)) + body
-        # Write a whole block so that the kernel need not read it first.
-        self._files.write(self._segment, self._offset, mark.ljust(BLOCK_BYTES, b"\0"))
+        self._offset += len(record)
+        self._files.write(self._segment, self._offset, mark)  # not synced; the next record overwrites it
+        return len(record)
 
     def _make_room(self, size: int) -> None:
         """Ensure space for a record and its mark."""

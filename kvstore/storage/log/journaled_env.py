@@ -147,8 +147,8 @@ class JournaledEnv:
             if isinstance(error, lmdb.Error | DamagedRecord):
                 raise load_failure(where, error) from error
             raise
-        self._writer = writers.journal(self._append, self._fail)
-        self._storer = writers.store(self._store, self._fail, self._idle)
+        self._writer = writers.journal(self._append, self.fail)
+        self._storer = writers.store(self._store, self.fail, self._idle)
 
     # -- the loop
 
@@ -224,8 +224,8 @@ class JournaledEnv:
         """After `close`: whether LMDB has everything."""
         return self._closed and not (self._writer.failed or self._storer.failed)
 
-    def _fail(self, error: BaseException) -> None:
-        """Report the failure of either thread once, and stop acknowledging writes."""
+    def fail(self, error: BaseException) -> None:
+        """Report the first failure, and stop acknowledging writes."""
         if not self._failed:
             self._failed = True
             self._on_fatal(error)
@@ -292,7 +292,9 @@ class JournaledEnv:
 
     def _append(self, batch: Sequence[_Submission]) -> None:
         """On the journal thread: make the batch durable."""
-        writes = list(chain.from_iterable(submission.writes for submission in batch))
+        writes: list[GroupWrite] = []
+        for submission in batch:
+            writes += submission.writes
         if writes:
             try:
                 batch[0].journal_bytes = self._journal.append(writes)

@@ -10,9 +10,10 @@ The node opens the store; the host submits writes.
 from __future__ import annotations
 
 import asyncio
+import struct
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any
@@ -33,15 +34,7 @@ from kvstore.storage.log.group_log import GroupLogView
 from kvstore.storage.log.journal import SEGMENT_BYTES, JournalFiles
 from kvstore.storage.log.journal_files import FolderFiles
 from kvstore.storage.log.journaled_env import JournaledEnv, Writers, WriterThreads
-from kvstore.storage.log.writes import (
-    GroupWrite,
-    Sweep,
-    WriteHead,
-    garbage_of,
-    group_numbers,
-    is_destroyed,
-    iterate_entries,
-)
+from kvstore.storage.log.writes import GroupWrite, garbage_of, group_numbers, is_destroyed, iterate_entries
 from kvstore.storage.pace import Pace, Pacer
 from kvstore.storage.protocol import Done, LogWrite, NodeIdentity, OnFatal, ReplicaIdentity, nobody_waits
 from kvstore.storage.writer import OnCommit
@@ -121,7 +114,7 @@ class EnvLogStore(ABC):
         view = self._views.get(group)
         if view is not None:
             return view
-        view = GroupLogView(group, self, cache_bytes_max=self._cache_bytes_max)
+        view = GroupLogView(group, self)
         view.identity = self._identities.get(group, view.identity)
         with self._env.begin(buffers=True) as txn:
             start, start_term = self._load_fixed(txn, view)
@@ -140,7 +133,7 @@ class EnvLogStore(ABC):
         if damaged_at or last_found > view.last_index():
             self._drop_tail(view, last_found, damaged_at)
         if garbage is not None:
-            write = self._prepare(view, LogWrite(group))
+            write = view.apply(LogWrite(group))
             write.head.sweep = garbage
             self.journaled.submit((write,), nobody_waits)
         return view
@@ -184,7 +177,8 @@ class EnvLogStore(ABC):
         identity = None
         if damaged_at:
             identity = msgspec.structs.replace(view.identity, damaged_at=max(view.identity.damaged_at, damaged_at))
-        write = self._prepare(view, LogWrite(view.group, identity=identity))
+        write = view.apply(LogWrite(view.group, identity=identity))
+        self._identities[view.group] = view.identity
         write.head.stale = (view.last_index() + 1, last_found + 1)
         self.journaled.submit((write,), nobody_waits)
 
@@ -195,37 +189,20 @@ class EnvLogStore(ABC):
         size = 0
         for write in writes:
             view = self._views.get(write.group) or self.open_group(write.group, verify_from=0)
-            prepared.append(self._prepare(view, write))
+            try:
+                prepared.append(view.apply(write))
+            except (TypeError, struct.error, MemoryError) as error:  # the view has an entry that cannot be encoded
+                self.journaled.fail(error)
+                return
+            self._identities[write.group] = view.identity
             for entry in write.entries:
                 size += len(entry.data)
         self.journaled.submit(tuple(prepared), done, entry_bytes=size)
 
-    def _prepare(self, view: GroupLogView, write: LogWrite) -> GroupWrite:
-        first, last = view.first_index(), view.last_index()
-        head = WriteHead(write.group, identity=write.identity, destroy=write.destroy)
-        head.stale = view.apply(write)
-        if write.identity is not None:
-            self._identities[write.group] = write.identity
-        elif write.group not in self._identities:
-            self._identities[write.group] = view.identity
-        if write.destroy:
-            head.start = (last, 0)
-            head.sweep = Sweep(first, last + 1, then_start=True)
-        elif view.first_index() != first or write.reset is not None:
-            start = view.first_index() - 1
-            head.start = (start, view.term(start))
-            if first <= min(start, last):
-                head.sweep = Sweep(first, min(start, last) + 1, then_start=False)
-        if write.hard_state is not None:
-            state = write.hard_state
-            head.hard_state = (state.term, state.vote, state.commit)
-        if write.entries:
-            head.first = write.entries[0].index
-        return GroupWrite(head, tuple(write.entries))
-
-    def _stored(self, writes: list[GroupWrite]) -> None:
-        for group, count in Counter(write.head.group for write in writes).items():
-            self._views[group].stored(count)
+    def _stored(self, writes: Iterable[GroupWrite]) -> None:
+        counts = Counter([write.head.group for write in writes])
+        for group, count in counts.items():
+            self._views[group].stored(count, cache_bytes_max=self._cache_bytes_max // len(counts))
 
     @property
     def queued_bytes(self) -> int:

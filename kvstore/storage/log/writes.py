@@ -8,16 +8,17 @@ Called by: journaled_env.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
+from itertools import islice
 from typing import TypeVar
 
 import lmdb
 import msgspec
 
 from kvstore.storage import records
-from kvstore.storage.keys import NODE, LogKind, log_key, parse_log_key
+from kvstore.storage.keys import NODE, LogKind, entry_keys, log_key, parse_log_key
 from kvstore.storage.protocol import ReplicaIdentity
-from raft.types import Entry
 
 STEP_PUTS = 16  # puts between pacer checkpoints
 
@@ -52,19 +53,13 @@ class WriteHead(msgspec.Struct, array_like=True, gc=False):
 
 
 class GroupWrite(msgspec.Struct, gc=False):
-    """A write and its entry records, which the journal thread encodes.
+    """A write and its entry records.
 
     Thousands can be waiting for LMDB, so it uses tuples, which the garbage collector stops tracking.
     """
 
     head: WriteHead
-    entries: tuple[Entry, ...] = ()
     records: tuple[bytes, ...] = ()
-
-    def make_records(self) -> None:
-        group, encode = self.head.group, records.encode_entry
-        self.records = tuple([encode(log_key(group, LogKind.ENTRY, entry.index), entry) for entry in self.entries])
-        self.head.sizes = tuple([len(record) for record in self.records])
 
 
 def apply_all(
@@ -74,15 +69,40 @@ def apply_all(
     checkpoint: Callable[[], None],
 ) -> int:
     """Apply encoded writes, update `sweeps`, and return the number of entries written."""
-    count = 0
+    by_group: defaultdict[int, list[GroupWrite]] = defaultdict(list)
     for write in writes:
-        _apply(txn, write, sweeps, checkpoint)
-        count += len(write.records)
-        sweep = write.head.sweep
-        if sweep is not None:
-            sweeps[write.head.group] = sweep.joined(sweeps.get(write.head.group))
-        checkpoint()
+        by_group[write.head.group].append(write)
+    count = 0
+    for group, own in by_group.items():
+        for write in _merge_appends(group, own):
+            _apply(txn, write, sweeps, checkpoint)
+            count += len(write.records)
+            if write.head.sweep is not None:
+                sweeps[group] = write.head.sweep.joined(sweeps.get(group))
+            checkpoint()
     return count
+
+
+def _merge_appends(group: int, writes: Iterable[GroupWrite]) -> Iterator[GroupWrite]:
+    """Merge each run of writes that only append entries or set the hard state.
+
+    The writes themselves stay unchanged, because a transaction is repeated when the map is full.
+    """
+    run = WriteHead(group)
+    appended: list[bytes] = []
+    for write in writes:
+        head = write.head
+        if not appended:
+            run.first = head.first
+        plain = not (head.identity or head.start or head.sweep or head.destroy) and head.stale[0] >= head.stale[1]
+        if plain and (head.first == run.first + len(appended) or not write.records):
+            appended += write.records
+            run.hard_state = head.hard_state or run.hard_state
+        else:
+            yield GroupWrite(run, tuple(appended))
+            yield write
+            run, appended = WriteHead(group), []
+    yield GroupWrite(run, tuple(appended))
 
 
 def _apply(
@@ -91,39 +111,50 @@ def _apply(
     head = write.head
     group = head.group
     pending = sweeps.get(group)
-    if pending is not None and _must_finish(pending, head):
-        finish_sweep(txn, group, sweeps)
+    if pending is not None and _must_finish(pending, write):
+        _finish_sweep(txn, group, sweeps, checkpoint)
     if head.identity is not None:
         key = log_key(group, LogKind.REPLICA_IDENTITY)
         txn.put(key, records.encode_struct(key, head.identity))
-    for index in range(*head.stale):
-        txn.delete(log_key(group, LogKind.ENTRY, index))
+    _delete_entries(txn, group, *head.stale, checkpoint)
     if head.start is not None:
         key = log_key(group, LogKind.START)
         txn.put(key, records.encode_struct(key, head.start))
     if head.destroy:
         txn.delete(log_key(group, LogKind.HARD_STATE))
         return
-    for index, record in enumerate(write.records, head.first):
-        txn.put(log_key(group, LogKind.ENTRY, index), record)
-        if not index % STEP_PUTS:
-            checkpoint()
+    cursor = txn.cursor()
+    pairs = zip(entry_keys(group, head.first, head.first + len(write.records)), write.records, strict=True)
+    for _ in range(0, len(write.records), STEP_PUTS):
+        cursor.putmulti(islice(pairs, STEP_PUTS))
+        checkpoint()
     if head.hard_state is not None:
         key = log_key(group, LogKind.HARD_STATE)
         txn.put(key, records.encode_struct(key, head.hard_state))
 
 
-def _must_finish(pending: Sweep, head: WriteHead) -> bool:
+def _must_finish(pending: Sweep, write: GroupWrite) -> bool:
     """Whether the write could make the log begin inside the pending sweep."""
+    head = write.head
     if pending.then_start:
-        return head.start is not None or bool(head.sizes) or head.hard_state is not None
+        return head.start is not None or bool(write.records) or head.hard_state is not None
     return head.start is not None and head.start[0] + 1 < pending.high
 
 
-def finish_sweep(txn: lmdb.Transaction[bytes], group: int, sweeps: dict[int, Sweep]) -> None:
+def _delete_entries(
+    txn: lmdb.Transaction[bytes], group: int, low: int, high: int, checkpoint: Callable[[], None]
+) -> None:
+    for number, key in enumerate(entry_keys(group, low, high), 1):
+        txn.delete(key)
+        if not number % STEP_PUTS:
+            checkpoint()
+
+
+def _finish_sweep(
+    txn: lmdb.Transaction[bytes], group: int, sweeps: dict[int, Sweep], checkpoint: Callable[[], None]
+) -> None:
     sweep = sweeps.pop(group)
-    for index in range(sweep.low, sweep.high):
-        txn.delete(log_key(group, LogKind.ENTRY, index))
+    _delete_entries(txn, group, sweep.low, sweep.high, checkpoint)
     if sweep.then_start:
         txn.delete(log_key(group, LogKind.START))
 
@@ -136,13 +167,10 @@ def sweep_some(
         sweep = sweeps[group]
         if sweep.high - sweep.low <= count:
             count -= sweep.high - sweep.low
-            finish_sweep(txn, group, sweeps)
+            _finish_sweep(txn, group, sweeps, checkpoint)
             checkpoint()
         else:
-            for index in range(sweep.low, sweep.low + count):
-                txn.delete(log_key(group, LogKind.ENTRY, index))
-                if not index % STEP_PUTS:
-                    checkpoint()
+            _delete_entries(txn, group, sweep.low, sweep.low + count, checkpoint)
             sweeps[group] = Sweep(sweep.low + count, sweep.high, sweep.then_start)
             return
 

@@ -143,7 +143,7 @@ async def test_a_reset_deletes_what_the_log_held_and_not_all_indices_since_the_f
     """One by one, in one transaction: fifty millions would hold up every group of the node for a minute."""
     log = backend.log().open_group(GROUP, verify_from=0)
     log.apply(LogWrite(GROUP, reset=(50_000_000, 3), entries=entries(50_000_001, 1, term=3)))
-    assert log.apply(LogWrite(GROUP, reset=(0, 0))) == (50_000_001, 50_000_002)
+    assert log.apply(LogWrite(GROUP, reset=(0, 0))).head.stale == (50_000_001, 50_000_002)
 
 
 async def test_compaction_keeps_the_term(backend: Backend) -> None:
