@@ -102,6 +102,7 @@ __all__ = [
     "ReadOperation", "Restore", "Restored", "Result", "Scan", "ScanKeys", "ScanTtls", "SetTtl", "TimedCas", "TimedPage",
     "TimedPut", "TimedRestore", "Txn", "TxnDone", "TxnOperation", "array_length", "check_key", "check_position",
     "check_restore", "check_txn", "check_value", "decode_mutations", "decode_reads", "encode", "first_key",
+    "gets_of",
 ]  # fmt: skip
 
 Mutation = (
@@ -238,6 +239,17 @@ def decode_reads(data: bytes | msgspec.Raw, limits: Limits) -> list[ReadOperatio
             check_snapshot_operation(operation)
         else:
             check_read(operation)
+    return operations
+
+
+def gets_of(keys: list[bytes]) -> list[Get]:
+    """Validate the keys of a Gets frame, and return its operations. Raises Invalid or TooLarge."""
+    if not 0 < len(keys) <= FRAME_OPERATIONS_MAX:
+        raise Invalid(f"a frame must contain 1 to {FRAME_OPERATIONS_MAX} operations, not {len(keys)}")
+    operations = [Get(0, key) for key in keys if 0 < len(key) <= LONG_KEY_BYTES_MAX]
+    if len(operations) < len(keys):
+        for key in keys:
+            check_key(key)
     return operations
 
 

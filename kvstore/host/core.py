@@ -106,6 +106,7 @@ class HostCore:
         self.commit_piggyback = CommitPiggyback()
         self.read_rounds = ReadRounds(self.liveness)
         self.read_index = ReadIndexBatcher(environment, self.replicas, self.read_rounds, self.hibernation, self.mark)
+        self.gets = self.read_index.gets
         self.applier = Applier()
         self.leadership_changed = False  # the shards led here, or their descriptors or terms; reset by the driver
         self.changed_routes: dict[int, None] = {}  # groups whose route may have changed; drained by the router
@@ -124,6 +125,7 @@ class HostCore:
         self.frozen.pop(group, None)
         self.hibernation.drop(group)
         self.read_rounds.drop(group)
+        self.gets.shards.drop(group)
         self.environment.held.pop(group, None)
         self.environment.behind.pop(group, None)
         self.leadership_changed = True
@@ -156,6 +158,7 @@ class HostCore:
         self._mark_all(hibernation.tick())
         self.campaign_limiter.tick()
         self.upkeep.tick(now_ms)
+        self.gets.tick(now_ms)
         for replica in hibernation.awake.values():
             self._tick_one(replica, now_ms)
         return silent
@@ -456,6 +459,7 @@ class HostCore:
         if replica.take_leader_change():
             self.leadership_changed = True
             self.upkeep.on_change(replica)
+            self.gets.shards.update(replica)
         if replica.take_route_change():
             self.changed_routes[replica.group] = None
         if replica.removed:

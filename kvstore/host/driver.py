@@ -124,6 +124,7 @@ class HostDriver:
     async def close(self) -> None:
         """Halt and end all waiting requests. The caller closes the stores."""
         self.halt()
+        self.core.gets.close()
         await self.snapshots.close()
         for replica in self.core.replicas.values():
             replica.stop("the node is stopping")
@@ -156,7 +157,7 @@ class HostDriver:
 
     def begin_reads(self) -> None:
         """Start the due ReadIndex rounds now."""
-        if self.core.read_rounds.due and not self._closed:
+        if (self.core.gets.due or self.core.read_rounds.due) and not self._closed:
             with self._guard:
                 self._advance_reads()
 
@@ -231,6 +232,10 @@ class HostDriver:
         if core.read_rounds.due:
             core.read_index.begin()
             self._arm_repeat()
+        if core.gets.due:
+            core.gets.advance(core.read_index.outbox)
+            if core.gets.due:
+                self.schedule_iteration()
         if core.read_index.outbox:
             outbox, core.read_index.outbox = core.read_index.outbox, {}
             self._send(outbox)

@@ -15,6 +15,7 @@ from collections.abc import Callable, Mapping
 
 from kvstore.host.hibernation import Hibernation
 from kvstore.host.outbox import Outbox, add_to
+from kvstore.host.read_gets import GetQueue
 from kvstore.host.read_rounds import ReadRounds, wants_round
 from kvstore.host.shared_rounds import Question, SharedRounds
 from kvstore.replica.environment import Environment
@@ -41,6 +42,7 @@ class ReadIndexBatcher:
         self._rounds = rounds
         self._clock = environment.clock
         self.shared = SharedRounds(environment.rng)
+        self.gets = GetQueue(environment, replicas, rounds, self.shared)
 
     def begin(self) -> None:
         """Start a round for every group with waiting reads."""
@@ -75,8 +77,10 @@ class ReadIndexBatcher:
         if message.type == MessageType.HEARTBEAT:
             self._send(node, self.shared.answer(node, message))
             return
-        now_ms = self._clock.boot_ms()
+        if self.shared.has_reached(message.index):
+            self.gets.on_reply(node, message.index, message.support)
         for question in self.shared.answered(node, message.index):
+            now_ms = self._clock.boot_ms()
             self._rounds.answer_time.add(now_ms - question.asked_ms)
             self._on_answer(question, message.support, now_ms)
 

@@ -1,7 +1,7 @@
 """Tracks which groups need a ReadIndex round, and selects the voters to contact.
 
 Each extra voter costs about as much as the rest of the round. So a round goes to a minimal quorum of responsive voters,
-rotated by group, and to all voters only if a reply is late.
+and to all voters only if a reply is late. The groups of a node prefer the same peers, so that they share probes.
 
 Invariant: the selection affects only latency. Any quorum confirms a round.
 Invariant: a round waits at most ASK_ALL_MS_MAX, plus timer delay, before it is sent to all voters.
@@ -25,17 +25,23 @@ class AnswerTime:
     """Estimates when a reply is late: the mean plus eight mean deviations (TCP uses four, RFC 6298). If all nodes are
     busy or distant, contacting more of them sooner would only add load."""
 
-    __slots__ = ("_deviation", "_mean", "late_ms")
+    __slots__ = ("_deviation", "_mean")
 
     def __init__(self) -> None:
         self._mean = self._deviation = 0.0
-        self.late_ms = float(ASK_ALL_MS)
 
     def add(self, took_ms: float) -> None:
         error = took_ms - self._mean
         self._mean += error / 8
         self._deviation += (abs(error) - self._deviation) / 4
-        self.late_ms = min(max(ASK_ALL_MS, self._mean + 8 * self._deviation), ASK_ALL_MS_MAX)
+
+    @property
+    def bound_ms(self) -> float:
+        return self._mean + 8 * self._deviation
+
+    @property
+    def late_ms(self) -> float:
+        return min(max(ASK_ALL_MS, self.bound_ms), ASK_ALL_MS_MAX)
 
 
 def wants_round(replica: Replica) -> bool:
@@ -56,7 +62,7 @@ class ReadRounds:
         self._in_flight: dict[int, Replica] = {}  # by group: replicas with possibly unanswered rounds
         self._passed_over: dict[str, int] = {}  # by node: the value of `_changes` when its reply was last overdue
         self._changes = 0  # counts overdue rounds and liveness changes; invalidates `_asked`
-        self._asked: dict[int, tuple[ConfState, int, frozenset[int]]] = {}  # by group: (conf, `_changes`, voters)
+        self._asked: dict[int, tuple[ConfState, int, dict[int, str]]] = {}  # by group: (conf, `_changes`, voters)
 
     def want(self, replica: Replica) -> None:
         self.due[replica.group] = replica
@@ -72,30 +78,37 @@ class ReadRounds:
 
     def whom_to_ask(self, replica: Replica) -> Collection[int]:
         """Return replica ids that form a quorum with the leader, and record the round as in flight."""
-        group = replica.group
-        self._in_flight[group] = replica
+        self._in_flight[replica.group] = replica
+        return self.quorum(replica)
+
+    def quorum(self, replica: Replica) -> dict[int, str]:
+        """The fewest voters that form a quorum with the leader: replica id -> node."""
         conf = replica.raw.conf_state
-        known = self._asked.get(group)
+        known = self._asked.get(replica.group)
         if known is not None and known[0] is conf and known[1] == self._changes:
             return known[2]
         asked = self._fewest(replica)
-        self._asked[group] = (conf, self._changes, asked)
+        self._asked[replica.group] = (conf, self._changes, asked)
         return asked
 
-    def _fewest(self, replica: Replica) -> frozenset[int]:
-        raw = replica.raw
-        peers = raw.voter_peers
+    def _fewest(self, replica: Replica) -> dict[int, str]:
+        raw, own = replica.raw, replica.environment.node
+        nodes = {peer: replica.node_of.get(peer, "") for peer in raw.voter_peers}
         spared: set[int] = set()
-        for place in sorted(range(len(peers)), key=lambda place: self._cost(replica, peers, place), reverse=True):
-            spared.add(peers[place])
+        for peer in sorted(nodes, key=lambda peer: self._cost(nodes[peer], own), reverse=True):
+            spared.add(peer)
             if not raw.has_quorum_without(spared):
-                spared.discard(peers[place])
-        return frozenset(peers) - spared
+                spared.discard(peer)
+        return {peer: node for peer, node in nodes.items() if peer not in spared}
 
-    def _cost(self, replica: Replica, peers: list[int], place: int) -> tuple[bool, int, int]:
-        """Sort key, lowest first: live nodes, then responsive ones, then a rotation by group."""
-        node = replica.node_of.get(peers[place], "")
-        return not self._liveness.is_alive(node), self._passed_over.get(node, 0), (place + replica.group) % len(peers)
+    def _cost(self, node: str, own: str) -> tuple[bool, int, bool, str]:
+        """Sort key, lowest first: live nodes, then responsive ones, then this node's successors in the ring of ids."""
+        return not self._liveness.is_alive(node), self._passed_over.get(node, 0), node < own, node
+
+    def pass_over(self, nodes: Collection[str]) -> None:
+        """Give the lowest priority to nodes whose replies are overdue."""
+        self._changes += 1
+        self._passed_over.update(dict.fromkeys(nodes, self._changes))
 
     def on_liveness(self) -> None:
         """Invalidate the selections after a node's liveness changed."""
@@ -112,11 +125,8 @@ class ReadRounds:
                 del self._in_flight[group]  # periodic heartbeats handle further retries
                 overdue.append(replica)
         if overdue:
-            self._changes += 1
-            for replica in overdue:
-                known = self._asked.get(replica.group)
-                for peer in known[2] if known is not None else ():
-                    self._passed_over[replica.node_of.get(peer, "")] = self._changes
+            asked = [self._asked[replica.group][2] for replica in overdue if replica.group in self._asked]
+            self.pass_over([node for voters in asked for node in voters.values()])
         return overdue
 
     @property

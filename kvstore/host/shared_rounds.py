@@ -76,10 +76,18 @@ class SharedRounds:
         if not self._joined:
             return
         joined, self._joined = self._joined, {}
-        self._number += 1
+        number, probe = self.next_probe()
         for node, parts in joined.items():
-            self._asked.setdefault(node, deque()).append(Question(self._number, now_ms, parts))
-            yield node, GroupMessage(ALL_GROUPS, Message(MessageType.HEARTBEAT, to_id=0, index=self._number))
+            self._asked.setdefault(node, deque()).append(Question(number, now_ms, parts))
+            yield node, probe
+
+    def next_probe(self) -> tuple[int, GroupMessage]:
+        self._number += 1
+        return self._number, GroupMessage(ALL_GROUPS, Message(MessageType.HEARTBEAT, to_id=0, index=self._number))
+
+    def has_reached(self, number: int) -> bool:
+        """False for a number that only a previous process can have used."""
+        return number <= self._number
 
     def answered(self, node: str, number: int) -> Iterator[Question]:
         """Remove and yield the probes that this reply covers."""

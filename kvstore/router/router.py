@@ -50,6 +50,7 @@ from kvstore.replica.routes import routes_of_keys
 from kvstore.router.attempts import error_of, in_doubt, locked, may_retry, misdated, moved
 from kvstore.router.forward import Forwarder
 from kvstore.router.local import overloaded, queue_read, stage_write
+from kvstore.router.node_frames import NodeFrames
 from kvstore.router.relay import Relay
 from kvstore.router.shard_map import ShardMap
 
@@ -70,6 +71,7 @@ class ShardRouter:
         self._relay = Relay(shard_map, forwarder, self._limits)
         environment.find_routes = self._find_routes
         self._stamps_ms, self._stamped_at_ms = (0, 0), -STAMP_AGE_MS  # cached, and when (boot clock)
+        self.node_frames = NodeFrames(host, self.stamp_ms)
         self.keyspaces = shard_map.keyspaces
         self.find_keyspace: Callable[[str], Awaitable[int]] = _unknown
         """Asks the meta group for a keyspace that this node does not know. Raises NotFound."""

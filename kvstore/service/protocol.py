@@ -15,7 +15,7 @@ from kvstore.base.limits import DEADLINE_MS_DEFAULT
 from kvstore.base.operations import Delete, Get, Mutation, Put, ReadOperation, Result
 from kvstore.base.policy_document import NewCredential, PolicyDocument
 from kvstore.base.shards import Route, ShardDescriptor
-from kvstore.base.stream import Mutate, Poll, Read, Refused, Results, Routes, Watch
+from kvstore.base.stream import Gets, Mutate, Poll, Read, Refused, Results, Routes, Watch, Writes, Written
 from kvstore.meta.policy import Access
 from kvstore.service.authenticator import Caller
 from kvstore.service.watch.watcher import Sink, Watcher
@@ -59,6 +59,9 @@ class EventSource(Protocol):
 
 
 class DataService(Protocol):
+    node_frames: bool
+    """Whether to offer Gets and Writes to this caller."""
+
     # -- access control
     def acting_for(self, caller: Caller) -> DataService:
         """The same service with the caller's permissions. Without this, reads and writes are anonymous."""
@@ -72,12 +75,18 @@ class DataService(Protocol):
     def is_etcd(self, keyspace: str) -> bool:
         """Whether this node knows the name as that of an etcd keyspace."""
 
-    # -- frames that name their shard
+    # -- stream frames
     def mutate(self, frame: Mutate, reply: ReplyTo) -> None:
         """Stage at the local leader, or refuse (NOT_LEADER, STALE_ROUTE, OVERLOADED, ...)."""
 
     def read(self, frame: Read, reply: ReplyTo) -> None:
         """Respond at once, or queue the read until `begin_reads`."""
+
+    def get_keys(self, frame: Gets, reply: ReplyTo) -> None:
+        """Like `read`, for any shards that this node leads."""
+
+    def write_keys(self, frame: Writes, reply: Callable[[Written | Refused, bool], None]) -> None:
+        """Like `mutate`, for any shards that this node leads. `reply` is called until its second argument is true."""
 
     def begin_reads(self) -> None:
         """Start one ReadIndex round for all queued reads."""

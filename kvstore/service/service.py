@@ -30,13 +30,26 @@ from kvstore.base.operations import (
     Result,
 )
 from kvstore.base.shards import Route
-from kvstore.base.stream import LINEARIZABLE, Mutate, Poll, Read, Refused, Results, Routes, Watch
+from kvstore.base.stream import (
+    KEY_WRITES,
+    LINEARIZABLE,
+    Gets,
+    Mutate,
+    Poll,
+    Read,
+    Refused,
+    Results,
+    Routes,
+    Watch,
+    Writes,
+)
 from kvstore.base.versions import Feature
 from kvstore.meta.policy import Access
 from kvstore.replica.replica import Replica
 from kvstore.replica.requests import ReplyTo, answered, refusal
 from kvstore.router.attempts import error_of
 from kvstore.router.local import overloaded
+from kvstore.router.node_frames import WrittenTo
 from kvstore.router.router import ShardRouter
 from kvstore.service.authenticator import ANONYMOUS, Caller
 from kvstore.service.commit.finisher import after, left_ms
@@ -68,6 +81,7 @@ class Service:
         self._gate = gate or Gate()
         self._caller = caller
         self._hub = hub
+        self.node_frames = not caller.peer  # they have no field for the principal of a forwarded request
         self._handlers = None if caller.peer else handlers
 
     # -- access control --------------------------------------------------------------------------------------------
@@ -160,6 +174,25 @@ class Service:
 
     def after_iteration(self, callback: Callable[[], None]) -> None:
         self._router.after_iteration(callback)
+
+    # -- frames for any shards that this node leads ----------------------------------------------------------------
+
+    def get_keys(self, frame: Gets, reply: ReplyTo) -> None:
+        try:
+            self._gate.admit(frame.keyspace, ops.gets_of(frame.keys), write=False, caller=self._caller)
+        except KVError as error:
+            return reply(_refusal(frame, error))
+        return self._router.node_frames.get(frame, reply)
+
+    def write_keys(self, frame: Writes, reply: WrittenTo) -> None:
+        try:
+            operations = ops.decode_mutations(frame.operations, self._limits_of(frame.keyspace))
+            if not KEY_WRITES.issuperset(map(type, operations)):
+                raise Invalid("a Writes frame may contain only single-key mutations")
+            self._gate.admit(frame.keyspace, operations, write=True, caller=self._caller)
+        except KVError as error:
+            return reply(_refusal(frame, error), True)
+        return self._router.node_frames.write(frame, operations, self._caller.name, reply)
 
     # -- requests routed by key ------------------------------------------------------------------------------------
 
@@ -389,7 +422,7 @@ def _results(answer: Results | Refused) -> Results:
     return answer
 
 
-def _refusal(frame: Mutate | Read, error: KVError) -> Refused:
+def _refusal(frame: Mutate | Read | Gets | Writes, error: KVError) -> Refused:
     refused = refusal(frame.id, error.code, error.message)
     refused.retry_after_ms, refused.reason = error.retry_after_ms, error.reason
     return refused

@@ -324,6 +324,8 @@ class FakeRouter:
             return
         self._later(lambda: reply(Results(frame.id, STAMP_MS, [self.state.read(one) for one in operations])))
 
+    node_frames = False
+
     def begin_reads(self) -> None: ...
 
     def is_etcd(self, keyspace: str) -> bool:

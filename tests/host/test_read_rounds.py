@@ -98,7 +98,8 @@ class Five:
 
     def __init__(self, group: int, liveness: Liveness) -> None:
         self.group = group
-        self.raw = self
+        self.raw = self.environment = self
+        self.node = f"n{group + 1}x"  # each group is led from another place in the ring
         self.reads = Reads(prefix=b"")
         self.conf_state = ConfState(voters=(1, 2, 3, 4, 5))
         self.voter_peers = [2, 3, 4, 5]
@@ -110,7 +111,7 @@ class Five:
         return 5 - len(absent) >= 3
 
 
-def test_of_five_two_are_asked_others_in_other_groups_and_never_the_dead_first() -> None:
+def test_of_five_two_are_asked_others_by_other_nodes_and_never_the_dead_first() -> None:
     liveness = Liveness(silent_ticks_max=5)
     rounds = ReadRounds(liveness)
     chosen = {group: set(rounds.whom_to_ask(cast(Replica, Five(group, liveness)))) for group in range(4)}

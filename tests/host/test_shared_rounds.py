@@ -55,7 +55,7 @@ async def read_all(node: SimNode, groups: list[int]) -> None:
 
 
 @simulated
-async def test_reads_of_many_groups_take_one_question_to_each_node() -> None:
+async def test_reads_of_many_groups_take_one_probe() -> None:
     async with World(more=MORE) as world:
         await world.until(lambda: sum(len(led_by(node)) for node in world.nodes.values()) == MORE)
         node = max(world.nodes.values(), key=lambda node: len(led_by(node)))
@@ -67,7 +67,7 @@ async def test_reads_of_many_groups_take_one_question_to_each_node() -> None:
             heard.clear()
             for _ in range(3):
                 await read_all(node, groups)
-        assert heard == {"shared": 3 * len(world.others(node))}
+        assert heard == {"shared": 3}
 
 
 @simulated

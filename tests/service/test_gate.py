@@ -1,8 +1,13 @@
 """Every front end passes its operations through the gate, once per batch."""
 
-from kvstore.base.errors import Forbidden
+import msgspec
+
+from kvstore.base.errors import Code, Forbidden
+from kvstore.base.operations import Put
+from kvstore.base.stream import Gets, Writes, encode
 from kvstore.service.gate import Gate
 from tests.node.test_http import running, url
+from tests.service.secured import ask, secured
 
 REQUESTS = [
     ("PUT", "/v1/kv/default/a", b"1"),  # the fast path
@@ -30,3 +35,16 @@ async def test_no_front_end_bypasses_the_gate(monkeypatch):
             assert list(map(type, await kv.put_many({"a": "1", "b": "2", "c": "3"}))) == [Forbidden] * 3
         assert batches == [1] * len(REQUESTS) + [3, 1, 1, 1]  # the client retries a forbidden frame in parts
         assert await kv.get("a") is None
+
+
+async def test_frames_for_a_node_need_a_grant_for_every_key():
+    def writes(keys):
+        return Writes(1, 1, 5_000, b"", 0, 0, msgspec.Raw(encode([Put(0, key, b"v") for key in keys])))
+
+    async with secured() as api, api.stream("prefix") as prefix, api.stream("reader") as reader:
+        assert await api.status("root", "GET", "/v1/kv/default/b") == 404
+        assert (await ask(prefix, writes([b"a/1"]))).results[0] > 0
+        assert len((await ask(prefix, Gets(1, 1, [b"a/1"]))).results) == 1
+        assert (await ask(prefix, writes([b"a/1", b"b"]))).code == Code.FORBIDDEN
+        assert (await ask(prefix, Gets(1, 1, [b"a/1", b"b"]))).code == Code.FORBIDDEN
+        assert (await ask(reader, writes([b"a/1"]))).code == Code.FORBIDDEN

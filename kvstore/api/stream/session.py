@@ -4,7 +4,7 @@ A driver (stream/socket or a simulated network) passes messages to `receive` unl
 returns. The session calls `wake` when it has output, sets `closing` or is no longer paused. Replies accumulate between
 calls to `take`, so one loop iteration produces one message. The hot path creates no task, future or closure per frame.
 
-Invariant: each request, apart from watch frames, gets exactly one reply unless the connection ends first.
+Invariant: each request, apart from watch frames, gets exactly one final reply unless the connection ends first.
 Invariant: at most 2 * CLIENT_FRAMES_MAX requests are unanswered, and at most 2 * CLIENT_OUT_BYTES_MAX plus one reply is
            buffered. Input pauses at half of either limit. Above half the buffer reads are rejected, and a full buffer
            closes the connection.
@@ -32,11 +32,13 @@ from kvstore.base.limits import (
     Limits,
 )
 from kvstore.base.metrics import Metrics
-from kvstore.base.operations import Found, Page, Result, array_length
+from kvstore.base.operations import Failure, Found, Mismatch, Page, Result, array_length
 from kvstore.base.stream import (
+    HANDED_BACK,
     Cancel,
     Credit,
     GetRoutes,
+    Gets,
     Hello,
     Mutate,
     Ping,
@@ -50,6 +52,8 @@ from kvstore.base.stream import (
     Routes,
     Watch,
     Welcome,
+    Writes,
+    Written,
     decode_requests,
     encode,
 )
@@ -61,6 +65,7 @@ STEP_OPERATIONS = 1_024  # per iteration for larger ones; validating a million o
 FRAME_WEIGHT = 16  # a frame's overhead, measured in operations
 _REPLY_BYTES_MAX = STREAM_REPLY_BYTES_MAX - 5  # less the array header around the replies
 _STOPPING = (Code.UNAVAILABLE, "the node is stopping; try another node")
+_TOO_LARGE = Failure(int(Code.TOO_LARGE), "executed, but the reply is too large", definite=False)
 _CODE_NAMES = {int(code): code.name for code in Code}
 
 
@@ -86,11 +91,9 @@ class StreamSession:
         "_greeted",
         "_limits",
         "_metrics",
-        "_mutated",
         "_node",
         "_out",
         "_out_bytes",
-        "_read_done",
         "_service",
         "_unanswered",
         "_wake",
@@ -129,9 +132,6 @@ class StreamSession:
         self._backlog: deque[Request] = deque()  # frames of the last message not yet dispatched
         self._out: list[bytes] = []  # encoded replies, not taken yet
         self._out_bytes = 0
-        # Bound once: a bound method is an allocation.
-        self._mutated: Callable[[Results | Refused], None] = self._on_mutated
-        self._read_done: Callable[[Results | Refused], None] = self._on_read
         self.client = ""  # the name from Hello
         self.closing: tuple[CloseCode, str] | None = None  # close after sending the buffered replies
         self.closed = False  # the connection is gone
@@ -161,7 +161,7 @@ class StreamSession:
             return
         self._metrics.stream_bytes_received += len(message)
         try:
-            if array_length(message) > FRAMES_PER_MESSAGE_MAX:
+            if len(message) > FRAMES_PER_MESSAGE_MAX and array_length(message) > FRAMES_PER_MESSAGE_MAX:
                 raise Invalid(f"a message may contain at most {FRAMES_PER_MESSAGE_MAX} frames")
             frames = decode_requests(message)
         except Invalid as error:
@@ -186,8 +186,10 @@ class StreamSession:
             frame = self._backlog.popleft()
             frames.append(frame)
             operations += FRAME_WEIGHT
-            if isinstance(frame, Mutate | Read):
+            if isinstance(frame, Mutate | Read | Writes):
                 operations += array_length(frame.operations)
+            elif isinstance(frame, Gets):
+                operations += len(frame.keys)
         if self.closing is None and not self.closed:
             self._dispatch(frames)
         if self.closing is not None or self.closed:
@@ -204,13 +206,20 @@ class StreamSession:
                 self._on_handshake_or_drain(frame)
                 if self.closing is not None:
                     return
+            elif kind is Gets and service.node_frames:
+                self._unanswered += 1
+                reads = True
+                service.get_keys(frame, self._on_gets)  # type: ignore[arg-type]
+            elif kind is Writes and service.node_frames:
+                self._unanswered += 1
+                service.write_keys(frame, self._on_written)  # type: ignore[arg-type]
             elif kind is Mutate:
                 self._unanswered += 1
-                service.mutate(frame, self._mutated)  # type: ignore[arg-type]  # narrowed by type()
+                service.mutate(frame, self._on_mutated)  # type: ignore[arg-type]  # narrowed by type()
             elif kind is Read:
                 self._unanswered += 1
                 reads = True
-                service.read(frame, self._read_done)  # type: ignore[arg-type]
+                service.read(frame, self._on_read)  # type: ignore[arg-type]
             else:
                 self._on_control(frame)
                 if self.closing is not None:
@@ -223,7 +232,7 @@ class StreamSession:
         out = self._out
         if not out:
             return None
-        was_paused = self.paused
+        was_full = self._out_bytes >= CLIENT_OUT_BYTES_MAX
         if self._out_bytes <= _REPLY_BYTES_MAX:
             self._out = []
             size = self._out_bytes
@@ -237,11 +246,11 @@ class StreamSession:
             self._out = out[count:]
             out = out[:count]
         self._out_bytes -= size
-        message = b"".join((array_header(len(out)), *out))
+        message = b"\x91" + out[0] if len(out) == 1 else b"".join((array_header(len(out)), *out))
         self._metrics.stream_bytes_sent += len(message)
         if self._watches is not None:
             self._watches.on_sent()
-        if self._out or (was_paused and not self.paused):
+        if self._out or (was_full and not self.paused):
             self._wake()
         return message
 
@@ -271,7 +280,7 @@ class StreamSession:
         self._backlog.clear()
         self._out.clear()
         self._out_bytes = 0
-        self._wake = self._mutated = self._read_done = _ignore  # break reference cycles
+        self._wake = _ignore  # break the reference cycle
 
     def fail(self, code: CloseCode, reason: str) -> None:
         """Report a protocol violation to the client, and close."""
@@ -286,7 +295,7 @@ class StreamSession:
     def _on_handshake_or_drain(self, frame: Request) -> None:
         """Handle a frame before the handshake or during shutdown."""
         if self._greeted:
-            if isinstance(frame, Mutate | Read | Watch):
+            if isinstance(frame, Mutate | Read | Gets | Writes | Watch):
                 code, message = self._denial or _STOPPING
                 self._metrics.count_stream(_kind_of(frame), code.name)
                 self._refuse(frame.id, code, message)
@@ -301,7 +310,9 @@ class StreamSession:
             self._greeted = True
             self.client = frame.client[:128]
             stamp, limits = self._service.stamp_ms(), asdict(self._limits)
-            self._push(Welcome(STREAM_PROTOCOL, self._node, self._cluster, stamp, limits, forwards=True, history=True))
+            welcome = Welcome(STREAM_PROTOCOL, self._node, self._cluster, stamp, limits, forwards=True, history=True)
+            welcome.node_frames = self._service.node_frames
+            self._push(welcome)
 
     def _on_control(self, frame: Request) -> None:
         """Handle any frame but Mutate and Read."""
@@ -311,7 +322,7 @@ class StreamSession:
             self._on_get_routes(frame)
         elif type(frame) is Poll:
             self._unanswered += 1
-            self._service.poll(frame, self._read_done)
+            self._service.poll(frame, self._on_read)
         elif isinstance(frame, Watch | Credit | Cancel):
             if self._watches is None:
                 self._watches = StreamWatches(self._service, self._push_encoded, lambda: self._out_bytes)
@@ -319,6 +330,8 @@ class StreamSession:
                 self.fail(CloseCode.PROTOCOL_ERROR, "the id belongs to an open watch")
             else:
                 self._watches.receive(frame)
+        elif isinstance(frame, Gets | Writes):
+            self._refuse(frame.id, Code.INVALID, "Gets and Writes are not offered on this connection")
         else:
             self.fail(CloseCode.PROTOCOL_ERROR, "Hello may be sent only once")
 
@@ -375,23 +388,28 @@ class StreamSession:
     # -- answers from the router
 
     def _on_mutated(self, reply: Results | Refused) -> None:
-        was_paused = self._settle("mutate", reply)
-        if self.closed:
-            return
         data = encode(reply)
         if len(data) > _REPLY_BYTES_MAX:  # values that failed conditions or batched gets carry
-            data = encode(
-                self._refusal(reply.id, Code.TOO_LARGE, "executed, but the reply is too large", definite=False)
-            )
-        if self._out_bytes + len(data) > 2 * CLIENT_OUT_BYTES_MAX:
-            self._close(CloseCode.TOO_SLOW, "the client is not reading replies")
+            data = encode(self._refusal(reply.id, Code.TOO_LARGE, _TOO_LARGE.message, definite=False))
+        self._answer("mutate", reply, data)
+
+    def _on_written(self, reply: Written | Refused, last: bool) -> None:
+        data = encode(reply)
+        if len(data) > _REPLY_BYTES_MAX and isinstance(reply, Written):
+            reply.results = [_TOO_LARGE if isinstance(one, Mismatch) else one for one in reply.results]
+            data = encode(reply)
+        self._answer("mutate", reply, data, last=last)
+
+    def _on_gets(self, reply: Results | Refused) -> None:
+        if type(reply) is not Results or self._out_bytes > CLIENT_OUT_BYTES_MAX or self.closed:
+            self._on_read(reply)
             return
-        self._push_encoded(data)
-        self._after_answer(was_paused)
+        _hand_back_excess(reply.results)
+        self._answer("read", reply, encode(reply))
 
     def _on_read(self, reply: Results | Refused) -> None:
-        was_paused = self._settle("read", reply)
         if self.closed:
+            self._answer("read", reply, b"")
             return
         if self._out_bytes > CLIENT_OUT_BYTES_MAX:
             data = encode(self._refusal(reply.id, Code.OVERLOADED, "the client has too many unread replies"))
@@ -401,26 +419,25 @@ class StreamSession:
             data = encode(reply)
         if not data or len(data) > _REPLY_BYTES_MAX:
             data = encode(self._refusal(reply.id, Code.TOO_LARGE, "the values are too large for one reply"))
-        self._push_encoded(data)
-        self._after_answer(was_paused)
+        self._answer("read", reply, data)
 
-    def _settle(self, kind: str, reply: Results | Refused) -> bool:
-        """Count the answer. Returns whether reading was paused before it."""
-        was_paused = self.paused
-        self._unanswered -= 1
-        assert self._unanswered >= 0, "a request was answered twice"
-        metrics = self._metrics
-        if type(reply) is Results:
-            metrics.stream_operations += len(reply.results)
-            metrics.count_stream(kind, "OK")
-        else:
-            assert type(reply) is Refused
+    def _answer(self, kind: str, reply: Results | Written | Refused, data: bytes, *, last: bool = True) -> None:
+        """Count the reply, and buffer `data` for it."""
+        if isinstance(reply, Refused):
             self.overloaded = self.overloaded or reply.code == Code.OVERLOADED
-            metrics.count_stream(kind, _CODE_NAMES.get(reply.code, "OTHER"))
-        return was_paused
-
-    def _after_answer(self, was_paused: bool) -> None:
-        if was_paused and not self.paused:
+            code = _CODE_NAMES.get(reply.code, "OTHER")
+        else:
+            self._metrics.stream_operations += len(reply.results)
+            code = "OK"
+        if last:
+            self._metrics.count_stream(kind, code)
+            self._unanswered -= 1
+            assert self._unanswered >= 0, "a request was answered twice"
+        if self._out_bytes + len(data) > 2 * CLIENT_OUT_BYTES_MAX:
+            self._close(CloseCode.TOO_SLOW, "the client is not reading replies")
+            return
+        self._push_encoded(data)
+        if self._unanswered == CLIENT_FRAMES_MAX - 1 and not self.paused:
             self._wake()
         if self._draining:
             self._close_if_idle()
@@ -467,11 +484,22 @@ class StreamSession:
 
 
 def _ignore(*_: object) -> None:
-    """Replaces the callbacks once the connection is closed."""
+    """Replaces `wake` once the connection is closed."""
 
 
-def _kind_of(frame: Mutate | Read | Watch) -> str:
-    return "mutate" if type(frame) is Mutate else "read"
+def _kind_of(frame: Request) -> str:
+    return "mutate" if isinstance(frame, Mutate | Writes) else "read"
+
+
+def _hand_back_excess(results: list[Result]) -> None:
+    """Keep the values that fit into half a reply, which leaves ample room for their framing."""
+    room = _REPLY_BYTES_MAX // 2
+    for position, result in enumerate(results):
+        if isinstance(result, Found):
+            if len(result.value) > room:
+                results[position] = HANDED_BACK
+            else:
+                room -= len(result.value)
 
 
 def array_header(count: int) -> bytes:
@@ -487,7 +515,7 @@ def result_bytes(results: list[Result], limits: Limits) -> int:
     """The approximate size of the results, or 0 if they are too few to exceed the reply limit."""
     if len(results) * (SCAN_BYTES_MAX + max(limits.value_bytes_max, ETCD_VALUE_BYTES_MAX)) <= _REPLY_BYTES_MAX:
         return 0
-    total = sum([len(one.value) for one in results if type(one) is Found])
+    total = sum([len(one.value) for one in results if isinstance(one, Found)])
     for page in [one for one in results if isinstance(one, Page)]:
         total += sum([len(item.key) + len(item.value) for item in page.items])
     return total

@@ -1,0 +1,189 @@
+"""Gets and Writes frames on hosts with virtual time: they agree with Read and Mutate, and isolate a stuck shard."""
+
+import asyncio
+import random
+
+import msgspec
+import pytest
+
+from jepsen.sim.loop import simulated
+from kvstore.api.stream.session import StreamSession
+from kvstore.base.config import ReadMode
+from kvstore.base.errors import Code
+from kvstore.base.limits import KEY_BYTES_MAX, MIB, STREAM_PROTOCOL
+from kvstore.base.operations import Batch, Cas, Delete, Found, Incr, Put
+from kvstore.base.stream import HANDED_BACK, Gets, Hello, Writes, Written, decode_replies, encode
+from kvstore.host.read_gets import WAITING_KEYS_MAX
+from tests.host.test_shared_rounds import questions
+from tests.replica.splits import CHILD, split_at
+from tests.replica.world import SHARD, World
+
+KEYSPACE = 1
+
+
+class Connection:
+    def __init__(self, node):
+        self.node = node
+        self.replies = asyncio.Queue()
+        self.session = StreamSession(
+            node.service,
+            limits=node.environment.config.limits,
+            metrics=node.environment.metrics,
+            node=node.name,
+            cluster="c",
+            wake=lambda: node.service.after_iteration(self._flush),
+        )
+        self.session.receive(encode([Hello(STREAM_PROTOCOL)]))
+        assert decode_replies(self.session.take())[0].node_frames
+
+    def _flush(self):
+        while message := self.session.take():
+            for reply in decode_replies(message):
+                self.replies.put_nowait(reply)
+
+    def ask(self, frame):
+        self.session.receive(encode([frame]))
+        return self.replies.get()
+
+    async def get(self, *keys):
+        return (await self.ask(Gets(1, KEYSPACE, list(keys)))).results
+
+    def write(self, *operations, session=b"", keyspace=KEYSPACE):
+        raw = msgspec.Raw(encode(operations))
+        return self.ask(Writes(1, keyspace, 200, session, 0, self.node.router.stamp_ms(), raw))
+
+
+async def read(node, key):
+    route = node.router.find(KEYSPACE, key)
+    return (await node.get(key, shard=route.id, version=route.version)).results[0]
+
+
+async def two_shards(world):
+    """A connection to the leader of both halves, which has collected support for them."""
+    leader = await world.leader()
+    await split_at(leader, b"m", CHILD)
+    await asyncio.sleep(0.2)
+    assert [await read(leader, key) for key in (b"a", b"z")] == [None, None]
+    return Connection(leader)
+
+
+def drop_messages(patch, node, drops):
+    take = node.host.core.on_messages
+    patch.setattr(node.host.core, "on_messages", lambda peer, sent: take(peer, [one for one in sent if not drops(one)]))
+
+
+@pytest.mark.parametrize(("nodes", "mode"), [(1, ReadMode.INDEX), (3, ReadMode.INDEX), (3, ReadMode.LEASE)])
+@simulated
+async def test_results_agree_with_frames_for_one_shard(nodes, mode):
+    rng, keys = random.Random(nodes), [b"\0", b"l\xff", b"m", b"m\0", b"\xff"]
+    async with World(nodes=nodes, read_mode=mode) as world:
+        connection = await two_shards(world)
+        for step in range(1, 20):
+            chosen = rng.sample(keys, rng.randint(1, 5))
+            operations = [
+                rng.choice([Put(seq, key, b"%d" % seq), Delete(seq, key), Incr(seq, key, 1)])
+                for seq, key in enumerate(chosen, 10 * step)
+            ]
+            written = await connection.write(*operations, session=bytes(16))
+            assert written.positions is None
+            found = await connection.get(*keys)
+            for one, result in zip(operations, written.results, strict=True):
+                route = connection.node.router.find(KEYSPACE, one.key)
+                retried = await connection.node.mutate(one, session=bytes(16), shard=route.id, version=route.version)
+                assert retried.results == [result]
+            assert found == [await read(connection.node, key) for key in keys]
+
+
+@simulated
+async def test_connections_and_shards_share_rounds():
+    async with World() as world:
+        leader = (await two_shards(world)).node
+        before = leader.replica.operations_read
+        with questions(world) as heard:
+            results = await asyncio.gather(*[Connection(leader).get(b"a", b"z") for _ in range(64)])
+        assert results == [[None, None]] * 64
+        assert heard == {"shared": 2}  # the first frame, and all that arrived during its round
+        assert leader.replica.operations_read == before + 64
+
+
+@simulated
+async def test_a_follower_hands_everything_back():
+    async with World() as world:
+        connection = Connection(world.others(await world.leader())[0])
+        assert await connection.get(b"a") == [HANDED_BACK]
+        assert (await connection.write(Put(0, b"a", b"1"))).results == [HANDED_BACK]
+
+
+@simulated
+async def test_a_stuck_shard_does_not_hold_the_other(monkeypatch):
+    async with World() as world:
+        connection = await two_shards(world)
+        drop_messages(monkeypatch, connection.node, lambda one: one.group == SHARD)
+        async with asyncio.timeout(0.1):
+            first = await connection.write(Put(0, b"a", b"1"), Put(0, b"z", b"1"))
+        assert (first.positions, connection.session.unanswered) == ([1], 1)
+        assert (await read(connection.node, b"z")).mod_revision == first.results[0]
+        last = await connection.replies.get()
+        assert (last.positions, last.results[0].code, last.results[0].definite) == ([0], Code.TIMEOUT, False)
+        assert connection.session.unanswered == 0
+        connection.node.replica.stop("test")
+        assert list(map(type, await connection.get(b"a", b"z"))) == [int, Found]
+
+
+@simulated
+async def test_a_replaced_leader_serves_nothing(monkeypatch):
+    async with World(seed=2) as world:
+        old = await world.leader()
+        connection = Connection(old)
+        assert await connection.get(b"k") == [None]
+        drop_messages(monkeypatch, old, lambda one: one.group)
+        monkeypatch.setattr(old.host.core, "tick", lambda now_ms, heard: [])
+        await (await world.leader(among=world.others(old))).put(b"k", b"new")
+        assert old.host.leads(SHARD)
+        assert await connection.get(b"k") == [HANDED_BACK]
+
+
+@simulated
+async def test_a_split_during_the_round_hands_the_key_back(monkeypatch):
+    async with World() as world:
+        leader = await world.leader()
+        gets, replies = leader.host.core.gets, []
+        with monkeypatch.context() as patch:
+            patch.setattr(gets, "on_reply", lambda *reply: replies.append(reply))
+            patch.setattr(gets, "tick", lambda now_ms: None)
+            waiting = Connection(leader).ask(Gets(1, KEYSPACE, [b"z"]))
+            await split_at(leader, b"m", CHILD)
+        gets.on_reply(*replies[0])
+        assert (await waiting).results == [HANDED_BACK]
+
+
+@simulated
+async def test_silent_nodes_and_a_full_queue_hand_keys_back():
+    async with World() as world:
+        leader = await world.leader()
+        world.isolate(leader)
+        frames = WAITING_KEYS_MAX // 1_024 + 2
+        *queued, excess = [Connection(leader).ask(Gets(1, KEYSPACE, [b"k"] * 1_024)) for _ in range(frames)]
+        async with asyncio.timeout(0.001):
+            replies = [await excess]
+        async with asyncio.timeout(0.2):
+            replies += await asyncio.gather(*queued)
+        assert {result for reply in replies for result in reply.results} == {HANDED_BACK}
+
+
+@simulated
+async def test_limits():
+    async with World(nodes=1) as world:
+        connection = await two_shards(world)
+        for keys in ([], [b"a", b""], [b"a"] * 1_025):
+            assert (await connection.ask(Gets(1, KEYSPACE, keys))).code == Code.INVALID
+        assert (await connection.write(Batch(0, [Put(0, b"a", b"")]))).code == Code.INVALID
+        assert (await connection.ask(Gets(1, 0, [b"a"]))).code == Code.FORBIDDEN
+        assert (await connection.write(Put(0, b"a", b""), keyspace=0)).code == Code.FORBIDDEN
+        assert await connection.get(b"a" * (KEY_BYTES_MAX + 1), b"a") == [HANDED_BACK, None]
+        assert type(await connection.write(Put(0, b"a", bytes(MIB)))) is Written
+        results = await connection.get(*[b"a"] * 20, b"z")
+        assert (type(results[0]), results[-2:]) == (Found, [HANDED_BACK, None])
+        *failed, revision = (await connection.write(*[Cas(0, b"a", b"", 0)] * 17, Put(0, b"z", b""))).results
+        assert {(one.code, one.definite) for one in failed} == {(Code.TOO_LARGE, False)}
+        assert revision > 0
