@@ -29,6 +29,7 @@ class DesiredState:
     thresholds: Thresholds = DEFAULTS
     factors: dict[int, int] = field(default_factory=dict)  # keyspace -> replication factor
     set_names: tuple[str, ...] = ()  # settings that were set explicitly
+    automatic: tuple[str, ...] = ()  # size settings that grow with each keyspace
 
 
 def draining_key(name: str) -> bytes:
@@ -77,7 +78,14 @@ def read_desired_state(state: ShardState) -> DesiredState:
         except (Invalid, ValueError, msgspec.DecodeError):
             continue
         names.append(name)
-    return DesiredState(draining, thresholds, factors, tuple(names))
+    return DesiredState(draining, thresholds, factors, tuple(names), _automatic(names))
+
+
+def _automatic(set_names: list[str]) -> tuple[str, ...]:
+    """A stored size is fixed, even if it equals the default. A fixed split size also fixes the merge size."""
+    if "split_bytes" in set_names:
+        return ()
+    return ("split_bytes",) if "merge_bytes" in set_names else ("split_bytes", "merge_bytes")
 
 
 class DesiredStateReader:

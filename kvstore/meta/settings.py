@@ -11,10 +11,13 @@ import msgspec
 from msgspec import Meta
 
 from kvstore.base.errors import Invalid
-from kvstore.base.limits import DEAD_AFTER_SECONDS, MIB, SNAPSHOT_BYTES_PER_SECOND
+from kvstore.base.limits import DEAD_AFTER_SECONDS, GIB, MIB, SNAPSHOT_BYTES_PER_SECOND
 
 META_VOTERS_MAX = 5
 """More voters make the meta group slower and hardly safer: five survive the loss of two nodes."""
+AUTOMATIC_SPLIT_BYTES_MAX = GIB
+"""Bounds the time to move one shard: 16 seconds at the default snapshot rate."""
+MERGE_DIVISOR = 4  # the split size divided by the largest size that a merge may produce
 
 
 def meta_voters(nodes: int) -> int:
@@ -33,6 +36,7 @@ class Thresholds(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     rebalance: bool = True
     """If false, automatic balancing and merging stop. Repair, drain, spread, split and scatter continue."""
     split_bytes: Annotated[int, Meta(ge=1 * MIB, le=4096 * MIB)] = 64 * MIB
+    """Unless set explicitly, this and merge_bytes are lower bounds; see placement/model/shard_size."""
     split_load: Annotated[int, Meta(ge=10, le=1_000_000_000)] = 100_000
     """Roughly the capacity of one shard leader on a small machine. A split halves the size of frames, entries and
     read batches, so it pays off only when the leader is saturated."""
@@ -65,7 +69,7 @@ class Thresholds(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     @property
     def merged_bytes_max(self) -> int:
         """The effective merge threshold, capped so that a merged shard is not split again soon."""
-        return min(self.merge_bytes, self.split_bytes // 4)
+        return min(self.merge_bytes, self.split_bytes // MERGE_DIVISOR)
 
 
 DEFAULTS = Thresholds()

@@ -213,7 +213,7 @@ class PlacementDriver:
         self, members: Collection[MemberRecord], removed: Collection[str], desired: DesiredState, down: Down
     ) -> None:
         view = self.view
-        view.set_rules(desired.thresholds, desired.factors)
+        view.set_rules(desired.thresholds, desired.factors, desired.automatic)
         draining = set(desired.draining.values())
         seen = []
         for record in members:

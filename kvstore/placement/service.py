@@ -172,7 +172,9 @@ class PlacementService:
             self.wake()
 
     def _supported(self, desired: DesiredState) -> DesiredState:
-        """Disable merges if the cluster version does not support them."""
+        """Disable what the cluster version does not support."""
+        if not self._environment.cluster_version.at_least("0.3.0"):  # an older driver would split grown shards again
+            desired = dataclasses.replace(desired, automatic=())
         if self._environment.cluster_version.allows(Feature.MERGE):
             return desired
         return dataclasses.replace(desired, thresholds=replace(desired.thresholds, merge_bytes=0))

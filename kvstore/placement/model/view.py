@@ -8,7 +8,7 @@ Invariant: each node's `replicas`, `leaders`, `data_bytes` and `load` agree with
 Invariant: a shard has at most one running plan.
 Invariant: a merge source is in `running` and its target in `merge_targets`; balancing skips both.
 Invariant: `unhealthy` holds exactly the shards with missing, surplus or out-of-service replicas; `crowded` those that
-           could be spread better if every node had room; `oversize` those to split; `small` the merge candidates.
+           could be spread better if every node had room; `oversize` and `small` the split and merge candidates.
 Called by: driver and execution/controller (write); schedulers and filters (read).
 """
 
@@ -18,7 +18,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable
 
 from kvstore.base.ids import META_SHARD
-from kvstore.meta.settings import DEFAULTS, Thresholds, meta_voters
+from kvstore.meta.settings import AUTOMATIC_SPLIT_BYTES_MAX, DEFAULTS, MERGE_DIVISOR, Thresholds, meta_voters
 from kvstore.placement.model.observed import Health, NodeView, ShardView
 from kvstore.placement.model.operators import Kind, Placement, Plan
 from kvstore.placement.model.ranges import Ranges
@@ -40,6 +40,7 @@ class View:
         """`factors`: replication factor overrides by keyspace number."""
         self.thresholds = thresholds
         self.factors = dict(factors or {})
+        self.automatic: tuple[str, ...] = ()  # see DesiredState
         self.now = 0.0  # seconds, the driver's clock
         self.nodes: dict[str, NodeView] = {}
         self.shards: dict[int, ShardView] = {}
@@ -48,6 +49,8 @@ class View:
         self.leaders: dict[str, dict[int, None]] = {}
         self.data_bytes: Counter[str] = Counter()
         self.load: Counter[str] = Counter()
+        self.keyspace_shards: Counter[int] = Counter()
+        self.keyspace_bytes: Counter[int] = Counter()
         self.receiving: Counter[str] = Counter()  # incoming replicas, by node
         self.sending: Counter[str] = Counter()
         self.transfers = 0  # running plans that only transfer a leadership
@@ -73,7 +76,7 @@ class View:
         self._least: dict[int, Crowding] = {}  # cache of least_crowding, by replica count
         self._shares: dict[str, float] | None = None  # cache; reset when the nodes or the shard count change
         self._shares_until = 0.0  # the cache also expires when a down node becomes lost
-        self._homes = 0  # nodes that may keep a replica
+        self.homes = 0  # nodes that may keep a replica
         self._meta_wanted = 1
 
     # -- queries -----------------------------------------------------------------------------------------------------
@@ -140,7 +143,7 @@ class View:
         if shard.id == META_SHARD:
             return self._meta_wanted
         factor = self.factors.get(shard.keyspace, self.thresholds.replication_factor)
-        return max(1, min(factor, self._homes))
+        return max(1, min(factor, self.homes))
 
     def crowding(self, nodes: tuple[str, ...]) -> Crowding:
         """Count the pairs of these nodes that share a zone, and those that share a host. Lower is better."""
@@ -233,9 +236,9 @@ class View:
             # A node joined, left, started draining or was relabelled. This is rare, and can affect any shard.
             self._recheck()
 
-    def set_rules(self, thresholds: Thresholds, factors: dict[int, int]) -> None:
-        if (thresholds, factors) != (self.thresholds, self.factors):
-            self.thresholds, self.factors = thresholds, dict(factors)
+    def set_rules(self, thresholds: Thresholds, factors: dict[int, int], automatic: tuple[str, ...] = ()) -> None:
+        if (thresholds, factors, automatic) != (self.thresholds, self.factors, self.automatic):
+            self.thresholds, self.factors, self.automatic = thresholds, dict(factors), automatic
             self._recheck()
 
     def put_shard(self, shard: ShardView) -> None:
@@ -336,6 +339,8 @@ class View:
 
     def _count(self, shard: int, sign: int) -> None:
         known = self.shards[shard]
+        self.keyspace_shards[known.keyspace] += sign
+        self.keyspace_bytes[known.keyspace] += sign * known.data_bytes
         placement = self._placed[shard]
         for node in placement.nodes:
             index = self.replicas.setdefault(node, {})
@@ -355,7 +360,7 @@ class View:
     def _recheck(self) -> None:
         self._least.clear()
         self._shares = None
-        self._homes = homes(self.nodes.values())
+        self.homes = homes(self.nodes.values())
         self._meta_wanted = meta_voters_wanted(self.nodes.values())
         for shard in self.shards.values():
             self._check(shard)
@@ -377,7 +382,9 @@ class View:
         thresholds = self.thresholds
         large = shard.data_bytes >= thresholds.split_bytes or shard.load >= thresholds.split_load
         _keep(self.oversize, shard.id, large and shard.splittable)
-        _keep(self.small, shard.id, bool(shard.start) and shard.data_bytes < thresholds.merged_bytes_max)
+        grows = "merge_bytes" in self.automatic
+        merged_bytes_max = AUTOMATIC_SPLIT_BYTES_MAX // MERGE_DIVISOR if grows else thresholds.merged_bytes_max
+        _keep(self.small, shard.id, bool(shard.start) and shard.data_bytes < merged_bytes_max)
 
 
 def homes(nodes: Iterable[NodeView]) -> int:

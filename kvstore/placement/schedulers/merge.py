@@ -18,6 +18,7 @@ from kvstore.placement.model.moves import make_plan, replace
 from kvstore.placement.model.observed import ShardView
 from kvstore.placement.model.operators import Kind, Plan, Step, StepKind
 from kvstore.placement.model.safety import danger
+from kvstore.placement.model.shard_size import merge_bytes
 from kvstore.placement.model.view import View
 
 MERGES_MAX = 8
@@ -31,6 +32,8 @@ def merge(view: View) -> Iterator[Plan]:
         if view.shape_seconds(number) < view.thresholds.merge_after_seconds:
             continue  # checked first: it is cheap and rules out most shards
         source = view.shards[number]
+        if source.data_bytes >= merge_bytes(view, source.keyspace):
+            continue
         target = view.ranges.left_of(source)
         if target is None or META_SHARD in (source.id, target.id) or not _may_merge(view, target, source):
             continue
@@ -56,7 +59,7 @@ def merge_into(view: View, source: int, target: int) -> Plan:
 
 def _may_merge(view: View, target: ShardView, source: ShardView) -> bool:
     thresholds = view.thresholds
-    if source.data_bytes + target.data_bytes >= thresholds.merged_bytes_max:
+    if source.data_bytes + target.data_bytes >= merge_bytes(view, source.keyspace):
         return False
     if (source.load + target.load) * 2 >= thresholds.split_load:
         return False

@@ -12,6 +12,7 @@ from kvstore.base.ids import META_SHARD
 from kvstore.base.limits import MIB
 from kvstore.placement.model.moves import make_plan
 from kvstore.placement.model.operators import Kind, Plan, Step, StepKind
+from kvstore.placement.model.shard_size import split_bytes
 from kvstore.placement.model.view import View
 
 
@@ -19,10 +20,10 @@ def split(view: View) -> Iterator[Plan]:
     for shard in [view.shards[one] for one in view.oversize]:
         if not view.has_room():
             return
-        if shard.id == META_SHARD or not view.is_stable(shard.id):
+        size = shard.data_bytes >= split_bytes(view, shard.keyspace)
+        if not size and (shard.load < view.thresholds.split_load or view.is_uneven(shard.id)):
             continue
-        size = shard.data_bytes >= view.thresholds.split_bytes
-        if not size and view.is_uneven(shard.id):
+        if shard.id == META_SHARD or not view.is_stable(shard.id):
             continue
         reason = f"{shard.data_bytes // MIB} MiB" if size else f"{shard.load} operations per second"
         kind = Kind.SPLIT if size else Kind.SPLIT_LOAD
