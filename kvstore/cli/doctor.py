@@ -128,6 +128,7 @@ def diagnose(evidence: Evidence) -> list[Finding]:
         _slow,
         _driver,
         _groups,
+        _shared_hosts,
         _versions,
         _security,
     )
@@ -422,6 +423,25 @@ def _groups(evidence: Evidence) -> Iterator[Finding]:
                 "put new keys in a new group, such as {order-18}/ after {order-17}/, and delete old keys",
             ],
         )
+
+
+def _shared_hosts(evidence: Evidence) -> Iterator[Finding]:
+    """Nodes that share an address although their labels do not say so. A cluster on one machine has no alternative."""
+    machines: dict[str, list[NodeSeen]] = {}
+    for node in evidence.observed.nodes.values():
+        if node.is_up and node.row["address"]:
+            machines.setdefault(node.row["address"].rpartition(":")[0], []).append(node)
+    if len(machines) < 2:
+        return
+    for machine, nodes in machines.items():
+        if len({node.row["labels"].get("host") or (node.name,) for node in nodes}) > 1:
+            yield Finding(
+                check="shared_host",
+                level=REMARK,
+                what=f"{', '.join(node.name for node in nodes)} run on {machine} without a common host label",
+                why="a majority of a shard's replicas may be placed on that machine, and fail together",
+                next=["restart them one at a time with the same --labels host=NAME"],
+            )
 
 
 def _versions(evidence: Evidence) -> Iterator[Finding]:

@@ -357,3 +357,14 @@ def test_troubles_are_ordered() -> None:
         Trouble.NO_QUORUM,
         Trouble.LEADERLESS,
     ]
+
+
+def test_nodes_on_one_machine_need_a_common_host_label() -> None:
+    def found(machines: str, hosts: str) -> list[tuple[str, str]]:
+        seen = evidence(SampleCluster(nodes=3))
+        for node, machine, host in zip(seen.observed.nodes.values(), machines, hosts, strict=True):
+            node.row = {**node.row, "address": f"{machine}:7001", "labels": {} if host == "-" else {"host": host}}
+        return checks(seen)
+
+    assert found("aab", "---") == found("aab", "x--") == found("aab", "xyz") == [("shared_host", REMARK)]
+    assert found("aab", "xx-") == found("abc", "---") == found("aaa", "---") == []

@@ -1,7 +1,7 @@
-"""Computes each node's target share of the replicas: proportional to capacity, within the limits of zone spreading.
+"""Computes each node's target share of the replicas: proportional to capacity, within the limits of spreading.
 
 With three zones and three replicas, each zone holds one replica of every shard, however many nodes it has. A target
-that ignored this would be unreachable, and balancing would never converge.
+that ignored this would be unreachable, and balancing would never converge. The same holds for hosts within a zone.
 """
 
 from __future__ import annotations
@@ -35,29 +35,51 @@ def least_crowding(places: Sequence[tuple[str, str]], count: int) -> Crowding:
     return pairs(zones.values()), pairs(hosts.values())
 
 
-def node_shares(capacities: Mapping[str, int], zones: Mapping[str, str], sizes: Mapping[int, int]) -> dict[str, float]:
+def node_shares(
+    capacities: Mapping[str, int],
+    zones: Mapping[str, str],
+    sizes: Mapping[int, int],
+    hosts: Mapping[str, str] | None = None,
+) -> dict[str, float]:
     """Return each node's target fraction of all replicas. The fractions sum to 1.
 
-    `capacities`: bytes by node id, 0 if unknown. `zones`: by node id. `sizes`: shard count by replication factor.
+    `capacities`: bytes by node id, 0 if unknown. `zones`, `hosts`: by node id. `sizes`: shard count by replication
+    factor.
     """
     if not capacities:
         return {}
     weights = _weights(capacities)
-    by_zone: dict[str, list[str]] = {}
-    for node in capacities:
-        by_zone.setdefault(zones[node], []).append(node)
-    replicas: Counter[str] = Counter()  # by zone
-    for count, shards in sizes.items():
-        if count > 0 and shards > 0:
-            for zone, part in _zone_parts(by_zone, weights, count).items():
-                replicas[zone] += part * shards  # type: ignore[assignment]
-    total = sum(replicas.values()) or 1
-    shares: dict[str, float] = {}
-    for zone, nodes in by_zone.items():
-        weight = sum(weights[node] for node in nodes)
-        part = replicas[zone] / total if replicas else 1 / len(by_zone)
-        shares.update({node: part * weights[node] / weight for node in nodes})
-    return shares
+    by_zone = _grouped(capacities, zones)
+    replicas = dict.fromkeys(capacities, 0.0)
+    present = {count: shards for count, shards in sizes.items() if count > 0 and shards > 0}
+    for count, shards in (present or {len(by_zone): 1}).items():
+        for zone, part in _domain_parts(by_zone, weights, count).items():
+            for node, own in _node_parts(by_zone[zone], hosts or {}, weights, part).items():
+                replicas[node] += own * shards
+    total = sum(replicas.values())
+    return {node: own / total for node, own in replicas.items()}
+
+
+def _grouped(nodes: Iterable[str], labels: Mapping[str, str]) -> dict[str, list[str]]:
+    groups: dict[str, list[str]] = {}
+    for node in nodes:
+        groups.setdefault(labels.get(node, node), []).append(node)
+    return groups
+
+
+def _node_parts(
+    nodes: Sequence[str], hosts: Mapping[str, str], weights: Mapping[str, float], count: float
+) -> dict[str, float]:
+    """Divide a zone's `count` replicas of an average shard among its hosts, and then among their nodes."""
+    by_host = _grouped(nodes, hosts)
+    groups = [(nodes, count)]
+    if len(by_host) < len(nodes):
+        groups = [(by_host[host], part) for host, part in _domain_parts(by_host, weights, count).items()]
+    parts: dict[str, float] = {}
+    for members, part in groups:
+        weight = sum(weights[node] for node in members)
+        parts |= {node: part * weights[node] / weight for node in members}
+    return parts
 
 
 def _weights(capacities: Mapping[str, int]) -> dict[str, float]:
@@ -68,24 +90,24 @@ def _weights(capacities: Mapping[str, int]) -> dict[str, float]:
     }
 
 
-def _zone_parts(by_zone: Mapping[str, Sequence[str]], weights: Mapping[str, float], count: int) -> dict[str, float]:
-    """Return each zone's average share of `count` replicas: proportional to weight, clamped to an even spread.
+def _domain_parts(domains: Mapping[str, Sequence[str]], weights: Mapping[str, float], count: float) -> dict[str, float]:
+    """Return each zone's or host's share of `count` replicas: proportional to weight, clamped to an even spread.
     Bisection finds the scale at which the clamped shares sum to `count`."""
-    even, spare = divmod(count, len(by_zone))
-    low = {zone: float(min(even, len(nodes))) for zone, nodes in by_zone.items()}
-    high = {zone: float(min(even + (spare > 0), len(nodes))) for zone, nodes in by_zone.items()}
-    if sum(high.values()) < count:  # zones with too few nodes: the others take what is left
-        high = {zone: float(len(nodes)) for zone, nodes in by_zone.items()}
-    weight = {zone: sum(weights[node] for node in nodes) for zone, nodes in by_zone.items()}
+    even, spare = divmod(count, len(domains))
+    low = {name: float(min(even, len(nodes))) for name, nodes in domains.items()}
+    high = {name: float(min(even + (spare > 0), len(nodes))) for name, nodes in domains.items()}
+    if sum(high.values()) < count:  # domains with too few nodes: the others take what is left
+        high = {name: float(len(nodes)) for name, nodes in domains.items()}
+    weight = {name: sum(weights[node] for node in nodes) for name, nodes in domains.items()}
     wanted = min(float(count), sum(high.values()))
     below, above = 0.0, count / min(weight.values()) + 1.0
     for _ in range(ROUNDS):
         middle = (below + above) / 2
-        if sum(min(max(middle * weight[zone], low[zone]), high[zone]) for zone in by_zone) < wanted:
+        if sum(min(max(middle * weight[name], low[name]), high[name]) for name in domains) < wanted:
             below = middle
         else:
             above = middle
-    return {zone: min(max(above * weight[zone], low[zone]), high[zone]) for zone in by_zone}
+    return {name: min(max(above * weight[name], low[name]), high[name]) for name in domains}
 
 
 def pairs(counts: Iterable[int]) -> int:

@@ -201,7 +201,7 @@ class View:
         return len(self.running) < self.thresholds.operators_max
 
     def shares(self) -> dict[str, float]:
-        """Return each node's target fraction of all replicas, by capacity and zone.
+        """Return each node's target fraction of all replicas, by capacity, zone and host.
 
         A down node keeps its replicas, and therefore its share, until it is lost. Otherwise the other nodes in its zone
         would appear underfilled, and balancing would keep searching for moves that do not exist.
@@ -212,7 +212,8 @@ class View:
             self._shares_until = min(lost_at, default=float("inf")) + self.thresholds.dead_after_seconds
             capacities = {node.id: node.capacity_bytes for node in staying}
             zones = {node.id: node.zone for node in staying}
-            self._shares = node_shares(capacities, zones, self.sizes)
+            hosts = {node.id: node.host or node.id for node in staying}
+            self._shares = node_shares(capacities, zones, self.sizes, hosts)
         return self._shares
 
     # -- updates -----------------------------------------------------------------------------------------------------
