@@ -16,7 +16,7 @@ from kvstore.cli.render import counted, print_json
 from kvstore.cli.rest import Rest
 from kvstore.cli.target import Target, kvctl_command
 
-CHECK_SECONDS = SNAPSHOT_SECONDS_MAX + 90.0  # longer than the server's limit for one shard
+CHECK_SECONDS = 6 * SNAPSHOT_SECONDS_MAX + 90.0  # longer than the server's limit for one shard
 
 
 @click.command(epilog="\b\nExamples:\n  kvctl check\n  kvctl check 2 7 -o json")

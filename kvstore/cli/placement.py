@@ -149,7 +149,10 @@ async def _get_settings(target: Target, name: str | None) -> None:
 @click.argument("changes", metavar="NAME=VALUE...", nargs=-1, required=True)
 @kvctl_command
 async def settings_set(target: Target, changes: tuple[str, ...]) -> None:
-    """Change settings atomically. The value `default` resets a setting."""
+    """Change settings atomically. The value `default` resets a setting.
+
+    Shards grow with their keyspace unless split_bytes is set; split_bytes=default restores that.
+    """
     body: dict[str, Any] = {}
     for change in changes:
         name, equals, value = change.partition("=")

@@ -1,8 +1,7 @@
 """Detects oversized key groups, so that administrators get a warning: a key group can never be split.
 
-With the default `split_bytes`, such a group ends up alone in its shard, which reading two keys reveals. With larger
-shards it may sit among other keys; the shard is then scanned slowly, and the result is cached until it changes
-significantly.
+A group above the split size ends up alone in its shard, which reading two keys reveals. A smaller one may sit among
+other keys; the shard is then scanned slowly, and the result is cached until it changes significantly.
 
 Invariant: a group is a key range, so a shard is one group exactly if its first and last keys are in the same group.
 Invariant: only shards large enough to hold an oversized group are scanned, one at a time per node.

@@ -335,3 +335,20 @@ async def test_a_cluster_is_founded_with_a_time_after_which_a_node_is_dead() -> 
         await cluster.start("n1")
         await cluster.add("n4")  # it is answered where the founders are bound
         assert await value() == 300
+
+
+async def test_a_stored_size_is_fixed_even_if_it_equals_the_default(cluster: LocalCluster) -> None:
+    async def expect(*automatic: str) -> None:
+        async def applied() -> bool:
+            with contextlib.suppress(KeyError, KVError):  # there is no driver yet
+                service = cluster.nodes[led(cluster)[1]].admin.placement.placement_service
+                return service.driver.view.automatic == automatic
+            return False
+
+        await cluster.until(applied)
+
+    await expect("split_bytes", "merge_bytes")
+    await admin_of(cluster).set_settings({"split_bytes": 64 << 20})
+    await expect()
+    await admin_of(cluster).set_settings({"split_bytes": None, "merge_bytes": 16 << 20})
+    await expect("split_bytes")

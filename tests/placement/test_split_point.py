@@ -5,7 +5,9 @@ Method: random keys, with and without groups, against a count over all legal cut
 
 from __future__ import annotations
 
+import asyncio
 import random
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -152,3 +154,22 @@ async def test_long_keys_split_at_a_prefix(suffix: bytes) -> None:
     assert cut.left_bytes == total(sizes) // 2
     with pytest.raises(Invalid, match="first 480 bytes"):
         await find_middle(filled({suffix + b"1": 1, suffix + b"2": 1}), descriptor(), 6_000, LongWork().next_step)
+
+
+async def test_a_slow_search_ends_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    sizes = {b"k%04d" % number: 91 for number in range(8_000)}
+    store, now = filled(sizes), 0.0
+
+    async def busy_loop() -> None:
+        nonlocal now
+        now += 8
+
+    async def left_of(key: bytes) -> int:
+        return await measure_left(store, descriptor(), PREFIX + key, total(sizes), busy_loop)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(asyncio, "get_running_loop", lambda: SimpleNamespace(time=lambda: now))
+        cut = await find_middle(store, descriptor(), total(sizes), busy_loop)
+        assert now < 60
+        assert 100_000 < cut.left_bytes == 100 * int(cut.key[-4:]) < 400_000
+        assert [await left_of(key) for key in (b"k0100", b"k7900", b"k3000")] == [10_000, 790_000, 400_000]

@@ -18,7 +18,7 @@ import msgspec
 
 from kvstore.admin.consistency.report import ReplicaResult, Report, compare
 from kvstore.base.errors import DamagedRecord, KVError, Unavailable
-from kvstore.base.limits import SNAPSHOT_SECONDS_MAX
+from kvstore.base.limits import SNAPSHOT_BYTES_PER_SECOND_MIN, SNAPSHOT_SECONDS_MAX
 from kvstore.base.shards import Replica as Member
 from kvstore.host.driver import HostDriver
 from kvstore.host.hashes import Position, Progress
@@ -26,11 +26,16 @@ from kvstore.replica.state_hash import SCHEME
 from raft import RaftError
 from raft.errors import LogCompacted, LogUnavailable
 
-HASH_SECONDS_MAX = SNAPSHOT_SECONDS_MAX  # both hold an LMDB read transaction open
+HASH_SECONDS_MAX = 6 * SNAPSHOT_SECONDS_MAX
 TRANSFER_SECONDS_MAX = 5.0
 
 Call = Callable[[str, str, dict[str, Any]], Awaitable[dict[str, Any]]]
 """(node id, operation, arguments) -> reply. Raises KVError."""
+
+
+def hash_seconds(data_bytes: int) -> int:
+    """The time limit for hashing a shard. It grows like a snapshot's, since both hold an LMDB read transaction open."""
+    return min(SNAPSHOT_SECONDS_MAX + data_bytes // SNAPSHOT_BYTES_PER_SECOND_MIN, HASH_SECONDS_MAX)
 
 
 class ShardCheck:
@@ -52,14 +57,15 @@ class ShardCheck:
         """Collect and compare the hashes."""
         await self._capture()
         clock = self._host.environment.clock
-        deadline_ms = clock.boot_ms() + HASH_SECONDS_MAX * 1_000
+        seconds = hash_seconds(self._state.data_bytes)
+        deadline_ms = clock.boot_ms() + seconds * 1_000
         # Finished replicas are polled too: this keeps their jobs alive, and shows that the majority is still running.
         while True:
             await asyncio.gather(*map(self._poll, self._nodes()))
             pending = [node for node in self._nodes() if not self._progress[node].done]
             if not pending or clock.boot_ms() > deadline_ms:
                 break
-        self._errors |= dict.fromkeys(pending, Unavailable(f"hashing took more than {HASH_SECONDS_MAX} s"))
+        self._errors |= dict.fromkeys(pending, Unavailable(f"hashing took more than {seconds} s"))
         stable = self._state.descriptor == self._descriptor and not self._conf.voters_outgoing
         results = [self._result(member) for member in self._descriptor.replicas]
         return compare(self._descriptor.id, results, may_rebuild=stable and self._may_propose())

@@ -11,6 +11,7 @@ Called by: shard_split; placement/large_groups (record_sizes).
 
 from __future__ import annotations
 
+import asyncio
 from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
@@ -18,11 +19,13 @@ from dataclasses import dataclass
 
 from kvstore.base.errors import Invalid, Unavailable
 from kvstore.base.key_groups import group_of
-from kvstore.base.limits import KEY_BYTES_MAX, KEYSPACE_PREFIX_BYTES, KIB, MIB
+from kvstore.base.limits import KEY_BYTES_MAX, KEYSPACE_PREFIX_BYTES, KIB
 from kvstore.base.shards import ShardDescriptor, keyspace_prefix
 from kvstore.storage.protocol import StateStore
 
-MEASURED_BYTES_MAX = 512 * MIB
+SEARCH_SECONDS = 40.0
+"""A split request times out after a minute. On a busy node, that may be too short to reach the middle of a large shard
+of small records, and an uneven split is better than none."""
 SLICE_KEYS = 400
 SLICE_BYTES = 256 * KIB
 SAMPLE_KEYS_MIN = 64
@@ -41,23 +44,47 @@ class Cut:
     left_bytes: int
 
 
+class _Budget:
+    """A time limit for a scan, checked once per slice."""
+
+    def __init__(self, give_way: GiveWay, seconds: float) -> None:
+        self._give_way = give_way
+        self._deadline = asyncio.get_running_loop().time() + seconds
+        self.spent = False
+
+    async def give_way(self) -> None:
+        await self._give_way()
+        self.spent = asyncio.get_running_loop().time() >= self._deadline
+
+
 async def measure_left(
     store: StateStore, descriptor: ShardDescriptor, key: bytes, data_bytes: int, give_way: GiveWay
 ) -> int:
-    """Return the bytes before `key`. Beyond MEASURED_BYTES_MAX, stop scanning and assume at least half of the shard."""
-    total = 0
-    async for _, size in record_sizes(store, descriptor.start, key, give_way):
+    """Return the bytes before `key`. If that side takes too long, scan the other; unscanned data counts half."""
+    left, complete = await _measure(store, descriptor.start, key, give_way)
+    if complete:
+        return left
+    right, complete = await _measure(store, key, descriptor.end, give_way)
+    unscanned = max(0, data_bytes - left - right)
+    return left + (unscanned if complete else unscanned // 2)
+
+
+async def _measure(store: StateStore, start: bytes, end: bytes, give_way: GiveWay) -> tuple[int, bool]:
+    """Return the bytes scanned in half of SEARCH_SECONDS, and whether that was the whole range."""
+    total, budget = 0, _Budget(give_way, SEARCH_SECONDS / 2)
+    async for _, size in record_sizes(store, start, end, budget.give_way):
+        if budget.spent:
+            return total, False
         total += size
-        if total > MEASURED_BYTES_MAX:
-            return max(total, data_bytes // 2)
-    return total
+    return total, True
 
 
 async def find_middle(store: StateStore, descriptor: ShardDescriptor, data_bytes: int, give_way: GiveWay) -> Cut:
     """`data_bytes`: the shard's approximate size. Raises Invalid if no split leaves keys on both sides."""
-    total, cut = await _walk(store, descriptor, data_bytes // 2, give_way)
+    budget = _Budget(give_way, SEARCH_SECONDS)
+    total, cut = await _walk(store, descriptor, data_bytes // 2, budget)
     if cut is None:  # `data_bytes` was an overestimate
-        _, cut = await _walk(store, descriptor, total // 2, give_way)
+        _, cut = await _walk(store, descriptor, total // 2, budget)
     if cut is None:
         raise Invalid(
             "the shard cannot be split: it holds at most one key, or one key group, "
@@ -95,12 +122,14 @@ def find_balance(sample: Sequence[bytes], descriptor: ShardDescriptor) -> bytes:
     raise Invalid(f"no split key divides the load: the key or key group {text!r} receives {part}% of it")
 
 
-async def _walk(store: StateStore, descriptor: ShardDescriptor, half: int, give_way: GiveWay) -> tuple[int, Cut | None]:
-    """Return (bytes scanned, the legal cut nearest to `half` bytes), scanning no further than necessary."""
+async def _walk(store: StateStore, descriptor: ShardDescriptor, half: int, budget: _Budget) -> tuple[int, Cut | None]:
+    """Return (bytes scanned, the legal cut nearest to `half` bytes among those reached in time)."""
     total = 0
     below: Cut | None = None  # the last legal cut before `half`
     previous = b""
-    async for key, size in record_sizes(store, descriptor.start, descriptor.end, give_way):
+    async for key, size in record_sizes(store, descriptor.start, descriptor.end, budget.give_way):
+        if budget.spent and below is not None:
+            return total, below
         unit = _unit_of(key[KEYSPACE_PREFIX_BYTES:])
         if total and unit != previous:
             cut = Cut(key[:KEYSPACE_PREFIX_BYTES] + unit, total)
