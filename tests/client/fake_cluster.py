@@ -42,7 +42,10 @@ from kvstore.base.operations import (
 )
 from kvstore.base.shards import Route
 from kvstore.base.stream import (
+    HANDED_BACK,
+    LINEARIZABLE,
     GetRoutes,
+    Gets,
     Hello,
     Mutate,
     Ping,
@@ -54,6 +57,8 @@ from kvstore.base.stream import (
     Results,
     Routes,
     Welcome,
+    Writes,
+    Written,
 )
 from kvstore.base.turns import TakeTurn
 from kvstore.replica.routes import routes_of_keys
@@ -377,7 +382,13 @@ class Peer:
             history = cluster.on_watch is not None
             self.push(
                 Welcome(
-                    cluster.protocol, node.name, cluster.id, cluster.stamp(), cluster.limits_dict(), history=history
+                    cluster.protocol,
+                    node.name,
+                    cluster.id,
+                    cluster.stamp(),
+                    cluster.limits_dict(),
+                    history=history,
+                    node_frames=cluster.node_frames,
                 )
             )
             return
@@ -390,6 +401,9 @@ class Peer:
             self._tell_routes(frame, until if node.lets_wait else 0.0)
         elif isinstance(frame, Mutate | Read):
             node.on_frame(self, frame)
+        elif isinstance(frame, Gets | Writes):
+            assert cluster.node_frames
+            NodeFrame(node, self, frame).run()
         else:
             cluster.on_watch(node, self, frame)
 
@@ -408,8 +422,59 @@ class Peer:
             self.push(Routes(frame.id, version, dict(cluster.keyspaces), list(cluster.routes(node)), members))
 
 
+class NodeFrame:
+    """Serves Gets or Writes as one frame per shard, so that faults apply to it. It acts as the peer of those frames."""
+
+    def __init__(self, node: Node, peer: Peer, frame: Gets | Writes) -> None:
+        self._node, self._peer, self._frame = node, peer, frame
+        self.close, self.push_raw = peer.close, peer.push_raw
+        if isinstance(frame, Gets):
+            self._operations = [Get(0, key) for key in frame.keys]
+        else:
+            self._operations = decode_mutations(frame.operations, node.cluster.limits)
+        self._positions: dict[int, list[int]] = {}  # by shard
+        self._results: dict[int, Result] = {}  # by position; not sent yet
+
+    def run(self) -> None:
+        frame, shards = self._frame, self._node.cluster.shards
+        for position, operation in enumerate(self._operations):
+            shard = next(one.id for one in shards.values() if one.covers(operation.key))
+            self._positions.setdefault(shard, []).append(position)
+        for shard, positions in self._positions.items():
+            operations = msgspec.Raw(msgspec.msgpack.encode([self._operations[at] for at in positions]))
+            head = shard, shard, shards[shard].version, 5_000
+            if isinstance(frame, Gets):
+                self._node.on_frame(self, Read(*head, LINEARIZABLE, operations))
+            else:
+                self._node.on_frame(self, Mutate(*head, frame.session, frame.low, frame.issued_at, operations))
+
+    def push(self, reply: Results | Refused) -> None:
+        positions = self._positions[reply.id]
+        if isinstance(reply, Results):
+            results = reply.results
+        elif not reply.definite:
+            results = [Failure(Code.TIMEOUT, reply.message, definite=False)] * len(positions)
+        elif len(self._positions) > 1 or reply.routes:
+            results = [HANDED_BACK] * len(positions)
+        else:
+            self._peer.push(msgspec.structs.replace(reply, id=self._frame.id))
+            return
+        self._results.update(zip(positions, results, strict=False))
+        asyncio.get_running_loop().call_soon(self._reply)
+
+    def _reply(self) -> None:
+        frame, positions = self._frame, sorted(self._results)
+        whole = len(positions) == len(self._operations)
+        if isinstance(frame, Writes) and positions:
+            results = [self._results.pop(at) for at in positions]
+            self._peer.push(Written(frame.id, self._node.cluster.stamp(), results, None if whole else positions))
+        elif whole:
+            self._peer.push(Results(frame.id, 0, [self._results.pop(at) for at in positions]))
+
+
 class Cluster:
-    def __init__(self, nodes: int = 3, *, splits: tuple[bytes, ...] = ()) -> None:
+    def __init__(self, nodes: int = 3, *, splits: tuple[bytes, ...] = (), node_frames: bool = False) -> None:
+        self.node_frames = node_frames
         self.id = "c" * 32
         self.protocol = 1
         self.limits = Limits()

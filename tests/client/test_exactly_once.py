@@ -143,9 +143,9 @@ async def increment(kv: Client, counter: str, book: Book, timeout: float) -> Non
             book.doubtful[counter] += 1
 
 
-async def run(seed: int) -> Book:
+async def run(seed: int, *, node_frames: bool = False) -> Book:
     rng = random.Random(seed)
-    cluster = Cluster(splits=SPLITS)
+    cluster = Cluster(splits=SPLITS, node_frames=node_frames)
     book = Book()
     rate = rng.choice([0.02, 0.1, 0.3])
     cluster.script = lambda node, frame: random_fault(rng, rate)
@@ -153,6 +153,8 @@ async def run(seed: int) -> Book:
     async def caller(kv: Client, number: int) -> None:
         for count in range(CALLS):
             await call(kv, f"{number}.{count}", rng, book)
+            if node_frames and count % 10 == 5:  # so that frames span shards
+                await asyncio.gather(*(call(kv, f"{number}.{count}.{part}", rng, book) for part in range(8)))
             await asyncio.sleep(rng.uniform(0, 0.1))
 
     async with client_of(cluster, seed=seed) as kv:
@@ -195,14 +197,14 @@ def cluster_did(cluster: Cluster, session: bytes, seq: int) -> bool:
     return any(isinstance(shard.answers.get((session, seq)), int) for shard in cluster.shards.values())
 
 
-@pytest.mark.parametrize("first", range(0, 40, 10))
+@pytest.mark.parametrize("first", range(0, 50, 10))
 def test_acknowledged_once_failed_never_unknown_at_most_once(first: int) -> None:
     outcomes: Counter[str] = Counter()
     for seed in range(first, first + 10):
 
         async def body(seed: int = seed) -> None:
             try:
-                book = await run(seed)
+                book = await run(seed, node_frames=seed >= 40)
             except BaseException:
                 print(f"SEED={seed}")
                 raise
