@@ -71,10 +71,16 @@ class ChangeLog(msgspec.Struct, eq=False, gc=False):
 
     def blocks(self) -> list[tuple[int, bytes]]:
         """(last revision, data) of each block. Check `complete` afterwards."""
-        if not self.changes or not self.complete:
+        changes = self.changes
+        if not changes or not self.complete:
             return []
-        if self.previous_bytes <= BLOCK_BYTES and len(data := self._encode(self.changes)) <= BLOCK_BYTES:
-            return [(self.changes[-1].revision, data)]
+        if self.previous_bytes <= BLOCK_BYTES:
+            data = self._encode(changes) if self.lifetimes else _encode(changes)
+            if len(data) <= BLOCK_BYTES:
+                return [(changes[-1].revision, data)]
+        return self._divided()
+
+    def _divided(self) -> list[tuple[int, bytes]]:
         parts: list[list[Change]] = []
         room = 0
         for _, group in groupby(self.changes, attrgetter("revision")):

@@ -283,11 +283,10 @@ class Sessions:
     def end_entry(self, stamp: int) -> None:
         """Expire results, then evict any excess. `roll_back` is not possible afterwards."""
         self._visits.clear()
-        expired = (stamp - self.limits.window_ms) // SLICE_MS
-        if expired > self._expired_slice:
-            self._expired_slice = expired
-            self._expire(expired)
         limits = self.limits
+        expired = (stamp - limits.window_ms) // SLICE_MS
+        if expired > self._expired_slice:
+            self._expire(expired)
         if self.answers_over or self.answer_bytes_over:
             self.answers_over = _drawn_in(self.answers_over, limits.answers_max)
             self.answer_bytes_over = _drawn_in(self.answer_bytes_over, limits.answer_bytes_max)
@@ -299,8 +298,10 @@ class Sessions:
     def _expire(self, expired: int) -> None:
         """Drop results issued in slices below `expired`, and the sessions left empty."""
         bound = expired * SLICE_MS
-        for at in [at for at in self._filed if at < expired]:
-            for session_id in self._filed.pop(at):
+        first, self._expired_slice = self._expired_slice, expired
+        is_short = first >= 0 and expired - first <= len(self._filed)
+        for at in range(first, expired) if is_short else [at for at in self._filed if at < expired]:
+            for session_id in self._filed.pop(at, ()):
                 session = self.table[session_id]
                 if session.newest < bound:
                     self._forget(session_id, session)
