@@ -21,7 +21,7 @@ from kvstore.host.led_shards import LedShard
 from kvstore.replica.requests import Answer, ReplyTo
 from kvstore.router.local import overloaded, queue_read, stage_write
 
-GATHER_SECONDS = 0.02
+GATHER_SECONDS = 0.05
 
 WrittenTo = Callable[[Written | Refused, bool], None]
 """Takes a reply, and whether it is the frame's last."""

@@ -76,7 +76,8 @@ def check_kind(told: str, real: Any, where: str) -> None:
         if one in KINDS and one != "map":
             assert KINDS[one].__name__ in names, where
         elif one.startswith("["):
-            assert real is msgspec.Raw or real.__origin__ in (list, tuple), where
+            array = real.__args__[0] if told.endswith(" or nil") else real
+            assert array is msgspec.Raw or array.__origin__ in (list, tuple), where
 
 
 @pytest.mark.parametrize(

@@ -119,7 +119,7 @@ async def test_a_stuck_shard_does_not_hold_the_other(monkeypatch):
     async with World() as world:
         connection = await two_shards(world)
         drop_messages(monkeypatch, connection.node, lambda one: one.group == SHARD)
-        async with asyncio.timeout(0.1):
+        async with asyncio.timeout(0.11):
             first = await connection.write(Put(0, b"a", b"1"), Put(0, b"z", b"1"))
         assert (first.positions, connection.session.unanswered) == ([1], 1)
         assert (await read(connection.node, b"z")).mod_revision == first.results[0]
@@ -172,7 +172,7 @@ async def test_silent_nodes_and_a_full_queue_hand_keys_back():
 
 
 @simulated
-async def test_limits():
+async def test_limits(monkeypatch):
     async with World(nodes=1) as world:
         connection = await two_shards(world)
         for keys in ([], [b"a", b""], [b"a"] * 1_025):
@@ -184,6 +184,7 @@ async def test_limits():
         assert type(await connection.write(Put(0, b"a", bytes(MIB)))) is Written
         results = await connection.get(*[b"a"] * 20, b"z")
         assert (type(results[0]), results[-2:]) == (Found, [HANDED_BACK, None])
-        *failed, revision = (await connection.write(*[Cas(0, b"a", b"", 0)] * 17, Put(0, b"z", b""))).results
+        monkeypatch.setattr("kvstore.api.stream.session._REPLY_BYTES_MAX", MIB)  # or it would take many shards
+        *failed, revision = (await connection.write(*[Cas(0, b"a", b"", 0)] * 2, Put(0, b"z", b""))).results
         assert {(one.code, one.definite) for one in failed} == {(Code.TOO_LARGE, False)}
         assert revision > 0
