@@ -13,6 +13,7 @@ Paper: figure 2, section 5. Thesis: 3.4, 9.6.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Sequence
 from random import Random
 
 from raft.confchange import apply_change
@@ -286,13 +287,12 @@ class Core:
 
     # -- entries of our own
 
-    def append_own(self, payloads: list[bytes], kind: EntryKind) -> int:
+    def append_own(self, payloads: Sequence[bytes], kind: EntryKind) -> int:
         """Append the leader's new entries and return the first index."""
         assert self.leading is not None
         first = self.log.last_index + 1
-        term = self.term
-        entries = [Entry(term, index, kind, data) for index, data in enumerate(payloads, first)]
-        self.log.append(entries)
+        for index, data in enumerate(payloads, first):
+            self.log.append((Entry(self.term, index, kind, data),))
         self.leading.send_due = True
         return first
 

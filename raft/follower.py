@@ -14,6 +14,8 @@ from raft.election import maybe_campaign
 from raft.errors import LogLost, StepRefused
 from raft.types import NO_REPLICA, Message, MessageType, ReadState, SnapshotMeta
 
+_APPEND_REPLY = MessageType.APPEND_REPLY
+
 
 def on_append(core: Core, message: Message) -> None:
     log = core.log
@@ -27,7 +29,8 @@ def on_append(core: Core, message: Message) -> None:
     if log.maybe_append(index=index, log_term=message.log_term, entries=entries):
         last = index + len(entries)
         # Stop at `last`: later entries may be leftovers that this leader does not have.
-        log.commit_to(min(message.commit, last))
+        if message.commit > log.commit:
+            log.commit_to(min(message.commit, last))
         _acknowledge(core, message.from_id, last)
         return
     # Find a possible match. Entries with a term above the leader's at that index cannot match.
@@ -55,7 +58,7 @@ def _acknowledge(core: Core, leader_id: int, index: int) -> None:
             if last.index < index:
                 last.index = index
             return
-    core.send_durable(Message(MessageType.APPEND_REPLY, to_id=leader_id, index=index))
+    core.send_durable(Message(_APPEND_REPLY, leader_id, index=index))
 
 
 def on_heartbeat(core: Core, message: Message) -> None:

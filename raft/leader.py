@@ -22,6 +22,7 @@ from raft.progress import Progress, ProgressState
 from raft.read_only import ReadRequest, decode_round, encode_round
 from raft.types import NO_REPLICA, ConfChange, Entry, EntryKind, Message, MessageType, ReadState
 
+_APPEND = MessageType.APPEND
 _REPLICATE = ProgressState.REPLICATE
 _SNAPSHOT = ProgressState.SNAPSHOT
 
@@ -81,11 +82,7 @@ def send_appends(core: Core, peer_id: int, progress: Progress) -> None:
 def _send_append(core: Core, peer_id: int, progress: Progress, *, log_term: int, entries: list[Entry]) -> None:
     index = progress.next - 1
     commit = core.log.commit
-    core.send(
-        Message(
-            MessageType.APPEND, to_id=peer_id, index=index, log_term=log_term, commit=commit, entries=tuple(entries)
-        )
-    )
+    core.messages.append(Message(_APPEND, peer_id, core.id, core.term, log_term, index, commit, tuple(entries)))
     last_index = index + len(entries)
     progress.on_sent(last_index=last_index, count=len(entries), size=payload_bytes(entries), commit=commit)
 
@@ -263,8 +260,10 @@ def on_own_durable(core: Core) -> None:
 
 
 def maybe_commit(core: Core) -> bool:
-    lead = leading(core)
     index = core.tracker.committed_index()
+    if index <= core.log.commit:
+        return False
+    lead = leading(core)
     # first_index: counting says nothing about entries of older terms (paper, figure 8).
     if index < lead.first_index or not core.log.commit_to(index):
         return False
@@ -299,8 +298,9 @@ def on_append_reply(core: Core, message: Message, progress: Progress) -> None:
         # The peer can continue from the log, however it caught up.
         progress.become_probe()
         progress.become_replicate()
-    if news:
+    if news and message.index > log.commit:
         maybe_commit(core)
+    if news and lead.transfer_target != NO_REPLICA:
         maybe_finish_transfer(core, message.from_id, progress)
     if progress.has_work(last_index=log.last_index, commit=_news_index(core)):
         lead.send_due = True

@@ -23,17 +23,21 @@ SCAN_BYTES_MAX = 1024 * 1024
 
 
 def payload_bytes(entries: Sequence[Entry]) -> int:
-    return sum([len(entry.data) for entry in entries])
+    size = 0
+    for entry in entries:
+        size += len(entry.data)
+    return size
 
 
 class RaftLog:
-    __slots__ = ("_applying_bytes", "_batches", "_reader", "applied", "applying", "commit", "unstable")
+    __slots__ = ("_applying_bytes", "_batches", "_reader", "applied", "applying", "commit", "last_index", "unstable")
 
     def __init__(self, reader: LogReader, *, commit: int, applied: int) -> None:
         last_index = reader.last_index()
         assert reader.first_index() - 1 <= applied <= last_index, "the applied index is outside the log"
         self._reader = reader
         self.unstable = UnstableTail(offset=last_index + 1)
+        self.last_index = last_index
         self.commit = min(max(commit, applied), last_index)
         self.applied = applied  # reported by the driver
         self.applying = applied  # returned in a Ready
@@ -50,11 +54,6 @@ class RaftLog:
     def first_index(self) -> int:
         snapshot = self.unstable.snapshot
         return self._reader.first_index() if snapshot is None else snapshot.index + 1
-
-    @property
-    def last_index(self) -> int:
-        unstable = self.unstable
-        return unstable.offset + len(unstable.entries) - 1
 
     @property
     def last_term(self) -> int:
@@ -132,6 +131,8 @@ class RaftLog:
                 return found
             low = offset
         tail = unstable.entries[low - offset : high - offset]
+        if len(tail) == 1 and not found:
+            return tail
         for count, entry in enumerate(tail, 1):
             size += len(entry.data)
             if size >= bytes_max:
@@ -155,6 +156,7 @@ class RaftLog:
         """Append entries, truncating the log from the first one's index."""
         assert entries[0].index > self.commit, "a committed entry would be overwritten"
         self.unstable.append(entries)
+        self.last_index = entries[-1].index
 
     def maybe_append(self, *, index: int, log_term: int, entries: Sequence[Entry]) -> bool:
         """Append entries after (index, log_term). Returns False if that is not in the log (paper, 5.3)."""
@@ -181,6 +183,7 @@ class RaftLog:
     def restore(self, meta: SnapshotMeta) -> None:
         assert meta.index > self.commit, "a snapshot would roll back committed entries"
         self.unstable.restore(meta)
+        self.last_index = meta.index
         self.commit = meta.index
         self.applying = meta.index
 
@@ -200,7 +203,7 @@ class RaftLog:
         return self.applying < self.commit and self.unstable.snapshot is None
 
     def can_take_committed(self, bytes_max: int) -> bool:
-        return self.has_committed and self._applying_bytes < bytes_max
+        return self.applying < self.commit and self.unstable.snapshot is None and self._applying_bytes < bytes_max
 
     def take_committed(self, bytes_max: int) -> list[Entry]:
         """The next entries to apply, so that at most about bytes_max are handed out and not applied."""

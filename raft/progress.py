@@ -24,6 +24,9 @@ class ProgressState(IntEnum):
     SNAPSHOT = 2
 
 
+_PROBE, _REPLICATE, _SNAPSHOT = ProgressState  # globals are faster to read than enum members
+
+
 @dataclass(slots=True)
 class Progress:
     inflights: Inflights
@@ -93,7 +96,7 @@ class Progress:
 
         If so, a heartbeat is redundant: the peer hears its leader, is active and is not stalled.
         """
-        return self.unsent_beats < covered and self.unheard_beats < covered and self.state == ProgressState.REPLICATE
+        return self.unsent_beats < covered and self.unheard_beats < covered and self.state is _REPLICATE
 
     def on_beat_spared(self) -> None:
         """Record that a periodic heartbeat was skipped."""
@@ -142,10 +145,11 @@ class Progress:
 
     def on_sent(self, *, last_index: int, count: int, size: int, commit: int) -> None:
         """An append with `count` entries up to `last_index` and `size` payload bytes went out."""
-        assert self.state != ProgressState.SNAPSHOT
+        assert self.state is not _SNAPSHOT
         self.append_due = False
-        self.sent_commit = max(self.sent_commit, min(commit, last_index))
-        if self.state == ProgressState.PROBE:
+        if commit > self.sent_commit:
+            self.sent_commit = max(self.sent_commit, min(commit, last_index))
+        if self.state is _PROBE:
             # Pause after an empty probe too: a second one would reveal nothing more.
             self.paused = True
             self.probe_empty = count == 0
@@ -160,7 +164,8 @@ class Progress:
             return False
         self.match = index
         self.unheard_beats = 0
-        self.next = max(self.next, index + 1)
+        if self.next <= index:
+            self.next = index + 1
         self.paused = False
         return True
 

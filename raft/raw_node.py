@@ -39,6 +39,8 @@ from raft.types import (
     SnapshotMeta,
 )
 
+_NORMAL = EntryKind.NORMAL
+
 
 class RawNode:
     __slots__ = ("_commit_due", "_core", "_handed_state", "_outstanding", "_ready_number", "_told")
@@ -101,12 +103,12 @@ class RawNode:
             raise NotLeader(core.leader_id)
         if lead.transfer_target != NO_REPLICA:
             raise TransferInProgress("a leadership transfer is in progress")
-        size = sum([len(data) for data in payloads])
+        size = sum(map(len, payloads))
         # Accept an oversized entry when it is alone, or it could never be proposed.
         if lead.uncommitted_bytes > 0 and lead.uncommitted_bytes + size > core.config.uncommitted_bytes_max:
             raise UncommittedLimit(f"too many uncommitted proposals: {lead.uncommitted_bytes} bytes")
         hibernation.wake(core)
-        first = core.append_own(list(payloads), EntryKind.NORMAL)
+        first = core.append_own(payloads, _NORMAL)
         lead.add_uncommitted(last_index=first + len(payloads) - 1, size=size)
         return core.term, first
 
@@ -347,7 +349,10 @@ class RawNode:
             return True
         if self._commit_due and log.commit > self._handed_state[2]:
             return True
-        return log.unstable.has_fresh or core.vote != self._handed_state[1] or term != self._handed_state[0]
+        unstable = log.unstable
+        if unstable.handed_index < log.last_index or (unstable.snapshot is not None and unstable.has_fresh):
+            return True
+        return core.vote != self._handed_state[1] or term != self._handed_state[0]
 
     def _read_due(self) -> bool:
         core = self._core
@@ -357,10 +362,11 @@ class RawNode:
         """Take all pending work. Several Readys may be outstanding."""
         core = self._core
         log = core.log
-        if core.leading is not None:
+        lead, unstable = core.leading, log.unstable
+        if lead is not None and (lead.send_due or lead.beat_due or lead.read_only.waiting):
             leader.flush(core)
-        snapshot = log.unstable.take_snapshot()
-        entries = log.unstable.take_entries()
+        snapshot = None if unstable.snapshot is None else unstable.take_snapshot()
+        entries = unstable.take_entries() if unstable.handed_index < log.last_index else []
         hard_state = self._take_hard_state(entries, snapshot)
         messages, after_append = core.messages, core.after_append
         core.messages, core.after_append = [], []
@@ -374,17 +380,8 @@ class RawNode:
         told = (core.role, core.term, core.leader_id)
         role_changed = told != self._told
         self._told = told
-        return Ready(
-            messages=messages,
-            after_append=after_append,
-            hard_state=hard_state,
-            entries=entries,
-            snapshot=snapshot,
-            committed=log.take_committed(core.config.committed_bytes_max),
-            read_states=read_states,
-            ack=ack,
-            role_changed=role_changed,
-        )
+        committed = log.take_committed(core.config.committed_bytes_max) if log.applying < log.commit else []
+        return Ready(messages, after_append, hard_state, entries, snapshot, committed, read_states, ack, role_changed)
 
     def _take_hard_state(self, entries: list[Entry], snapshot: SnapshotMeta | None) -> HardState | None:
         """Return the hard state to persist, always when the term or vote changed.
@@ -398,7 +395,7 @@ class RawNode:
         commit_due, self._commit_due = self._commit_due, False
         if state == handed:
             return None
-        if state[:2] == handed[:2] and snapshot is None and not commit_due:
+        if state[0] == handed[0] and state[1] == handed[1] and snapshot is None and not commit_due:
             lags = state[2] - handed[2] <= core.config.commit_lag_max
             if not entries or (lags and not any([entry.kind for entry in entries])):
                 return None
@@ -415,11 +412,7 @@ class RawNode:
         self._outstanding.append(self._ready_number)
         last_index, last_term = core.log.unstable.handed_position()
         return AppendAck(
-            number=self._ready_number,
-            term=core.term,
-            last_index=last_index,
-            last_term=last_term,
-            snapshot_index=0 if snapshot is None else snapshot.index,
+            self._ready_number, core.term, last_index, last_term, 0 if snapshot is None else snapshot.index
         )
 
     def on_durable(self, ack: AppendAck) -> None:
@@ -428,7 +421,8 @@ class RawNode:
         assert self._outstanding
         assert self._outstanding[0] == ack.number, "acks out of order"
         self._outstanding.popleft()
-        core.durable_term = max(core.durable_term, ack.term)
+        if ack.term > core.durable_term:
+            core.durable_term = ack.term
         if ack.snapshot_index:
             meta = core.log.stable_snapshot_to(ack.snapshot_index)
             if meta is not None:
@@ -439,16 +433,16 @@ class RawNode:
             return
         if ack.last_index:
             core.log.unstable.stable_to(index=ack.last_index, term=ack.last_term)
-        if core.role == Role.CANDIDATE:
-            election.on_own_vote_durable(core)
-        elif core.leading is not None:
+        if core.leading is not None:
             leader.on_own_durable(core)
+        elif core.role is Role.CANDIDATE:
+            election.on_own_vote_durable(core)
 
     def applied_to(self, index: int) -> None:
         """Everything up to `index` is applied by the driver's state machine."""
         core = self._core
         core.log.applied_to(index)
-        if core.leading is not None:
+        if core.leading is not None and core.tracker.conf.auto_leave:
             leader.maybe_leave_joint(core)
 
     def store_commit(self) -> None:

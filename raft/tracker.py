@@ -78,9 +78,8 @@ class Tracker:
     def committed_index(self) -> int:
         progress = self.progress
         conf = self.conf
-        return joint_index(
-            [progress[voter].match for voter in conf.voters], [progress[voter].match for voter in conf.voters_outgoing]
-        )
+        outgoing = [progress[voter].match for voter in conf.voters_outgoing] if conf.voters_outgoing else []
+        return joint_index([progress[voter].match for voter in conf.voters], outgoing)
 
     def confirmed_round(self) -> int:
         """The newest heartbeat round that a quorum answered: this replica led when it was sent."""

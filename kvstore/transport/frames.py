@@ -39,6 +39,8 @@ _PART = 0xC1
 _PART_MORE = b"\xc1\x00"
 _PART_LAST = b"\xc1\x01"
 
+_NORMAL = EntryKind.NORMAL
+
 _REJECT = 1
 _TRANSFER = 2
 _LEASE = 4
@@ -145,7 +147,7 @@ def decode(data: bytes) -> Frame:
         raise FrameError(_why_undecodable(data, error)) from None
     if frame.version != FRAME_VERSION:
         raise FrameError(f"unsupported frame version {frame.version}; this node uses {FRAME_VERSION}")
-    if sum([len(wire.payloads) for wire in frame.messages]) > ENTRIES_MAX:
+    if len(data) > ENTRIES_MAX and sum([len(wire.payloads) for wire in frame.messages]) > ENTRIES_MAX:
         raise FrameError(f"frame has more than {ENTRIES_MAX} entries")
     return Frame([GroupMessage(wire.group, _message(wire)) for wire in frame.messages], frame.removed)
 
@@ -192,6 +194,8 @@ def _encodable(group: int, message: Message) -> tuple[Any, ...]:
 
 def _columns(entries: Sequence[Entry]) -> tuple[int, list[int], list[int], list[bytes]]:
     first, last = entries[0], entries[-1]
+    if len(entries) == 1:
+        return first.index, [first.term, 1], [0] if first.kind else [], [first.data]
     assert last.index - first.index == len(entries) - 1
     if first.term == last.term:
         terms = [first.term, len(entries)]
@@ -244,10 +248,13 @@ def _entries(wire: _WireMessage) -> tuple[Entry, ...]:
     payloads, terms, first = wire.payloads, wire.terms, wire.first_index
     if first + len(payloads) > _INT_MAX:
         raise FrameError("an entry's index is out of range")
-    if len(terms) == 2 and terms[1] == len(payloads):
-        entries = tuple(map(Entry, repeat(terms[0]), count(first), repeat(EntryKind.NORMAL), payloads))
+    entries: tuple[Entry, ...]
+    if len(terms) == 2 and terms[1] == len(payloads) == 1:
+        entries = (Entry(terms[0], first, _NORMAL, payloads[0]),)
+    elif len(terms) == 2 and terms[1] == len(payloads):
+        entries = tuple(map(Entry, repeat(terms[0]), count(first), repeat(_NORMAL), payloads))
     else:
-        entries = tuple(map(Entry, _unfolded(terms, len(payloads)), count(first), repeat(EntryKind.NORMAL), payloads))
+        entries = tuple(map(Entry, _unfolded(terms, len(payloads)), count(first), repeat(_NORMAL), payloads))
     for offset in wire.conf_changes:
         if offset >= len(entries):
             raise FrameError("a configuration change offset is past the message's last entry")

@@ -12,11 +12,12 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from typing import Protocol
 
+from msgspec import Struct
+
 from raft.types import Message
 
 
-@dataclass(slots=True)
-class GroupMessage:
+class GroupMessage(Struct, gc=False):
     """A Raft message and its group. The connection identifies the node."""
 
     group: int
