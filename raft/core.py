@@ -18,6 +18,7 @@ from random import Random
 
 from raft.confchange import apply_change
 from raft.config import Config
+from raft.deferral import Deferral
 from raft.lease import LeaderLease
 from raft.log import RaftLog
 from raft.read_only import ReadOnly
@@ -43,6 +44,8 @@ class LeaderState:
         "absent",
         "beat_due",
         "beat_round",
+        "defer_from",
+        "deferral",
         "first_index",
         "lease",
         "news_index",
@@ -65,6 +68,8 @@ class LeaderState:
         # A membership change may be pending up to this index. No other is allowed until it is applied.
         self.pending_conf_index = first_index - 1
         self.send_due = True  # some peer may have something to be sent
+        self.deferral: Deferral | None = None
+        self.defer_from = first_index  # no deferral starts below this commit index
         self.news_index = 0  # late_commits: announce commits up to here, in a separate message if needed
         self.beat_due = False  # send heartbeats with the next Ready; initially the first append suffices
         self.beat_round = 0  # latest round at the last heartbeat interval, sent or skipped
@@ -76,6 +81,12 @@ class LeaderState:
         self.sleep_round = 0  # latest sleep round of this term
         self.sleep_acks: set[int] = set()
         self.absent: frozenset[int] = frozenset()  # members excluded from the sleep round
+
+    def end_deferral(self) -> None:
+        if self.deferral is not None:
+            self.defer_from = self.deferral.restart_index
+            self.deferral = None
+            self.send_due = True
 
     def add_uncommitted(self, *, last_index: int, size: int) -> None:
         self.uncommitted.append((last_index, size))

@@ -16,6 +16,7 @@ from collections.abc import Collection
 
 from raft.confchange import apply_change, encode_change, is_joint
 from raft.core import Core, LeaderState
+from raft.deferral import Deferral
 from raft.errors import ConfChangeRefused, LogCompacted, StepRefused
 from raft.log import payload_bytes
 from raft.progress import Progress, ProgressState
@@ -43,8 +44,11 @@ def flush(core: Core) -> None:
     sent_before = len(core.messages)
     if lead.send_due:
         lead.send_due = False
+        deferral = lead.deferral
+        commit = core.log.commit if deferral is None else deferral.commit
         for peer_id, progress in core.tracker.peers:
-            send_appends(core, peer_id, progress)
+            if deferral is None or peer_id not in deferral.standbys or not deferral.can_wait(progress, lead.news_index):
+                send_appends(core, peer_id, progress, commit)
     if read_only.waiting and core.has_term_commit and read_only.can_start:
         _send_round(core, read_index=core.log.commit, of_tick=lead.beat_due)
     elif lead.beat_due:
@@ -54,7 +58,17 @@ def flush(core: Core) -> None:
         lead.sleep_index = 0  # sending wakes peers, so cancel the sleep round
 
 
-def send_appends(core: Core, peer_id: int, progress: Progress) -> None:
+def start_deferral(core: Core, lead: LeaderState) -> None:
+    """Make standbys of the voters that the latest commit did not need, if there are any."""
+    log = core.log
+    if log.commit < lead.defer_from or lead.transfer_target != NO_REPLICA or lead.pending_conf_index > log.applied:
+        return
+    standbys = [peer_id for peer_id, one in core.tracker.peers if one.match < log.commit and not one.is_learner]
+    if standbys:
+        lead.deferral = Deferral(log, standbys)
+
+
+def send_appends(core: Core, peer_id: int, progress: Progress, commit: int) -> None:
     """Send what flow control allows: several appends in REPLICATE, one in PROBE."""
     log = core.log
     last_index = log.last_index
@@ -74,17 +88,11 @@ def send_appends(core: Core, peer_id: int, progress: Progress) -> None:
         except LogCompacted:
             _send_snapshot(core, peer_id, progress)
             return
-        _send_append(core, peer_id, progress, log_term=log_term, entries=entries)
+        core.messages.append(Message(_APPEND, peer_id, core.id, core.term, log_term, low - 1, commit, tuple(entries)))
+        count = len(entries)
+        progress.on_sent(last_index=low - 1 + count, count=count, size=payload_bytes(entries), commit=commit)
         if not entries or (progress.next > last_index and state is _REPLICATE):
             return
-
-
-def _send_append(core: Core, peer_id: int, progress: Progress, *, log_term: int, entries: list[Entry]) -> None:
-    index = progress.next - 1
-    commit = core.log.commit
-    core.messages.append(Message(_APPEND, peer_id, core.id, core.term, log_term, index, commit, tuple(entries)))
-    last_index = index + len(entries)
-    progress.on_sent(last_index=last_index, count=len(entries), size=payload_bytes(entries), commit=commit)
 
 
 def _send_commit(core: Core, peer_id: int, progress: Progress) -> None:
@@ -201,6 +209,11 @@ def tick_leader(core: Core) -> None:
     lead = leading(core)
     core.election_elapsed += 1
     core.heartbeat_elapsed += 1
+    if lead.deferral is not None:
+        lead.send_due = True
+        # Standbys are chosen again after each election timeout, in case they have become the faster followers.
+        if not lead.deferral.tick() or core.election_elapsed >= config.election_ticks:
+            lead.end_deferral()
     if core.election_elapsed >= config.election_ticks:
         core.election_elapsed = 0
         if config.check_quorum and not core.tracker.quorum_active():
@@ -250,6 +263,8 @@ def tell_commit(core: Core) -> None:
     if lead.news_index < core.log.commit:
         lead.news_index = core.log.commit
         lead.send_due = True
+        if lead.deferral is not None:
+            lead.deferral.release()
 
 
 def on_own_durable(core: Core) -> None:
@@ -348,6 +363,7 @@ def on_lost(core: Core, message: Message, progress: Progress) -> None:
 
 def on_unreachable(core: Core, progress: Progress) -> None:
     """Handle a failed send: assume that in-flight appends are lost and probe again."""
+    leading(core).end_deferral()
     if progress.state == ProgressState.REPLICATE:
         progress.become_probe()
 
@@ -420,6 +436,8 @@ def has_support(core: Core, peer_id: int, epoch: int, term: int) -> bool:
 
 def _tell_asker(core: Core, peer_id: int) -> None:
     """Send the commit index that the recipient of a read index will wait for."""
+    if leading(core).deferral is not None:
+        tell_commit(core)
     progress = core.tracker.progress.get(peer_id)
     if core.config.late_commits and progress is not None and progress.wants_commit(core.log.commit):
         _send_commit(core, peer_id, progress)
@@ -452,6 +470,7 @@ def start_transfer(core: Core, to_id: int) -> None:
     if to_id == lead.transfer_target:
         return
     lead.transfer_target = to_id
+    lead.end_deferral()
     core.election_elapsed = 0  # starts the transfer timeout
     lead.send_due = True
     if not maybe_finish_transfer(core, to_id, progress):
@@ -479,6 +498,7 @@ def propose_change(core: Core, change: ConfChange) -> int:
     apply_change(core.tracker.conf, change)  # validation only
     index = core.append_own([encode_change(change)], EntryKind.CONF_CHANGE)
     lead.pending_conf_index = index
+    lead.end_deferral()
     return index
 
 

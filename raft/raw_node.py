@@ -110,6 +110,8 @@ class RawNode:
         hibernation.wake(core)
         first = core.append_own(payloads, _NORMAL)
         lead.add_uncommitted(last_index=first + len(payloads) - 1, size=size)
+        if lead.deferral is not None:
+            lead.deferral.on_proposed(size)
         return core.term, first
 
     def propose_conf_change(self, change: ConfChange) -> tuple[int, int]:
@@ -456,6 +458,17 @@ class RawNode:
         """With `late_commits`, send the commit index to peers that lack it in the next Ready. Leader only."""
         if self._core.leading is not None:
             leader.tell_commit(self._core)
+
+    def defer_followers(self) -> None:
+        """Leader: batch the followers' work that no commit waits for (deferral.py). Call right after a commit."""
+        lead = self._core.leading
+        if lead is not None and lead.deferral is None:
+            leader.start_deferral(self._core, lead)
+
+    def resume_followers(self) -> None:
+        """Undo `defer_followers` with the next Ready. Call when a commit is late."""
+        if self._core.leading is not None:
+            self._core.leading.end_deferral()
 
     def learn_commit(self, *, index: int, term: int) -> bool:
         """Commit (index, term), which the driver knows to be committed from a source other than the leader.

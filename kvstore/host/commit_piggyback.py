@@ -17,9 +17,11 @@ from raft import Entry, Role
 DELAY_SECONDS: Final = 0.25
 """Heartbeats are due every 0.1 s, and two in a row are skipped only if an append was sent between them."""
 
+_LEADER = Role.LEADER
+
 
 class CommitPiggyback:
-    """The due and in-flight rounds of all groups on a node."""
+    """The leaders on a node that have a commit index to send."""
 
     __slots__ = ("_pending",)
 
@@ -32,7 +34,7 @@ class CommitPiggyback:
     def on_committed(self, replica: Replica, committed: list[Entry]) -> bool:
         """Call before applying the entries. Return True if a broadcast was queued immediately."""
         raw = replica.raw
-        if raw.role is not Role.LEADER:
+        if raw.role is not _LEADER:
             return False
         if not _can_wait(replica, committed):
             raw.tell_commit()

@@ -19,7 +19,6 @@ Invariant: the campaign limiter bounds campaigns started by crash detection as w
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
 
 import msgspec
 
@@ -33,6 +32,7 @@ from kvstore.host.fair_turns import FairTurns
 from kvstore.host.hibernation import Hibernation
 from kvstore.host.liveness import Liveness, PeerEvent
 from kvstore.host.outbox import Outbox, add_to
+from kvstore.host.pacing import Pacer
 from kvstore.host.peer_set import PeerSet
 from kvstore.host.read_index import ReadIndexBatcher
 from kvstore.host.read_rounds import ReadRounds, wants_round
@@ -56,10 +56,10 @@ READ_MESSAGES = (
     MessageType.READ_INDEX,
     MessageType.READ_INDEX_REPLY,
 )
+_APPEND, _APPEND_REPLY, _SNAPSHOT = MessageType.APPEND, MessageType.APPEND_REPLY, MessageType.SNAPSHOT
 
 
-@dataclass(slots=True)
-class Persisted:
+class Persisted(msgspec.Struct):
     """The ack to deliver and the messages to send once a replica's log write is durable."""
 
     replica: Replica
@@ -67,17 +67,16 @@ class Persisted:
     after: list[Message]
 
 
-@dataclass(slots=True)
-class Effects:
+class Effects(msgspec.Struct):
     """The work that one iteration produces."""
 
-    writes: list[LogWrite] = field(default_factory=list)
-    persisted: list[Persisted] = field(default_factory=list)
-    outbox: Outbox = field(default_factory=dict)
-    snapshots: list[tuple[Replica, Message]] = field(default_factory=list)  # to stream to a peer
-    readys: list[tuple[Replica, Ready]] = field(default_factory=list)  # for `apply`
-    removed: list[tuple[str, int, int]] = field(default_factory=list)  # (node, group, replica id): REMOVED notices
-    touched: list[Replica] = field(default_factory=list)  # all that were dirty
+    writes: list[LogWrite] = []
+    persisted: list[Persisted] = []
+    outbox: Outbox = {}
+    snapshots: list[tuple[Replica, Message]] = []  # to stream to a peer
+    readys: list[tuple[Replica, Ready]] = []  # those with something for `apply`
+    removed: list[tuple[str, int, int]] = []  # (node, group, replica id): REMOVED notices
+    touched: list[Replica] = []  # all that were dirty
 
 
 class HostCore:
@@ -104,6 +103,7 @@ class HostCore:
         self.rollback = RollbackGuard(environment, self.replicas, self.mark)
         self.upkeep = Upkeep(environment, self.replicas, self.mark)
         self.commit_piggyback = CommitPiggyback()
+        self.pacer = Pacer()
         self.read_rounds = ReadRounds(self.liveness)
         self.read_index = ReadIndexBatcher(environment, self.replicas, self.read_rounds, self.hibernation, self.mark)
         self.gets = self.read_index.gets
@@ -126,6 +126,7 @@ class HostCore:
         self.hibernation.drop(group)
         self.read_rounds.drop(group)
         self.gets.shards.drop(group)
+        self.pacer.drop(group)
         self.environment.held.pop(group, None)
         self.environment.behind.pop(group, None)
         self.leadership_changed = True
@@ -242,7 +243,10 @@ class HostCore:
         except DamagedRecord as error:
             replica.mark_corrupt(error)
             return
-        if message.type in READ_MESSAGES and not replica.starting:
+        kind = message.type
+        if kind is _APPEND:
+            self.dirty[replica.group] = replica
+        elif kind is not _APPEND_REPLY and kind in READ_MESSAGES and not replica.starting:
             self.read_index.take_now(replica)
         else:
             self._mark_if_due(replica)
@@ -250,7 +254,7 @@ class HostCore:
     def _mark_if_due(self, replica: Replica) -> None:
         """Mark only if there is work. Under load, most messages and acks leave none."""
         if replica.raw.has_ready() or not self.hibernation.is_settled(replica):
-            self.mark(replica)
+            self.dirty[replica.group] = replica
 
     # -- nodes -----------------------------------------------------------------------------------------------------
 
@@ -334,11 +338,19 @@ class HostCore:
         """Take the Ready of every dirty replica."""
         effects = Effects()
         dirty, self.dirty = self.dirty, {}
+        self.pacer.begin(self.environment.clock.perf(), dirty, awake=len(self.hibernation.awake))
         for replica in dirty.values():
             if replica.healing.healed:
                 self._persist_healed(effects, replica)
+            if replica.failed or replica.installing or replica.starting:
+                continue
+            raw = replica.raw
             try:
-                ready = replica.collect()
+                if replica.proposals.staged and not self.pacer.holds(replica):
+                    b=raw.last_index
+                    ready = replica.collect()
+                    if raw.last_index>b: self.pacer.on_proposed(replica, raw.last_index, replica.proposals.proposed[-1].operations)
+                else: ready = raw.ready() if raw.has_ready() else None
             except DamagedRecord as error:  # a corrupt log entry; no part of this Ready has been sent
                 replica.mark_corrupt(error)
                 continue
@@ -352,8 +364,11 @@ class HostCore:
         return effects
 
     def _collect(self, effects: Effects, replica: Replica, ready: Ready) -> None:
-        if ready.messages:
-            self._route(effects, replica, ready)
+        for message in ready.messages:
+            if message.type is _SNAPSHOT:
+                effects.snapshots.append((replica, message))
+            else:
+                add_to(effects.outbox, replica, message)
         if ready.ack is not None:
             snapshot = ready.snapshot
             effects.writes.append(
@@ -369,14 +384,8 @@ class HostCore:
             assert ready.hard_state is None
             assert not ready.entries
             assert not ready.after_append
-        effects.readys.append((replica, ready))
-
-    def _route(self, effects: Effects, replica: Replica, ready: Ready) -> None:
-        for message in ready.messages:
-            if message.type == MessageType.SNAPSHOT:
-                effects.snapshots.append((replica, message))
-            else:
-                add_to(effects.outbox, replica, message)
+        if ready.committed or ready.read_states or ready.role_changed or replica.reads.confirmed:
+            effects.readys.append((replica, ready))
 
     def broadcast_commits(self) -> None:
         """Send the deferred commit indexes in the next iteration."""
@@ -406,8 +415,6 @@ class HostCore:
                 committed += len(ready.committed)
                 if self.commit_piggyback.on_committed(replica, ready.committed):
                     self.mark(replica)
-            elif not (ready.read_states or ready.role_changed or replica.reads.confirmed):
-                continue  # the Ready had only messages and log writes
             self.applier.apply(replica, ready)
             if replica.has_work:
                 self.mark(replica)
@@ -417,7 +424,7 @@ class HostCore:
             metrics.commits += committed
             metrics.apply_seconds.observe(perf() - began)
         for replica in effects.touched:
-            if wants_round(replica):
+            if replica.reads.waiting and wants_round(replica):
                 self.read_rounds.want(replica)
             self._settle(replica, now_ms)
 
@@ -481,7 +488,8 @@ class HostCore:
                 continue  # destroyed meanwhile
             try:
                 replica.raw.on_durable(part.ack)
-                replica.proposals.on_durable(part.ack.last_index, now_ms)
+                if replica.proposals.proposed:
+                    replica.proposals.on_durable(part.ack.last_index, now_ms)
             except DamagedRecord as error:
                 replica.mark_corrupt(error)
                 continue

@@ -3,7 +3,9 @@
 Incoming events mark replicas dirty and schedule an iteration. The iteration sends messages, submits one log
 transaction, and then applies committed entries while disk and peers work.
 
-Invariant: at most one iteration is scheduled at a time, and it never runs inside a handler.
+An event that leaves work for only one group runs the iteration as its last step, saving a turn of the event loop.
+
+Invariant: at most one iteration is scheduled at a time, and it never runs inside another call into the core.
 Invariant: ticks are at least tick_ms apart, however late the loop runs. Leader lease promises rely on ticks to measure
            real time.
 """
@@ -37,6 +39,7 @@ from raft import Role
 logger = logging.getLogger(__name__)
 
 TRANSFER_SECONDS_MAX = 3.0
+TIMER_SECONDS_MIN = 0.001  # the resolution of the event loop's timers
 
 
 class HostDriver:
@@ -58,6 +61,7 @@ class HostDriver:
         self._campaigns = CampaignScheduler(environment.rng)
         self._campaign_handle: asyncio.TimerHandle | None = None
         self._commit_handle: asyncio.TimerHandle | None = None  # set while commit indexes are deferred
+        self._pace_handle: asyncio.TimerHandle | None = None  # set while proposals are in flight
         self._reads_scheduled = False
         self._repeat_handle: asyncio.TimerHandle | None = None  # set while ReadIndex rounds are in flight
         self._watchers: list[asyncio.Future[None]] = []  # woken after the next iteration
@@ -117,7 +121,7 @@ class HostDriver:
         """Stop all activity immediately. To peers this looks like a crash."""
         self._closed = True
         self._wake_watchers()
-        for handle in (self._tick_handle, self._campaign_handle, self._commit_handle, self._repeat_handle):
+        for handle in (self._tick_handle, self._campaign_handle, self._commit_handle, self._repeat_handle, self._pace_handle):
             if handle is not None:
                 handle.cancel()
 
@@ -144,12 +148,28 @@ class HostDriver:
     def schedule_iteration(self) -> None:
         if not self._iteration_scheduled and not self._closed:
             self._iteration_scheduled = True
-            self._loop.call_soon(self._run_iteration)
+            self._loop.call_soon(self._on_scheduled)
+
+    def _on_scheduled(self) -> None:
+        if self._iteration_scheduled:  # otherwise `begin_writes` has run it
+            self._run_iteration()
+
+    def _continue(self) -> None:
+        """Do the work that an event has left: now if it is for one group, or else along with other events' work."""
+        if len(self.core.dirty) == 1 and not self._iteration_scheduled:
+            self._run_iteration()
+        elif self.core.has_work:
+            self.schedule_iteration()
 
     def mark(self, replica: Replica) -> None:
         """Schedule an iteration that includes this replica."""
         self.core.mark(replica)
         self.schedule_iteration()
+
+    def begin_writes(self) -> None:
+        """Propose a lone caller's staged write now. Under load, the scheduled iteration collects more writes first."""
+        if self.core.pacer.is_lone and len(self.core.dirty) == 1 and not self._guard.inside:
+            self._run_iteration()
 
     def mark_reading(self, replica: Replica) -> None:
         """Note that the replica has queued reads. `begin_reads` starts their round."""
@@ -191,7 +211,8 @@ class HostDriver:
 
     def _iterate(self) -> None:
         effects = self.core.collect()
-        self._send(effects.outbox)
+        if effects.outbox:
+            self._send(effects.outbox)
         if effects.writes:
             persisted = effects.persisted
             learn_from_entries(self.environment.cluster_version, effects.writes)
@@ -202,14 +223,20 @@ class HostDriver:
         self.core.apply(effects)
         if self.core.commit_piggyback and self._commit_handle is None:
             self._commit_handle = self._loop.call_later(DELAY_SECONDS, self._broadcast_commits)
-        self._create_children()
+        if self._pace_handle is None:
+            self._arm_pace_timer()
+        if self.core.applier.pending_children:
+            self._create_children()
         for replica, message in effects.snapshots:
             self.snapshots.send(replica, message)
-        self._admit_strangers()
-        self._rebuild_corrupt()
-        leaders, self.core.leaders = self.core.leaders, {}
-        for group, term in leaders.items():
-            self.snapshots.on_leader(group, term)
+        if self.core.strangers:
+            self._admit_strangers()
+        if self.core.rebuildable:
+            self._rebuild_corrupt()
+        if self.core.leaders:
+            leaders, self.core.leaders = self.core.leaders, {}
+            for group, term in leaders.items():
+                self.snapshots.on_leader(group, term)
         if self.core.leadership_changed:
             self.core.leadership_changed = False
             self.on_leader_change()
@@ -220,13 +247,31 @@ class HostDriver:
         if self.core.peer_set.grew:
             self.on_peers_change()
         self._advance_reads()
-        self._wake_watchers()
+        if self._watchers:
+            self._wake_watchers()
+
+    def _arm_pace_timer(self) -> None:
+        """One timer serves all proposals. It is not cancelled when they commit, which would cost more."""
+        due = self.core.pacer.next_due
+        if due is not None:
+            delay = max(due - self.environment.clock.perf(), TIMER_SECONDS_MIN)
+            self._pace_handle = self._loop.call_later(delay, self._on_pace_timer)
+
+    def _on_pace_timer(self) -> None:
+        self._pace_handle = None
+        if self.core.pacer.next_due is not None:
+            self.schedule_iteration()
 
     def _on_reads(self) -> None:
         self._reads_scheduled = False
         self.begin_reads()
 
     def _advance_reads(self) -> None:
+        self._send_reads()
+        if self.core.has_work:
+            self.schedule_iteration()
+
+    def _send_reads(self) -> None:
         """Start the due rounds and send the ReadIndex messages."""
         core = self.core
         if core.read_rounds.due:
@@ -239,8 +284,6 @@ class HostDriver:
         if core.read_index.outbox:
             outbox, core.read_index.outbox = core.read_index.outbox, {}
             self._send(outbox)
-        if core.has_work:
-            self.schedule_iteration()
 
     def _arm_repeat(self) -> None:
         """Keep at most one timer. Otherwise timers would multiply on a leader that has lost its quorum."""
@@ -281,15 +324,16 @@ class HostDriver:
                 continue
             if child is not None and child.raw.role == Role.CANDIDATE:
                 self._campaigns.on_undecided(Campaign(child.group, Reason.EVIDENCE), now=self._loop.time())
-        if children:
-            self._arm_campaign_timer(0.0)
+        self._arm_campaign_timer(0.0)
 
     def _on_durable(self, persisted: list[Persisted]) -> None:
         if self._closed:
             return
         with self._guard:
             self._send(self.core.on_durable(persisted))
-        self.schedule_iteration()
+        if self._watchers or self.environment.held or self.core.frozen:  # these may wait for the disk
+            self.schedule_iteration()
+        self._continue()
 
     def _send(self, outbox: Outbox) -> None:
         transport = self._transport
@@ -365,9 +409,10 @@ class HostDriver:
         core = self.core
         with self._guard:
             core.on_messages(node, messages)
-            self._advance_reads()
+            self._send_reads()
         if core.strangers or core.removed_notices or core.rebuildable or core.leaders:
             self.schedule_iteration()
+        self._continue()
 
     def on_removed(self, node: str, group: int, replica_id: int) -> None:
         """Handle a REMOVED notice. Either the local replica missed its own removal, or the peer has destroyed the

@@ -17,28 +17,28 @@ from types import TracebackType
 class FailStopGuard:
     """A context manager around each entry point of the host. Not reentrant."""
 
-    __slots__ = ("_after", "_inside", "_loop", "_on_broken")
+    __slots__ = ("_after", "inside", "_loop", "_on_broken")
 
     def __init__(self, loop: asyncio.AbstractEventLoop, on_broken: Callable[[BaseException], None]) -> None:
         self._loop = loop
         self._on_broken = on_broken
-        self._inside = False
+        self.inside = False
         self._after: list[Callable[[], None]] = []
 
     def after(self, callback: Callable[[], None]) -> None:
-        if self._inside:
+        if self.inside:
             self._after.append(callback)
         else:
             self._loop.call_soon(callback)
 
     def __enter__(self) -> None:
-        assert not self._inside
-        self._inside = True
+        assert not self.inside
+        self.inside = True
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._inside = False
+        self.inside = False
         after, self._after = self._after, []
         if error is not None:
             self._on_broken(error)

@@ -1,0 +1,103 @@
+"""Paces the proposals of a busy node, and decides when leaders defer their followers' work (raft/deferral.py).
+
+An entry costs much more than an operation in it. So while several operations await their commit, new small writes stay
+staged. They are then proposed together: one entry per shard, one message per peer and one fsync.
+
+A proposal that misses its deadline stops holding writes, and its group sends to all followers at once. Until that group
+commits on time again, nothing waits for it.
+
+Invariant: a write is held only behind proposals made before it arrived, so for at most LATE_SECONDS_MAX plus timer
+           delay. A lone caller is never held, because its previous write has committed.
+Invariant: while `held` is not empty, the driver keeps a timer for `next_due`.
+"""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+from kvstore.base.limits import KIB
+from kvstore.replica.replica import Replica
+
+BUSY_OPERATIONS = 4  # in flight, from which new writes are held
+FULL_BYTES = 4 * KIB  # staged writes that are worth an entry of their own
+LATE_SECONDS_MIN = 0.005
+LATE_SECONDS_PER_GROUP = 0.0003  # iterations take longer, here and on the peers, for each awake group
+LATE_SECONDS_MAX = 0.025
+STEADY_COMMITS = 8  # on time in a row, before a group defers its followers' work
+
+_LATE = -1
+
+
+class _Flight(Struct):
+    """A proposal that has neither committed nor missed its deadline."""
+
+    replica: Replica
+    position: int  # the index of its last entry
+    operations: int  # 0 if nothing waits for it
+    due: float
+
+
+class Pacer:
+    """Times are `Clock.perf` seconds."""
+
+    __slots__ = ("_busy", "_due", "_flights", "_streaks", "held", "is_lone")
+
+    def __init__(self) -> None:
+        self.held: dict[int, Replica] = {}  # by group
+        self.is_lone = True  # the latest proposal was a single operation, with no other in flight
+        self._flights: list[_Flight] = []  # oldest first
+        self._streaks: dict[int, int] = {}  # by group: commits on time in a row, or _LATE
+        self._busy = False
+        self._due = 0.0  # of this iteration's proposals
+
+    @property
+    def next_due(self) -> float | None:
+        """When `begin` must run again."""
+        return self._flights[0].due if self._flights else self._due if self.held else None
+
+    def drop(self, group: int) -> None:
+        self.held.pop(group, None)
+        self._streaks.pop(group, None)
+        self._flights = [flight for flight in self._flights if flight.replica.group != group]
+
+    def begin(self, now: float, dirty: dict[int, Replica], *, awake: int) -> None:
+        """Start an iteration. Adds the replicas with released writes or late proposals to `dirty`."""
+        flights, self._flights = self._flights, []
+        operations = 0
+        for flight in flights:
+            replica = flight.replica
+            if replica.raw.commit >= flight.position:
+                self._on_time(replica)
+            elif now >= flight.due:
+                self._streaks[replica.group] = _LATE
+                replica.raw.resume_followers()
+                dirty[replica.group] = replica
+            else:
+                self._flights.append(flight)
+                operations += flight.operations
+        self._due = now + min(LATE_SECONDS_MIN + awake * LATE_SECONDS_PER_GROUP, LATE_SECONDS_MAX)
+        self._busy = operations >= BUSY_OPERATIONS
+        if self.held and not self._busy:
+            dirty.update(self.held)
+            self.held.clear()
+
+    def _on_time(self, replica: Replica) -> None:
+        self._streaks[replica.group] = streak = self._streaks[replica.group] + 1
+        if replica.state is None or replica.state.observer is not None:
+            replica.raw.resume_followers()  # watches on their nodes wait for each entry
+        elif streak >= STEADY_COMMITS:
+            replica.raw.defer_followers()
+
+    def holds(self, replica: Replica) -> bool:
+        """Whether the replica's staged writes wait for a later iteration."""
+        if self._busy and replica.proposals.staged_bytes < FULL_BYTES:
+            self.held[replica.group] = replica
+            return True
+        self.held.pop(replica.group, None)
+        return False
+
+    def on_proposed(self, replica: Replica, index: int, operations: int) -> None:
+        self.is_lone = operations == 1 and not self._flights
+        # A full entry that overtakes held writes must not prolong their wait.
+        awaited = self._streaks.setdefault(replica.group, 0) != _LATE and not self._busy
+        self._flights.append(_Flight(replica, index, operations if awaited else 0, self._due))
