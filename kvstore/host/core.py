@@ -70,6 +70,7 @@ class Persisted(msgspec.Struct):
 class Effects(msgspec.Struct):
     """The work that one iteration produces."""
 
+    now_ms: int
     writes: list[LogWrite] = []
     persisted: list[Persisted] = []
     outbox: Outbox = {}
@@ -336,9 +337,10 @@ class HostCore:
 
     def collect(self) -> Effects:
         """Take the Ready of every dirty replica."""
-        effects = Effects()
+        now = self.environment.instant()
+        effects = Effects(now.boot_ms)
         dirty, self.dirty = self.dirty, {}
-        self.pacer.begin(self.environment.clock.perf(), dirty, awake=len(self.hibernation.awake))
+        self.pacer.begin(now.perf, dirty, awake=len(self.hibernation.awake))
         for replica in dirty.values():
             if replica.healing.healed:
                 self._persist_healed(effects, replica)
@@ -346,11 +348,9 @@ class HostCore:
                 continue
             raw = replica.raw
             try:
-                if replica.proposals.staged and not self.pacer.holds(replica):
-                    b=raw.last_index
-                    ready = replica.collect()
-                    if raw.last_index>b: self.pacer.on_proposed(replica, raw.last_index, replica.proposals.proposed[-1].operations)
-                else: ready = raw.ready() if raw.has_ready() else None
+                if replica.proposals.staged:
+                    self.pacer.propose_or_hold(replica, now)
+                ready = raw.ready() if raw.has_ready() else None
             except DamagedRecord as error:  # a corrupt log entry; no part of this Ready has been sent
                 replica.mark_corrupt(error)
                 continue
@@ -402,7 +402,7 @@ class HostCore:
     def apply(self, effects: Effects) -> None:
         """Apply committed entries. Call after starting the effects, so that disk and peers work in parallel."""
         metrics = self.environment.metrics
-        now_ms = self.environment.clock.boot_ms()
+        now_ms = effects.now_ms
         perf = self.environment.clock.perf
         began = perf()
         self.environment.slow.iteration_ms = now_ms

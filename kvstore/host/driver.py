@@ -121,7 +121,13 @@ class HostDriver:
         """Stop all activity immediately. To peers this looks like a crash."""
         self._closed = True
         self._wake_watchers()
-        for handle in (self._tick_handle, self._campaign_handle, self._commit_handle, self._repeat_handle, self._pace_handle):
+        for handle in (
+            self._tick_handle,
+            self._campaign_handle,
+            self._commit_handle,
+            self._repeat_handle,
+            self._pace_handle,
+        ):
             if handle is not None:
                 handle.cancel()
 

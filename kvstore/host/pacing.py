@@ -16,6 +16,7 @@ from __future__ import annotations
 from msgspec import Struct
 
 from kvstore.base.limits import KIB
+from kvstore.replica.environment import Instant
 from kvstore.replica.replica import Replica
 
 BUSY_OPERATIONS = 4  # in flight, from which new writes are held
@@ -88,16 +89,20 @@ class Pacer:
         elif streak >= STEADY_COMMITS:
             replica.raw.defer_followers()
 
-    def holds(self, replica: Replica) -> bool:
-        """Whether the replica's staged writes wait for a later iteration."""
-        if self._busy and replica.proposals.staged_bytes < FULL_BYTES:
-            self.held[replica.group] = replica
-            return True
-        self.held.pop(replica.group, None)
-        return False
-
-    def on_proposed(self, replica: Replica, index: int, operations: int) -> None:
+    def propose_or_hold(self, replica: Replica, now: Instant) -> None:
+        """Propose the replica's staged writes, or keep them for a later iteration."""
+        proposals, group = replica.proposals, replica.group
+        if self._busy:
+            if proposals.staged_bytes < FULL_BYTES:
+                self.held[group] = replica
+                return
+            self.held.pop(group, None)
+        entries = len(proposals.proposed)
+        replica.propose(now)
+        if len(proposals.proposed) == entries:
+            return  # refused, or blocked by a merge
+        operations = proposals.proposed[-1].operations
         self.is_lone = operations == 1 and not self._flights
         # A full entry that overtakes held writes must not prolong their wait.
-        awaited = self._streaks.setdefault(replica.group, 0) != _LATE and not self._busy
-        self._flights.append(_Flight(replica, index, operations if awaited else 0, self._due))
+        awaited = self._streaks.setdefault(group, 0) != _LATE and not self._busy
+        self._flights.append(_Flight(replica, replica.raw.last_index, operations if awaited else 0, self._due))

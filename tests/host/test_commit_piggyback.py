@@ -10,6 +10,7 @@ import asyncio
 from jepsen.sim.loop import simulated
 from kvstore.base.stream import Results
 from kvstore.host.commit_piggyback import DELAY_SECONDS, CommitPiggyback
+from kvstore.host.pacing import STEADY_COMMITS
 from raft import Entry, EntryKind
 from tests.replica.world import SHARD, World
 
@@ -30,10 +31,10 @@ async def test_puts_in_a_row_tell_each_others_commit() -> None:
         assert isinstance(await leader.put(b"k", b"first"), Results)
         await asyncio.sleep(1.0)
         before = sent(world)
-        for number in range(20):
+        for number in range(STEADY_COMMITS - 1):
             assert isinstance(await leader.put(b"k", b"%d" % number), Results)
         await asyncio.sleep(1.0)
-        assert sent(world) - before == 20 * 4 + 2
+        assert sent(world) - before == (STEADY_COMMITS - 1) * 4 + 2
 
 
 @simulated

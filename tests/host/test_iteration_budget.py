@@ -40,7 +40,10 @@ def turns(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
 
 @simulated
-async def test_what_a_turn_leaves_is_executed_in_the_next_ones(turns: list[int]) -> None:
+async def test_what_a_turn_leaves_is_executed_in_the_next_ones(
+    turns: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(proposals_module, "ENTRY_OPERATIONS_MAX", 2)  # held writes would share an entry
     async with World() as world:
         leader = await world.leader()
         world.isolate(leader)
