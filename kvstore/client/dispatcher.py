@@ -244,16 +244,20 @@ class Dispatcher:
         """Send operations that are still held back, regardless of frames in flight."""
         if link.held.waiting.get(key) is pendings:
             del link.held.waiting[key]
-            self._again(pendings)
+            mode = key[2]
+            if key != key_of(None, mode):
+                self._again(pendings)
+                return
             for flight in link.flights.values():
-                if flight.route is None and flight.fresh and flight.key == key:
-                    self.on_delayed(link, flight)
+                if flight.fresh and flight.key == key:
+                    self.on_stalled(link, flight)
+                    link.stop_holding(flight)
+            self.on_released(pendings, mode)
 
-    def on_delayed(self, link: Link, flight: Flight) -> None:
-        """Keep a slow shard from holding up the node's other shards."""
-        self._leaders.drop_shards_of(flight.pendings)
-        if flight.fresh:
-            link.stop_holding(flight)
+    def on_stalled(self, link: Link, flight: Flight) -> None:
+        """Keep slow shards from holding up the node's other shards."""
+        if flight.id in link.flights:
+            self._leaders.drop_shards_of(flight.pendings)
 
     def on_unrouted(self, pendings: list[Pending]) -> None:
         self._unrouted += pendings
@@ -669,6 +673,6 @@ class Dispatcher:
             return error
         if pending.mode != MUTATION and pending.mode != LINEARIZABLE:
             return Unavailable("no replica answered within the deadline")
-        if pending.block is None and not pending.session:
+        if pending.block is None:
             return self._unreachable()
         return Unavailable("no answer within the deadline")

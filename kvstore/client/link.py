@@ -34,6 +34,7 @@ from kvstore.base.limits import (
 from kvstore.base.operations import Delta
 from kvstore.base.shards import Route
 from kvstore.base.stream import (
+    HANDED_BACK,
     Cancel,
     Changes,
     Credit,
@@ -126,8 +127,8 @@ class LinkOwner(Protocol):
 
     def on_results(self, link: Link, flight: Flight, reply: Results | Written, now: float) -> None: ...
     def on_refused(self, link: Link, flight: Flight, reply: Refused) -> None: ...
-    def on_delayed(self, link: Link, flight: Flight) -> None:
-        """The node has answered only part of the frame."""
+    def on_stalled(self, link: Link, flight: Flight) -> None:
+        """The rest of a partly answered frame is overdue, if it is still in flight."""
 
     def on_released(self, pendings: list[Pending], mode: int) -> None:
         """Held operations may now be sent (see held.py)."""
@@ -552,10 +553,11 @@ class Link:
             raise Invalid(f"{len(reply.results)} results for {len(positions)} positions")
         self._owner.on_results(self, flight.take(positions), reply, now)
         self.failures = 0
-        if flight.pendings:
-            self._owner.on_delayed(self, flight)
-        else:
+        if not flight.pendings:
             self.discard(flight)
+        elif flight.fresh and reply.results.count(HANDED_BACK) < len(positions):  # hand-backs always come early
+            self.stop_holding(flight)
+            self._loop.call_later(self.held.patience, self._owner.on_stalled, self, flight)
 
     def _on_refused(self, reply: Refused) -> None:
         if reply.code == Code.UNAUTHENTICATED:

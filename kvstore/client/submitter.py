@@ -19,7 +19,6 @@ from kvstore.client.answers import StaleRead, outcome_of, unexpected
 from kvstore.client.batch import check_size
 from kvstore.client.dispatcher import StaleAnswer
 from kvstore.client.pending import MUTATION, Pending, Shape
-from kvstore.client.retry import final_error
 from kvstore.client.runtime import Runtime
 
 MANY_WINDOW = 8_192  # operations in flight per get_many or put_many
@@ -75,19 +74,6 @@ class Submitter:
         elif not (batcher.lone and dispatcher.waiting == 1 and batcher.send_alone(pending, now)):
             batcher.gets.append(pending)
             batcher.schedule()
-        return future
-
-    def resume(
-        self, operation: Mutation, key: bytes, *, session: bytes, issued_at: int, timeout: float, uncertain: bool
-    ) -> asyncio.Future[Any]:
-        """Take over the retries of a single-key mutation that was first sent elsewhere, keeping its number and
-        timestamp. It must be the only pending mutation of `session`."""
-        try:
-            future = self.submit(operation, key, MUTATION, None, timeout)
-        except KVError as error:
-            raise final_error(error, uncertain=uncertain) from None
-        pending = self.dispatcher.batcher.others[-1]
-        pending.session, pending.issued_at, pending.uncertain, pending.attempts = session, issued_at, uncertain, 1
         return future
 
     def submit(

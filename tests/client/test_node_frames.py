@@ -90,20 +90,32 @@ async def test_a_lone_call_needs_no_flush_and_delays_no_other() -> None:
         assert take_sent(cluster) == [Gets]
 
 
-@pytest.mark.parametrize(("companions", "wait"), [(KEYS[1:], 0.0), ([], PATIENCE_SECONDS)])
+@pytest.mark.parametrize("companions", [KEYS[1:], []])
 @simulated
-async def test_a_stalled_shard_does_not_hold_up_the_others(companions: list[bytes], wait: float) -> None:
+async def test_a_stalled_shard_holds_up_the_others_only_once(companions: list[bytes]) -> None:
     cluster = cluster_of(1)
     async with warm_client(cluster) as kv:
         cluster.script = lambda node, frame: Delay(1.0) if frame.shard == FIRST_SHARD else None
         stalled = [asyncio.ensure_future(kv.put(KEYS[0], b"v"))]
-        async with asyncio.timeout(wait + 10 * ROUND_TRIP):
+        async with asyncio.timeout(PATIENCE_SECONDS + 10 * ROUND_TRIP):
             await put_all(kv, companions)
             for _ in range(3):
                 await asyncio.sleep(LATENCY_SECONDS)
                 await put_all(kv, KEYS[1:])
                 stalled.append(asyncio.ensure_future(kv.put(KEYS[0], b"v")))
         assert sorted(await asyncio.gather(*stalled)) == [1, 2, 3, 4]
+
+
+@simulated
+async def test_only_a_stalled_or_moved_shard_leaves_the_nodes_frames() -> None:
+    cluster = cluster_of(1)
+    async with warm_client(cluster) as kv:
+        cluster.then(Act.HANG, Refuse(Code.NOT_LEADER), Delay(PATIENCE_SECONDS / 2))
+        await kv.put_many(dict.fromkeys(KEYS, b"v"), timeout=2 * PATIENCE_SECONDS)
+        for expected in [Mutate, Mutate, Writes], [Writes]:
+            take_sent(cluster)
+            await kv.put_many(dict.fromkeys(KEYS, b"v"))
+            assert take_sent(cluster) == expected
 
 
 @simulated
