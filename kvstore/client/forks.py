@@ -3,7 +3,7 @@
 Two processes that share a session use the same sequence numbers, and the store answers the second one's write with
 the first one's result. Two that share a socket read each other's replies.
 
-Invariant: after a fork, the child can neither read from nor write to a socket made by `make_socket`.
+Invariant: after a fork, the child can neither read from nor write to a socket from `make_socket` or given to `track`.
 """
 
 from __future__ import annotations
@@ -37,8 +37,12 @@ def register(owner: ForkAware) -> None:
 def make_socket(address_info: tuple[Any, ...]) -> socket.socket:
     """A socket for one result of getaddrinfo."""
     made = socket.socket(*address_info[:3])
-    _sockets.add(made)
+    track(made)
     return made
+
+
+def track(made: socket.socket) -> None:
+    _sockets.add(made)
 
 
 def _after_fork() -> None:

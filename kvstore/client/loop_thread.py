@@ -27,7 +27,7 @@ class LoopThread:
     def __init__(self, resource: AbstractAsyncContextManager[Any], name: str) -> None:
         """Enter `resource` on the new loop and keep it until `stop`. Raises what entering it raises."""
         self._process = process_key()
-        self._thread_id = 0
+        self.ident = 0
         self._loop: asyncio.AbstractEventLoop | None = None
         self._stop = asyncio.Event()
         self._stopping = False
@@ -75,6 +75,10 @@ class LoopThread:
         finally:
             task = None  # an exception would otherwise form a cycle that keeps the client alive
 
+    @property
+    def accepts_calls(self) -> bool:
+        return not self._stopping and self.cannot_wait() is None
+
     def stop(self) -> None:
         self._stopping = True
         self._post(self._stop.set)
@@ -99,7 +103,7 @@ class LoopThread:
             return SHUTTING_DOWN
         if self._process != process_key():
             return "the event loop's thread did not survive the fork"
-        if self._thread_id == thread_id() and not self._ended:
+        if self.ident == thread_id() and not self._ended:
             return "a blocking call on the client's own thread, for example from a finalizer, would never return"
         return None
 
@@ -129,7 +133,7 @@ class LoopThread:
                 if not self._stopping:
                     await self._stop.wait()
 
-        self._thread_id = thread_id()
+        self.ident = thread_id()
         try:
             asyncio.run(hold())
         except BaseException as error:

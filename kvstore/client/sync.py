@@ -1,6 +1,6 @@
 """The blocking client: runs a `Client` on a background event loop.
 
-Calls from several threads are batched together.
+Calls from several threads are batched together. A lone caller's single-key calls bypass the loop (direct.py).
 
 Invariant: the loop's thread ends on `close()` or when the client is garbage collected, and never delays exit.
 Invariant: each process has its own thread, session and connections; a forked child creates them on its first call.
@@ -14,7 +14,7 @@ import sys
 import weakref
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from types import TracebackType
-from typing import Any, Literal, Self, TypeVar, Unpack, overload
+from typing import Any, Literal, Protocol, Self, TypeVar, Unpack, cast, overload
 
 from kvstore.base.errors import KVError
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
@@ -36,6 +36,7 @@ from kvstore.client.batch import BatchOperation, BatchOperations
 from kvstore.client.client import LEASE_SECONDS, STALENESS_SECONDS, TIMEOUT_SECONDS, WAITING_MAX, Client, ReadMode
 from kvstore.client.connection import Connector
 from kvstore.client.credentials import File
+from kvstore.client.direct import DirectSubmitter, complete
 from kvstore.client.fence import Fence
 from kvstore.client.forks import process_key
 from kvstore.client.history import HistoryReader
@@ -46,7 +47,7 @@ from kvstore.client.loop_thread import SHUTTING_DOWN, LoopThread
 from kvstore.client.quantities import LeaseRef
 from kvstore.client.ranges import PageOptions
 from kvstore.client.snapshot import SyncSnapshot
-from kvstore.client.submitter import MANY_BYTES, MANY_WINDOW
+from kvstore.client.submitter import MANY_BYTES, MANY_WINDOW, Submitter
 from kvstore.client.transact import Call
 from kvstore.client.transaction import SyncTransaction, run_blocking
 from kvstore.client.watch import SyncWatch
@@ -65,6 +66,32 @@ class SyncBatchBuilder(BatchOperations):
     def commit(self, *, fence: Fence | None = None, timeout: float | None = None) -> BatchDone:
         """As BatchBuilder.commit."""
         return self._client.batch(self.operations, fence=self._fence if fence is None else fence, timeout=timeout)
+
+
+class _Runner(Protocol):
+    def __call__(self, call: Coroutine[Any, Any, T], /) -> T: ...
+
+
+class _Opened:
+    """What a SyncClient owns in one process."""
+
+    def __init__(self, template: Client) -> None:
+        self.client = copy.copy(template)
+        self.thread = LoopThread(self.client, "kvstore-client")
+        self.submitter = DirectSubmitter(self.client._opened(), self.thread, template._credentials)
+        self.direct = copy.copy(template)  # its single-key coroutines block instead of suspending
+        self.direct._submitter = cast(Submitter, self.submitter)
+        self._process = process_key()
+
+    def stop(self) -> None:
+        """Never waits, so a finalizer can call it."""
+        self.thread.stop()
+        if not sys.is_finalizing() and self._process == process_key():
+            self.submitter.channels.close()
+
+    def close(self) -> None:
+        self.stop()
+        self.thread.close()
 
 
 class SyncClient:
@@ -102,8 +129,9 @@ class SyncClient:
             connector=connector,
         )
         self._custom_connector = connector is not None
+        self._stale_reads = read_mode == "stale"
         self._closed = False
-        self._opened: dict[tuple[int, int], tuple[Client, LoopThread]] = {}  # by process
+        self._opened: dict[tuple[int, int], _Opened] = {}  # by process
         self._open()
 
     # -- lifecycle
@@ -111,7 +139,7 @@ class SyncClient:
         """End the calls in flight and close the connections of this process. Other processes are not affected."""
         self._closed = True
         if not sys.is_finalizing() and (opened := self._opened.get(process_key())) is not None:
-            opened[1].close()
+            opened.close()
 
     def __getstate__(self) -> dict[str, Any]:
         """A pickle or deep copy holds the settings, and opens its own session on its first call."""
@@ -139,17 +167,20 @@ class SyncClient:
         fence: Fence | None = None,
         timeout: float | None = None,
     ) -> int:
-        return self._wait(self._client.put(key, value, ttl=ttl, lease=lease, fence=fence, timeout=timeout))
+        client, wait = self._path(lease is None and fence is None)
+        return wait(client.put(key, value, ttl=ttl, lease=lease, fence=fence, timeout=timeout))
 
     def get(
         self, key: Key, *, revision: int | None = None, max_staleness: float | None = None, timeout: float | None = None
     ) -> bytes | None:
-        return self._wait(self._client.get(key, revision=revision, max_staleness=max_staleness, timeout=timeout))
+        client, wait = self._path(revision is None and max_staleness is None and not self._stale_reads)
+        return wait(client.get(key, revision=revision, max_staleness=max_staleness, timeout=timeout))
 
     def get_record(
         self, key: Key, *, revision: int | None = None, max_staleness: float | None = None, timeout: float | None = None
     ) -> Found | None:
-        return self._wait(self._client.get_record(key, revision=revision, max_staleness=max_staleness, timeout=timeout))
+        client, wait = self._path(revision is None and max_staleness is None and not self._stale_reads)
+        return wait(client.get_record(key, revision=revision, max_staleness=max_staleness, timeout=timeout))
 
     def get_stale(
         self, key: Key, *, max_staleness: float = STALENESS_SECONDS, timeout: float | None = None
@@ -157,7 +188,8 @@ class SyncClient:
         return self._wait(self._client.get_stale(key, max_staleness=max_staleness, timeout=timeout))
 
     def delete(self, key: Key, *, fence: Fence | None = None, timeout: float | None = None) -> bool:
-        return self._wait(self._client.delete(key, fence=fence, timeout=timeout))
+        client, wait = self._path(fence is None)
+        return wait(client.delete(key, fence=fence, timeout=timeout))
 
     def cas(
         self,
@@ -172,8 +204,9 @@ class SyncClient:
         fence: Fence | None = None,
         timeout: float | None = None,
     ) -> int:
-        return self._wait(
-            self._client.cas(
+        client, wait = self._path(lease is None and fence is None)
+        return wait(
+            client.cas(
                 key,
                 value,
                 revision=revision,
@@ -187,13 +220,15 @@ class SyncClient:
         )
 
     def incr(self, key: Key, delta: int = 1, ttl: float | None = None, *, timeout: float | None = None) -> int:
-        return self._wait(self._client.incr(key, delta, ttl, timeout=timeout))
+        client, wait = self._path()
+        return wait(client.incr(key, delta, ttl, timeout=timeout))
 
     def ttl(self, key: Key, *, timeout: float | None = None) -> float | None:
         return self._wait(self._client.ttl(key, timeout=timeout))
 
     def set_ttl(self, key: Key, seconds: float | None, *, timeout: float | None = None) -> bool:
-        return self._wait(self._client.set_ttl(key, seconds, timeout=timeout))
+        client, wait = self._path()
+        return wait(client.set_ttl(key, seconds, timeout=timeout))
 
     def history(self, key: Key, limit: int | None = None, *, timeout: float | None = None) -> Iterator[Change]:
         reader = HistoryReader(key, limit, timeout)
@@ -241,7 +276,7 @@ class SyncClient:
         self, fn: Callable[[SyncTransaction], T], *, fence: Fence | None = None, timeout: float | None = None
     ) -> T:
         """`fn` is a plain function, and runs in the calling thread."""
-        return run_blocking(Call(self._client._opened(), fence, timeout), self._open()[1], fn)
+        return run_blocking(Call(self._client._opened(), fence, timeout), self._open().thread, fn)
 
     def txn(
         self,
@@ -258,7 +293,7 @@ class SyncClient:
 
     # -- leases
     def lease(self, ttl: float = LEASE_SECONDS, *, timeout: float | None = None) -> SyncLease:
-        return SyncLease(self, self._client.lease(ttl, timeout=timeout), self._open()[1])
+        return SyncLease(self, self._client.lease(ttl, timeout=timeout), self._open().thread)
 
     def grant_lease(self, ttl: float, *, timeout: float | None = None) -> int:
         return self._wait(self._client.grant_lease(ttl, timeout=timeout))
@@ -409,7 +444,7 @@ class SyncClient:
             progress=progress,
             timeout=timeout,
         )
-        return SyncWatch(self, watch, self._open()[1])
+        return SyncWatch(self, watch, self._open().thread)
 
     # -- the thread
     def run(self, function: Callable[[Client], Coroutine[Any, Any, T]]) -> T:
@@ -423,12 +458,21 @@ class SyncClient:
     def _client(self) -> Client:
         if self._closed:
             raise RuntimeError("the client is closed")
-        return self._open()[0]
+        return self._open().client
+
+    def _path(self, plain: bool = True) -> tuple[Client, _Runner]:
+        """The client for a single-key call, and the function that runs the call.
+
+        `plain` means that the call uses only `Submitter.change` or `Submitter.get`.
+        """
+        if plain and not self._custom_connector and not self._closed:
+            return self._open().direct, complete
+        return self._client, self._wait
 
     def _wait(self, work: Coroutine[Any, Any, T]) -> T:
-        return self._open()[1].call(work)
+        return self._open().thread.call(work)
 
-    def _open(self) -> tuple[Client, LoopThread]:
+    def _open(self) -> _Opened:
         """This process's client and thread. Takes no lock, which a fork could leave locked."""
         if sys.is_finalizing():
             raise RuntimeError(SHUTTING_DOWN)
@@ -437,11 +481,10 @@ class SyncClient:
         if opened is None:
             if self._opened and self._custom_connector:
                 raise RuntimeError("a custom connector cannot be used after a fork: create a new client in the child")
-            client = copy.copy(self._template)
-            thread = LoopThread(client, "kvstore-client")
-            opened = self._opened.setdefault(process, (client, thread))
-            if opened[1] is not thread or self._closed:  # another thread opened or closed first
-                thread.close()
+            new = _Opened(self._template)
+            opened = self._opened.setdefault(process, new)
+            if opened is not new or self._closed:  # another thread opened or closed first
+                new.close()
             else:
-                weakref.finalize(self, thread.stop).atexit = False  # atexit handlers may still use the client
+                weakref.finalize(self, new.stop).atexit = False  # atexit handlers may still use the client
         return opened

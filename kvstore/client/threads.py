@@ -7,6 +7,7 @@ still wait cooperatively. gevent is used only if the program has imported it.
 from __future__ import annotations
 
 import atexit
+import socket
 import sys
 import threading
 from collections.abc import Callable
@@ -33,6 +34,11 @@ def _gevent() -> Any:
     """The gevent module if it has patched threads, otherwise None."""
     monkey = sys.modules.get("gevent.monkey")
     return sys.modules["gevent"] if monkey is not None and monkey.is_module_patched("threading") else None
+
+
+def has_green_threads() -> bool:
+    """Whether threads or sockets are patched. Such locks and sockets cannot be shared between OS threads."""
+    return socket.socket.__module__ != "socket" or _gevent() is not None
 
 
 def start_loop_thread(target: Callable[[], None], name: str, stop: Callable[[], None]) -> threading.Thread | None:

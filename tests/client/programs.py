@@ -21,7 +21,7 @@ from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from unittest import TestCase
 
 if sys.argv[1] == "gevent_shutdown":  # registered first, so it runs last
-    atexit.register(lambda: print("still running:", [not thread._ended for _, thread in unclosed._opened.values()]))
+    atexit.register(lambda: print("still running:", [not one.thread._ended for one in unclosed._opened.values()]))
 
 from kvstore.client import BatchConflict, Client, SyncClient, Timeout
 
@@ -158,6 +158,27 @@ def fork_during_sync_call():
             kv.put("a", "1")
 
 
+def fork_with_a_blocking_stream():
+    def fork_then_receive(deadline):
+        del stream._message
+        if child := os.fork():
+            assert os.waitpid(child, 0)[1] == 0
+        return stream._message(deadline)
+
+    with SyncClient(ENDPOINT, timeout=60) as kv:
+        while not (channels := kv._open().submitter.channels._open):
+            kv.get(NAME)
+        stream, parent = channels["n1"].stream, os.getpid()
+        in_child(lambda: (kv.incr(NAME), kv.close()))
+        stream._message = fork_then_receive
+        try:
+            assert (kv.incr(NAME), os.getpid()) == (2, parent)
+        except Timeout:
+            os._exit(os.getpid() == parent)
+        assert kv.incr(NAME) == 3
+        assert stream._message is not fork_then_receive
+
+
 def conflict(kv):
     kv.batch().get("a").cas(f"{NAME}/0", "x", absent=True).commit()
 
@@ -178,6 +199,9 @@ def gevent_clients():
     with SyncClient(ENDPOINT, timeout=60) as one, SyncClient(ENDPOINT, timeout=60) as two:
         jobs = [gevent.spawn(write, kv, number) for number, kv in enumerate([one, two] * 50)]
         assert len({job.get() for job in jobs}) == 100
+        for number in range(10):
+            write(one, number)
+        assert one._open().submitter.channels._dialer is None
         in_child(lambda: write(one, 100))
         with two.watch(f"{NAME}/101") as watch:
             writer = gevent.spawn(write, one, 101)

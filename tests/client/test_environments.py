@@ -54,6 +54,7 @@ def python(*arguments: str, cwd: Path | None = None) -> str:
         "async_client_after_fork",
         "fork_during_async_call",
         "fork_during_sync_call",
+        "fork_with_a_blocking_stream",
         "fork_between_batched_calls",
         "watch_with_signals_and_forks",
         "process_pools",
