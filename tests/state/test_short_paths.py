@@ -1,0 +1,85 @@
+"""Each short path of apply gives the same result as the general code that it bypasses."""
+
+import random
+
+import pytest
+
+from kvstore.base.errors import DamagedRecord
+from kvstore.base.footprint import fits
+from kvstore.base.limits import KEY_BYTES_MAX
+from kvstore.base.operations import Compare, Delete, Get, LeasedPut, Put, TimedPut, Txn
+from kvstore.base.shards import user_bounds
+from kvstore.state.command import DecodedWrite, Maintain
+from kvstore.state.conditional import Evaluation
+from kvstore.state.history import History, Settings
+from kvstore.state.maintenance import Compact, Configure
+from tests.state.machine import Machine, descriptor, write
+from tests.state.test_history import AMPLE, KEYS, Keyspace
+
+
+def random_txn(rng):
+    def branch():
+        keys = rng.choices(KEYS, k=rng.randrange(3))
+        return [rng.choice([Put(0, key, b"1"), Put(0, key, b"2"), Delete(0, key), Get(0, key)]) for key in keys]
+
+    keys = rng.choices(KEYS, k=rng.randrange(2))
+    return Txn(0, [Compare(key=key, target="value", operator="==", operand=b"1") for key in keys], branch(), branch())
+
+
+def fail_entry(space, shard):
+    """An entry that changes data, timers and history before it meets an undecodable step."""
+    version, key = shard.descriptor.version, user_bounds(shard.descriptor)[0] + b"\1"
+    puts = write(TimedPut(0, key, b"lost", 5), session=b"", version=version)
+    commands = [puts, Maintain.of(version, [Compact(1)]), puts, Maintain.of(version, ["unknown"])]
+    with pytest.raises(DamagedRecord):
+        shard.apply_entry(shard.applied_index + 1, 1, space.stamp, list(map(DecodedWrite.decode, commands)))
+
+
+def trace(seed, *, failures):
+    """The results of a random log, and shard images taken rarely enough for growth to accumulate."""
+    rng, space, seen = random.Random(seed), Keyspace(Settings(1, 400, 12_000)), []
+    for step in range(600):
+        shard, roll = space.owner(key := rng.choice(KEYS)), rng.randrange(200)
+        if roll == 0:
+            space.split(key)
+        elif roll == 1 and len(space.shards) > 1:
+            space.merge(0)
+        elif roll == 2:
+            space.maintain(shard, Configure(Settings(step, rng.choice([0, 90, 10**6]), rng.choice([6_000, 10**6]))))
+        elif roll < 14:
+            seen.append(shard.image())
+        elif roll < 20:
+            if failures:
+                fail_entry(space, shard)
+        else:
+            seen.append(space.do(shard, random_txn(rng) if roll < 80 else Put(0, key, bytes(rng.randrange(40)))))
+    return seen, space.changes, [shard.image() for shard in space.shards]
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_deferred_history_and_planned_puts_leave_the_same_state(seed, monkeypatch):
+    short = trace(seed, failures=True)
+    monkeypatch.setattr(History, "headroom", lambda *_: (0, 0, 0))
+    monkeypatch.setattr(Evaluation, "plan", Evaluation._plan_steps)
+    assert short == trace(seed, failures=False)
+
+
+@pytest.mark.parametrize("bounds", [(b"", b""), (b"a\0", b"d"), (b"b", b""), (b"", b"a\0")])
+def test_a_txn_of_plain_steps_is_simple_exactly_if_it_fits(bounds):
+    machine, rng = Machine(shard=descriptor(*bounds)), random.Random(1)
+    machine.entry(Maintain.of(1, [Configure(AMPLE)]))
+    for _ in range(200):
+        txn = random_txn(rng)
+        has_steps = bool(txn.conditions or txn.then or txn.otherwise)
+        assert machine.state.are_simple(1, [txn]) == (has_steps and fits(txn, *bounds))
+
+
+def test_operations_that_a_gate_may_refuse_are_not_simple():
+    machine, put = Machine(), Put(0, b"k", b"v")
+    assert machine.state.are_simple(1, [put])
+    assert not machine.state.are_simple(2, [put])
+    assert not machine.state.are_simple(1, [Txn(0, [], [put], [])])  # not activated
+    machine.entry(Maintain.of(1, [Configure(AMPLE)]))
+    for gated in (Put(0, bytes(KEY_BYTES_MAX + 1), b""), TimedPut(0, b"k", b"", 5), LeasedPut(0, b"k", b"", 7)):
+        assert not machine.state.are_simple(1, [put, gated])
+        assert not machine.state.are_simple(1, [Txn(0, [], [put], [gated])])
