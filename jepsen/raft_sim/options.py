@@ -96,6 +96,7 @@ class Options:
     spare_heartbeats: bool = False
     reads_at_once: bool = False  # the driver begins and answers rounds of reads without a Ready
     shared_rounds: bool = False  # reads ask the peers' nodes whether they still support this one
+    defers: bool = False  # `defer_followers` after each commit, and never `resume_followers`
     late_commits: bool = False  # without `tell_commit`; heartbeats carry the commit index
     inherits: bool = False  # the first initial member leads without an election
     drift: float = 0.0  # clocks run at [1 - drift, 1 + drift]

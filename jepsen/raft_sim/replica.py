@@ -315,6 +315,8 @@ class Replica:
         self.commit = commit
         if role is Role.LEADER and self.world.options.lease_reads:
             self.world.check_leases(self, node.term)
+        if self.world.options.defers:
+            node.defer_followers()
 
     def _send(self, message: Message) -> None:
         world = self.world

@@ -182,5 +182,6 @@ def options_of(seed: int, profile: str = "swarm") -> Options:
     options.late_commits = _coin(rng)
     options.shared_rounds = _coin(rng)
     options.inherits = _coin(rng, 0.3)
+    options.defers = profile == "swarm" and _coin(rng)  # mutations pin seeds of the other profiles
     options.__post_init__()
     return options

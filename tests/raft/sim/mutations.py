@@ -156,6 +156,22 @@ _LOG = {
         "elections",
         400,
     ),
+    "batch-announced-as-committed": Mutation(
+        "releasing a deferred batch does not commit it",
+        (Edit("raft.deferral:Deferral.release", "self._log.commit", "self._log.last_index"),),
+        "swarm",
+    ),
+    "standby-counted": Mutation(
+        "a standby does not count for entries that it was not sent",
+        (
+            Edit(
+                "raft.deferral:Deferral.can_wait",
+                "return (",
+                "standby.maybe_update(self._log.last_index)\n    return (",
+            ),
+        ),
+        "swarm",
+    ),
     "stale-ack-taken": Mutation(
         "an ack of an older term says nothing about the bytes in the log now (ABA)",
         (
