@@ -133,6 +133,7 @@ class _Connection:
         self._heartbeat_seconds = heartbeat_seconds
         self._flush_scheduled = False
         self._step_scheduled = False
+        self._step_error: Exception | None = None  # `run` raises it, so that a broken invariant stops the node
         self._pinged = False  # and not heard since
         self._closer: asyncio.Task[None] | None = None
         self.finished: asyncio.Future[None] = self._loop.create_future()
@@ -148,6 +149,8 @@ class _Connection:
                 self._flush()
             except ChannelClosed:
                 self.session.lost()
+            if self._step_error is not None:
+                raise self._step_error
             await (self._closer or self._channel.close())
         except BaseException:
             self.abort()
@@ -185,11 +188,12 @@ class _Connection:
         self._step_scheduled = False
         try:
             self.session.go_on()
-        except Exception:
+        except Exception as error:
+            self._step_error = error
             self.session.lost()
             self.abort()
-            raise
-        finally:
+            self._channel.resume()
+        else:
             self._after_input()
             self._resume_input()
 
