@@ -14,7 +14,9 @@ import aiohttp
 import pytest
 from aiohttp import WSCloseCode, WSMsgType
 
+from kvstore.base.channel import WebSocketChannel
 from kvstore.base.limits import KIB, MIB, PEER_MESSAGE_BYTES_MAX
+from kvstore.base.plain_channel import PlainChannel
 from kvstore.testing.ports import free_port
 from kvstore.transport.frames import PART_BYTES_MAX, WEBSOCKET_BYTES_MAX, encode
 from kvstore.transport.hello import Fault, HelloError, Identity, Purpose, greet_as_dialer
@@ -54,6 +56,26 @@ async def test_messages_arrive_in_order_in_both_directions(pair: tuple[Node, Nod
     await one.handler.until(lambda: len(one.messages_from(two)) == 300)
     assert two.handler.indexes(one.node) == list(range(300)) == one.handler.indexes(two.node)
     assert two.messages_from(one)[7] == append(7, b"x" * 7)
+
+
+@pytest.mark.parametrize("kind", [PlainChannel, WebSocketChannel])
+async def test_both_framings_keep_order_through_a_full_socket(kind: type) -> None:
+    one, two = Node("n1", settings=replace(FAST, plain_framing=kind is PlainChannel)), Node("n2")
+    await connect(one, two)
+    try:
+        for sender, receiver in ((one, two), (two, one)):
+            channel = sender.transport._peers[receiver.node].connection._channel
+            assert type(channel) is kind
+            channel.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 128 << 10)
+            sent = [append(index, bytes(600_000 if index == 150 else 20_000)) for index in range(200)]
+            for message in sent:
+                assert sender.transport.send(receiver.node, [message], at_once=True)
+            assert not channel.writable
+            received = receiver.handler.messages.setdefault(sender.node, [])
+            await receiver.handler.until(lambda received=received: len(received) == 200)
+            assert received == sent
+    finally:
+        await stop_all(one, two)
 
 
 async def test_each_side_tells_its_clock(pair: tuple[Node, Node]) -> None:
