@@ -301,7 +301,7 @@ class Batcher:
 
     def _number(self, pendings: list[Pending], issued_at: int) -> SeqBlock | None:
         """Assign the timestamp and any missing sequence numbers. Returns the block if it covers all of `pendings`."""
-        new = [pending for pending in pendings if pending.block is None]
+        new = [pending for pending in pendings if pending.block is None and not pending.session]
         for pending in pendings:
             pending.issued_at = issued_at
         if not new:

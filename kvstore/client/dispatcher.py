@@ -673,6 +673,6 @@ class Dispatcher:
             return error
         if pending.mode != MUTATION and pending.mode != LINEARIZABLE:
             return Unavailable("no replica answered within the deadline")
-        if pending.block is None:
+        if pending.block is None and not pending.session:
             return self._unreachable()
         return Unavailable("no answer within the deadline")

@@ -12,9 +12,11 @@ import pytest
 
 from jepsen.sim.loop import simulated
 from kvstore.base.errors import Code
+from kvstore.base.operations import Put
 from kvstore.base.stream import GetRoutes, Gets, Mutate, Ping, Writes, Written
 from kvstore.client import Client, Timeout
 from kvstore.client.held import PATIENCE_SECONDS
+from kvstore.client.pending import MUTATION
 from tests.client.fake_client import client_of
 from tests.client.fake_cluster import Act, Cluster, Delay, Refuse
 from tests.client.fake_transport import LATENCY_SECONDS
@@ -173,3 +175,15 @@ async def test_frames_respect_the_request_limit() -> None:
         assert await put_all(kv, value=bytes(20_000)) == [1] * len(KEYS)
         assert await kv.get_many([b"k" * 400] * 400) == [None] * 400
         assert set(take_sent(cluster)) == {Gets, Writes}
+
+
+@simulated
+async def test_a_mutation_of_another_session_keeps_its_number_when_restamped() -> None:
+    cluster, session = cluster_of(1), b"s" * 16
+    async with warm_client(cluster) as kv:
+        call = kv._opened().submit(Put(7, KEYS[0], b"v"), KEYS[0], MUTATION, None, None)
+        (pending,) = kv._dispatcher.batcher.others
+        pending.session, pending.issued_at = session, 1
+        await call
+        assert take_sent(cluster) == [Mutate, Mutate]
+    assert [row[:2] for row in cluster.log()] == [(session, 7)]
