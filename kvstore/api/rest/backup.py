@@ -4,7 +4,7 @@ The format is defined in backup/frames. A truncated stream has no end frame. If 
 reason.
 
 Invariant: the event loop is blocked for one chunk at most, and a node's backups share BYTES_PER_SECOND_MAX.
-Invariant: a stream lasts at most SNAPSHOT_SECONDS_MAX, because it stops LMDB from reusing freed pages.
+Invariant: a stream ends unless it makes progress, because it stops LMDB from reusing freed pages.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+from collections.abc import Callable
 from typing import Annotated
 
 import msgspec
@@ -20,6 +21,7 @@ from aiohttp import web
 from kvstore.api.identity import caller_of
 from kvstore.api.rest.admin import shard_of
 from kvstore.api.rest.arguments import INT64_MAX, decode_name, integer_in, query_of, segment_of, timeout_of
+from kvstore.api.rest.backup_deadline import TOO_SLOW, progress_deadline
 from kvstore.api.rest.backup_leases import plan_leases, restore_leases
 from kvstore.api.rest.backup_relay import FORWARD_HEADER, BackupRelay
 from kvstore.api.rest.body import BodyReader, decode_body
@@ -44,7 +46,6 @@ from kvstore.base.limits import (
     MIB,
     RESTORE_RECORDS_MAX,
     SNAPSHOT_CHUNK_BYTES,
-    SNAPSHOT_SECONDS_MAX,
     Limits,
 )
 from kvstore.base.operations import Item, Restore, Restored, TimedRestore, check_restore
@@ -119,10 +120,10 @@ class BackupEndpoint:
             response = web.StreamResponse(headers={"Content-Type": BACKUP})
             await response.prepare(request)
             try:
-                async with asyncio.timeout(SNAPSHOT_SECONDS_MAX):
-                    await self._stream(source, response)
+                async with progress_deadline() as sent:
+                    await self._stream(source, response, sent)
             except (DamagedRecord, SnapshotLost, TimeoutError) as error:
-                reason = str(error) or f"timed out after {SNAPSHOT_SECONDS_MAX} s"
+                reason = str(error) or TOO_SLOW
                 logger.warning("group %d: backup aborted: %s", shard, reason)
                 await response.write(encode_frame(Kind.FAILED, reason.encode()))
             await response.write_eof()
@@ -130,7 +131,7 @@ class BackupEndpoint:
             source.close()
         return response
 
-    async def _stream(self, source: BackupSource, response: web.StreamResponse) -> None:
+    async def _stream(self, source: BackupSource, response: web.StreamResponse, sent: Callable[[int], None]) -> None:
         await response.write(encode_header(self._header(source)))
         loop = asyncio.get_running_loop()
         for leases in source.leases():
@@ -148,6 +149,7 @@ class BackupEndpoint:
             if (attributes := source.attributes(flat[::2])) is not None:
                 await response.write(encode_attributes(attributes))
             await response.write(encode_frame(Kind.BLOCK, chunk))
+            sent(len(chunk))
             await asyncio.sleep(self._bucket.reserve(len(chunk), now=loop.time()))
         await response.write(encode_end(PieceEnd(blocks, records, size)))
 

@@ -16,9 +16,9 @@ import aiohttp
 from aiohttp import web
 
 from kvstore.api.identity import AUTHENTICATOR, PRINCIPAL_HEADER, caller_of
+from kvstore.api.rest.backup_deadline import progress_deadline
 from kvstore.api.rest.openapi_schemas import BACKUP
 from kvstore.base.errors import Compacted, Overloaded, Unavailable
-from kvstore.base.limits import SNAPSHOT_SECONDS_MAX
 from kvstore.router.forward import CONNECT_SECONDS, SIGNATURE_HEADER
 from kvstore.transport.peer_dialer import PLAINTEXT, PeerDialer
 
@@ -50,7 +50,7 @@ class BackupRelay:
         self._turn += 1  # a retry starts at another replica
         first = self._turn % len(addresses)
         problems = []
-        timeout = aiohttp.ClientTimeout(total=SNAPSHOT_SECONDS_MAX, connect=CONNECT_SECONDS, sock_read=READ_SECONDS)
+        timeout = aiohttp.ClientTimeout(total=None, connect=CONNECT_SECONDS, sock_read=READ_SECONDS)
         async with aiohttp.ClientSession(timeout=timeout) as session:
             self._sessions.add(session)
             try:
@@ -93,6 +93,8 @@ async def _copy(source: aiohttp.ClientResponse, request: web.Request) -> web.Str
     response = web.StreamResponse(headers={"Content-Type": BACKUP})
     await response.prepare(request)
     with suppress(aiohttp.ClientError, OSError):
-        async for data in source.content.iter_any():
-            await response.write(data)
+        async with progress_deadline() as sent:
+            async for data in source.content.iter_any():
+                await response.write(data)
+                sent(len(data))
     return response
