@@ -126,6 +126,9 @@ class ShardRouter:
     def begin_reads_soon(self) -> None:
         self._host.begin_reads_soon()
 
+    def begin_writes(self) -> None:
+        self._host.begin_writes()
+
     def after_iteration(self, callback: Callable[[], None]) -> None:
         self._host.after_iteration(callback)
 

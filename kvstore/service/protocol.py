@@ -91,6 +91,9 @@ class DataService(Protocol):
     def begin_reads(self) -> None:
         """Start one ReadIndex round for all queued reads."""
 
+    def begin_writes(self) -> None:
+        """Propose the staged writes now if the node is idle. Otherwise the next iteration does."""
+
     def after_iteration(self, callback: Callable[[], None]) -> None:
         """Run `callback` after the responses of the current Ready loop iteration, or soon if none is running."""
 

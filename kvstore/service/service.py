@@ -172,6 +172,9 @@ class Service:
     def begin_reads_soon(self) -> None:
         self._router.begin_reads_soon()
 
+    def begin_writes(self) -> None:
+        self._router.begin_writes()
+
     def after_iteration(self, callback: Callable[[], None]) -> None:
         self._router.after_iteration(callback)
 

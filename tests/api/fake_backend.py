@@ -328,6 +328,8 @@ class FakeRouter:
 
     def begin_reads(self) -> None: ...
 
+    def begin_writes(self) -> None: ...
+
     def is_etcd(self, keyspace: str) -> bool:
         return False
 

@@ -199,7 +199,7 @@ class StreamSession:
 
     def _dispatch(self, frames: Iterable[Request]) -> None:
         service = self._service
-        reads = False
+        reads = writes = False
         for frame in frames:
             kind = type(frame)
             if not self._greeted or self._draining:
@@ -212,9 +212,11 @@ class StreamSession:
                 service.get_keys(frame, self._on_gets)  # type: ignore[arg-type]
             elif kind is Writes and service.node_frames:
                 self._unanswered += 1
+                writes = True
                 service.write_keys(frame, self._on_written)  # type: ignore[arg-type]
             elif kind is Mutate:
                 self._unanswered += 1
+                writes = True
                 service.mutate(frame, self._on_mutated)  # type: ignore[arg-type]  # narrowed by type()
             elif kind is Read:
                 self._unanswered += 1
@@ -226,6 +228,8 @@ class StreamSession:
                     break
         if reads:
             service.begin_reads()
+        if writes:
+            service.begin_writes()
 
     def take(self) -> bytes | None:
         """The next message, with as many buffered replies as fit, or None if there are none."""
