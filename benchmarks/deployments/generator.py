@@ -108,7 +108,7 @@ async def generate(job: Job, keys: list[bytes], ready: Barrier) -> Sample:
     next_key = itertools.cycle(keys).__next__
     reading, asynchronous = job.workload == "get", job.library in ASYNCHRONOUS
     marks: list[tuple[float, ...]] = []  # at the start and the end of the measured interval
-    done = 0
+    done, next_mark = 0, 0.0
 
     async def caller(put: Any, get: Any, value_of: Any) -> None:
         nonlocal done, next_mark
