@@ -30,7 +30,7 @@ from benchmarks.parts import Rounds, describe
 
 FASTEST = "fastest"  # replaced by the etcd library that wins a trial
 TRIAL_SECONDS_MAX = 1.0
-SCALES = {"full": (3, 1.5, 100_000), "quick": (1, 1.0, 10_000), "smoke": (1, 0.1, 100)}  # rounds, seconds, keys
+SCALES = {"full": (3, 1.2, 100_000), "quick": (1, 1.0, 10_000), "smoke": (1, 0.1, 100)}  # rounds, seconds, keys
 HEAD = ("Measured", "Baseline", "Workload", ">Operations/s", ">Ratio", ">Range", ">Server CPU, µs", ">Client CPU, µs")
 
 
@@ -134,7 +134,7 @@ def parse_arguments() -> argparse.Namespace:
         parser.add_argument(flag, type=subset_of(choices), default=choices, help=f"[default: {','.join(choices)}]")
     parser.add_argument("--quick", dest="scale", action="store_const", const="quick", help="one round, 10,000 keys")
     parser.add_argument("--rounds", type=int, help="samples per side [default: 3]")
-    parser.add_argument("--seconds", type=float, help="length of a sample [default: 1.5]")
+    parser.add_argument("--seconds", type=float, help="length of a sample [default: 1.2]")
     parser.add_argument("--against", type=Path, help="as the baseline, run the same load with this checkout's code")
     rounds, seconds, keys = SCALES[parser.parse_args().scale]
     parser.set_defaults(rounds=rounds, seconds=seconds, keys=keys)
