@@ -203,7 +203,7 @@ class RaftLog:
         return self.applying < self.commit and self.unstable.snapshot is None
 
     def can_take_committed(self, bytes_max: int) -> bool:
-        return self.applying < self.commit and self.unstable.snapshot is None and self._applying_bytes < bytes_max
+        return self.has_committed and self._applying_bytes < bytes_max
 
     def take_committed(self, bytes_max: int) -> list[Entry]:
         """The next entries to apply, so that at most about bytes_max are handed out and not applied."""

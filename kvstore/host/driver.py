@@ -259,14 +259,17 @@ class HostDriver:
     def _arm_pace_timer(self) -> None:
         """One timer serves all proposals. It is not cancelled when they commit, which would cost more."""
         due = self.core.pacer.next_due
-        if due is not None:
+        if due is not None and not self._closed:
             delay = max(due - self.environment.clock.perf(), TIMER_SECONDS_MIN)
             self._pace_handle = self._loop.call_later(delay, self._on_pace_timer)
 
     def _on_pace_timer(self) -> None:
         self._pace_handle = None
-        if self.core.pacer.next_due is not None:
+        due = self.core.pacer.next_due
+        if due is not None and due <= self.environment.clock.perf():
             self.schedule_iteration()
+        else:
+            self._arm_pace_timer()
 
     def _on_reads(self) -> None:
         self._reads_scheduled = False

@@ -23,8 +23,9 @@ BUSY_OPERATIONS = 4  # in flight, from which new writes are held
 FULL_BYTES = 4 * KIB  # staged writes that are worth an entry of their own
 LATE_SECONDS_MIN = 0.005
 LATE_SECONDS_PER_GROUP = 0.0003  # iterations take longer, here and on the peers, for each awake group
+LATE_SECONDS_PER_OPERATION = 0.0003  # and for each caller, estimated from the largest recent entry
 LATE_SECONDS_MAX = 0.025
-STEADY_COMMITS = 8  # on time in a row, before a group defers its followers' work
+STEADY_COMMITS = 4  # on time in a row, before a group defers its followers' work
 
 _LATE = -1
 
@@ -41,20 +42,21 @@ class _Flight(Struct):
 class Pacer:
     """Times are `Clock.perf` seconds."""
 
-    __slots__ = ("_busy", "_due", "_flights", "_streaks", "held", "is_lone")
+    __slots__ = ("_awake", "_busy", "_flights", "_largest", "_streaks", "held", "is_lone")
 
     def __init__(self) -> None:
         self.held: dict[int, Replica] = {}  # by group
-        self.is_lone = True  # the latest proposal was a single operation, with no other in flight
+        self.is_lone = True  # the latest proposals were single operations, with no other in flight
         self._flights: list[_Flight] = []  # oldest first
         self._streaks: dict[int, int] = {}  # by group: commits on time in a row, or _LATE
+        self._largest = 0  # operations in the largest recent entry; decays with each proposal
         self._busy = False
-        self._due = 0.0  # of this iteration's proposals
+        self._awake = 0  # groups
 
     @property
     def next_due(self) -> float | None:
         """When `begin` must run again."""
-        return self._flights[0].due if self._flights else self._due if self.held else None
+        return min([flight.due for flight in self._flights], default=0.0 if self.held else None)
 
     def drop(self, group: int) -> None:
         self.held.pop(group, None)
@@ -76,7 +78,7 @@ class Pacer:
             else:
                 self._flights.append(flight)
                 operations += flight.operations
-        self._due = now + min(LATE_SECONDS_MIN + awake * LATE_SECONDS_PER_GROUP, LATE_SECONDS_MAX)
+        self._awake = awake
         self._busy = operations >= BUSY_OPERATIONS
         if self.held and not self._busy:
             dirty.update(self.held)
@@ -102,7 +104,10 @@ class Pacer:
         if len(proposals.proposed) == entries:
             return  # refused, or blocked by a merge
         operations = proposals.proposed[-1].operations
-        self.is_lone = operations == 1 and not self._flights
+        self._largest = max(operations, self._largest * 3 // 4)
+        self.is_lone = self._largest == 1 and not self._flights
+        load = self._awake * LATE_SECONDS_PER_GROUP + self._largest * LATE_SECONDS_PER_OPERATION
+        due = now.perf + min(LATE_SECONDS_MIN + load, LATE_SECONDS_MAX)
         # A full entry that overtakes held writes must not prolong their wait.
         awaited = self._streaks.setdefault(group, 0) != _LATE and not self._busy
-        self._flights.append(_Flight(replica, replica.raw.last_index, operations if awaited else 0, self._due))
+        self._flights.append(_Flight(replica, replica.raw.last_index, operations if awaited else 0, due))

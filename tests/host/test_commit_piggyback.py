@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from jepsen.sim.loop import simulated
 from kvstore.base.stream import Results
 from kvstore.host.commit_piggyback import DELAY_SECONDS, CommitPiggyback
-from kvstore.host.pacing import STEADY_COMMITS
 from raft import Entry, EntryKind
 from tests.replica.world import SHARD, World
 
@@ -24,17 +25,18 @@ def sent(world: World) -> int:
 
 
 @simulated
-async def test_puts_in_a_row_tell_each_others_commit() -> None:
+async def test_puts_in_a_row_tell_each_others_commit(monkeypatch: pytest.MonkeyPatch) -> None:
     """An append and its answer for each follower and put, and one telling at the end."""
+    monkeypatch.setattr("kvstore.host.pacing.STEADY_COMMITS", 1_000)  # a standby would get fewer appends
     async with World(**QUIET) as world:
         leader = await world.leader()
         assert isinstance(await leader.put(b"k", b"first"), Results)
         await asyncio.sleep(1.0)
         before = sent(world)
-        for number in range(STEADY_COMMITS - 1):
+        for number in range(20):
             assert isinstance(await leader.put(b"k", b"%d" % number), Results)
         await asyncio.sleep(1.0)
-        assert sent(world) - before == (STEADY_COMMITS - 1) * 4 + 2
+        assert sent(world) - before == 20 * 4 + 2
 
 
 @simulated
