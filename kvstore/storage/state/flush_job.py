@@ -41,7 +41,7 @@ from kvstore.storage.state.memtable import MemTable
 SETTLED_AT_ONCE = 4_096
 """Keys settled per transaction: 16 MiB of dirty pages if no two share a page."""
 PART_BYTES = 64 * KIB  # a run is stored and read in parts of this size
-IN_PLACE_BYTES = 4 * KIB  # larger records get their own pages anyway, so they bypass the run
+IN_PLACE_BYTES = 2 * KIB  # larger records get their own pages anyway, so they bypass the run
 
 Stored = tuple[bytes, bytes | None]
 """A key and record in stored form; None deletes the key."""
