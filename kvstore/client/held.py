@@ -19,7 +19,8 @@ from kvstore.client.pending import MUTATION, Pending
 
 FULL_FRAME = 200
 FULL_READ_FRAME = 32
-"""Operation counts that justify a second frame in flight. Read frames are cheaper because they need no fsync."""
+"""Operation counts that justify a second frame in flight. Read frames are cheaper because they need no fsync. Gets
+uses FULL_FRAME: its keys cost so little that a second confirmation round outweighs the overlap."""
 
 FEW_KEYS = 3
 """A second frame is allowed only while at most this many keys have frames in flight to the node."""
@@ -101,4 +102,5 @@ class Held:
 
 
 def _full(key: Key) -> int:
-    return FULL_FRAME if key[2] == MUTATION else FULL_READ_FRAME
+    shard, _, mode = key
+    return FULL_READ_FRAME if shard and mode != MUTATION else FULL_FRAME
