@@ -26,6 +26,13 @@ BUGS = (
         world=Store("register", ("partition-leader",), {**_BY_ROUNDS, **_IGNORANT, "nodes": 5, "faults_at_once": 1}),
     ),
     Bug(
+        name="unconfirmed-get-is-missing",
+        says="A node reports a key as missing, instead of handing it back, when it cannot confirm that it leads.",
+        seen="classic (an error taken for an empty result)",
+        patches=(Edit("kvstore.host.read_gets:GetQueue._read", "else HANDED_BACK", "else None"),),
+        world=Store("register", ("transfer", "partition-leader"), {**_BY_ROUNDS, "skew_ms": 0}),
+    ),
+    Bug(
         name="read-from-any-replica",
         says="Followers serve linearizable reads from their local state.",
         seen="VoltDB 6.3 (Jepsen 2016): reads from the state of any replica",
