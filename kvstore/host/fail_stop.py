@@ -17,7 +17,7 @@ from types import TracebackType
 class FailStopGuard:
     """A context manager around each entry point of the host. Not reentrant."""
 
-    __slots__ = ("_after", "inside", "_loop", "_on_broken")
+    __slots__ = ("_after", "_loop", "_on_broken", "inside")
 
     def __init__(self, loop: asyncio.AbstractEventLoop, on_broken: Callable[[BaseException], None]) -> None:
         self._loop = loop
