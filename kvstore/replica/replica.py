@@ -1,6 +1,6 @@
 """One replica: a Raft core, the shard's state, and the requests waiting for them. Everything is synchronous.
 
-The router queues requests with `stage_write` and `add_read`. In each iteration the host calls `collect`, starts the
+The router queues requests with `stage_write` and `add_read`. In each iteration the host calls `propose`, starts the
 Ready's log writes and messages, and then applies its committed entries (apply.py) while disk and peers work.
 
 Invariant: range and shard epoch are checked when a write is staged and again when it is applied. A read checks them in
@@ -45,7 +45,7 @@ from kvstore.state.locks import LOCKED
 from kvstore.state.shard import ShardState
 from kvstore.state.stamp import StampClock
 from kvstore.storage.protocol import GroupLog
-from raft import Entry, RaftError, RawNode, ReadState, Ready, Role, Status
+from raft import Entry, RaftError, RawNode, ReadState, Role, Status
 
 logger = logging.getLogger(__name__)
 
@@ -527,16 +527,8 @@ class Replica:
         if 0 <= self._held_at_ms < now_ms - HELD_TIMEOUTS_MAX * self.environment.config.election_ms:
             self.mark_corrupt(DamagedRecord("the local replica of the merge source is unavailable"))
 
-    def collect(self, now: Instant | None = None) -> Ready | None:
-        """Propose what is staged, and take the core's Ready."""
-        if self.failed or self.installing or self.starting:
-            return None
-        if self.proposals.staged:
-            self.propose(now or self.environment.instant())
-        return self.raw.ready() if self.raw.has_ready() else None
-
     def propose(self, now: Instant) -> None:
-        """Turn the staged requests into entries."""
+        """Turn the staged requests into entries. The replica must not be failed, installing or starting."""
         environment, proposals, stamps = self.environment, self.proposals, self.stamps
         held = self.holds_requests
         issued_at = commands = 0
