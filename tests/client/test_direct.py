@@ -19,6 +19,8 @@ from kvstore.client.credentials import Credentials
 from kvstore.testing import ThreadedCluster
 from kvstore.testing.secure import secure_flags
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
