@@ -128,7 +128,7 @@ def test_64_clients_on_10_accounts_all_commit_within_the_default_timeout(monkeyp
 
 @pytest.mark.parametrize("splits", [[], [b"t"]])
 def test_a_batch_whose_response_is_lost_in_a_split_applies_once(monkeypatch, splits):
-    def lose(dispatcher, link, flight, reply):
+    def lose(dispatcher, link, flight, reply, now):
         monkeypatch.undo()
         dispatcher._park(dispatcher._doubt(flight), 5)
 
