@@ -168,6 +168,7 @@ async def test_a_slow_search_ends_in_time(monkeypatch: pytest.MonkeyPatch) -> No
         return await measure_left(store, descriptor(), PREFIX + key, total(sizes), busy_loop)
 
     with monkeypatch.context() as patch:
+        patch.setattr("kvstore.placement.execution.split_point.SLICE_KEYS", 25)
         patch.setattr(asyncio, "get_running_loop", lambda: SimpleNamespace(time=lambda: now))
         cut = await find_middle(store, descriptor(), total(sizes), busy_loop)
         assert now < 60
