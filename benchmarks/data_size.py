@@ -100,10 +100,17 @@ class Subject:
         return float(count)
 
 
+class LargeCluster(ProcessCluster):
+    """Allows more time for startup, when gigabytes of data may be outside the page cache."""
+
+    async def wait_ready(self, *names: str, seconds: float = PATIENCE_SECONDS) -> None:
+        await super().wait_ready(*names, seconds=seconds)
+
+
 def cluster_in(folder: Path) -> ProcessCluster:
     """A cluster that keeps its addresses between runs, so that the nodes find each other again."""
     folder.mkdir(parents=True, exist_ok=True)
-    cluster, saved = ProcessCluster(folder), folder / "addresses.json"
+    cluster, saved = LargeCluster(folder), folder / "addresses.json"
     if not saved.exists():
         saved.write_text(json.dumps({name: node.address for name, node in cluster.nodes.items()}))
     for name, address in json.loads(saved.read_text()).items():
