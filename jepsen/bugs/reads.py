@@ -22,6 +22,7 @@ BUGS = (
                 "self.rounds[context] = round_",
                 "self.confirmed.append(round_)",
             ),
+            Edit("kvstore.host.read_gets:GetQueue._begin", "self._voters.quorum(replica)", "{}"),
         ),
         world=Store("register", ("partition-leader",), {**_BY_ROUNDS, **_IGNORANT, "nodes": 5, "faults_at_once": 1}),
     ),
