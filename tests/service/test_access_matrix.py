@@ -143,7 +143,7 @@ async def test_every_route_and_operation_has_a_rule_that_holds_for_every_role(mo
             await check_route(api, route.method, route.resource.canonical)
         assert {type(one) for one, _ in OPERATIONS} == set(get_args(ops.Mutation | ops.ReadOperation))
         frames = {stream.Hello, stream.Ping, stream.GetRoutes, stream.Read, stream.Mutate}
-        frames |= {stream.Watch, stream.Poll}
+        frames |= {stream.Watch, stream.Poll, stream.Gets, stream.Writes}
         frames |= {stream.Credit, stream.Cancel}  # these affect only their own connection
         assert set(get_args(stream.Request)) == frames, "a new frame needs an access rule"
         for who in sorted(KNOWN):
@@ -188,6 +188,11 @@ async def check_stream(api, who):
         assert type(await ask(socket, stream.Ping(1))) is stream.Pong
         routes = await ask(socket, stream.GetRoutes(1))
         assert bool(routes.routes) == bool(routes.keyspaces) == (who != "stranger")
+        for key, also in ((b"a/1", {"prefix"}), (b"b", set())):
+            write = stream.Writes(1, 1, 5_000, b"", 0, 0, frame(ops.Put(0, key, b"")).operations)
+            for request, allowed in ((stream.Gets(1, 1, [key]), READERS), (write, WRITERS)):
+                code = getattr(await ask(socket, request), "code", None)
+                assert code == (None if who in allowed | also else Code.FORBIDDEN), (who, request)
         for operation, allowed in OPERATIONS:
             reply = await ask(socket, frame(operation, principal="root"))
             redirect = await ask(socket, frame(operation, shard=999, keyspace=1))
