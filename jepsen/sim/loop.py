@@ -18,6 +18,7 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any
 
+EPOCH_SECONDS = 1_700_000_000  # Unix time at loop time 0
 TURNS_AN_INSTANT_MAX = 1_000_000
 END_SECONDS_MAX = 60.0
 KEPT_MIN = 1_000

@@ -20,7 +20,7 @@ from typing import Any, Protocol
 import msgspec
 from aiohttp import web
 
-from jepsen.sim.loop import Process
+from jepsen.sim.loop import EPOCH_SECONDS, Process
 from jepsen.sim.network import Host, Network
 from jepsen.sim.wire import SimForwarder, SimPeers, SimServer
 from kvstore.admin.peer_api import PeerClient
@@ -66,7 +66,7 @@ class SimClock:
         return int(self._loop.time() * 1_000)
 
     def wall_ms(self) -> int:
-        return 1_700_000_000_000 + self.boot_ms() + self.offset_ms
+        return EPOCH_SECONDS * 1_000 + self.boot_ms() + self.offset_ms
 
 
 class Ground(Protocol):

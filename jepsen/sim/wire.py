@@ -16,6 +16,7 @@ import aiohttp
 from aiohttp import web
 
 from jepsen.sim.http import accept, request
+from jepsen.sim.loop import EPOCH_SECONDS
 from jepsen.sim.network import CLIENTS, Host, Network, Stream
 from kvstore.admin.peer_api import PeerClient
 from kvstore.api.stream.session import StreamSession
@@ -112,6 +113,10 @@ class SimConnector:
         return await dial(self._network, address)
 
     async def close(self) -> None: ...
+
+    def time(self) -> float:
+        """The wall clock of the client's machine."""
+        return EPOCH_SECONDS + self._network.loop.time()
 
 
 class _Served:

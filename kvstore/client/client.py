@@ -16,10 +16,10 @@ Invariant: oversized and malformed operations are rejected here, so that they ca
 from __future__ import annotations
 
 import asyncio
-import random
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
 from operator import index
+from random import Random
 from types import TracebackType
 from typing import Any, Literal, Self, TypeVar, Unpack, overload
 
@@ -112,7 +112,7 @@ class Client:
         cert_file: File | None = None,
         key_file: File | None = None,
         connector: Connector | None = None,
-        rng: random.Random | None = None,
+        rng: Random | None = None,
     ) -> None:
         """Configure a client; open it with `async with`.
 
@@ -197,6 +197,19 @@ class Client:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         await self.close()
+
+    # -- time and randomness
+    def time(self) -> float:
+        """Estimate the store's clock in Unix seconds, without a request.
+
+        Until a node has responded, this is the local clock. Like any wall clock, it can step in either direction.
+        """
+        return self._opened().runtime.store_time()
+
+    @property
+    def random(self) -> Random:
+        """A generator for ids and jitter: the operating system's, or a seeded one in a simulation."""
+        return self._opened().runtime.rng
 
     # -- one key
     async def put(

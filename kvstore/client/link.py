@@ -257,6 +257,14 @@ class Link:
         """Estimate the node's clock, for shards that have not reported a timestamp yet."""
         return self._stamp + max(0, int((now - self._stamp_at) * 1000))
 
+    @property
+    def has_stamp(self) -> bool:
+        return self._stamp > 0
+
+    def clock(self, now: float) -> float:
+        """`stamp_ms` in seconds. It is not rounded, so that it advances during the shortest sleep."""
+        return self._stamp / 1000 + (now - self._stamp_at)
+
     def agrees_with(self, stamp: int, now: float) -> bool:
         """Whether the node's clock can stand in for that of a shard which has just reported `stamp`."""
         if abs(self.stamp_ms(now) - stamp) <= CLOCKS_APART_MS_MAX:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 import random
+import time
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from threading import get_ident
@@ -64,6 +65,16 @@ class Runtime:
     def boot_time(self) -> float:
         """Seconds, including the time that the machine was suspended. A simulation has only its loop's time."""
         return SystemClock().boot_ms() / 1000 if isinstance(self._connector, WebSocketConnector) else self.loop.time()
+
+    def store_time(self) -> float:
+        """The lower median of the nodes' reported clocks, preferring connected nodes. Safe on any thread."""
+        now = self.loop.time()
+        known = [link for link in self.dispatcher.nodes if link.has_stamp]
+        stamps = sorted(link.clock(now) for link in [link for link in known if link.is_open] or known)
+        if stamps:
+            return stamps[(len(stamps) - 1) // 2]
+        local_time: Callable[[], float] = getattr(self._connector, "time", time.time)  # simulations have their own
+        return local_time()
 
     def checked(self) -> Dispatcher:
         """The dispatcher, if the caller may use it. Raises RuntimeError.

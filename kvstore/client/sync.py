@@ -13,6 +13,7 @@ import copy
 import sys
 import weakref
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
+from random import Random
 from types import TracebackType
 from typing import Any, Literal, Protocol, Self, TypeVar, Unpack, cast, overload
 
@@ -155,6 +156,14 @@ class SyncClient:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.close()
+
+    # -- time and randomness
+    def time(self) -> float:
+        return self._client.time()
+
+    @property
+    def random(self) -> Random:
+        return self._client.random
 
     # -- one key
     def put(
