@@ -34,6 +34,7 @@ LAYERS = (
     "kvstore.node",
     "kvstore.client",
     "kvstore.recipes",
+    "kvstore.workflows",
     "kvstore.testing",
     "kvstore.pytest_plugin",
     "kvstore.cli",
@@ -141,6 +142,7 @@ def test_scheduling_is_pure() -> None:
         ("jepsen", "tests"),
         ("benchmarks", "tests"),
         ("kvstore/recipes", r"raft|kvstore(?!\.client$|\.recipes)"),  # only the client's public names
+        ("kvstore/workflows", r"raft|kvstore(?!\.client$|\.recipes|\.workflows|\.base\.runs)"),
         ("kvstore/api", r"kvstore\.(host|replica|router\.(?!attempts|forward))"),  # front ends go through service/
     ],
 )

@@ -1,0 +1,15 @@
+"""The errors of operations on runs."""
+
+from kvstore.base.errors import Conflict, Invalid, NotFound
+
+
+class RunNotFound(NotFound):
+    """No run has this id: it was never started, or has been deleted."""
+
+
+class RunConflict(Conflict):
+    """The run's workflow or status does not allow the operation."""
+
+
+class UnreadableRecord(Invalid):
+    """A stored value is damaged, was not written by this library, or has a newer format."""

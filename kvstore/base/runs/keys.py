@@ -1,0 +1,141 @@
+"""The keys of workflow runs. PP is a partition, and TIME has 14 digits.
+
+workflows/PP/run/{ID}/inbox/...     Message: `cancel`, `signal/ID` or `child/POSITION`
+workflows/PP/run/{ID}/input         payload: the list of arguments
+workflows/PP/run/{ID}/journal/POS   Entry
+workflows/PP/run/{ID}/owner         Owner, while the run is running
+workflows/PP/run/{ID}/record        Run
+workflows/PP/run/{ID}/result        payload
+workflows/PP/run/{ID}/signals       empty; its version counts signals
+workflows/PP/run/{ID}/wake          empty; its version counts messages
+workflows/PP/due/NAME/TIME/ID       a copy of the Run, which may be claimed from TIME on
+workflows/PP/held/WORKER/ID         empty; rewritten to notify the owner of a message
+workflows/PP/expiry/TIME/ID         empty; the finished run may be deleted from TIME on
+workflows/PP/started/TIME/ID        the workflow's name, for listing
+workflows/workers/WORKER            WorkerInfo, attached to the worker's lease
+"""
+
+from __future__ import annotations
+
+import re
+import zlib
+from urllib.parse import unquote
+
+from kvstore.base.errors import Invalid
+from kvstore.base.runs.limits import ID_BYTES_MAX, NAME_BYTES_MAX, POSITION_BYTES_MAX, TIME_MAX
+
+ROOT = b"workflows/"
+WORKERS = ROOT + b"workers/"
+PARTITIONS = 16
+
+_RESERVED = re.compile(rb"[\x00-\x1f\x7f%/{}]")
+_TIMED = re.compile(rb"workflows/\d\d/(?:due/[^/]+|expiry|started)/(\d{14})/([^/]+)")
+_HELD = re.compile(rb"workflows/\d\d/held/([^/]+)/([^/]+)")
+
+
+def escape(text: str, what: str = "run id", limit: int = ID_BYTES_MAX) -> bytes:
+    """One key segment, which cannot end a key group or another segment. Raises Invalid."""
+    if not isinstance(text, str) or not text:
+        raise Invalid(f"a {what} must be a non-empty string, not {text!r:.60}")
+    try:
+        segment = _RESERVED.sub(lambda match: b"%%%02X" % match[0][0], text.encode())
+    except UnicodeError:
+        raise Invalid(f"a {what} must be valid Unicode") from None
+    if len(segment) > limit:
+        raise Invalid(f"the {what} has {len(segment)} bytes after escaping; at most {limit} are allowed")
+    return segment
+
+
+def escape_name(name: str, what: str = "workflow name") -> bytes:
+    return escape(name, what, NAME_BYTES_MAX)
+
+
+def unescape(segment: bytes) -> str | None:
+    """None if `escape` cannot have produced the segment."""
+    try:
+        text = unquote(segment.decode(), errors="strict")
+        return text if escape(text) == segment else None
+    except (UnicodeError, Invalid):
+        return None
+
+
+def end_of(prefix: bytes) -> bytes:
+    """The end of the range of a prefix that ends with a slash."""
+    return prefix[:-1] + b"0"
+
+
+def stamp(time: int) -> bytes:
+    return b"%014d" % min(max(time, 0), TIME_MAX)
+
+
+def due_prefix(partition: int, name: str) -> bytes:
+    return b"%s%02d/due/%s/" % (ROOT, partition, escape_name(name))
+
+
+def held_prefix(partition: int, worker: str | None = None) -> bytes:
+    return b"%s%02d/held/%s" % (ROOT, partition, b"" if worker is None else escape(worker, "worker id") + b"/")
+
+
+def expiry_prefix(partition: int) -> bytes:
+    return b"%s%02d/expiry/" % (ROOT, partition)
+
+
+def started_prefix(partition: int) -> bytes:
+    return b"%s%02d/started/" % (ROOT, partition)
+
+
+def worker_key(worker: str) -> bytes:
+    return WORKERS + escape(worker, "worker id")
+
+
+def parse_timed(key: bytes) -> tuple[int, str] | None:
+    """The time and run id of a due, expiry or started key. None for a foreign key."""
+    if (match := _TIMED.fullmatch(key)) and (run_id := unescape(match[2])):
+        return int(match[1]), run_id
+    return None
+
+
+def parse_held(key: bytes) -> tuple[str, str] | None:
+    """The worker and run id of a held key. None for a foreign key."""
+    if (match := _HELD.fullmatch(key)) and (worker := unescape(match[1])) and (run_id := unescape(match[2])):
+        return worker, run_id
+    return None
+
+
+class RunKeys:
+    """The keys of one run. Raises Invalid for an unusable id."""
+
+    def __init__(self, run_id: str) -> None:
+        self._id = escape(run_id)
+        self.partition = zlib.crc32(self._id) % PARTITIONS
+        self.prefix = prefix = b"%s%02d/run/{%s}/" % (ROOT, self.partition, self._id)
+        self.inbox = prefix + b"inbox/"
+        self.cancel = self.inbox + b"cancel"
+        self.input = prefix + b"input"
+        self.journal = prefix + b"journal/"
+        self.owner = prefix + b"owner"
+        self.record = prefix + b"record"
+        self.result = prefix + b"result"
+        self.signals = prefix + b"signals"
+        self.wake = prefix + b"wake"
+
+    def entry(self, position: str) -> bytes:
+        return self.journal + escape(position, "journal position", POSITION_BYTES_MAX)
+
+    def signal(self, signal_id: str) -> bytes:
+        return self.inbox + b"signal/" + escape(signal_id, "signal id")
+
+    def child(self, position: str) -> bytes:
+        return self.inbox + b"child/" + escape(position, "journal position", POSITION_BYTES_MAX)
+
+    def due(self, name: str, time: int) -> bytes:
+        return due_prefix(self.partition, name) + stamp(time) + b"/" + self._id
+
+    def held(self, worker: str) -> bytes:
+        return held_prefix(self.partition, worker) + self._id
+
+    def expiry(self, time: int) -> bytes:
+        return expiry_prefix(self.partition) + stamp(time) + b"/" + self._id
+
+    def started(self, time: int) -> bytes:
+        return started_prefix(self.partition) + stamp(time) + b"/" + self._id

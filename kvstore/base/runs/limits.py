@@ -1,0 +1,14 @@
+"""The limits of a workflow run."""
+
+from kvstore.base.limits import KIB
+
+ID_BYTES_MAX = 200  # like the next two, after escaping; together they keep every key within KEY_BYTES_MAX
+NAME_BYTES_MAX = 100
+POSITION_BYTES_MAX = 200
+PAYLOAD_BYTES_MAX = 256 * KIB
+SIGNAL_BYTES_MAX = 64 * KIB
+SIGNALS_MAX = 1_000  # over the life of a run
+JOURNAL_ENTRIES_MAX = 10_000
+ERROR_CHARACTERS_MAX = 4_000  # for the message, and again for the traceback
+LIST_RUNS_MAX = 1_000
+TIME_MAX = 10**14 - 1  # in the year 5138

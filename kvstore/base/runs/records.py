@@ -1,0 +1,142 @@
+"""The stored records of a run: one format byte, then a MessagePack map without default values.
+
+Invariant: within a format, fields are only added, with defaults, and older readers can safely ignore them.
+"""
+
+from __future__ import annotations
+
+import functools
+import traceback
+from typing import Annotated, Any, Literal, TypeVar, cast, get_args
+
+import msgspec
+
+from kvstore.base.runs.errors import UnreadableRecord
+from kvstore.base.runs.limits import ERROR_CHARACTERS_MAX
+
+FORMAT = b"\x01"
+
+Status = Literal["pending", "running", "waiting", "paused", "completed", "failed", "cancelled"]
+STATUSES: tuple[Status, ...] = get_args(Status)
+FINISHED = frozenset({"completed", "failed", "cancelled"})
+Time = Annotated[int, msgspec.Meta(ge=0)]  # Unix milliseconds
+
+
+class Record(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Base class of stored records."""
+
+
+class Failure(Record, frozen=True):
+    type: str  # the name of the exception's class
+    message: str
+    traceback: str = ""
+    position: str = ""  # in a Run: the journal entry whose failure ended it, if any
+
+    @classmethod
+    def of(cls, error: BaseException, position: str = "") -> Failure:
+        try:
+            message = str(error)
+        except Exception:
+            message = "<str() failed>"
+        trace = "".join(traceback.format_exception(error))
+        message, trace = (text.encode(errors="backslashreplace").decode() for text in (message, trace))
+        return cls(type(error).__name__, message[:ERROR_CHARACTERS_MAX], trace[-ERROR_CHARACTERS_MAX:], position)
+
+
+class Parent(Record, frozen=True):
+    id: str
+    nonce: str
+    position: str  # of the child's entry in the parent's journal
+
+
+class Run(Record, frozen=True):
+    id: str
+    name: str
+    status: Status
+    nonce: str  # distinguishes runs that reuse an id
+    created_at: Time
+    updated_at: Time  # of the last change of status
+    version: int | None = None  # of the workflow; None until it is known
+    due_at: Time | None = None
+    expires_at: Time | None = None
+    worker: str = ""  # the owner, while running
+    claims: int = 0
+    retries: int = 0  # by an operator
+    retried_at: Time | None = None  # the workflow's timeout counts from here, if set
+    waiting_for: str = ""  # for display
+    error: Failure | None = None
+    parent: Parent | None = None
+    deleting: bool = False  # a deletion of several transactions has begun
+
+
+class Entry(Record, frozen=True):
+    """One durable operation in a run's journal."""
+
+    position: str  # identifies the operation across replays
+    kind: str  # step, compensation, sleep, signal, child, now, patch, cancel or timeout
+    name: str
+    status: Literal["waiting", "completed", "failed", "cancelled"]
+    started_at: Time
+    finished_at: Time | None = None
+    order: int = 0  # in which the workflow saw outcomes
+    attempts: int = 0
+    due_at: Time | None = None  # the end of a sleep, backoff or wait
+    value: bytes | None = None  # a payload
+    error: Failure | None = None  # of the last failed attempt
+    ref: str = ""  # the id of the child run, or of the consumed signal
+
+
+class Message(Record, frozen=True):
+    """An item of a run's inbox. It stays there after use: the journal records which ones were consumed."""
+
+    kind: Literal["signal", "cancel", "child"]
+    sent_at: Time
+    id: str = ""  # a signal's id, or a child's position
+    name: str = ""  # a signal's name, or a child's final status
+    value: bytes | None = None  # a payload
+    error: Failure | None = None
+
+
+class Owner(Record, frozen=True):
+    """Unique to one claim of one run."""
+
+    worker: str
+    nonce: str
+    claim: int
+
+
+class WorkerInfo(Record, frozen=True):
+    workflows: list[str]
+    started_at: Time = 0
+    concurrency: int = 0
+
+
+R = TypeVar("R", bound=Record)
+
+
+def encode(record: Record) -> bytes:
+    return FORMAT + msgspec.msgpack.encode(record)
+
+
+def decode(kind: type[R], data: bytes) -> R:
+    """Raises UnreadableRecord."""
+    if data[:1] != FORMAT:
+        raise UnreadableRecord(
+            f"a stored {kind.__name__} has an unknown format: it is damaged, or from a newer release"
+        )
+    try:
+        return cast(R, _decoder(kind).decode(data[1:]))
+    except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
+        raise UnreadableRecord(f"a stored {kind.__name__} is damaged: {error}") from None
+
+
+def try_decode(kind: type[R], data: bytes) -> R | None:
+    try:
+        return decode(kind, data)
+    except UnreadableRecord:
+        return None
+
+
+@functools.cache
+def _decoder(kind: type) -> msgspec.msgpack.Decoder[Any]:
+    return msgspec.msgpack.Decoder(kind)

@@ -1,0 +1,92 @@
+"""Reads the keys of a run."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterable
+from dataclasses import dataclass, field
+from typing import Protocol
+
+from kvstore.base.operations import Condition, Found, Item, Page, TxnDone, TxnOperation
+from kvstore.base.runs.errors import RunNotFound, UnreadableRecord
+from kvstore.base.runs.keys import RunKeys, end_of
+from kvstore.base.runs.records import Entry, Message, decode
+from kvstore.base.runs.transitions import Stored
+
+
+class Store(Protocol):
+    """One keyspace. A Client has these methods. `scan_page` reads from one shard."""
+
+    async def get_record(self, key: bytes, /) -> Found | None: ...
+
+    async def scan_page(self, *, start: bytes, end: bytes, limit: int, reverse: bool) -> Page: ...
+
+    async def txn(
+        self, conditions: Iterable[Condition], then: Iterable[TxnOperation], otherwise: Iterable[TxnOperation], /
+    ) -> TxnDone: ...
+
+
+async def scan(store: Store, prefix: bytes, *, start: bytes | None = None) -> AsyncIterator[Item]:
+    cursor: bytes | None = start or prefix
+    while cursor is not None:
+        page = await store.scan_page(start=cursor, end=end_of(prefix), limit=1_000, reverse=False)
+        for item in page.items:
+            yield item
+        cursor = page.cursor
+
+
+async def find(store: Store, run_id: str) -> Stored | None:
+    """The run's record, if any. Raises UnreadableRecord."""
+    found = await store.get_record(RunKeys(run_id).record)
+    if found is None:
+        return None
+    stored = Stored.of(found.value)
+    if stored.run.id != run_id:
+        raise UnreadableRecord(f"the record of run {run_id!r} has another id")
+    return stored
+
+
+async def require(store: Store, run_id: str) -> Stored:
+    stored = await find(store, run_id)
+    if stored is None or stored.run.deleting:
+        raise not_found(run_id)
+    return stored
+
+
+def not_found(run_id: str) -> RunNotFound:
+    return RunNotFound(f"run {run_id!r} does not exist")
+
+
+@dataclass(slots=True)
+class Contents:
+    """What an execution needs from a run's key group."""
+
+    input: bytes | None = None
+    owner: Item | None = None  # its create_revision is the token for `fence=`
+    journal: dict[str, Entry] = field(default_factory=dict)  # by position
+    inbox: list[Message] = field(default_factory=list)  # in order of arrival
+
+    @classmethod
+    def of(cls, keys: RunKeys, items: Iterable[Item]) -> Contents:
+        """Raises UnreadableRecord."""
+        contents = cls()
+        for item in sorted(items, key=lambda item: item.create_revision):
+            if item.key.startswith(keys.journal):
+                entry = decode(Entry, item.value)
+                contents.journal[entry.position] = entry
+            elif item.key.startswith(keys.inbox):
+                contents.inbox.append(decode(Message, item.value))
+            elif item.key == keys.input:
+                contents.input = item.value
+            elif item.key == keys.owner:
+                contents.owner = item
+        return contents
+
+
+async def read_inbox(store: Store, keys: RunKeys) -> tuple[int, list[Message]]:
+    """The `wake` argument for `suspend`, and the messages that it covers, in order of arrival."""
+    wake = await store.get_record(keys.wake)
+    if wake is None:
+        return 0, []
+    # A scan of several pages could see a later message and miss an earlier one.
+    items = [item async for item in scan(store, keys.inbox) if item.create_revision <= wake.mod_revision]
+    return wake.version, Contents.of(keys, items).inbox

@@ -1,0 +1,161 @@
+"""The conditions and writes that change a run's status. These functions perform no I/O.
+
+Invariant: a run's due, held, owner and expiry keys follow from its record. `move` writes them all in one transaction.
+Invariant: the record of a running run changes only together with the removal of its owner key, or by its owner.
+Invariant: no message is lost. `deliver` writes the message and the wake key, provided that the record is unchanged.
+  - A waiting run becomes pending in the same transaction.
+  - A pending run has not been claimed yet, and its next owner reads the inbox after claiming it.
+  - A running run cannot suspend without seeing the message: `suspend` requires the wake key's version that the owner
+    read no later than the inbox. If the owner dies instead, `release` makes the run pending.
+"""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+from msgspec.structs import replace
+
+from kvstore.base.operations import Compare, Condition, Delete, Put, TxnOperation
+from kvstore.base.runs.keys import RunKeys
+from kvstore.base.runs.records import Failure, Message, Owner, Parent, Run, Status, decode, encode
+
+
+class Plan(NamedTuple):
+    """The arguments of `kv.txn(*plan)`. `a | b` commits both plans together."""
+
+    conditions: list[Condition]
+    then: list[TxnOperation]
+
+    def __or__(self, other: Plan) -> Plan:
+        return Plan(self.conditions + other.conditions, self.then + other.then)
+
+
+class Stored(NamedTuple):
+    """A record as it was read, from the record key or from a due key."""
+
+    run: Run
+    data: bytes
+
+    @classmethod
+    def of(cls, data: bytes) -> Stored:
+        return cls(decode(Run, data), data)
+
+    def unchanged(self) -> Compare:
+        # Values never repeat, because of the nonce and the counts of claims and retries.
+        return Compare(RunKeys(self.run.id).record, "value", "==", self.data)
+
+
+def stored_keys(run: Run) -> dict[bytes, bytes]:
+    """The record, and the keys that follow from it."""
+    keys, data = RunKeys(run.id), encode(run)
+    values = {keys.record: data}
+    if run.worker:
+        values[keys.owner] = owner_value(run)
+        values[keys.held(run.worker)] = b""
+    if run.due_at is not None:
+        values[keys.due(run.name, run.due_at)] = data
+    if run.expires_at is not None:
+        values[keys.expiry(run.expires_at)] = b""
+    return values
+
+
+def move(old: Run | None, new: Run) -> list[TxnOperation]:
+    before, after = stored_keys(old) if old else {}, stored_keys(new)
+    return [
+        *(Put(0, key, value) for key, value in after.items()),
+        *(Delete(0, key) for key in before if key not in after),
+    ]
+
+
+def with_status(run: Run, status: Status, now: int, **fields: Any) -> Run:
+    """The next record, without the fields that belonged to the previous status."""
+    cleared = {"worker": "", "due_at": None, "expires_at": None, "waiting_for": "", "error": None}
+    return replace(run, status=status, updated_at=now, **(cleared | fields))
+
+
+def owner_value(run: Run) -> bytes:
+    return encode(Owner(run.worker, run.nonce, run.claims))
+
+
+def owned(run: Run) -> Compare:
+    """The fence for every write of the execution that claimed `run`."""
+    return Compare(RunKeys(run.id).owner, "value", "==", owner_value(run))
+
+
+def new_run(
+    run_id: str, name: str, *, nonce: str, now: int, version: int | None = None, parent: Parent | None = None
+) -> Run:
+    return Run(run_id, name, "pending", nonce, now, now, version=version, due_at=now, parent=parent)
+
+
+def create(run: Run, arguments: bytes) -> Plan:
+    """Fails if the id is in use. All operations are Puts."""
+    keys = RunKeys(run.id)
+    return Plan(
+        [Compare(keys.record, "version", "==", 0)],
+        [*move(None, run), Put(0, keys.input, arguments), Put(0, keys.started(run.created_at), run.name.encode())],
+    )
+
+
+def claim(due: Stored, worker: str, now: int, version: int | None = None) -> tuple[Run, Plan]:
+    """`version` applies if the run has none yet. To resolve an unknown outcome, resend and then check `owned`."""
+    old = due.run
+    version = version if old.version is None else old.version
+    run = with_status(old, "running", now, worker=worker, claims=old.claims + 1, version=version)
+    return run, Plan([due.unchanged()], move(old, run))
+
+
+def release(run: Run, now: int) -> Plan:
+    """Make a running run pending. Anyone may do this at any time, since it fences the owner."""
+    return Plan([owned(run)], move(run, with_status(run, "pending", now, due_at=now)))
+
+
+def no_message_since(run: Run, wake: int) -> Compare:
+    return Compare(RunKeys(run.id).wake, "version", "==", wake)
+
+
+def suspend(run: Run, now: int, *, wake: int, until: int | None, waiting_for: str = "") -> Plan:
+    """Condition 0 fails if the run was lost, and condition 1 if the owner must read the inbox again."""
+    waiting = with_status(run, "waiting", now, due_at=until, waiting_for=waiting_for)
+    return Plan([owned(run), no_message_since(run, wake)], move(run, waiting))
+
+
+def pause(run: Run, now: int, error: Failure) -> Plan:
+    return Plan([owned(run)], move(run, with_status(run, "paused", now, error=error)))
+
+
+def finish(
+    run: Run,
+    status: Status,
+    now: int,
+    *,
+    result: bytes | None = None,
+    error: Failure | None = None,
+    expires_at: int | None = None,
+    parent: Stored | None = None,
+) -> Plan:
+    """`parent` is the current record of `run.parent`. If condition 1 fails, read that again."""
+    plan = Plan([owned(run)], move(run, with_status(run, status, now, error=error, expires_at=expires_at)))
+    if result is not None:
+        plan.then.append(Put(0, RunKeys(run.id).result, result))
+    if parent and run.parent and parent.run.nonce == run.parent.nonce and not parent.run.deleting:
+        plan |= deliver(parent, Message("child", now, run.parent.position, status, result, error))
+    return plan
+
+
+def message_key(keys: RunKeys, message: Message) -> bytes:
+    if message.kind == "cancel":
+        return keys.cancel
+    return keys.signal(message.id) if message.kind == "signal" else keys.child(message.id)
+
+
+def deliver(target: Stored, message: Message) -> Plan:
+    """Add a message to the inbox, and wake the run. If the condition fails, read the record again."""
+    run, now = target.run, message.sent_at
+    keys = RunKeys(run.id)
+    then: list[TxnOperation] = [Put(0, message_key(keys, message), encode(message)), Put(0, keys.wake, b"")]
+    if run.status == "running":
+        then.append(Put(0, keys.held(run.worker), b""))
+    elif run.status == "waiting" or (run.status == "paused" and message.kind == "cancel"):
+        then += move(run, with_status(run, "pending", now, due_at=now))
+    return Plan([target.unchanged()], then)

@@ -1,0 +1,84 @@
+"""The exceptions of the workflow library."""
+
+from __future__ import annotations
+
+from kvstore.base.runs.errors import RunConflict, RunNotFound, UnreadableRecord
+from kvstore.base.runs.records import Failure
+
+__all__ = [
+    "Cancelled",
+    "NonDeterminism",
+    "PayloadError",
+    "PayloadTooLarge",
+    "RunCancelled",
+    "RunConflict",
+    "RunError",
+    "RunFailed",
+    "RunNotFound",
+    "RunPaused",
+    "StepFailed",
+    "UnreadableRecord",
+    "WorkflowError",
+]
+
+
+class WorkflowError(Exception):
+    """Base class of errors in executing workflows. Refused operations on runs raise a KVError instead."""
+
+
+class PayloadError(WorkflowError, TypeError):
+    """A value cannot be stored, or a stored value does not match its type hint."""
+
+
+class PayloadTooLarge(PayloadError, ValueError):
+    """An encoded value exceeds its size limit."""
+
+
+class NonDeterminism(WorkflowError):
+    """The workflow's code no longer matches the run's journal."""
+
+
+class Cancelled(BaseException):
+    """Raised inside a workflow whose run was cancelled. `except Exception` does not catch it."""
+
+
+class StepFailed(WorkflowError):
+    """A step has no attempts left. `error` describes its last exception."""
+
+    def __init__(self, step: str, error: Failure, attempts: int = 1) -> None:
+        super().__init__(step, error, attempts)
+        self.step = step
+        self.error = error
+        self.attempts = attempts
+
+    def __str__(self) -> str:
+        return f"step {self.step!r} failed on attempt {self.attempts}: {self.error.type}: {self.error.message}"
+
+
+class RunError(WorkflowError):
+    """A run, or a child run, stopped without a result."""
+
+    _outcome = "stopped"
+
+    def __init__(self, run_id: str, error: Failure | None = None) -> None:
+        super().__init__(run_id, error)
+        self.run_id = run_id
+        self.error = error
+
+    def __str__(self) -> str:
+        cause = (self.error.type, self.error.message) if self.error else ()
+        return ": ".join(filter(None, (f"run {self.run_id!r} {self._outcome}", *cause)))
+
+
+class RunFailed(RunError):
+    _outcome = "failed"
+
+
+class RunCancelled(RunError):
+    _outcome = "was cancelled"
+
+
+class RunPaused(RunError):
+    """The run continues after `retry`."""
+
+    _outcome = "is paused"
