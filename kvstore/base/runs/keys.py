@@ -8,7 +8,7 @@ workflows/PP/run/{ID}/record        Run
 workflows/PP/run/{ID}/result        payload
 workflows/PP/run/{ID}/signals       empty; its version counts signals
 workflows/PP/run/{ID}/wake          empty; its version counts messages
-workflows/PP/due/NAME/TIME/ID       a copy of the Run, which may be claimed from TIME on
+workflows/PP/due/NAME/V/TIME/ID     a copy of the Run, claimable from TIME on; V is its version or `any`
 workflows/PP/held/WORKER/ID         empty; rewritten to notify the owner of a message
 workflows/PP/expiry/TIME/ID         empty; the finished run may be deleted from TIME on
 workflows/PP/started/TIME/ID        the workflow's name, for listing
@@ -29,7 +29,7 @@ WORKERS = ROOT + b"workers/"
 PARTITIONS = 16
 
 _RESERVED = re.compile(rb"[\x00-\x1f\x7f%/{}]")
-_TIMED = re.compile(rb"workflows/\d\d/(?:due/[^/]+|expiry|started)/(\d{14})/([^/]+)")
+_TIMED = re.compile(rb"workflows/\d\d/(?:due/[^/]+/[^/]+|expiry|started)/(\d{14})/([^/]+)")
 _HELD = re.compile(rb"workflows/\d\d/held/([^/]+)/([^/]+)")
 
 
@@ -68,8 +68,8 @@ def stamp(time: int) -> bytes:
     return b"%014d" % min(max(time, 0), TIME_MAX)
 
 
-def due_prefix(partition: int, name: str) -> bytes:
-    return b"%s%02d/due/%s/" % (ROOT, partition, escape_name(name))
+def due_prefix(partition: int, name: str, version: int | None) -> bytes:
+    return b"%s%02d/due/%s/%s/" % (ROOT, partition, escape_name(name), b"any" if version is None else b"%d" % version)
 
 
 def held_prefix(partition: int, worker: str | None = None) -> bytes:
@@ -128,8 +128,8 @@ class RunKeys:
     def child(self, position: str) -> bytes:
         return self.inbox + b"child/" + escape(position, "journal position", POSITION_BYTES_MAX)
 
-    def due(self, name: str, time: int) -> bytes:
-        return due_prefix(self.partition, name) + stamp(time) + b"/" + self._id
+    def due(self, name: str, version: int | None, time: int) -> bytes:
+        return due_prefix(self.partition, name, version) + stamp(time) + b"/" + self._id
 
     def held(self, worker: str) -> bytes:
         return held_prefix(self.partition, worker) + self._id

@@ -61,6 +61,7 @@ class Run(Record, frozen=True):
     expires_at: Time | None = None
     worker: str = ""  # the owner, while running
     claims: int = 0
+    crashes: int = 0  # owners that died since the run last suspended
     retries: int = 0  # by an operator
     retried_at: Time | None = None  # the workflow's timeout counts from here, if set
     waiting_for: str = ""  # for display
@@ -83,6 +84,7 @@ class Entry(Record, frozen=True):
     due_at: Time | None = None  # the end of a sleep, backoff or wait
     value: bytes | None = None  # a payload
     error: Failure | None = None  # of the last failed attempt
+    call: str = ""  # identifies the call, if the position does not
     ref: str = ""  # the id of the child run, or of the consumed signal
 
 

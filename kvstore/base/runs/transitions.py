@@ -53,7 +53,7 @@ def stored_keys(run: Run) -> dict[bytes, bytes]:
         values[keys.owner] = owner_value(run)
         values[keys.held(run.worker)] = b""
     if run.due_at is not None:
-        values[keys.due(run.name, run.due_at)] = data
+        values[keys.due(run.name, run.version, run.due_at)] = data
     if run.expires_at is not None:
         values[keys.expiry(run.expires_at)] = b""
     return values
@@ -105,9 +105,9 @@ def claim(due: Stored, worker: str, now: int, version: int | None = None) -> tup
     return run, Plan([due.unchanged()], move(old, run))
 
 
-def release(run: Run, now: int) -> Plan:
+def release(run: Run, now: int, *, crashed: bool = False) -> Plan:
     """Make a running run pending. Anyone may do this at any time, since it fences the owner."""
-    return Plan([owned(run)], move(run, with_status(run, "pending", now, due_at=now)))
+    return Plan([owned(run)], move(run, with_status(run, "pending", now, due_at=now, crashes=run.crashes + crashed)))
 
 
 def no_message_since(run: Run, wake: int) -> Compare:
@@ -116,7 +116,7 @@ def no_message_since(run: Run, wake: int) -> Compare:
 
 def suspend(run: Run, now: int, *, wake: int, until: int | None, waiting_for: str = "") -> Plan:
     """Condition 0 fails if the run was lost, and condition 1 if the owner must read the inbox again."""
-    waiting = with_status(run, "waiting", now, due_at=until, waiting_for=waiting_for)
+    waiting = with_status(run, "waiting", now, due_at=until, waiting_for=waiting_for, crashes=0)
     return Plan([owned(run), no_message_since(run, wake)], move(run, waiting))
 
 
