@@ -64,8 +64,11 @@ lint: $(VENV)/installed-test
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy raft kvstore jepsen benchmarks
 
+# A shared disk can stall fsync for longer than a client's timeout, so the quick tests use memory if 8 GiB are free.
+# The slow tests use the disk.
+MEMORY_TMP = $(shell df -Pk /dev/shm 2>/dev/null | awk 'NR == 2 && $$4 > 8388608 { print "TMPDIR=/dev/shm" }')
 test: lint
-	$(PYTEST) -m 'not slow' $(PYTEST_ARGS)
+	$(if $(shell grep -s ' /dev/shm .*noexec' /proc/mounts),,$(MEMORY_TMP)) $(PYTEST) -m 'not slow' $(PYTEST_ARGS)
 
 test-slow: $(VENV)/installed-test
 	$(PYTEST) -m slow $(PYTEST_ARGS)

@@ -126,6 +126,7 @@ def test_fuzzed_truncated_file_is_refused(tmp_path: Path) -> None:
         damaged = bytearray(content)
         for _ in range(8):
             damaged[rng.randrange(4) * PAGE + rng.randrange(-120, 160)] = rng.randrange(256)
+        path.unlink()  # ext4 flushes a file that is overwritten by truncation
         path.write_bytes(damaged)
         try:
             check_data_file(path.parent)
