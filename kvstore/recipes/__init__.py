@@ -1,15 +1,32 @@
-"""Locks, leader election and service discovery. See docs/recipes.md.
+"""Locks, leader election, service discovery and queues. See docs/recipes.md and docs/queues.md.
 
-Read first: ticket (the queue behind Lock and Election), bridge (one implementation for Client and SyncClient).
+Read first: ticket (the queue behind Lock and Election), bridge (one implementation for Client and SyncClient),
+partition (the stored form of a Queue).
 
 Invariant: this package uses only the names that kvstore.client exports.
-Invariant: time comes from the event loop and uniqueness from lease ids, so that recipes can be simulated.
+Invariant: time, randomness and ids come from the event loop or the client, so that recipes can be simulated.
 """
 
 from kvstore.recipes.election import Election, Leader
 from kvstore.recipes.lock import Lock
+from kvstore.recipes.partition import ClaimLost, Message
+from kvstore.recipes.queue import DeadLetter, Queue, QueueCounts
 from kvstore.recipes.registry import Registration, Registry
 from kvstore.recipes.ticket import LockLost, LockTimeout
 from kvstore.recipes.view import View
 
-__all__ = ["Election", "Leader", "Lock", "LockLost", "LockTimeout", "Registration", "Registry", "View"]
+__all__ = [
+    "ClaimLost",
+    "DeadLetter",
+    "Election",
+    "Leader",
+    "Lock",
+    "LockLost",
+    "LockTimeout",
+    "Message",
+    "Queue",
+    "QueueCounts",
+    "Registration",
+    "Registry",
+    "View",
+]

@@ -10,13 +10,28 @@ import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, overload
+from dataclasses import dataclass
+from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, cast, overload
 
-from kvstore.client import Client, SyncClient
+from kvstore.client import Client, SyncClient, SyncTransaction, Transaction
 
 C = TypeVar("C", bound=Client | SyncClient)
 P = ParamSpec("P")
 T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class _InCaller:
+    """The rest of a bridged method, which blocks and must therefore run in the calling thread."""
+
+    call: Callable[[], object]
+
+
+async def finish_in(txn: Transaction | SyncTransaction, key: bytes | None, finish: Callable[[bytes | None], T]) -> T:
+    """Read `key`, if any, in the transaction, and pass its value to `finish`. A bridged method must return this."""
+    if isinstance(txn, SyncTransaction):
+        return cast(T, _InCaller(lambda: finish(txn.get(key) if key else None)))
+    return finish(await txn.get(key) if key else None)
 
 
 class Recipe(Generic[C]):
@@ -44,11 +59,18 @@ class Recipe(Generic[C]):
         if opens:
             self._opened_by = os.getpid()
         try:
-            return self._kv.run(work)
+            result = self._kv.run(work)
         except (KeyboardInterrupt, SystemExit):
             if opens and isinstance(self, Resource):  # the interrupt may have come too late to cancel the work
                 self._kv.run(self._close)
             raise
+        return result.call() if isinstance(result, _InCaller) else result
+
+    def _check_transaction(self, txn: object) -> None:
+        if txn is not None and not isinstance(
+            txn, SyncTransaction if isinstance(self._kv, SyncClient) else Transaction
+        ):
+            raise TypeError(f"txn must come from this client's transact(), but its type is {type(txn).__name__}")
 
 
 class Resource(Recipe[C], ABC):

@@ -1,0 +1,163 @@
+"""Finds, waits for and claims messages, for all callers of one Queue object.
+
+Its callers never pick the same entry. Consumers elsewhere may, so collisions widen the number of entries among which
+this one picks at random, and successes narrow it again.
+
+Invariant: a watch is active before the scan that finds nothing, so no wake-up is lost.
+Invariant: a claim in flight is never cancelled. If its caller has left, it is undone once its outcome is known.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import deque
+
+from kvstore.client import Client, Compacted, InvalidResumeToken, Overloaded, Timeout, TLSError, Unavailable
+from kvstore.recipes.partition import Entry, Message, Partition
+from kvstore.recipes.tasks import first, spawn
+
+SPREAD_MAX = 128
+SPREAD_GROWTH = 4
+SPREAD_DECAY = 0.9  # with the growth, about one claim in 14 collides
+STAGGER_SECONDS = 0.001  # per unit of spread: idle consumers that collided wake one after another
+REQUEST_SECONDS = 5.0  # the least that a caller waits for a claim in flight
+RETRY_SECONDS = 0.5
+AVOID_SECONDS = 30.0  # how long a partition that failed is tried only after the others
+CLOCK_SECONDS = 60.0  # a long timer rereads the client's clock, which may have been corrected; this sends no request
+TRANSIENT = (Unavailable, Overloaded, Timeout)
+
+Choice = tuple[Partition, Entry]
+
+
+class Consumer:
+    def __init__(self, partitions: list[Partition], max_attempts: int) -> None:
+        self._rotation = deque(partitions)
+        self._max_attempts = max_attempts
+        self._spread = 1.0
+        self._callers = self._waiters = 0
+        self._chosen: set[bytes] = set()  # due keys with a claim in flight
+        self._avoided: dict[Partition, float] = {}
+        self._watchers: dict[Partition, asyncio.Task[list[Entry]]] = {}
+        self._turn = asyncio.Lock()  # a message wakes only the first idle caller
+
+    async def claim(self, kv: Client, timeout: float | None, visibility: float) -> Message | None:
+        now = asyncio.get_running_loop().time
+        deadline = math.inf if timeout is None else now() + timeout
+        self._callers += 1
+        try:
+            while choice := await self._find(kv, deadline) or await self._wait(kv, deadline):
+                taking = spawn(self._take(kv, *choice, visibility))
+                try:
+                    await first(taking, timeout=None if timeout is None else max(deadline - now(), REQUEST_SECONDS))
+                    if not taking.done():
+                        raise Unavailable("the claim got no response in time")
+                except BaseException:
+                    spawn(self._undo(kv, *choice, taking))
+                    raise
+                try:
+                    if message := taking.result():
+                        return message
+                except TRANSIENT:
+                    if now() >= deadline:
+                        raise
+                    await asyncio.sleep(RETRY_SECONDS)
+            return None
+        finally:
+            self._callers -= 1
+
+    async def _find(self, kv: Client, deadline: float) -> Choice | None:
+        """Try the partitions in turn. A caller that can wait leaves empty and failing ones to the watchers."""
+        now = asyncio.get_running_loop().time
+        waits = now() < deadline
+        for partition in sorted(self._rotation, key=lambda one: self._avoided.get(one, 0) > now()):
+            if waits and partition in self._watchers and not self._watchers[partition].done():
+                continue
+            self._rotation.remove(partition)
+            self._rotation.append(partition)
+            try:
+                if choice := self._choose(kv, partition, await self._head(kv, partition)):
+                    return choice
+            except TRANSIENT:
+                self._avoided[partition] = now() + AVOID_SECONDS
+                if now() >= deadline:
+                    raise
+                break
+        return None
+
+    async def _wait(self, kv: Client, deadline: float) -> Choice | None:
+        if asyncio.get_running_loop().time() >= deadline:
+            return None
+        self._waiters += 1
+        try:
+            async with asyncio.timeout_at(None if deadline == math.inf else deadline), self._turn:
+                while True:
+                    for partition in self._rotation:
+                        if partition not in self._watchers:
+                            self._watchers[partition] = spawn(self._watch(kv, partition))
+                    await first(*self._watchers.values())
+                    partition = next(one for one, task in self._watchers.items() if task.done())
+                    watcher = self._watchers.pop(partition)
+                    if not watcher.cancelled() and (choice := self._choose(kv, partition, watcher.result())):
+                        return choice
+        except TimeoutError:
+            return None
+        finally:
+            self._waiters -= 1
+            while self._watchers and not self._waiters:
+                self._watchers.popitem()[1].cancel()
+
+    async def _watch(self, kv: Client, partition: Partition) -> list[Entry]:
+        """Return the head of the partition once it has a ready entry."""
+        now = asyncio.get_running_loop().time
+        while True:
+            try:
+                async with kv.watch(prefix=partition.due, timeout=math.inf) as events:
+                    while True:
+                        entries = await self._head(kv, partition)
+                        wake = min((entry.ready_at for entry in entries), default=math.inf)
+                        if wake <= kv.time():
+                            return entries
+                        while (left := wake - kv.time()) > 0:
+                            event = await events.next(min(left + 0.001, max(left / 2, CLOCK_SECONDS)))
+                            if event is not None and event.type == "put":
+                                wake = min(wake, partition.entry(event).ready_at)
+                        end = now() + kv.random.randrange(int(self._spread)) * STAGGER_SECONDS
+                        while (left := end - now()) > 0 and await events.next(left):
+                            pass  # the next scan covers these events
+            except TLSError:
+                raise
+            except (*TRANSIENT, Compacted, InvalidResumeToken):
+                await asyncio.sleep(RETRY_SECONDS)
+
+    async def _head(self, kv: Client, partition: Partition) -> list[Entry]:
+        return await partition.head(kv, int(self._spread) + self._callers, self._chosen)
+
+    def _choose(self, kv: Client, partition: Partition, entries: list[Entry]) -> Choice | None:
+        now = kv.time()
+        ready = [entry for entry in entries if entry.ready_at <= now and entry.key not in self._chosen]
+        if not ready:
+            return None
+        entry = ready[kv.random.randrange(min(len(ready), int(self._spread)))]
+        self._chosen.add(entry.key)
+        return partition, entry
+
+    async def _take(self, kv: Client, partition: Partition, entry: Entry, visibility: float) -> Message | None:
+        message = None
+        try:
+            if entry.state.receipt and entry.state.attempts >= self._max_attempts:
+                await partition.expire(kv, entry)
+            elif message := await partition.claim(kv, entry, visibility):
+                self._spread = max(self._spread * SPREAD_DECAY, 1)
+            else:
+                self._spread = min(self._spread * SPREAD_GROWTH, SPREAD_MAX)
+            return message
+        finally:
+            self._chosen.remove(entry.key)
+            if message is None and partition in self._watchers:
+                self._watchers[partition].cancel()  # it skipped this key, which may still be there: scan again
+
+    async def _undo(self, kv: Client, partition: Partition, entry: Entry, taking: asyncio.Task[Message | None]) -> None:
+        """If this fails too, the visibility timeout returns the message."""
+        if message := await taking:
+            await partition.unclaim(kv, entry, message)
