@@ -1,0 +1,171 @@
+"""Starts, signals, cancels, retries and deletes runs.
+
+Invariant: each write is conditional on the record from which it was planned.
+Invariant: an unknown outcome reaches the caller, who may repeat the call with the same run id and signal id.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from kvstore.base.errors import TooLarge, Unavailable
+from kvstore.base.operations import Compare, Delete, DeleteRange, Found, Get, Put, TxnOperation
+from kvstore.base.runs.errors import RunConflict, UnreadableRecord
+from kvstore.base.runs.keys import RunKeys, end_of, escape_name
+from kvstore.base.runs.limits import PAYLOAD_BYTES_MAX, SIGNAL_BYTES_MAX, SIGNALS_MAX
+from kvstore.base.runs.records import FINISHED, Message, Run, decode, encode
+from kvstore.base.runs.retry import plan_retry
+from kvstore.base.runs.store import Store, find, require
+from kvstore.base.runs.transitions import Plan, Stored, create, deliver, move, stored_keys, with_status
+
+ATTEMPTS_MAX = 100
+UNSTARTED_RETENTION_MS = 7 * 86_400_000  # only workers know a workflow's own retention
+
+
+async def start(store: Store, run: Run, arguments: bytes) -> bool:
+    """Return whether the run is new. An existing run of the same workflow keeps its input."""
+    _check_size("input", arguments, PAYLOAD_BYTES_MAX)
+    done = await store.txn(*create(run, arguments), [Get(0, RunKeys(run.id).record)])
+    if done.failed is not None:
+        assert isinstance(done.results[0], Found)
+        check_existing(run, done.results[0].value)
+    return done.failed is None
+
+
+def check_existing(run: Run, record: bytes) -> None:
+    """Raises RunConflict unless starting `run` repeats the start of the stored one."""
+    existing = decode(Run, record)
+    if existing.deleting:
+        raise RunConflict(f"run {run.id!r} is partly deleted: delete it again before reusing its id")
+    if existing.name != run.name:
+        raise RunConflict(f"the id {run.id!r} belongs to a run of workflow {existing.name!r}, not {run.name!r}")
+
+
+async def signal(store: Store, run_id: str, name: str, value: bytes, *, signal_id: str, now: int) -> bool:
+    """Return False if the run already has a signal with this id, even if the run has finished since."""
+    escape_name(name, "signal name")
+    _check_size("signal", value, SIGNAL_BYTES_MAX)
+    keys = RunKeys(run_id)
+    key = keys.signal(signal_id)
+    admit = Plan(
+        [Compare(key, "version", "==", 0), Compare(keys.signals, "version", "<", SIGNALS_MAX)],
+        [Put(0, keys.signals, b"")],
+    )
+    for _ in _attempts(run_id):
+        stored = await require(store, run_id)
+        if stored.run.status in FINISHED:
+            if await store.get_record(key):
+                return False
+            raise RunConflict(f"run {run_id!r} cannot receive signals: its status is {stored.run.status}")
+        done = await store.txn(*admit | deliver(stored, Message("signal", now, signal_id, name, value)), [])
+        if done.failed == 1:
+            raise TooLarge(f"run {run_id!r} has reached the limit of {SIGNALS_MAX} signals")
+        if done.failed != 2:
+            break
+    return done.failed is None
+
+
+async def cancel(store: Store, run_id: str, *, now: int) -> bool:
+    """Request cancellation. Return False if the run has already finished."""
+    for _ in _attempts(run_id):
+        stored = await require(store, run_id)
+        run = stored.run
+        if run.status in FINISHED:
+            return False
+        if run.claims:
+            plan = deliver(stored, Message("cancel", now))
+        else:  # nothing has executed, so nothing needs a worker to undo it
+            cancelled = with_status(run, "cancelled", now, expires_at=now + UNSTARTED_RETENTION_MS)
+            plan = Plan([stored.unchanged()], move(run, cancelled)) | await _cancel_in_parent(store, run, now)
+        if await _commit(store, plan):
+            break
+    return True
+
+
+async def retry(store: Store, run_id: str, *, now: int) -> None:
+    """Continue a failed or paused run. Raises RunConflict for any other, and for one that was rolled back."""
+    for _ in _attempts(run_id):
+        if await _commit(store, await plan_retry(store, await require(store, run_id), now)):
+            return
+
+
+async def delete(store: Store, run_id: str, *, now: int, force: bool = False, expired_only: bool = False) -> bool:
+    """Delete a finished run, and return whether it existed. `force` deletes any run, without compensation."""
+    keys = RunKeys(run_id)
+    for _ in _attempts(run_id):
+        try:
+            stored = await find(store, run_id)
+        except UnreadableRecord:
+            if not force:
+                raise
+            if found := await store.get_record(keys.record):
+                await _delete_in_steps(store, keys, found.value, [])
+            break
+        if stored is None:
+            return False
+        run = stored.run
+        if expired_only and (run.expires_at is None or run.expires_at > now):
+            return False
+        if run.status not in FINISHED and not force:
+            raise RunConflict(f"run {run_id!r} is {run.status}: cancel it first, or force the deletion")
+        if await _delete(store, keys, stored, now):
+            break
+    return True
+
+
+async def _delete(store: Store, keys: RunKeys, stored: Stored, now: int) -> bool:
+    run = stored.run
+    guard = Plan([stored.unchanged()], [])
+    if run.status not in FINISHED:
+        guard |= await _cancel_in_parent(store, run, now)
+    try:
+        return await _commit(store, guard | Plan([], [*_unindex(keys, run), _delete_group(keys)]))
+    except TooLarge:
+        # The mark prevents a retry with half a journal. If this caller dies, retention completes the deletion.
+        marked = with_status(run, "cancelled", now, deleting=True, expires_at=now)
+        if not await _commit(store, guard | Plan([], move(run, marked))):
+            return False
+        await _delete_in_steps(store, keys, encode(marked), _unindex(keys, marked))
+        return True
+
+
+async def _delete_in_steps(store: Store, keys: RunKeys, record: bytes, last: list[TxnOperation]) -> None:
+    """Stops if the record changes, which means that another deletion has taken over."""
+    unchanged = Compare(keys.record, "value", "==", record)
+    cursor: bytes | None = keys.prefix
+    while cursor is not None:
+        page = await store.scan_page(start=cursor, end=end_of(keys.prefix), limit=500, reverse=False)
+        step = Plan([unchanged], [Delete(0, item.key) for item in page.items if item.key != keys.record])
+        if not await _commit(store, step):
+            return
+        cursor = page.cursor
+    await _commit(store, Plan([unchanged], [*last, _delete_group(keys)]))
+
+
+def _delete_group(keys: RunKeys) -> DeleteRange:
+    return DeleteRange(0, keys.prefix, end_of(keys.prefix))
+
+
+def _unindex(keys: RunKeys, run: Run) -> list[TxnOperation]:
+    return [Delete(0, key) for key in (*stored_keys(run), keys.started(run.created_at))]
+
+
+async def _cancel_in_parent(store: Store, run: Run, now: int) -> Plan:
+    parent = await find(store, run.parent.id) if run.parent else None
+    if parent and run.parent and parent.run.nonce == run.parent.nonce and not parent.run.deleting:
+        return deliver(parent, Message("child", now, run.parent.position, "cancelled"))
+    return Plan([], [])
+
+
+async def _commit(store: Store, plan: Plan) -> bool:
+    return (await store.txn(*plan, [])).failed is None
+
+
+def _attempts(run_id: str) -> Iterator[int]:
+    yield from range(ATTEMPTS_MAX)
+    raise Unavailable(f"run {run_id!r} changed during each of {ATTEMPTS_MAX} attempts to update it")
+
+
+def _check_size(what: str, payload: bytes, limit: int) -> None:
+    if len(payload) > limit:
+        raise TooLarge(f"the {what} has {len(payload)} bytes; at most {limit} are allowed")

@@ -1,0 +1,165 @@
+"""Lists and describes runs, with bounded work per call. Foreign and damaged keys are skipped."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+from collections.abc import Iterable
+
+from msgspec.structs import asdict
+
+from kvstore.base.errors import Invalid
+from kvstore.base.limits import MIB
+from kvstore.base.operations import Item
+from kvstore.base.runs import keys as layout
+from kvstore.base.runs.errors import UnreadableRecord
+from kvstore.base.runs.keys import RunKeys, end_of
+from kvstore.base.runs.limits import LIST_RUNS_MAX
+from kvstore.base.runs.records import STATUSES, Entry, Message, R, Run, WorkerInfo, try_decode
+from kvstore.base.runs.store import Store, find, require, scan
+from kvstore.base.runs.views import RunDetail, RunInfo, RunPage, SignalInfo, TimelineEntry, info_of, seconds, value_of
+
+DESCRIBE_BYTES_MAX = 4 * MIB  # of the journal, and again of the inbox
+LIST_ROUNDS_MAX = 4
+ROUND_KEYS = 64  # per partition
+_PREFIX_BYTES = len(layout.started_prefix(0))
+
+
+async def describe(store: Store, run_id: str) -> RunDetail:
+    """Raises RunNotFound. The timeline of an unfinished run may be newer than its status."""
+    run, keys = (await require(store, run_id)).run, RunKeys(run_id)
+    arguments, result, (journal, whole_journal), (inbox, whole_inbox) = await asyncio.gather(
+        store.get_record(keys.input),
+        store.get_record(keys.result),
+        _read(store, keys.journal, Entry),
+        _read(store, keys.inbox, Message),
+    )
+    consumed = {entry.ref for entry in journal if entry.kind == "signal"}
+    return RunDetail(
+        **asdict(info_of(run)),
+        input=value_of(arguments.value) if arguments else None,
+        result=value_of(result.value) if result and run.status == "completed" else None,
+        cancel_requested=any(message.kind == "cancel" for message in inbox),
+        timeline=_timeline(journal),
+        signals=[
+            SignalInfo(
+                id=one.id,
+                name=one.name,
+                sent_at=one.sent_at / 1000,
+                value=value_of(one.value),
+                consumed=one.id in consumed,
+            )
+            for one in inbox
+            if one.kind == "signal"
+        ],
+        truncated=not (whole_journal and whole_inbox),
+    )
+
+
+async def _read(store: Store, prefix: bytes, kind: type[R]) -> tuple[list[R], bool]:
+    """The records in order of creation, and whether these are all."""
+    items: list[Item] = []
+    size = 0
+    async for item in scan(store, prefix):
+        if (size := size + len(item.key) + len(item.value)) > DESCRIBE_BYTES_MAX:
+            break
+        items.append(item)
+    items.sort(key=lambda item: item.create_revision)
+    records = [record for item in items if (record := try_decode(kind, item.value))]
+    return records, size <= DESCRIBE_BYTES_MAX and len(records) == len(items)
+
+
+def _timeline(journal: Iterable[Entry]) -> list[TimelineEntry]:
+    return [
+        TimelineEntry(
+            position=entry.position,
+            kind=entry.kind,
+            name=entry.name,
+            status=entry.status,
+            started_at=entry.started_at / 1000,
+            finished_at=seconds(entry.finished_at),
+            due_at=seconds(entry.due_at),
+            attempts=entry.attempts,
+            result=value_of(entry.value),
+            error=entry.error,
+            child=entry.ref if entry.kind == "child" else None,
+        )
+        for entry in sorted(journal, key=lambda entry: entry.started_at)
+    ]
+
+
+async def list_runs(
+    store: Store, *, status: str | None = None, name: str | None = None, limit: int = 100, cursor: str | None = None
+) -> RunPage:
+    """One page, newest first. It examines about 4,000 runs at most, so a filter can leave it short or empty."""
+    if status is not None and status not in STATUSES:
+        raise Invalid(f"the status must be one of {', '.join(STATUSES)}, not {status!r:.60}")
+    if name is not None:
+        layout.escape_name(name)
+    if not isinstance(limit, int) or not 0 < limit <= LIST_RUNS_MAX:
+        raise Invalid(f"a page must have 1 to {LIST_RUNS_MAX} runs")
+    before = _parse_cursor(cursor) if cursor else b""
+    runs: list[RunInfo] = []
+    for _ in range(LIST_ROUNDS_MAX):
+        items, before = await _newest(store, before)
+        items = [item for item in items if name is None or item.value == name.encode()]
+        while items:
+            count = 256 if status else min(256, limit - len(runs))
+            batch, items = items[:count], items[count:]
+            for item, run in zip(batch, await asyncio.gather(*(_indexed(store, one) for one in batch)), strict=True):
+                if run and status in (None, run.status):
+                    runs.append(info_of(run))
+                if len(runs) == limit:
+                    more = before or items or item is not batch[-1]
+                    return RunPage(runs, _cursor(item.key[_PREFIX_BYTES:]) if more else None)
+        if not before:
+            return RunPage(runs, None)
+    return RunPage(runs, _cursor(before))
+
+
+async def _newest(store: Store, before: bytes) -> tuple[list[Item], bytes]:
+    """Merge one page of each partition's index. Return the items and the next `before`, which is empty at the end."""
+    pages = await asyncio.gather(
+        *(
+            store.scan_page(start=one, end=one + before if before else end_of(one), limit=ROUND_KEYS, reverse=True)
+            for one in map(layout.started_prefix, range(layout.PARTITIONS))
+        )
+    )
+    # Below the highest cursor, some partition has unread keys.
+    floor = max((page.cursor or b"")[_PREFIX_BYTES:] for page in pages)
+    items = [item for page in pages for item in page.items if item.key[_PREFIX_BYTES:] >= floor]
+    return sorted(items, key=lambda item: item.key[_PREFIX_BYTES:], reverse=True), floor
+
+
+async def _indexed(store: Store, item: Item) -> Run | None:
+    try:
+        stored = await find(store, parsed[1]) if (parsed := layout.parse_timed(item.key)) else None
+    except UnreadableRecord:
+        return None
+    if stored is None or stored.run.deleting or RunKeys(stored.run.id).started(stored.run.created_at) != item.key:
+        return None
+    return stored.run
+
+
+def _cursor(before: bytes) -> str:
+    return base64.urlsafe_b64encode(b"1:" + before).decode().rstrip("=")
+
+
+def _parse_cursor(cursor: str) -> bytes:
+    try:
+        before = base64.urlsafe_b64decode(cursor + "==")[2:]
+    except (ValueError, TypeError):
+        before = b""
+    if not before or _cursor(before) != cursor:
+        raise Invalid("the cursor is malformed: pass the previous page's cursor unchanged")
+    return before
+
+
+async def workers(store: Store) -> dict[str, WorkerInfo]:
+    """The workers whose leases are alive, by id."""
+    return {
+        worker: info
+        async for item in scan(store, layout.WORKERS)
+        if (worker := layout.unescape(item.key.removeprefix(layout.WORKERS)))
+        and (info := try_decode(WorkerInfo, item.value))
+    }

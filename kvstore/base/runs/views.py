@@ -1,0 +1,120 @@
+"""What users see of a run, in Python and as JSON. Times are Unix seconds, and payloads are decoded."""
+
+from __future__ import annotations
+
+import base64
+import math
+from datetime import datetime
+from typing import Any
+
+import msgspec
+
+from kvstore.base.runs.records import FINISHED, Failure, Run, Status
+
+JSON_DEPTH_MAX = 100
+UNREADABLE = "<unreadable>"
+
+
+class RunInfo(msgspec.Struct, kw_only=True):
+    id: str
+    name: str
+    status: Status
+    version: int | None
+    created_at: float
+    updated_at: float
+    finished_at: float | None
+    due_at: float | None
+    expires_at: float | None
+    worker: str | None
+    waiting_for: str | None
+    retries: int
+    parent: str | None
+    error: Failure | None
+
+
+class TimelineEntry(msgspec.Struct, kw_only=True):
+    position: str
+    kind: str
+    name: str
+    status: str
+    started_at: float
+    finished_at: float | None
+    due_at: float | None
+    attempts: int
+    result: Any
+    error: Failure | None
+    child: str | None
+
+
+class SignalInfo(msgspec.Struct, kw_only=True):
+    id: str
+    name: str
+    sent_at: float
+    value: Any
+    consumed: bool
+
+
+class RunDetail(RunInfo, kw_only=True):
+    input: Any = None
+    result: Any = None
+    cancel_requested: bool = False
+    timeline: list[TimelineEntry] = []
+    signals: list[SignalInfo] = []
+    truncated: bool = False  # entries or signals were left out, because of their size or damage
+
+
+class RunPage(msgspec.Struct):
+    runs: list[RunInfo]  # may be empty although more follow
+    cursor: str | None  # None = finished
+
+
+def seconds(time: int | None) -> float | None:
+    return None if time is None else time / 1000
+
+
+def info_of(run: Run) -> RunInfo:
+    return RunInfo(
+        id=run.id,
+        name=run.name,
+        status=run.status,
+        version=run.version,
+        created_at=run.created_at / 1000,
+        updated_at=run.updated_at / 1000,
+        finished_at=run.updated_at / 1000 if run.status in FINISHED else None,
+        due_at=seconds(run.due_at),
+        expires_at=seconds(run.expires_at),
+        worker=run.worker or None,
+        waiting_for=run.waiting_for or None,
+        retries=run.retries,
+        parent=run.parent.id if run.parent else None,
+        error=run.error,
+    )
+
+
+def value_of(payload: bytes | None) -> Any:
+    try:
+        return None if payload is None else msgspec.msgpack.decode(payload)
+    except (msgspec.DecodeError, ValueError, TypeError, OverflowError, RecursionError):
+        return UNREADABLE
+
+
+def to_json(value: Any, depth: int = 0) -> Any:
+    """Convert a view or decoded payload to JSON types. Bytes become base64; times, NaN and map keys become strings."""
+    if depth > JSON_DEPTH_MAX:
+        return "<nested too deeply>"
+    match value:
+        case None | int() | str():
+            return value
+        case float():
+            return value if math.isfinite(value) else str(value)
+        case bytes():
+            return base64.b64encode(value).decode()
+        case datetime():
+            return value.isoformat()
+        case list() | tuple():
+            return [to_json(one, depth + 1) for one in value]
+        case dict():
+            return {str(to_json(key, depth + 1)): to_json(one, depth + 1) for key, one in value.items()}
+        case msgspec.Struct():
+            return to_json(msgspec.structs.asdict(value), depth)
+    return UNREADABLE

@@ -1,0 +1,224 @@
+"""`Workflows`: starts, inspects and controls runs, from any process."""
+
+from __future__ import annotations
+
+import asyncio
+import builtins
+from collections.abc import Coroutine, Sequence
+from contextlib import suppress
+from typing import Any, Protocol, overload
+
+from kvstore.base.runs import control, queries, store
+from kvstore.base.runs.keys import RunKeys
+from kvstore.base.runs.limits import LIST_RUNS_MAX, SIGNAL_BYTES_MAX
+from kvstore.base.runs.records import FINISHED, Run, Status, decode
+from kvstore.base.runs.transitions import create, new_run
+from kvstore.base.runs.views import RunDetail, RunInfo, RunPage
+from kvstore.client import Client, Compacted, Invalid, KVError, Put, SyncTransaction, Transaction
+from kvstore.recipes.arguments import checked_timeout
+from kvstore.recipes.bridge import C, Recipe, bridged
+from kvstore.workflows import payload
+from kvstore.workflows.errors import RunCancelled, RunFailed, RunPaused
+
+_STOPPED = {"failed": RunFailed, "cancelled": RunCancelled, "paused": RunPaused}
+
+
+class Workflow(Protocol):
+    name: str
+    version: int
+    signature: payload.Signature
+
+
+class Workflows(Recipe[C]):
+    """Await the methods with a Client, and call them with a SyncClient. An unknown run id raises RunNotFound."""
+
+    def __init__(self, kv: C) -> None:
+        super().__init__(kv)
+        self._started: dict[tuple[str, int | None], Workflow] = {}  # for the types of results
+
+    @bridged
+    async def start(self, kv: Client, workflow: Workflow | str, *args: Any, id: str | None = None) -> str:
+        """Start a run and return its id, which is random by default.
+
+        If the id exists, nothing changes; if it belongs to another workflow, this raises RunConflict. After an unknown
+        outcome, the error's `detail` is the id with which to repeat the call.
+        """
+        run, arguments = self._prepare(workflow, args, id)
+        try:
+            await control.start(kv, run, arguments)
+        except KVError as error:
+            if error.definite:
+                raise
+            message = f"run {run.id!r} may have started: start it again with this id"
+            raise type(error)(message, definite=False, detail=run.id) from error
+        return run.id
+
+    @overload
+    def start_in(
+        self, txn: Transaction, workflow: Workflow | str, *args: Any, id: str | None = None
+    ) -> Coroutine[Any, Any, str]: ...
+    @overload
+    def start_in(self, txn: SyncTransaction, workflow: Workflow | str, *args: Any, id: str | None = None) -> str: ...
+    def start_in(
+        self, txn: Transaction | SyncTransaction, workflow: Workflow | str, *args: Any, id: str | None = None
+    ) -> Coroutine[Any, Any, str] | str:
+        """As `start`, but the run starts only if the transaction commits."""
+        if not isinstance(txn, Transaction | SyncTransaction):
+            raise TypeError(f"expected the transaction that transact() passes, not {type(txn).__name__}")
+        run, arguments = self._prepare(workflow, args, id)
+
+        def write(existing: bytes | None) -> str:
+            if existing is not None:
+                control.check_existing(run, existing)
+                return run.id
+            for put in create(run, arguments).then:
+                assert isinstance(put, Put)
+                txn.put(put.key, put.value)
+            return run.id
+
+        async def write_after(read: Coroutine[Any, Any, bytes | None]) -> str:
+            return write(await read)
+
+        key = RunKeys(run.id).record
+        # The read begins here, so that the transaction refuses to commit if the caller forgets `await`.
+        return write_after(txn.get(key)) if isinstance(txn, Transaction) else write(txn.get(key))
+
+    @bridged
+    async def result(self, kv: Client, id: str, timeout: float | None = None, *, type: Any = None) -> Any:
+        """Wait for the run's result. Raises RunFailed, RunCancelled, RunPaused, or TimeoutError after `timeout` seconds.
+
+        The result is decoded as `type`. The default is the workflow's return type, if this object has started it.
+        """
+        run = await wait(kv, id, checked_timeout(timeout))
+        if run.status != "completed":
+            raise _STOPPED[run.status](id, run.error)
+        if (found := await kv.get(RunKeys(id).result)) is None:
+            raise store.not_found(id)
+        if type is None and (workflow := self._started.get((run.name, run.version))):
+            return workflow.signature.decode_result(found)
+        return payload.decode(found, Any if type is None else type, f"the result of run {id!r}")
+
+    @bridged
+    async def describe(self, kv: Client, id: str) -> RunDetail:
+        """Return the run's status, input, result, timeline and signals."""
+        return await queries.describe(kv, id)
+
+    @bridged
+    async def list(
+        self, kv: Client, *, status: Status | None = None, name: str | None = None, limit: int | None = None
+    ) -> builtins.list[RunInfo]:
+        """Return the matching runs, newest first. The list is not a snapshot."""
+        return (await collect(kv, status, name, limit)).runs
+
+    @bridged
+    async def list_page(
+        self,
+        kv: Client,
+        *,
+        status: Status | None = None,
+        name: str | None = None,
+        limit: int = 100,
+        cursor: str | None = None,
+    ) -> RunPage:
+        """Return one page of `list`, which may be empty. Continue with its `cursor` until that is None."""
+        return await queries.list_runs(kv, status=status, name=name, limit=limit, cursor=cursor)
+
+    @bridged
+    async def signal(self, kv: Client, id: str, name: str, value: Any = None, *, signal_id: str | None = None) -> bool:
+        """Send a signal, which is kept until the run waits for it. Raises RunConflict if the run has finished.
+
+        Returns False if the run already received `signal_id`. After an unknown outcome, the error's `detail` is the
+        `signal_id` with which to repeat the call.
+        """
+        data = payload.encode(value, f"the value of signal {name!r}", SIGNAL_BYTES_MAX)
+        signal_id = self._random_id() if signal_id is None else signal_id
+        try:
+            return await control.signal(kv, id, name, data, signal_id=signal_id, now=self._now())
+        except KVError as error:
+            if error.definite:
+                raise
+            message = f"the signal may have been sent: send it again with the signal id {signal_id!r}"
+            raise type(error)(message, definite=False, detail=signal_id) from error
+
+    @bridged
+    async def cancel(self, kv: Client, id: str) -> bool:
+        """Request cancellation, without waiting for it. Returns False if the run has already finished."""
+        return await control.cancel(kv, id, now=self._now())
+
+    @bridged
+    async def retry(self, kv: Client, id: str) -> None:
+        """Continue a failed or paused run, without repeating its completed steps.
+
+        Once compensation has begun, this repeats only the compensations that failed, or raises RunConflict if none did.
+        """
+        await control.retry(kv, id, now=self._now())
+
+    @bridged
+    async def delete(self, kv: Client, id: str, *, force: bool = False) -> bool:
+        """Delete a finished run, and return whether it existed. Its children remain, and its id can be reused.
+
+        `force=True` also deletes an unfinished run, without running its compensations.
+        """
+        return await control.delete(kv, id, now=self._now(), force=force)
+
+    def _prepare(self, workflow: Workflow | str, args: Sequence[Any], run_id: str | None) -> tuple[Run, bytes]:
+        if isinstance(workflow, str):
+            name, version, arguments = workflow, None, payload.encode(args, f"the input of {workflow}")
+        elif hasattr(workflow, "version"):
+            name, version, arguments = workflow.name, workflow.version, workflow.signature.encode_arguments(args)
+            self._started[name, version] = workflow
+        else:
+            raise TypeError(f"expected a @workflow function or its name, not {workflow!r}")
+        nonce = self._random_id()
+        run = new_run(nonce if run_id is None else run_id, name, nonce=nonce, now=self._now(), version=version)
+        return run, arguments
+
+    def _now(self) -> int:
+        return int(self._kv.time() * 1000)
+
+    def _random_id(self) -> str:
+        return f"{self._kv.random.getrandbits(96):024x}"
+
+
+async def collect(
+    kv: Client, status: str | None, name: str | None, limit: int | None, cursor: str | None = None
+) -> RunPage:
+    """Read pages until `limit` runs match, or none are left."""
+    if limit is not None and limit < 1:
+        raise Invalid("the limit must be at least 1")
+    runs: list[RunInfo] = []
+    while True:
+        size = LIST_RUNS_MAX if limit is None else min(LIST_RUNS_MAX, limit - len(runs))
+        page = await queries.list_runs(kv, status=status, name=name, limit=size, cursor=cursor)
+        runs += page.runs
+        if (cursor := page.cursor) is None or len(runs) == limit:
+            return RunPage(runs, cursor)
+
+
+async def wait(kv: Client, run_id: str, timeout: float | None) -> Run:
+    """Wait until the run is finished or paused, through any outage. A timeout of 0 checks once."""
+    if timeout == 0:
+        if _stopped(run := (await store.require(kv, run_id)).run):
+            return run
+    else:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout):
+                return await _follow(kv, run_id)
+    raise TimeoutError(f"run {run_id!r} did not finish within {timeout:g} s")
+
+
+async def _follow(kv: Client, run_id: str) -> Run:
+    run = (await store.require(kv, run_id)).run
+    while not _stopped(run):
+        with suppress(Compacted):
+            async with kv.watch(RunKeys(run_id).record) as events:
+                run = (await store.require(kv, run_id)).run  # it may have changed before the watch began
+                while not _stopped(run):
+                    event = await anext(events)
+                    if event.value is None or (run := decode(Run, event.value)).deleting:
+                        raise store.not_found(run_id)
+    return run
+
+
+def _stopped(run: Run) -> bool:
+    return run.status in FINISHED or run.status == "paused"
