@@ -1,0 +1,102 @@
+"""Prints workflow runs as text. Every stored string is escaped before it reaches the terminal."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import Any
+
+import click
+
+from kvstore.base.runs import views
+from kvstore.base.runs.limits import TIME_MAX
+from kvstore.base.runs.records import Failure
+from kvstore.cli.render import duration_text, note, print_table, to_json
+
+CELL_CHARACTERS_MAX = 80
+
+
+def visible(text: str) -> str:
+    return "".join(character if character.isprintable() else ascii(character)[1:-1] for character in text)
+
+
+def print_runs(runs: list[views.RunInfo]) -> None:
+    rows = [
+        (
+            visible(run.id),
+            visible(run.name),
+            run.status,
+            _time(run.created_at),
+            _duration(run.created_at, run.finished_at),
+            _cell(_error(run.error) or run.waiting_for or ""),
+        )
+        for run in runs
+    ]
+    print_table(("ID", "WORKFLOW", "STATUS", "STARTED", ">DURATION", "DETAIL"), rows, empty="no runs")
+
+
+def print_run(run: views.RunDetail) -> None:
+    fields = {
+        "id": run.id,
+        "workflow": run.name if run.version is None else f"{run.name} (version {run.version})",
+        "status": run.status + (" (cancellation requested)" if run.cancel_requested and not run.finished_at else ""),
+        "waiting for": run.waiting_for,
+        "worker": run.worker,
+        "parent": run.parent,
+        "started": _time(run.created_at),
+        "wakes": _time(run.due_at) if run.status == "waiting" else "",
+        "finished": _time(run.finished_at),
+        "expires": _time(run.expires_at),
+        "retries": run.retries,
+        "input": _json(run.input),
+        "result": _json(run.result) if run.status == "completed" else "",
+        "error": _error(run.error),
+    }
+    for label, value in fields.items():
+        if value:
+            click.echo(f"{label:<13}{visible(str(value))}")
+    if run.timeline:
+        click.echo()
+        print_table(("KIND", "NAME", "STATUS", "STARTED", ">DURATION", ">ATTEMPTS", "DETAIL"), map(_row, run.timeline))
+    if run.signals:
+        click.echo()
+        rows = [(visible(one.name), _time(one.sent_at), one.consumed, _cell(_json(one.value))) for one in run.signals]
+        print_table(("SIGNAL", "SENT", "CONSUMED", "VALUE"), rows)
+    if run.error and run.error.traceback:
+        click.echo("\n" + "\n".join(map(visible, run.error.traceback.rstrip().split("\n"))))
+    if run.truncated:
+        note("warning: some entries are not shown, because the run is very large or damaged")
+
+
+def _row(entry: views.TimelineEntry) -> tuple[Any, ...]:
+    error = "" if entry.status == "completed" else _error(entry.error)
+    return (
+        visible(entry.kind),
+        visible(entry.name),
+        entry.status,
+        _time(entry.started_at),
+        _duration(entry.started_at, entry.finished_at),
+        entry.attempts or None,
+        visible(entry.child) if entry.child else _cell(error or ("" if entry.result is None else _json(entry.result))),
+    )
+
+
+def _cell(text: str) -> str:
+    return visible(text if len(text) <= CELL_CHARACTERS_MAX else text[: CELL_CHARACTERS_MAX - 3] + "...")
+
+
+def _json(value: Any) -> str:
+    return to_json(views.to_json(value)).decode()
+
+
+def _error(error: Failure | None) -> str:
+    return ": ".join(filter(None, (error.type, error.message))) if error else ""
+
+
+def _time(seconds: float | None) -> str:
+    return "" if seconds is None else f"{datetime.fromtimestamp(min(seconds, TIME_MAX / 1000), UTC):%Y-%m-%dT%H:%M:%SZ}"
+
+
+def _duration(start: float, end: float | None) -> str:
+    if end is None:
+        return ""
+    return duration_text(end - start) if end - start >= 60 else f"{max(end - start, 0):.3f}s"
