@@ -29,6 +29,7 @@ KVCTL = {
     "history": "history:history",
     "delete-range": "data:delete_range",
     "lock": "lock:lock",
+    "queue": "queue:queue",
     "workflows": "workflows:workflows",
     "import": "bulk:import_command",
     "export": "bulk:export_command",

@@ -62,6 +62,7 @@ def test_kvctl_without_uvloop_and_posix(tmp_path: Path) -> None:
         *("routes", "operators", "settings get", "node undrain n1", "check", "defrag"),
         *("certs ca", "certs node n1", "certs client app"),
         "tokens list",
+        *("queue put q a", "queue stats q"),
         *("workflows start order --id 1", "workflows show 1", "workflows list"),
         "lock job -- true",
         "bench --duration 0.1 --warmup 0 --keys 10 --clients 1",
