@@ -85,7 +85,7 @@ class Workflows(Recipe[C]):
 
     @bridged
     async def result(self, kv: Client, id: str, timeout: float | None = None, *, type: Any = None) -> Any:
-        """Wait for the run's result. Raises RunFailed, RunCancelled, RunPaused, or TimeoutError after `timeout` seconds.
+        """Wait for the result. Raises RunFailed, RunCancelled, RunPaused, or TimeoutError after `timeout` seconds.
 
         The result is decoded as `type`. The default is the workflow's return type, if this object has started it.
         """

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
+from kvstore.base.errors import Invalid
 from kvstore.base.operations import Compare, Condition, Delete, Put, TxnOperation
 from kvstore.base.runs.keys import RunKeys
 from kvstore.base.runs.records import Failure, Message, Owner, Parent, Run, Status, decode, encode
@@ -85,6 +86,8 @@ def owned(run: Run) -> Compare:
 def new_run(
     run_id: str, name: str, *, nonce: str, now: int, version: int | None = None, parent: Parent | None = None
 ) -> Run:
+    if run_id in (".", ".."):
+        raise Invalid(f"{run_id!r} cannot be a run id, because a URL cannot contain it as a path segment")
     return Run(run_id, name, "pending", nonce, now, now, version=version, due_at=now, parent=parent)
 
 
