@@ -14,13 +14,14 @@ import pytest
 
 from kvstore.client import Client, Forbidden, Invalid, TooLarge
 from kvstore.meta.policy import Grant
-from kvstore.recipes import Election, Lock, Registry
+from kvstore.recipes import Election, Lock, Queue, Registry
 from kvstore.testing import ThreadedCluster
 from tests.cli.conftest import Kvctl
 from tests.service.secured import credential, secured, token
 
 ROOT = Path(__file__).parents[2]
 OUTPUT = {
+    "queue_jobs": "paid: 70\ndead after 3 attempts: thirty\n",
     "transfer": "total: 100\n3 of 5 transfers succeeded\n",
     "lock": "pages: 5\nthe former holder's write was rejected\n",
     "election": "leader: a\nleader: b\n",
@@ -143,3 +144,52 @@ def test_kvctl_kills_the_command_and_its_children_when_the_lock_is_lost(node, kv
     with locking(node, "trap '' TERM; echo $KVSTORE_FENCE; cat; echo survived") as holder:
         assert kv.delete(unquote(holder.stdout.readline().strip().partition(":")[2]))
         assert (holder.wait(60), holder.stdout.read()) == (5, "")
+
+
+def test_documented_queue_samples(kv):
+    exec("".join(re.findall(r"```python\n(.*?)```", (ROOT / "docs" / "queues.md").read_text(), re.DOTALL)), {"kv": kv})
+    assert kv.get("shipped/17") == b"yes"
+    assert Queue(kv, "emails").claim(0).value == b"shipped 17"
+
+
+def test_queue_misuse(kv):
+    queue = Queue(kv, "n" * 200)
+    queue.enqueue(bytes(1 << 20), dedup_id="d" * 200)
+    message = queue.claim(0)
+    for error, call in (
+        (Invalid, lambda: Queue(kv, "a/{queue-00}/due")),
+        (Invalid, lambda: Queue(kv, "a", visibility=0)),
+        (Invalid, lambda: Queue(kv, "a", partitions=65)),
+        (Invalid, lambda: Queue(kv, "n" * 200, partitions=2).enqueue("")),
+        (Invalid, lambda: Queue(kv, "a").ack(message)),
+        (Invalid, lambda: queue.enqueue("", delay=float("nan"))),
+        (Invalid, lambda: queue.enqueue("", dedup_id="")),
+        (Invalid, lambda: queue.purge_dead("")),
+        (TooLarge, lambda: Queue(kv, "n" * 201)),
+        (TooLarge, lambda: queue.enqueue(bytes(2 << 20))),
+        (TypeError, lambda: queue.enqueue({})),
+        (TypeError, lambda: queue.enqueue("", txn=kv)),
+        (TypeError, lambda: queue.nack(message, delay="1")),
+        (TypeError, lambda: queue.ack(message.id)),
+    ):
+        with pytest.raises(error):
+            call()
+    queue.ack(message)
+    assert queue.claim(0) is None
+
+
+def test_kvctl_queue(node, kv):
+    ctl, queue = Kvctl(node.endpoints[0]), Queue(kv, "cli")
+    id = ctl.json("queue", "put", "cli", "-", "--dedup-id", "a", stdin=b"\x1b[2J")["id"]
+    assert ctl("queue", "put", "cli", "again", "--dedup-id", "a").stdout.strip() == id
+    ctl("queue", "put", "cli", "later", "--delay", "1h")
+    queue.nack(queue.claim(0), error="[red]\x07", retry=False)
+    assert ctl("queue", "stats", "cli").stdout.split()[-4:] == ["0", "1", "0", "1"]
+    table = ctl("queue", "dead", "cli").stdout
+    assert id in table and "\x1b" not in table and "\x07" not in table
+    assert ctl.json("queue", "dead", "cli")["dead"][0]["error"] == "[red]\x07"
+    ctl("queue", "purge", "cli", exit_code=2)
+    assert ctl.json("queue", "requeue", "cli", id) == {"requeued": 1}
+    ctl.error("queue", "requeue", "cli", id, exit_code=3)
+    queue.nack(queue.claim(0), retry=False)
+    assert ctl.json("queue", "purge", "cli", "--all") == {"purged": 1}
