@@ -8,7 +8,7 @@ from __future__ import annotations
 import functools
 import os
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, cast, overload
@@ -99,6 +99,11 @@ class Resource(Recipe[C], ABC):
         await self._close(self._asynchronous())
 
 
+async def _after(read: Awaitable[object], work: Callable[[], Awaitable[T]]) -> T:
+    await read
+    return await work()
+
+
 class bridged(Generic[P, T]):
     """Decorates `async def method(self, kv, ...)`. Callers omit `kv`, and await the result only with a Client."""
 
@@ -117,7 +122,13 @@ class bridged(Generic[P, T]):
 
         @functools.wraps(self._method)
         def call(*arguments: Any, **options: Any) -> Any:
-            return recipe._run(lambda kv: self._method(recipe, kv, *arguments, **options), opens=self.opens)
+            def work(kv: Client) -> Coroutine[Any, Any, T]:
+                return self._method(recipe, kv, *arguments, **options)
+
+            if isinstance(txn := options.get("txn"), Transaction) and isinstance(recipe._kv, Client):
+                # A transaction with an unawaited read refuses to commit, which exposes a forgotten `await`.
+                return _after(txn.get_many([]), lambda: recipe._run(work))
+            return recipe._run(work, opens=self.opens)
 
         return call
 

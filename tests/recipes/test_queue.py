@@ -109,6 +109,8 @@ def test_a_replaced_claim_is_fenced():
             await kv.put("fenced", "2", fence=old)
         [new] = replacements
         assert (new.id, new.attempt) == (old.id, 2)
+        with pytest.raises(TypeError, match="not awaited"):
+            await kv.transact(lambda txn: queue.ack(new, txn=txn).close())
         await asyncio.sleep(2)
         await queue.ack(new)
 
