@@ -116,7 +116,7 @@ class Dispatcher:
         self.batcher = Batcher(loop=loop, routes=self.routes, leaders=self._leaders, session=session, placer=self)
         self._paces: dict[int, Pace] = {}  # by shard, during a leader search
         self._unrouted: list[Pending] = []
-        self._parked: set[Parked] = set()
+        self._parked: dict[Parked, None] = {}  # ordered, for deterministic simulation
         self._keeper = RouteKeeper(self.nodes, loop=loop, rng=rng, spawn=spawn, learn=self._on_routes)
         self._sweeper: asyncio.TimerHandle | None = None
         self._sweep_at = float("inf")
@@ -267,11 +267,11 @@ class Dispatcher:
     def _park(self, pendings: list[Pending], delay: float) -> None:
         parked = Parked(pendings)
         parked.timer = self._loop.call_later(delay, self._unpark, parked)
-        self._parked.add(parked)
+        self._parked[parked] = None
         self._watch_deadlines(pendings)
 
     def _unpark(self, parked: Parked) -> None:
-        self._parked.discard(parked)
+        self._parked.pop(parked, None)
         self._again(parked.pendings)
 
     def _again(self, pendings: list[Pending]) -> None:
@@ -619,7 +619,7 @@ class Dispatcher:
             parked.pendings, at = self._sweep_list(parked.pendings, now)
             next_at = min(next_at, at)
             if not parked.pendings:
-                self._parked.discard(parked)
+                self._parked.pop(parked, None)
                 if parked.timer is not None:
                     parked.timer.cancel()
         self._unrouted, at = self._sweep_list(self._unrouted, now)

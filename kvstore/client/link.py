@@ -60,6 +60,7 @@ from kvstore.base.stream import (
 )
 from kvstore.client.connection import DENIALS, Connection, ConnectionLost, Connector, deliver
 from kvstore.client.held import Held, Key, key_of
+from kvstore.client.node_clock import NodeClock
 from kvstore.client.pending import MUTATION, Pending
 from kvstore.client.retry import error_of
 from kvstore.client.session import SeqBlock
@@ -169,6 +170,7 @@ class Link:
         self.dial_failed = False  # the last connection attempt failed; the owner may reset this
         self.queued: list[Pending] = []
         self.held = Held()
+        self.clock = NodeClock()
         self.watch_opens = asyncio.Semaphore(WATCH_OPENS_MAX)
         self.flights: dict[int, Flight] = {}
         self.flight_bytes = 0
@@ -256,14 +258,6 @@ class Link:
     def stamp_ms(self, now: float) -> int:
         """Estimate the node's clock, for shards that have not reported a timestamp yet."""
         return self._stamp + max(0, int((now - self._stamp_at) * 1000))
-
-    @property
-    def has_stamp(self) -> bool:
-        return self._stamp > 0
-
-    def clock(self, now: float) -> float:
-        """`stamp_ms` in seconds. It is not rounded, so that it advances during the shortest sleep."""
-        return self._stamp / 1000 + (now - self._stamp_at)
 
     def agrees_with(self, stamp: int, now: float) -> bool:
         """Whether the node's clock can stand in for that of a shard which has just reported `stamp`."""
@@ -591,6 +585,7 @@ class Link:
         if stamp > 0:
             self._stamp = stamp
             self._stamp_at = now
+            self.clock.observe(stamp, now)
 
     # -- silence
     def _expect_answer(self) -> None:

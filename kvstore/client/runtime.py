@@ -68,11 +68,10 @@ class Runtime:
 
     def store_time(self) -> float:
         """The lower median of the nodes' reported clocks, preferring connected nodes. Safe on any thread."""
-        now = self.loop.time()
-        known = [link for link in self.dispatcher.nodes if link.has_stamp]
-        stamps = sorted(link.clock(now) for link in [link for link in known if link.is_open] or known)
-        if stamps:
-            return stamps[(len(stamps) - 1) // 2]
+        known = [(link.clock.offset, link.is_open) for link in self.dispatcher.nodes if link.clock.offset is not None]
+        if known:
+            offsets = sorted([offset for offset, is_open in known if is_open] or [offset for offset, _ in known])
+            return self.loop.time() + offsets[(len(offsets) - 1) // 2]
         local_time: Callable[[], float] = getattr(self._connector, "time", time.time)  # simulations have their own
         return local_time()
 
