@@ -80,6 +80,7 @@ class SimCluster:
         self.network = Network(
             loop, random.Random(rng.getrandbits(64)), self.chance, latency_model=self.latency_model, settings=settings
         )
+        self.consistency_check_seconds = 2
         self.crashes: list[str] = []
         self.on_broken: Callable[[], None] = lambda: None  # called once the run has definitely failed
         self.machines: dict[str, Machine] = {}
@@ -133,7 +134,7 @@ class SimCluster:
             heartbeat_ms=swarm.heartbeat_ms,
             election_ms=swarm.election_ms,
             flush_interval_ms=swarm.flush_ms,
-            consistency_check_seconds=2,
+            consistency_check_seconds=self.consistency_check_seconds,
             reserve_bytes=0,
         )
         node = SimNode(

@@ -66,6 +66,11 @@ class Process:
         self._loop.suspended[self] = None
 
 
+def owner_of(context: contextvars.Context | None = None) -> Process | None:
+    """The process of this context, or of the current one."""
+    return _OWNER.get() if context is None else context.get(_OWNER)
+
+
 class NumberedTask(asyncio.Task[Any]):
     """See the module."""
 
@@ -162,8 +167,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
     def _make_task(self, _: asyncio.AbstractEventLoop, work: Any, **arguments: Any) -> asyncio.Task[Any]:
         self._tasks += 1
-        context = arguments.get("context")
-        owner = _OWNER.get() if context is None else context.get(_OWNER)
+        owner = owner_of(arguments.get("context"))
         task = NumberedTask(work, self._tasks, owner, loop=self, **arguments)
         if owner is not None:
             self._kept.append(task)

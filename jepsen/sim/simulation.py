@@ -72,12 +72,12 @@ class Result:
 
 def run_plan(plan: Plan) -> Result:
     """Run to completion. Failures of the store are returned, not raised."""
-    with _collected(), small_buffers() if plan.swarm.small_buffers else contextlib.nullcontext():
+    with deferred_collection(), small_buffers() if plan.swarm.small_buffers else contextlib.nullcontext():
         return Simulation(plan).run()
 
 
 @contextlib.contextmanager
-def _collected() -> Iterator[None]:
+def deferred_collection() -> Iterator[None]:
     """Defer garbage collection, which would run `finally` clauses at unpredictable times. Afterwards all of the run's
     objects are still young, so one cheap collection frees them."""
     gc.disable()

@@ -65,6 +65,9 @@ class SimConnection:
         return self._arrived.popleft()
 
     async def close(self) -> None:
+        self.abort()
+
+    def abort(self) -> None:
         if not self._closed:
             self._closed = True
             self._stream.end_by_client()
