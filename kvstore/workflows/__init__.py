@@ -1,0 +1,57 @@
+"""Durable workflows: functions that survive crashes, because their progress is journalled in the store.
+
+Read first: definitions and primitives (the API), replay (determinism), execution (one run), worker (many runs).
+See docs/workflows.md for usage, and kvstore.base.runs for the stored format.
+
+Invariant: a journalled step never runs again. An interrupted one may, with the same idempotency key.
+Invariant: time and randomness come from the client or the loop, so that workers can be simulated.
+"""
+
+from kvstore.base.runs.views import RunDetail, RunInfo, RunPage
+from kvstore.workflows.client import Workflows
+from kvstore.workflows.context import RunContext, current
+from kvstore.workflows.definitions import Step, Workflow, step, workflow
+from kvstore.workflows.errors import (
+    NonDeterminism,
+    PayloadError,
+    PayloadTooLarge,
+    RunCancelled,
+    RunConflict,
+    RunError,
+    RunFailed,
+    RunNotFound,
+    RunPaused,
+    UnreadableRecord,
+    WorkflowError,
+)
+from kvstore.workflows.primitives import Cancelled, compensate, now, patched, sleep, wait_signal
+
+__all__ = [
+    "Cancelled",
+    "NonDeterminism",
+    "PayloadError",
+    "PayloadTooLarge",
+    "RunCancelled",
+    "RunConflict",
+    "RunContext",
+    "RunDetail",
+    "RunError",
+    "RunFailed",
+    "RunInfo",
+    "RunNotFound",
+    "RunPage",
+    "RunPaused",
+    "Step",
+    "UnreadableRecord",
+    "Workflow",
+    "WorkflowError",
+    "Workflows",
+    "compensate",
+    "current",
+    "now",
+    "patched",
+    "sleep",
+    "step",
+    "wait_signal",
+    "workflow",
+]

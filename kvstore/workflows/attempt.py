@@ -1,0 +1,156 @@
+"""Runs one attempt of a step, and turns its outcome into a journal entry."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import inspect
+import math
+from collections.abc import Callable
+from concurrent.futures import Executor
+from typing import Any
+
+from msgspec.structs import replace
+
+from kvstore.base.runs.limits import TIME_MAX
+from kvstore.base.runs.records import Entry, Failure, decode, encode
+from kvstore.base.runs.transitions import Plan
+from kvstore.client import Found, Get, Transaction, Unauthenticated, Unavailable
+from kvstore.workflows import failures
+from kvstore.workflows.context import CURRENT, RunContext, digest
+from kvstore.workflows.definitions import Invocation
+from kvstore.workflows.errors import PayloadError
+from kvstore.workflows.journal import Journal, Lost, is_outage
+from kvstore.workflows.replay import Call
+
+BACKOFF_SECONDS_MAX = 3_600.0
+TRANSACTION_SECONDS = 30.0
+READ_SLACK_SECONDS = 1.0  # lets a blocked read report the outage before the function is interrupted
+
+
+def after(now: int, seconds: float) -> int:
+    """A time that is not early, although `now` was rounded down."""
+    return now if seconds == 0 else math.ceil(min(now + 1 + seconds * 1000, TIME_MAX))
+
+
+class _CancelArrived(Exception):
+    """Aborts a transaction, so that the execution reads its inbox first."""
+
+
+class Attempt:
+    def __init__(self, journal: Journal, call: Call) -> None:
+        self._journal = journal
+        self._invocation: Invocation = call.request
+        self._step = self._invocation.step
+        last = journal.entries.get(call.position)
+        started_at, number = (last.started_at, last.attempts + 1) if last else (journal.now(), 1)
+        self._entry = Entry(call.position, call.kind, call.name, "completed", started_at, attempts=number)
+        run = journal.run
+        self._context = RunContext(run.id, run.name, digest(run, call.position, call.name), number)
+
+    async def run(self, executor: Executor | None) -> Entry:
+        try:
+            return await self._invoke(self._step.timeout, executor)
+        except Exception as error:
+            return self._failed(error)
+
+    async def commit(self) -> Entry | None:
+        """Run a transactional step. A completed entry is already stored. None means that the attempt does not count."""
+        journal, limit = self._journal, self._step.timeout or TRANSACTION_SECONDS
+        for _ in range(2):  # an outage may have used up most of the first try's time
+            try:
+                entry = await journal.kv.transact(self._transaction, timeout=limit)
+            except (Lost, Unauthenticated):
+                raise
+            except _CancelArrived:
+                journal.stale = True
+                return None
+            except Exception as error:
+                if isinstance(error, Unavailable) and error.message.startswith("the transaction did not commit within"):
+                    continue  # the time ran out in the function, and not in a request
+                if any(map(is_outage, (error, error.__cause__, error.__context__))):
+                    return await self._resolve()
+                return self._failed(error)
+            journal.version += 1
+            return entry
+        return self._failed(self._timed_out(limit))
+
+    async def _transaction(self, txn: Transaction) -> Entry:
+        journal, keys = self._journal, self._journal.keys
+        # The commit validates this read, which fences it like any other write of the journal.
+        owner, cancel = await txn.get_many([keys.owner, keys.cancel])
+        if owner != journal.owner:
+            raise Lost
+        if cancel is not None and journal.cancel is None:
+            raise _CancelArrived
+        limit = (self._step.timeout or TRANSACTION_SECONDS) + READ_SLACK_SECONDS
+        entry = journal.ordered(await self._invoke(limit, None, txn))
+        txn.put(keys.entry(entry.position), encode(entry))
+        txn.put(keys.owner, journal.owner)
+        return entry
+
+    async def _resolve(self) -> Entry | None:
+        """Learn whether the commit was applied, after making sure that it cannot be applied later."""
+        journal = self._journal
+        await journal.write(Plan([], []))
+        found = await journal.persist(lambda: journal.kv.txn(then=[Get(0, journal.keys.entry(self._entry.position))]))
+        if isinstance(record := found.results[0], Found) and (entry := decode(Entry, record.value)).order:
+            return entry
+        await asyncio.sleep(journal.kv.random.uniform(0.1, 0.5))
+        return None
+
+    async def _invoke(self, limit: float | None, executor: Executor | None, *first: Transaction) -> Entry:
+        step, args, kwargs = self._invocation.copy()
+        previous, timeout = CURRENT.get(), None
+        CURRENT.set(self._context)
+        try:
+            thread = await _start_thread(executor, lambda: step.function(*args, **kwargs)) if step.threaded else None
+            async with asyncio.timeout(limit) as timeout:
+                result = step.function(*first, *args, **kwargs) if thread is None else await thread
+                if inspect.isawaitable(result):
+                    result = await result
+        except TimeoutError as error:
+            if limit and timeout and timeout.expired():
+                raise self._timed_out(limit) from error
+            raise
+        except (Exception, KeyboardInterrupt, GeneratorExit):
+            raise
+        except BaseException as error:
+            if (task := asyncio.current_task()) and task.cancelling():
+                raise
+            raise RuntimeError(f"step {step.name!r} raised {error!r}") from error
+        finally:
+            if CURRENT.get() is self._context:
+                CURRENT.set(previous)
+        return replace(self._entry, value=step.signature.encode_result(result))
+
+    def _timed_out(self, limit: float) -> TimeoutError:
+        return TimeoutError(f"step {self._step.name!r} took longer than {limit:g} s")
+
+    def _failed(self, error: Exception) -> Entry:
+        step, entry = self._step, replace(self._entry, error=Failure.of(error))
+        if entry.attempts > step.retries or isinstance(error, (PayloadError, *step.no_retry)):
+            return replace(entry, status="failed", value=failures.store(error))
+        pause = min(step.backoff * 2 ** min(entry.attempts - 1, 64), max(step.backoff, BACKOFF_SECONDS_MAX))
+        pause *= self._journal.kv.random.uniform(1, 1.25)
+        return replace(entry, status="waiting", due_at=after(self._journal.now(), pause))
+
+
+async def _start_thread(executor: Executor | None, function: Callable[[], Any]) -> asyncio.Future[Any]:
+    """Return once the function has a thread, so that the time in the queue does not count towards its timeout."""
+    loop, started = asyncio.get_running_loop(), asyncio.Event()
+
+    def work() -> Any:
+        loop.call_soon_threadsafe(started.set)
+        try:
+            return function()
+        except StopIteration as error:  # a future cannot carry it
+            raise RuntimeError("the step raised StopIteration") from error
+
+    future = loop.run_in_executor(executor, contextvars.copy_context().run, work)
+    try:
+        await started.wait()
+    except asyncio.CancelledError:
+        future.cancel()
+        raise
+    return future

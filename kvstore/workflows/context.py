@@ -1,0 +1,33 @@
+"""What workflow and step code can know about its run."""
+
+from __future__ import annotations
+
+import hashlib
+from contextvars import ContextVar
+from dataclasses import dataclass
+
+from kvstore.base.runs.records import Run
+
+
+@dataclass(frozen=True, slots=True)
+class RunContext:
+    run_id: str
+    workflow: str
+    idempotency_key: str = ""  # in a step: unique to this call, and the same for all its attempts
+    attempt: int = 0  # in a step: 1 plus the number of failed attempts. Interrupted attempts do not count
+
+
+CURRENT: ContextVar[RunContext | None] = ContextVar("workflow run", default=None)
+
+
+def current() -> RunContext:
+    """Describe the calling workflow or step."""
+    context = CURRENT.get()
+    if context is None:
+        raise RuntimeError("current() works only inside a workflow or a step")
+    return context
+
+
+def digest(run: Run, *parts: object) -> str:
+    """32 hexadecimal digits that differ between runs, even if they reuse an id."""
+    return hashlib.sha256(ascii((run.id, run.nonce, *parts)).encode()).hexdigest()[:32]

@@ -1,0 +1,246 @@
+"""The `@workflow` and `@step` decorators, and the objects that they return."""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import functools
+import inspect
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from datetime import timedelta
+from typing import (
+    Any,
+    Concatenate,
+    Generic,
+    Literal,
+    NamedTuple,
+    ParamSpec,
+    Protocol,
+    TypedDict,
+    TypeVar,
+    Unpack,
+    cast,
+    overload,
+)
+
+import msgspec
+
+from kvstore.base.runs.keys import escape_name
+from kvstore.base.runs.limits import TIME_MAX
+from kvstore.base.runs.records import Entry
+from kvstore.client import Transaction
+from kvstore.workflows import failures
+from kvstore.workflows.context import CURRENT
+from kvstore.workflows.cron_schedule import Schedule
+from kvstore.workflows.errors import PayloadError, RunCancelled, RunFailed
+from kvstore.workflows.payload import Signature
+from kvstore.workflows.replay import Replay, running
+
+P = ParamSpec("P")
+R = TypeVar("R")
+Duration = float | timedelta
+Errors = type[Exception] | tuple[type[Exception], ...]
+
+RETENTION = timedelta(days=7)
+
+
+def seconds(duration: Duration, what: str) -> float:
+    value = duration.total_seconds() if isinstance(duration, timedelta) else duration
+    if isinstance(value, bool) or not isinstance(value, int | float):
+        raise TypeError(f"{what} must be a number of seconds or a timedelta, not {duration!r:.60}")
+    if value != value:
+        raise ValueError(f"{what} cannot be NaN")
+    return min(value, TIME_MAX / 1000)
+
+
+def _period(duration: Duration, what: str, *, zero: bool = False) -> float:
+    if (value := seconds(duration, what)) < 0 or (value == 0 and not zero):
+        raise ValueError(f"{what} must be {'at least' if zero else 'above'} 0, not {duration!r}")
+    return value
+
+
+def _count(value: int, what: str) -> int:
+    if type(value) is not int or not 0 <= value < 2**63:
+        raise ValueError(f"{what} must be a non-negative integer, not {value!r:.60}")
+    return value
+
+
+class _Definition:
+    def __init__(self, function: Callable[..., Any], name: str | None, kind: str) -> None:
+        if not callable(function) or inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+            raise TypeError(f"@{kind} takes a function that is not a generator, and options by keyword")
+        functools.update_wrapper(cast(Any, self), function, updated=())
+        self.function = function
+        self.name: str = getattr(function, "__name__", "") if name is None else name
+        escape_name(self.name, f"{kind} name")
+        self._label = f"{kind} {self.name!r}"
+        self.signature = Signature(function, self._label)
+
+    def __repr__(self) -> str:
+        return f"<{self._label}>"
+
+    def _result(self, replay: Replay, entry: Entry) -> Any:
+        try:
+            return self.signature.decode_result(entry.value or b"")
+        except PayloadError as error:
+            replay.refuse(f"{error}. Correct the type hint, and then retry the run")
+
+
+class Workflow(_Definition, Generic[P, R]):
+    """A workflow definition. Awaiting a call from another workflow runs it as a child."""
+
+    def __init__(
+        self,
+        function: Callable[P, Awaitable[R]],
+        *,
+        name: str | None = None,
+        version: int = 1,
+        timeout: Duration | None = None,
+        retention: Duration | None = RETENTION,
+        cron: str | None = None,
+        timezone: str = "UTC",
+    ) -> None:
+        super().__init__(function, name, "workflow")
+        if not inspect.iscoroutinefunction(function):
+            raise TypeError(f"{self._label} must be defined with `async def`")
+        if cron is not None:
+            Schedule(cron, timezone)
+        self.version = _count(version, "version")
+        self.timeout = None if timeout is None else _period(timeout, "timeout")
+        self.retention = None if retention is None else _period(retention, "retention", zero=True)
+        self.cron = cron
+        self.timezone = timezone
+
+    async def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        replay = running(self._label, ": start a run with Workflows(kv).start()")
+        entry = await replay.call("child", self.name, (self.version, self.signature.encode_arguments(args, kwargs)))
+        if entry.status != "completed":
+            raise replay.raised(
+                (RunFailed if entry.status == "failed" else RunCancelled)(entry.ref, entry.error), entry
+            )
+        return cast(R, self._result(replay, entry))
+
+    async def execute(self, arguments: bytes) -> bytes:
+        """Call the function with a run's stored input, and encode its result."""
+        args, kwargs = self.signature.decode_arguments(arguments)
+        return self.signature.encode_result(await self.function(*args, **kwargs))
+
+
+class Step(_Definition, Generic[P, R]):
+    """A step definition. Inside another step, a call is an ordinary function call without retries or a journal."""
+
+    def __init__(
+        self,
+        function: Callable[..., Any],
+        *,
+        name: str | None = None,
+        retries: int = 3,
+        backoff: Duration = 0.5,
+        timeout: Duration | None = None,
+        no_retry: Errors = (),
+        transactional: bool = False,
+    ) -> None:
+        super().__init__(function, name, "step")
+        self.retries = _count(retries, "retries")
+        self.backoff = _period(backoff, "backoff", zero=True)
+        self.timeout = None if timeout is None else _period(timeout, "timeout")
+        self.no_retry = tuple(no_retry) if isinstance(no_retry, tuple | list) else (no_retry,)
+        if not all(isinstance(one, type) and issubclass(one, Exception) for one in self.no_retry):
+            raise TypeError(f"no_retry must be an exception class or a tuple of them, not {no_retry!r:.60}")
+        self.transactional = transactional
+        self.threaded = not transactional and not inspect.iscoroutinefunction(function)
+
+    async def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        if (context := CURRENT.get()) and context.attempt and not self.transactional:
+            result = self.function(*args, **kwargs)
+            return cast(R, await result if inspect.isawaitable(result) else result)
+        return await self.perform("step", Invocation(self, args, kwargs).copy())
+
+    async def perform(self, kind: str, invocation: Invocation) -> R:
+        replay = running(self._label, ": elsewhere, call its `function` attribute")
+        entry = await replay.call(kind, self.name, invocation)
+        if entry.status == "failed" and entry.error:
+            raise replay.raised(failures.rebuild(entry.value, entry.error), entry)
+        return cast(R, self._result(replay, entry))
+
+
+class Invocation(NamedTuple):
+    step: Step[..., Any]
+    args: tuple[Any, ...]
+    kwargs: dict[str, Any]
+
+    def copy(self) -> Invocation:
+        """A replay skips the step, so the workflow must not see changes that the step makes to its arguments."""
+        return Invocation(self.step, tuple(map(_copy, self.args)), {k: _copy(v) for k, v in self.kwargs.items()})
+
+
+def _copy(value: Any) -> Any:
+    if isinstance(value, (list, dict, set, tuple, bytearray, msgspec.Struct)) or dataclasses.is_dataclass(value):
+        with suppress(TypeError):  # it contains a resource, such as a connection
+            return copy.deepcopy(value)
+    return value
+
+
+class WorkflowOptions(TypedDict, total=False):
+    name: str
+    version: int
+    timeout: Duration | None
+    retention: Duration | None
+    cron: str | None
+    timezone: str
+
+
+class StepOptions(TypedDict, total=False):
+    name: str
+    retries: int
+    backoff: Duration
+    timeout: Duration | None
+    no_retry: Errors
+
+
+class _StepDecorator(Protocol):
+    @overload
+    def __call__(self, function: Callable[P, Awaitable[R]], /) -> Step[P, R]: ...
+    @overload
+    def __call__(self, function: Callable[P, R], /) -> Step[P, R]: ...
+
+
+class _TransactionalDecorator(Protocol):
+    @overload
+    def __call__(self, function: Callable[Concatenate[Transaction, P], Awaitable[R]], /) -> Step[P, R]: ...
+    @overload
+    def __call__(self, function: Callable[Concatenate[Transaction, P], R], /) -> Step[P, R]: ...
+
+
+@overload
+def workflow(function: Callable[P, Awaitable[R]], /, **options: Unpack[WorkflowOptions]) -> Workflow[P, R]: ...
+@overload
+def workflow(**options: Unpack[WorkflowOptions]) -> Callable[[Callable[P, Awaitable[R]]], Workflow[P, R]]: ...
+def workflow(function: Any = None, /, **options: Any) -> Any:
+    """Define a workflow: a deterministic `async def` that leaves all I/O to steps.
+
+    A run keeps the `version` that it started with. `timeout` counts from its start, and `retention` (7 days by default;
+    None keeps the run) from its end. `cron` starts runs on a schedule, in `timezone`.
+    """
+    return functools.partial(Workflow, **options) if function is None else Workflow(function, **options)
+
+
+@overload
+def step(function: Callable[P, Awaitable[R]], /, **options: Unpack[StepOptions]) -> Step[P, R]: ...
+@overload
+def step(function: Callable[P, R], /, **options: Unpack[StepOptions]) -> Step[P, R]: ...
+@overload
+def step(*, transactional: Literal[True], **options: Unpack[StepOptions]) -> _TransactionalDecorator: ...
+@overload
+def step(*, transactional: Literal[False] = False, **options: Unpack[StepOptions]) -> _StepDecorator: ...
+def step(function: Any = None, /, **options: Any) -> Any:
+    """Define a step: a function whose outcome is journalled. A plain function runs in a thread.
+
+    A failed attempt is repeated `retries` times (3), unless it raised one of `no_retry`. The pause starts at `backoff`
+    (0.5 s) and doubles. `timeout` limits each attempt. The workflow receives the last exception.
+
+    A `transactional` step runs on the event loop, and gets a Transaction as its first argument. Its writes commit with
+    its journal entry, exactly once.
+    """
+    return functools.partial(Step, **options) if function is None else Step(function, **options)

@@ -1,0 +1,376 @@
+"""Executes one claimed run until it finishes, suspends, pauses, is drained or loses its fence.
+
+Each round gives the available outcomes to the workflow code, writes the new entries, and starts the requested steps.
+
+Invariant: workflow code may see an entry before it is stored, but nothing with an effect starts until it is. The last
+           step's entry therefore shares a transaction with the run's result.
+Invariant: no outcome is delivered during a transactional step, so one that commits always reaches the code.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Executor
+from contextlib import suppress
+from typing import Any
+
+from msgspec.structs import replace
+
+from kvstore.base.runs import control, store, transitions
+from kvstore.base.runs.records import Entry, Failure, Parent, Run
+from kvstore.client import Client, Item, TooLarge
+from kvstore.workflows import payload
+from kvstore.workflows.attempt import Attempt, after
+from kvstore.workflows.context import digest
+from kvstore.workflows.definitions import Workflow
+from kvstore.workflows.errors import NonDeterminism, RunConflict, RunNotFound, UnreadableRecord
+from kvstore.workflows.journal import Journal, Lost
+from kvstore.workflows.replay import STEPS, Call, Outcome, Replay, label
+from kvstore.workflows.scheduler import CannotContinue
+
+PARALLEL_STEPS_MAX = 100
+RESIDENT_MS = 100  # a shorter wait does not suspend the run
+STOP_GRACE_MS = 5_000  # how long async steps may continue after a cancellation, timeout or failure
+
+
+class Execution:
+    """`run` is the claimed record, and `items` its whole key group as of the claim, if the claim could read it."""
+
+    def __init__(
+        self,
+        kv: Client,
+        versions: Mapping[int, Workflow[..., Any]],
+        run: Run,
+        items: Sequence[Item] | None = None,
+        *,
+        executor: Executor | None = None,
+        on_step: Callable[[str, str, float], None] | None = None,
+    ) -> None:
+        self._kv = kv
+        self._run = run
+        self._items = items
+        self._workflow = versions.get(run.version or 0) or versions[max(versions)]
+        self._executor = executor
+        self._on_step = on_step
+        self._loop = asyncio.get_running_loop()
+        self._journal = Journal(kv, run)
+        self._replay: Replay
+        self._ready: dict[Call, None] = {}  # steps that can start
+        self._running: dict[Call, asyncio.Task[None]] = {}
+        self._waiting: dict[Call, None] = {}  # for a time or a message
+        self._attempted: deque[tuple[Call, Entry]] = deque()
+        self._interrupted: set[Call] = set()  # steps that an earlier owner may have started
+        self._orphans: list[Entry] = []  # children to cancel
+        self._changed = asyncio.Event()
+        self._draining = False
+        self._grace_end: int | None = None
+
+    def drain(self) -> None:
+        """Start no more steps, and release the run once those in flight are journalled."""
+        self._draining = True
+        self._changed.set()
+
+    def notify(self) -> None:
+        """Report that the inbox may have a new message."""
+        self._journal.stale = True
+        self._changed.set()
+
+    async def run(self) -> str:
+        """Return the run's new status, "released" or "lost". Cancelling the call abandons the run without a write."""
+        try:
+            try:
+                return await self._execute()
+            except (CannotContinue, NonDeterminism, UnreadableRecord) as error:
+                return await self._pause(error)
+            except TooLarge as error:  # the cluster's limits are below the library's
+                self._journal.unwritten.clear()
+                return await self._pause(error)
+        except Lost:
+            return "lost"
+
+    async def _execute(self) -> str:
+        items, self._items = self._items, None
+        await self._journal.load(items)
+        if self._run.version not in (None, self._workflow.version):
+            missing = f"version {self._run.version} of workflow {self._run.name!r}"
+            raise CannotContinue(f"the worker does not have {missing}: deploy it, and then retry the run")
+        self._replay = Replay(self._run, self._journal.entries)
+        try:
+            advance = self._recover
+            while True:
+                self._changed.clear()
+                if self._journal.stale:
+                    await self._journal.read_inbox()
+                await self._outside_task(advance)
+                advance = self._advance
+                if (status := await self._act()) is not None:
+                    return status
+        finally:
+            for task in self._running.values():
+                task.cancel()
+            if not self._loop.is_closed():
+                self._loop.call_soon(self._replay.discard)
+
+    def _outside_task(self, function: Callable[[], None]) -> asyncio.Future[None]:
+        future = self._loop.create_future()
+
+        def call() -> None:
+            if not future.cancelled():
+                try:
+                    function()
+                    future.set_result(None)
+                except Exception as error:
+                    future.set_exception(error)
+
+        self._loop.call_soon(call)
+        return future
+
+    # -- workflow code: no I/O
+    def _recover(self) -> None:
+        self._replay.start(functools.partial(self._workflow.execute, self._journal.input))
+        self._collect()
+        if self._run.claims > 1:
+            self._interrupted = {call for call in self._ready if not call.request.step.transactional}
+        self._advance()
+
+    def _advance(self) -> None:
+        while self._attempted:
+            call, entry = self._attempted.popleft()
+            self._running.pop(call, None)
+            if call.future.done():
+                continue
+            if entry.status == "waiting":
+                self._journal.add(entry)
+                self._waiting[call] = None
+            else:
+                self._deliver(entry)
+        while self._replay.outcome is None and (self._end_waits() or self._stop()):
+            self._journal.check_size()
+        if self._replay.outcome is None:
+            self._journal.check_size()
+
+    def _deliver(self, entry: Entry) -> None:
+        if entry.order:  # a transactional step has stored it
+            self._journal.remember(entry)
+        else:
+            self._journal.add(entry := self._journal.ordered(entry))
+        self._replay.deliver(entry)
+        self._collect()
+
+    def _collect(self) -> None:
+        """Take over the calls that the code has made or given up."""
+        replay, journal = self._replay, self._journal
+        while replay.decided:
+            (name, value), now = replay.decided.popleft(), journal.now()
+            journal.add(Entry(f"patch:{name}", "patch", name, "completed", now, now, value=payload.encode(value)))
+        while replay.issued:
+            if not (call := replay.issued.popleft()).future.done():
+                self._begin(call)
+        while replay.abandoned:
+            call = replay.abandoned.popleft()
+            self._ready.pop(call, None)
+            self._waiting.pop(call, None)
+            self._interrupted.discard(call)
+            if (task := self._running.pop(call, None)) is not None:
+                task.cancel()
+            if (entry := journal.entries.get(call.position)) is not None and entry.status == "waiting":
+                entry = replace(entry, status="cancelled", finished_at=journal.now())
+                (self._orphans.append if call.kind == "child" else journal.add)(entry)
+
+    def _begin(self, call: Call) -> None:
+        journal, run = self._journal, self._run
+        if (entry := journal.entries.get(call.position)) is None:
+            if call.kind in STEPS:
+                self._ready[call] = None
+                return
+            entry = Entry(call.position, call.kind, call.name, "waiting", now := journal.now())
+            if call.kind == "child":
+                (version, arguments), nonce = call.request, digest(run, call.position, run.retries)
+                child_id, parent = f"{run.id[:40]}-{nonce[:16]}", Parent(run.id, run.nonce, call.position)
+                child = transitions.new_run(child_id, call.name, nonce=nonce, now=now, version=version, parent=parent)
+                journal.add(replace(entry, ref=child_id), transitions.create(child, arguments))
+            else:
+                journal.add(replace(entry, due_at=None if call.request is None else after(now, call.request)))
+        self._waiting[call] = None
+
+    def _end_waits(self) -> bool:
+        """Deliver timers and messages in the order in which they occurred, however late this worker is."""
+        if not self._waiting:
+            return False
+        now, stop = self._journal.now(), self._stop_due()
+        due = [(end[0], call) for call in self._waiting if (end := self._end_of(call, now))]
+        due = sorted((one for one in due if stop is None or one[0] <= stop[0]), key=lambda one: one[0])
+        for _, call in due:
+            if call not in self._waiting or (end := self._end_of(call, now)) is None:
+                continue
+            del self._waiting[call]
+            if call.kind in STEPS:
+                self._ready[call] = None
+                continue
+            if call.kind == "signal" and end[1].ref:
+                self._journal.signals[call.name].popleft()
+            self._deliver(end[1])
+            if call.kind == "signal":
+                break  # the code may now wait for another signal that is older than the remaining timers
+        return bool(due)
+
+    def _end_of(self, call: Call, now: int) -> tuple[int, Entry] | None:
+        """When and how a wait ended, if it has."""
+        journal = self._journal
+        entry = journal.entries[call.position]
+        if call.kind == "child" and (message := journal.children.get(call.position)):
+            return message.sent_at, replace(entry, status=message.name, value=message.value, error=message.error)
+        if call.kind == "signal" and (queue := journal.signals.get(call.name)):
+            first = queue[0]
+            if entry.due_at is None or min(first.sent_at, now) <= entry.due_at:
+                return first.sent_at, replace(entry, status="completed", value=first.value, ref=first.id)
+        if entry.due_at is None or entry.due_at > now:
+            return None
+        if call.kind == "signal":
+            error = Failure("TimeoutError", f"signal {call.name!r} did not arrive in time")
+            return entry.due_at, replace(entry, status="failed", error=error)
+        return entry.due_at, replace(entry, status="completed")
+
+    def _deadline(self) -> int | None:
+        entries, timeout = self._journal.entries, self._workflow.timeout
+        if timeout is None or self._replay.returned or "cancel" in entries or "timeout" in entries:
+            return None
+        return after(self._run.retried_at or self._run.created_at, timeout)
+
+    def _stop_due(self) -> tuple[int, str] | None:
+        """The time and kind of an interruption that the code has not seen yet."""
+        journal = self._journal
+        if self._replay.returned:
+            return None if self._replay.unwinding is None else (0, "unwind")
+        if journal.cancel is not None and "cancel" not in journal.entries:
+            return journal.cancel.sent_at, "cancel"
+        if (deadline := self._deadline()) is not None and deadline <= journal.now():
+            return deadline, "timeout"
+        return None
+
+    def _stop(self) -> bool:
+        """Interrupt the code once its steps have ended, so that no compensation overtakes the step that it undoes."""
+        if (stop := self._stop_due()) is None:
+            self._grace_end = None
+            return False
+        now = self._journal.now()
+        self._grace_end = self._grace_end or now + STOP_GRACE_MS
+        if any(call.request.step.threaded for call in self._running):
+            return False
+        if (self._running or self._interrupted) and now < self._grace_end:
+            return False
+        self._grace_end = None
+        self._deliver(Entry(stop[1], stop[1], "", "completed", now))
+        return True
+
+    # -- effects
+    async def _act(self) -> str | None:
+        """Return the result of `run`, or None when there is reason for another round."""
+        journal, run = self._journal, self._run
+        while self._orphans:
+            await journal.flush()
+            await self._cancel_child(self._orphans[-1].ref)
+            journal.add(self._orphans.pop())
+        if self._replay.outcome is not None:
+            return await self._finish(self._replay.outcome)
+        until = self._next_time()
+        if not self._running:
+            now = journal.now()
+            if not self._ready and (self._draining or until is None or until > now + RESIDENT_MS):
+                reason = ", ".join(list(dict.fromkeys(label(call.kind, call.name) for call in self._waiting))[:5])
+                plan = transitions.suspend(run, now, wake=journal.wake, until=until, waiting_for=reason)
+                journal.stale = True
+                return "waiting" if await journal.leave(plan, "waiting") else None
+            if self._draining:
+                await journal.leave(transitions.release(run, now), "pending")
+                return "released"
+        await journal.flush()
+        if journal.stale:
+            await journal.read_inbox()
+            self._changed.set()
+        if self._attempted or await self._start_steps():
+            return None
+        delay = None if until is None else max(until - journal.now(), 1) / 1000
+        timer = None if delay is None else self._loop.call_later(delay, self._changed.set)
+        try:
+            await self._changed.wait()
+        finally:
+            if timer is not None:
+                timer.cancel()
+        return None
+
+    def _next_time(self) -> int | None:
+        if self._grace_end is not None:
+            return None if any(call.request.step.threaded for call in self._running) else self._grace_end
+        times = [self._deadline(), *(self._journal.entries[call.position].due_at for call in self._waiting)]
+        return min((time for time in times if time is not None), default=None)
+
+    async def _start_steps(self) -> bool:
+        """Returns whether a transactional step ran."""
+        if self._draining:
+            return False
+        stopping, transactional = self._stop_due() is not None, None
+        for call in list(self._ready):
+            if len(self._running) >= PARALLEL_STEPS_MAX:
+                break
+            if stopping and call not in self._interrupted:
+                continue
+            if call.request.step.transactional:
+                transactional = transactional or call
+            else:
+                del self._ready[call]
+                self._interrupted.discard(call)
+                self._running[call] = self._loop.create_task(self._attempt(call))
+        if transactional is None:
+            return False
+        began = self._loop.time()
+        if (entry := await Attempt(self._journal, transactional).commit()) is not None:
+            del self._ready[transactional]
+            self._attempted.appendleft((transactional, entry))  # its place in the order is already stored
+            self._report(entry, began)
+        return True
+
+    async def _attempt(self, call: Call) -> None:
+        began = self._loop.time()
+        entry = await Attempt(self._journal, call).run(self._executor)
+        self._attempted.append((call, entry))
+        self._changed.set()
+        self._report(entry, began)
+
+    def _report(self, entry: Entry, began: float) -> None:
+        if self._on_step is not None:
+            outcome = "retried" if entry.status == "waiting" else entry.status
+            self._on_step(entry.name, outcome, self._loop.time() - began)
+
+    async def _cancel_child(self, child_id: str) -> None:
+        with suppress(RunNotFound, RunConflict):
+            await self._journal.persist(lambda: control.cancel(self._kv, child_id, now=self._journal.now()))
+
+    async def _finish(self, outcome: Outcome) -> str:
+        journal, run, retention = self._journal, self._run, self._workflow.retention
+        status, result, error = outcome
+        while True:
+            parent = None
+            if run.parent is not None:
+                parent = await journal.persist(functools.partial(store.find, self._kv, run.parent.id))
+            now = journal.now()
+            expiry = None if retention is None else after(now, retention)
+            plan = transitions.finish(run, status, now, result=result, error=error, expires_at=expiry, parent=parent)
+            if await journal.leave(plan, status):
+                return status
+
+    async def _pause(self, error: Exception) -> str:
+        journal, failure = self._journal, Failure(type(error).__name__, Failure.of(error).message)
+        # Only a cancellation of a run that was already paused may skip its compensations.
+        if journal.cancel is not None and journal.cancel.name == "paused":
+            await journal.flush()
+            for entry in journal.entries.values():
+                if (entry.kind, entry.status) == ("child", "waiting"):
+                    await self._cancel_child(entry.ref)
+            failure = replace(failure, message=f"compensations were skipped, because {failure.message}")
+            return await self._finish(Outcome("cancelled", error=failure))
+        await journal.leave(transitions.pause(self._run, journal.now(), failure), "paused")
+        return "paused"

@@ -1,0 +1,198 @@
+"""A claimed run's journal and inbox, and the fenced writes of its owner.
+
+Invariant: entries reach the store in the order in which they were added, so a crash leaves a prefix.
+Invariant: every write requires the owner key's value and version, and changes that key. A write with an unknown outcome
+           can thus be resent, and a delayed copy cannot apply after a later write.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
+from typing import TypeVar
+
+from msgspec.structs import replace
+
+from kvstore.base.runs import store, transitions
+from kvstore.base.runs.keys import RunKeys
+from kvstore.base.runs.records import Entry, Message, Run, encode
+from kvstore.base.runs.transitions import Plan
+from kvstore.client import (
+    Client,
+    Compare,
+    Contention,
+    DiskFull,
+    Found,
+    Get,
+    Item,
+    KeyspaceSuspended,
+    KVError,
+    Overloaded,
+    Put,
+    SessionExpired,
+    Timeout,
+    Unavailable,
+)
+from kvstore.workflows.scheduler import CannotContinue
+
+T = TypeVar("T")
+log = logging.getLogger(__name__)
+
+BATCH_ENTRIES_MAX = 100
+BATCH_BYTES = 512 * 1024
+JOURNAL_BYTES_MAX = 64 * 1024 * 1024
+OUTAGES = (Unavailable, Timeout, Overloaded, DiskFull, SessionExpired, KeyspaceSuspended, Contention)
+
+
+class Lost(Exception):
+    """This execution no longer owns the run."""
+
+
+def is_outage(error: BaseException | None) -> bool:
+    return isinstance(error, KVError) and (isinstance(error, OUTAGES) or not error.definite)
+
+
+class Journal:
+    def __init__(self, kv: Client, run: Run) -> None:
+        self.kv = kv
+        self.run = run
+        self.keys = RunKeys(run.id)
+        self.owner = transitions.owner_value(run)
+        self.input = b""
+        self.entries: dict[str, Entry] = {}
+        self.unwritten: deque[Plan] = deque()
+        self.signals: dict[str, deque[Message]] = {}  # unconsumed, by name
+        self.children: dict[str, Message] = {}  # by position
+        self.cancel: Message | None = None
+        self.wake = 0  # the version of the wake key that the messages cover
+        self.stale = False  # the inbox may have more messages
+        self.version = 1  # of the owner key
+        self._order = 0
+        self._bytes = 0
+
+    def now(self) -> int:
+        return int(self.kv.time() * 1000)
+
+    async def persist(self, request: Callable[[], Awaitable[T]]) -> T:
+        """Repeat an idempotent request until the store responds."""
+        pause = 0.05
+        while True:
+            try:
+                return await request()
+            except KVError as error:
+                if not is_outage(error):
+                    raise
+                log.info("run %r is waiting for the store: %s", self.run.id, error)
+            await asyncio.sleep(pause * self.kv.random.uniform(0.5, 1))
+            pause = min(pause * 2, 2.0)
+
+    async def load(self, items: Sequence[Item] | None) -> None:
+        async def scan() -> list[Item]:
+            return [item async for item in store.scan(self.kv, self.keys.prefix)]
+
+        if items is None:
+            items = await self.persist(scan)
+            self.stale = True  # the pages are not one snapshot of the inbox and the wake key
+        owner = next((item for item in items if item.key == self.keys.owner), None)
+        if owner is None or owner.value != self.owner:
+            raise Lost
+        self.version = owner.version
+        self.wake = next((item.version for item in items if item.key == self.keys.wake), 0)
+        contents = store.Contents.of(self.keys, items)
+        self.input = contents.input or b""
+        for entry in contents.journal.values():
+            self.remember(entry)
+        self._sort(contents.inbox)
+
+    async def read_inbox(self) -> None:
+        self.stale = False
+        self.wake, messages = await self.persist(lambda: store.read_inbox(self.kv, self.keys))
+        self._sort(messages)
+
+    def ordered(self, entry: Entry) -> Entry:
+        """The entry as the next outcome that workflow code sees."""
+        return replace(entry, order=self._order + 1, finished_at=max(self.now(), entry.started_at))
+
+    def remember(self, entry: Entry) -> None:
+        if (old := self.entries.get(entry.position)) is not None:
+            self._bytes -= len(old.value or b"")
+        self.entries[entry.position] = entry
+        self._order = max(self._order, entry.order)
+        self._bytes += len(entry.value or b"")
+
+    def add(self, entry: Entry, together: Plan | None = None) -> None:
+        self.remember(entry)
+        plan = Plan([], [Put(0, self.keys.entry(entry.position), encode(entry))])
+        self.unwritten.append(plan if together is None else plan | together)
+
+    def check_size(self) -> None:
+        if self._bytes > JOURNAL_BYTES_MAX:
+            raise CannotContinue(f"the journal exceeds {JOURNAL_BYTES_MAX} bytes: return keys instead of large values")
+
+    async def flush(self) -> None:
+        while self.unwritten:
+            count, batch = self._batch()
+            if not await self.write(batch):
+                self.unwritten.clear()
+                raise CannotContinue("another run has the id of a child run")
+            for _ in range(count):
+                self.unwritten.popleft()
+
+    async def write(self, plan: Plan) -> bool:
+        """Returns False if one of the plan's conditions failed. Raises Lost."""
+        owner, wake = self.keys.owner, Get(0, self.keys.wake)
+        conditions = [Compare(owner, "value", "==", self.owner), Compare(owner, "version", "==", self.version)]
+        plan = Plan([*conditions, *plan.conditions], [*plan.then, Put(0, owner, self.owner), wake])
+        done = await self.persist(lambda: self.kv.txn(*plan, [Get(0, owner), wake]))
+        if done.failed is not None and self._owned(done.results[0]).version == self.version:
+            return False
+        self.version += 1
+        if isinstance(found := done.results[-1], Found) and found.version != self.wake:
+            self.stale = True
+        return True
+
+    async def leave(self, transition: Plan, status: str) -> bool:
+        """Write the remaining entries with a transition that ends the ownership. Returns and raises like `write`."""
+        count, batch = self._batch()
+        if count < len(self.unwritten) or batch.conditions:
+            await self.flush()
+        else:
+            transition |= batch
+        otherwise = [Get(0, self.keys.owner), Get(0, self.keys.record)]
+        done = await self.persist(lambda: self.kv.txn(*transition, otherwise))
+        if done.failed is None:
+            return True
+        if isinstance(record := done.results[1], Found):
+            run = transitions.Stored.of(record.value).run
+            if (run.nonce, run.claims, run.status) == (self.run.nonce, self.run.claims, status):
+                return True  # an earlier copy of the request was applied
+        self._owned(done.results[0])
+        return False
+
+    def _owned(self, owner: object) -> Found:
+        if not isinstance(owner, Found) or owner.value != self.owner:
+            raise Lost
+        return owner
+
+    def _batch(self) -> tuple[int, Plan]:
+        count, size, batch = 0, 0, Plan([], [])
+        for plan in self.unwritten:
+            if count == BATCH_ENTRIES_MAX or size >= BATCH_BYTES:
+                break
+            count += 1
+            size += sum(len(one.value) for one in plan.then if isinstance(one, Put))
+            batch |= plan
+        return count, batch
+
+    def _sort(self, messages: list[Message]) -> None:
+        consumed = {entry.ref for entry in self.entries.values() if entry.kind == "signal"}
+        self.signals = {}
+        for message in messages:
+            if message.kind == "cancel":
+                self.cancel = message
+            elif message.kind == "child":
+                self.children[message.id] = message
+            elif message.id not in consumed:
+                self.signals.setdefault(message.name, deque()).append(message)

@@ -1,0 +1,61 @@
+"""The durable operations that workflow code can call, other than steps and children."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import inspect
+from datetime import UTC, datetime
+from typing import Any, ParamSpec, TypeVar, overload
+
+from kvstore.base.runs.keys import escape_name
+from kvstore.workflows import payload
+from kvstore.workflows.definitions import Duration, Invocation, Step, seconds
+from kvstore.workflows.replay import running
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+Cancelled = asyncio.CancelledError
+"""Raised in a workflow whose run was cancelled or timed out. It is asyncio's class, so it reaches parallel branches."""
+
+
+async def sleep(duration: Duration) -> None:
+    """Wait at least this long on the store's clock, without occupying a worker."""
+    await running("sleep()").call("sleep", "", max(seconds(duration, "the duration"), 0))
+
+
+@overload
+async def wait_signal(name: str, timeout: Duration | None = None, *, type: type[T]) -> T: ...
+@overload
+async def wait_signal(name: str, timeout: Duration | None = None) -> Any: ...
+async def wait_signal(name: str, timeout: Duration | None = None, *, type: Any = Any) -> Any:
+    """Consume the oldest signal of this name, and return its value. Raises TimeoutError, or PayloadError for `type`."""
+    escape_name(name, "signal name")
+    replay = running("wait_signal()")
+    entry = await replay.call("signal", name, None if timeout is None else max(seconds(timeout, "timeout"), 0))
+    if entry.error is not None:
+        raise replay.raised(TimeoutError(entry.error.message), entry)
+    return None if entry.value is None else payload.decode(entry.value, type, f"signal {name!r}")
+
+
+async def now() -> datetime:
+    """The store's time in UTC. A replay returns the same value."""
+    entry = await running("now()").call("now", "", 0)
+    return datetime.fromtimestamp(entry.started_at / 1000, UTC)
+
+
+async def patched(name: str) -> bool:
+    """False in a run that passed this point before the call was added, and otherwise True. Fixed per run and name."""
+    escape_name(name, "patch name")
+    return running("patched()").patched(name)
+
+
+def compensate(undo: Step[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> None:
+    """Register a step that runs if the run fails, times out or is cancelled. The latest one runs first."""
+    if not isinstance(undo, Step):
+        raise TypeError(f"use compensate(step, *args) with a @step function, not {undo!r:.60}")
+    # Report wrong arguments now, rather than when the compensation is needed.
+    inspect.signature(undo.function, follow_wrapped=False).bind(*[None] * undo.transactional, *args, **kwargs)
+    invocation = Invocation(undo, args, kwargs).copy()
+    running("compensate()").compensations.append(functools.partial(undo.perform, "compensation", invocation))

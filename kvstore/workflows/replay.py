@@ -1,0 +1,254 @@
+"""Runs a workflow function against its journal. This module performs no I/O.
+
+Workflow code makes calls and waits for their outcomes. A call's position counts within its task: "3" is the third call
+of the main task, and "2.1" is the first call of the second task that the main task created.
+
+Invariant: the code learns an outcome only from a journal entry, through `deliver`, and runs until every task waits
+           before it gets the next one. Delivering the same entries in the same order thus restores the same state.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable
+from contextvars import Context, copy_context
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from msgspec.structs import replace
+
+from kvstore.base.runs.limits import JOURNAL_ENTRIES_MAX, POSITION_BYTES_MAX
+from kvstore.base.runs.records import Entry, Failure, Run, Status
+from kvstore.workflows import payload
+from kvstore.workflows.context import CURRENT, RunContext, digest
+from kvstore.workflows.errors import NonDeterminism
+from kvstore.workflows.scheduler import Scheduler, Unloaded
+
+STEPS = ("step", "compensation")
+ADVICE = "Restore the code, or guard the change with patched() or a new version, and then retry the run"
+
+
+@dataclass(slots=True, eq=False)
+class Call:
+    position: str
+    kind: str
+    name: str
+    request: Any  # an Invocation for a step, seconds or None for a wait, (version, input) for a child
+    future: asyncio.Future[Entry]
+
+
+class Outcome(NamedTuple):
+    status: Status
+    result: bytes | None = None
+    error: Failure | None = None
+
+
+@dataclass(slots=True)
+class _Branch:
+    prefix: str
+    calls: int = 0
+    tasks: int = 0
+
+
+class _Timer(asyncio.TimerHandle):
+    future: asyncio.Future[Entry]
+
+    def cancel(self) -> None:
+        asyncio.Handle.cancel(self)
+        self.future.cancel()
+
+
+class Replay(Scheduler):
+    def __init__(self, run: Run, entries: dict[str, Entry]) -> None:
+        super().__init__()
+        self.pending: dict[str, Call] = {}
+        self.issued: deque[Call] = deque()  # the execution consumes this queue and the next two
+        self.abandoned: deque[Call] = deque()
+        self.decided: deque[tuple[str, bool]] = deque()  # new results of `patched`
+        self.compensations: list[Callable[[], Awaitable[object]]] = []
+        self.returned = False  # the function has ended, so the run can no longer be cancelled
+        self.unwinding: asyncio.Future[None] | None = None  # waits for the "unwind" entry
+        self.outcome: Outcome | None = None
+        self._run = run
+        self._entries = entries
+        self._unreached = {position: entry for position, entry in entries.items() if entry.kind != "patch"}
+        self._patches = {e.name: e.value == payload.encode(True) for e in entries.values() if e.kind == "patch"}
+        self._branches: dict[asyncio.Task[Any] | None, _Branch] = {None: _Branch("0.")}
+        self._origins: list[tuple[BaseException, Failure]] = []
+        self._calls = 0
+        self._time = run.created_at
+        self._timed_out = False
+
+    def start(self, body: Callable[[], Awaitable[bytes]]) -> None:
+        """Run the code up to the end of the journal. Raises NonDeterminism or CannotContinue."""
+        with self.entered():
+            self._main = self.create_task(self._supervise(body))
+            self._branches[self._main] = _Branch("")
+            self.run_ready()
+        for entry in sorted((one for one in self._entries.values() if one.order), key=lambda one: one.order):
+            self.deliver(entry)
+        if self._unreached:
+            raise self._missing(next(iter(self._unreached.values())))
+
+    def deliver(self, entry: Entry) -> None:
+        self._time = max(self._time, entry.finished_at or 0)
+        self._unreached.pop(entry.position, None)
+        with self.entered():
+            if (call := self.pending.pop(entry.position, None)) is not None:
+                call.future.set_result(entry)
+            elif entry.kind == "unwind" and self.unwinding is not None:
+                self.unwinding.set_result(None)
+            elif entry.kind in ("cancel", "timeout") and not self.returned:
+                self._timed_out |= entry.kind == "timeout"
+                self._main.cancel()
+            else:
+                raise self._missing(entry)
+            self.run_ready()
+
+    def discard(self) -> None:
+        if self.tasks:
+            with self.entered():
+                self.unload()
+        # Break the reference cycles, so that a suspended run's memory does not wait for the garbage collector.
+        for held in (self.pending, self.issued, self.abandoned, self.compensations, self._branches, self._origins):
+            held.clear()
+        vars(self).pop("_main", None)
+
+    def call(self, kind: str, name: str, request: Any = None) -> asyncio.Future[Entry]:
+        future = self.create_future()
+        if self.problem is not None or self._unloaded:
+            return future
+        branch = self._branch()
+        branch.calls += 1
+        position = f"{branch.prefix}{branch.calls}"
+        if (entry := self._entries.get(position)) is not None:
+            if (entry.kind, entry.name) != (kind, name):
+                found = f"the journal has {label(entry.kind, entry.name)} at position {position}"
+                self.refuse(f"{found}, but the code calls {label(kind, name)}. {ADVICE}", NonDeterminism)
+            if not entry.order:
+                del self._unreached[position]
+        self._calls += 1
+        self._check_length()
+        call = self.pending[position] = Call(position, kind, name, request, future)
+        self.issued.append(call)
+        future.add_done_callback(lambda _: self._abandon(position))
+        return future
+
+    def patched(self, name: str) -> bool:
+        if name not in self._patches:
+            # If the journal goes beyond this point, code without the patch has already passed it.
+            self._patches[name] = not self._unreached
+            self._check_length()
+            self.decided.append((name, self._patches[name]))
+        return self._patches[name]
+
+    def raised(self, error: Exception, entry: Entry) -> Exception:
+        """Remember which entry an exception came from, in case it ends the run."""
+        failure = entry.error if entry.error and entry.kind in STEPS else Failure.of(error)
+        self._origins.append((error, replace(failure, position=entry.position)))
+        return error
+
+    def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
+        parent = self._branch()
+        parent.tasks += 1
+        path = f"{parent.prefix}{parent.tasks}"
+        task = super().create_task(coro, **options)
+        self._branches[task] = _Branch(f"{path if len(path) < POSITION_BYTES_MAX // 2 else digest(self._run, path)}.")
+        return task
+
+    def time(self) -> float:
+        return (self._time - self._run.created_at) / 1000
+
+    def call_at(self, when: float, callback: Any, *args: Any, context: Context | None = None) -> _Timer:  # type: ignore[override]
+        return self.call_later(when - self.time(), callback, *args, context=context)
+
+    def call_later(self, delay: float, callback: Any, *args: Any, context: Context | None = None) -> _Timer:  # type: ignore[override]
+        """Makes asyncio's own sleeps and timeouts durable."""
+        context = copy_context() if context is None else context
+        timer = _Timer(self.time() + delay, callback, args, self, context)
+        timer.future = self.call("sleep", "", max(0.0, delay))
+        timer.future.add_done_callback(lambda _: timer.cancelled() or callback(*args), context=context)
+        return timer
+
+    def _branch(self) -> _Branch:
+        return self._branches.get(asyncio.current_task(self)) or self._branches[None]
+
+    def _abandon(self, position: str) -> None:
+        if (call := self.pending.pop(position, None)) is not None:
+            self.abandoned.append(call)
+
+    def _check_length(self) -> None:
+        if self._calls + len(self._patches) > JOURNAL_ENTRIES_MAX:
+            self.refuse(f"a run can make {JOURNAL_ENTRIES_MAX} calls at most: divide the work among child workflows")
+
+    def _missing(self, entry: Entry) -> NonDeterminism:
+        instead = "does not wait for it"
+        if self.outcome is not None:
+            error = self.outcome.error
+            instead = f"raises {error.type} before it ({error.message})" if error else "ends before it"
+        found = f"the journal has {label(entry.kind, entry.name)} at position {entry.position}"
+        return NonDeterminism(f"{found}, but the code {instead}. {ADVICE}")
+
+    async def _supervise(self, body: Callable[[], Awaitable[bytes]]) -> None:
+        CURRENT.set(RunContext(self._run.id, self._run.name))
+        try:
+            outcome = Outcome("completed", await body())
+        except (Unloaded, GeneratorExit, KeyboardInterrupt):
+            raise
+        except asyncio.CancelledError as error:
+            outcome = Outcome("cancelled") if self._main.cancelling() else Outcome("failed", error=Failure.of(error))
+            if self._timed_out:
+                outcome = Outcome(
+                    "failed", error=Failure("TimeoutError", "the run exceeded its timeout", "", "timeout")
+                )
+        except BaseException as error:
+            outcome = Outcome("failed", error=self._failure(error))
+        self.returned = True
+        await self._end_branches(failed=outcome.status == "failed")
+        while outcome.status != "completed" and self.compensations:
+            try:
+                await self.compensations.pop()()
+            except Exception as error:
+                failure, cause = self._failure(error), outcome.error.type if outcome.error else "cancellation"
+                message = f"{failure.message} (in a compensation after {cause})"
+                outcome = Outcome("failed", error=replace(failure, message=message))
+        self.outcome = outcome
+
+    async def _end_branches(self, *, failed: bool) -> None:
+        """Cancel the remaining tasks, and wait for their cleanup."""
+        if failed and len(self.tasks) > 1:
+            # Steps in flight finish first, so that their branches can register compensations.
+            self.unwinding = self.create_future()
+            await self.unwinding
+            self.unwinding = None
+        while others := [task for task in self.tasks if task is not self._main]:
+            if not (ending := [task for task in others if task.cancelling()]):
+                for task in others:
+                    task.cancel()
+            await asyncio.wait(ending or others)
+
+    def _failure(self, error: BaseException) -> Failure:
+        causes = [error, error.__cause__, error.__context__]
+        if isinstance(error, BaseExceptionGroup):
+            causes += error.exceptions
+        for cause in causes:
+            for known, failure in self._origins:
+                if known is cause:
+                    return failure if known is error else Failure.of(error, failure.position)
+        return Failure.of(error)
+
+
+def label(kind: str, name: str) -> str:
+    return f"{kind} {name!r}" if name else kind
+
+
+def running(what: str, advice: str = "") -> Replay:
+    """The run whose workflow code is calling."""
+    try:
+        loop = asyncio.get_running_loop()
+    except RuntimeError:
+        loop = None
+    if not isinstance(loop, Replay):
+        raise RuntimeError(f"{what} can be called only from workflow code that a worker runs{advice}")
+    return loop

@@ -1,0 +1,145 @@
+"""The private event loop on which one run's workflow code executes.
+
+It has no I/O and no clock, and runs only inside `entered`. The order of its callbacks therefore depends only on the
+order in which journal entries are delivered, and an empty queue means that every branch is waiting.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import sys
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import Context, copy_context
+from typing import Any, NoReturn
+
+from kvstore.workflows.errors import WorkflowError
+
+CALLBACKS_MAX = 1_000_000  # between two journal entries
+UNWIND_AWAITS_MAX = 100
+
+
+class CannotContinue(WorkflowError):
+    """The run cannot continue until its code is fixed. Workflow code never sees this exception."""
+
+
+class Unloaded(BaseException):
+    """Unwinds the coroutines of a run that leaves this worker's memory."""
+
+
+class _Task(asyncio.Task[Any]):
+    """Hashes by creation order, so that the sets that `asyncio.wait` returns iterate in the same order on replay."""
+
+    def __init__(self, work: Any, number: int, **options: Any) -> None:
+        self.number = number
+        super().__init__(work, **options)
+
+    def __hash__(self) -> int:
+        return self.number
+
+
+class Scheduler(asyncio.AbstractEventLoop):
+    def __init__(self) -> None:
+        self.tasks: dict[asyncio.Task[Any], Context] = {}  # unfinished, in creation order
+        self.problem: WorkflowError | None = None
+        self._queue: deque[tuple[asyncio.Handle, Context, Callable[..., object], tuple[Any, ...]]] = deque()
+        self._created = 0
+        self._unloaded = False
+
+    @contextmanager
+    def entered(self) -> Iterator[None]:
+        """Stand in for the running loop. Use it outside any task, since asyncio allows one current task at a time."""
+        outer, hooks = asyncio.get_running_loop(), sys.get_asyncgen_hooks()
+        # The outer loop must not finalize a workflow's generators, at a time that the garbage collector chooses.
+        sys.set_asyncgen_hooks(None, lambda _: None)
+        asyncio._set_running_loop(self)
+        try:
+            yield
+        finally:
+            asyncio._set_running_loop(outer)
+            sys.set_asyncgen_hooks(*hooks)
+
+    def run_ready(self) -> None:
+        """Run until every task waits. Raises CannotContinue."""
+        for _ in range(CALLBACKS_MAX):
+            if self.problem is not None:
+                raise self.problem
+            if not self._queue:
+                return
+            handle, context, callback, args = self._queue.popleft()
+            if not handle.cancelled():
+                try:
+                    context.run(callback, *args)
+                except (Exception, SystemExit) as error:
+                    raise CannotContinue(f"workflow code raised {error!r} into its event loop") from error
+        raise CannotContinue("workflow code keeps running without waiting for a step, timer, signal or child")
+
+    def refuse(self, problem: str, kind: type[WorkflowError] = CannotContinue) -> NoReturn:
+        """Pause the run, even if the calling code catches the exception."""
+        self.problem = self.problem or kind(problem)
+        raise Unloaded
+
+    def unload(self) -> None:
+        """Unwind all tasks. Python enters their `finally` blocks, but no `await` in them returns."""
+        self._unloaded = True
+        for task, context in list(self.tasks.items()):
+            work: Any = task.get_coro()
+            with suppress(BaseException):
+                for _ in range(UNWIND_AWAITS_MAX):
+                    context.run(work.throw, Unloaded())
+        self.tasks.clear()
+        self._queue.clear()
+
+    def call_soon(self, callback: Any, *args: Any, context: Context | None = None) -> asyncio.Handle:  # type: ignore[override]
+        context = copy_context() if context is None else context
+        handle = asyncio.Handle(callback, args, self, context)
+        self._queue.append((handle, context, callback, args))
+        return handle
+
+    def create_future(self) -> asyncio.Future[Any]:
+        return asyncio.Future(loop=self)
+
+    def create_task(self, coro: Any, *, name: Any = None, context: Any = None, **_: Any) -> asyncio.Task[Any]:
+        if self._created and _inside_as_completed():
+            coro.close()
+            self.refuse("asyncio.as_completed starts coroutines in random order: wrap each in asyncio.create_task")
+        self._created += 1
+        context = copy_context() if context is None else context
+        task = _Task(coro, self._created, loop=self, name=name, context=context)
+        if self._unloaded:
+            coro.close()
+        else:
+            self.tasks[task] = context
+            task.add_done_callback(self.tasks.pop)
+        return task
+
+    def get_debug(self) -> bool:
+        return False
+
+    def is_running(self) -> bool:
+        return True
+
+    def is_closed(self) -> bool:
+        return False
+
+    def call_exception_handler(self, context: dict[str, Any]) -> None:
+        """Ignore reports of unfinished tasks and unread exceptions, which every suspension would cause."""
+
+    def _refuse_io(self, *_: Any, **__: Any) -> NoReturn:
+        self.refuse("workflow code cannot use threads, sockets or processes: move that work into a step")
+
+    run_in_executor = getaddrinfo = create_connection = create_unix_connection = sock_connect = _refuse_io
+    subprocess_exec = subprocess_shell = _refuse_io
+
+
+def _inside_as_completed() -> bool:
+    """`as_completed` iterates over a set of coroutines, so a replay would give one branch the results of another."""
+    frame = inspect.currentframe()
+    for _ in range(5):
+        if frame is None or (frame := frame.f_back) is None:
+            break
+        if frame.f_code.co_qualname.startswith(("as_completed", "_AsCompletedIterator")):
+            return frame.f_globals["__name__"] == asyncio.as_completed.__module__
+    return False
