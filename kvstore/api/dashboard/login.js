@@ -10,6 +10,7 @@ function remember(name, value) {
 }
 
 const mayMonitor = () => !login.identity || Boolean(login.identity.role);
+const mayView = (name) => mayMonitor() || name === "keys" || (name === "workflows" && runKeyspaces().length > 0);
 /* The grants that limit access to keys, or null if nothing does. */
 const ownGrants = () => (!login.identity || login.identity.role === "admin" ? null : login.identity.grants);
 
@@ -59,7 +60,7 @@ function takeIdentity(identity) {
   if (!mayMonitor()) {
     disconnect();
     setStatus(identity ? "live" : "gone");
-    if (view.name !== "keys") openView();
+    if (!mayView(view.name)) openView();
   } else if (!source) connect();
   clearTimeout(login.timer);
   login.timer = setTimeout(refreshIdentity, IDENTITY_MS);
@@ -94,7 +95,7 @@ function showLogin() {
   fill(byId("principal"), `${identity?.name} ${identity?.role}`, () => [identity?.name, identity?.role ? ` (${identity.role})` : null]);
   byId("logout").hidden = !token;
   byId("raw").hidden = Boolean(token) || !mayMonitor(); // links cannot carry the header
-  for (const link of document.querySelectorAll("nav a")) link.hidden = !mayMonitor() && link.hash !== "#/keys";
+  for (const link of document.querySelectorAll("nav a")) link.hidden = !mayView(link.hash.slice(2));
 }
 
 byId("plaintext").hidden = isSecureContext;

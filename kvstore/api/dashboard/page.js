@@ -1,14 +1,15 @@
 /* Navigation, keyboard shortcuts, themes and connection status. */
-const VIEWS = { overview: "overview", shards: "shards", keys: "browser" };
+const VIEWS = { overview: "overview", shards: "shards", keys: "browser", workflows: "workflows" };
 const view = { name: "overview" };
 
 function openView() {
   const [, name = "overview", query = ""] = /^#\/(\w+)(?:\?(.*))?$/.exec(location.hash) ?? [];
   view.name = Object.hasOwn(VIEWS, name) ? name : "overview";
-  if (!mayMonitor()) view.name = "keys";
+  if (!mayView(view.name)) view.name = "keys";
   const fields = new URLSearchParams(query);
   if (view.name === "shards") openShards(fields);
   if (view.name === "keys") openKeys(fields);
+  if (view.name === "workflows") openRuns(fields);
   for (const [one, id] of Object.entries(VIEWS)) byId(id).hidden = one !== view.name;
   for (const link of document.querySelectorAll("nav a")) {
     if (link.hash === `#/${view.name}`) link.setAttribute("aria-current", "page");
@@ -70,13 +71,22 @@ function nextNode() {
   pickNode(names[names.indexOf(picked.node) + 1] ?? null);
 }
 
+function focusSearch() {
+  if (view.name === "overview") go("shards");
+  if (view.name === "workflows") goToRuns({ run: "" });
+  if (view.name !== "keys") openView();
+  if (view.name === "workflows") showRuns();
+  byId({ shards: "find", keys: "prefix", workflows: "runs-id" }[view.name]).focus();
+}
+
+const turn = (step) => (view.name === "workflows" ? turnRunsPage(step) : turnPage(step));
 const go = (name) => { location.hash = `#/${name}`; };
 const KEYS = {
-  1: () => go("overview"), 2: () => go("shards"), 3: () => go("keys"), d: toggleTheme, n: nextNode,
+  1: () => go("overview"), 2: () => go("shards"), 3: () => go("keys"), 4: () => go("workflows"), d: toggleTheme, n: nextNode,
   w: () => setWidth(picked.width === "equal" ? "size" : "equal"),
   k: () => { go("overview"); openView(); byId("ribbons").querySelector("canvas")?.focus(); },
-  "/": () => { if (view.name !== "keys") { go("shards"); openView(); byId("find").focus(); } else byId("prefix").focus(); },
-  "[": () => turnPage(-1), "]": () => turnPage(1), "?": () => byId("help").showModal(),
+  "/": focusSearch,
+  "[": () => turn(-1), "]": () => turn(1), "?": () => byId("help").showModal(),
   Escape: () => { picked.shard = picked.node = null; showTip(""); changed(); },
 };
 addEventListener("keydown", (event) => {

@@ -17,7 +17,7 @@ from aiohttp import web
 
 from kvstore.api.dashboard.warn_levels import WARN
 
-STYLES = ("theme.css", "page.css")
+STYLES = ("theme.css", "page.css", "runs.css")
 SCRIPTS = (
     "dom.js",
     "feed.js",
@@ -31,6 +31,8 @@ SCRIPTS = (
     "key_feed.js",
     "key_details.js",
     "browser.js",
+    "runs.js",
+    "run_timeline.js",
     "page.js",
 )
 _SCRIPT = '(() => {\n"use strict";\nconst WARN = %s;\n%s\n})();\n'

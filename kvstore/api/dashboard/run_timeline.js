@@ -1,0 +1,112 @@
+/* One workflow run: its summary, timeline, input and result. Times are Unix seconds. */
+const TIMELINE_ROWS = 200; // at first, and for each click on More
+const KIND_LABELS = { compensation: "undo", signal: "wait", received: "signal" };
+const timeline = { rows: TIMELINE_ROWS, shortened: true, run: null };
+
+const isWork = (entry) => entry.kind === "step" || entry.kind === "compensation";
+const factList = (facts) => Object.entries(facts).filter(([, value]) => value).map(([name, value]) => el("div", {}, el("dt", {}, name), el("dd", {}, value)));
+const textBlock = (text) => el("pre", { tabindex: "0" }, text.length > PRETTY_MAX ? `${text.slice(0, PRETTY_MAX)}\n… (truncated)` : text);
+const payloadBlock = (value) => textBlock(JSON.stringify(value, null, 2));
+
+/* Journal entries and received signals, in order of time. An entry that a finished run left waiting ends with it. */
+function timelineRows(run) {
+  const entries = run.timeline.map((entry) => ({
+    ...entry, key: `entry ${entry.position}`, end: Math.max(entry.started_at, entry.finished_at ?? runEnd(run)),
+    status: entry.status !== "waiting" ? entry.status : run.finished_at ? "abandoned" : isWork(entry) && entry.error ? "retrying" : "waiting",
+  }));
+  const signals = run.signals.map((signal) => ({
+    key: `signal ${signal.id}`, kind: "received", name: signal.name, status: signal.consumed ? "consumed" : "unread",
+    started_at: signal.sent_at, end: signal.sent_at, result: signal.value,
+  }));
+  return [...signals, ...entries].sort((one, other) => one.started_at - other.started_at);
+}
+
+/* Maps the rows' times to percentages. Shortening caps each interval without a step, so that a sleep of days does not
+   reduce every step to a dot. */
+function timeScale(rows, start, end) {
+  const changes = new Map([[start, 0], [end, 0]]);
+  for (const row of rows) {
+    const weight = isWork(row) && row.finished_at ? 1 : 0;
+    changes.set(row.started_at, (changes.get(row.started_at) ?? 0) + weight);
+    changes.set(row.end, (changes.get(row.end) ?? 0) - weight);
+  }
+  let active = 0, busy = 0, total = 0;
+  const intervals = [...changes.keys()].sort((one, other) => one - other).map((time, index, times) => {
+    const interval = { time, length: time - (times[index - 1] ?? time), idle: !active };
+    if (active) busy += interval.length;
+    active += changes.get(time);
+    return interval;
+  });
+  const cap = timeline.shortened && busy ? busy / 3 : Infinity;
+  const offsets = new Map(intervals.map(({ time, length, idle }) => [time, (total += idle ? Math.min(length, cap) : length)]));
+  return (time) => (100 * offsets.get(time)) / (total || 1);
+}
+
+function makeTimelineRow() {
+  const parts = ["what", "offset", "lane", "took", "state", "remark"].map((name) => el("span", { class: name }, name === "lane" && el("i")));
+  return el("li", {}, el("details", { toggle: changed }, el("summary", {}, ...parts), el("div")));
+}
+
+function showTimelineRow(details, row, start, scale) {
+  const [what, offset, { firstChild: bar }, took, state, remark] = details.firstChild.children;
+  const kind = KIND_LABELS[row.kind] ?? row.kind;
+  Object.assign(details.dataset, { kind: row.kind, status: row.status });
+  fill(what, JSON.stringify([kind, row.name, row.child]), () => [
+    el("span", { class: "kind" }, kind), row.child ? el("a", { href: runsAddress({ run: row.child }) }, row.name) : el("bdi", { title: row.name }, row.name),
+  ]);
+  setText(offset, `+${elapsed(row.started_at - start)}`);
+  Object.assign(bar.style, { left: `${scale(row.started_at)}%`, width: `${scale(row.end) - scale(row.started_at)}%` });
+  setText(took, row.kind === "received" ? "" : elapsed(row.end - row.started_at));
+  fill(state, row.status, () => [statusPill(row.status)]);
+  const due = row.due_at && { waiting: "until", retrying: "next attempt at" }[row.status];
+  setText(remark, [
+    isWork(row) && (row.attempts > 1 || row.error) && plural(row.attempts, "attempt"), due && `${due} ${dateTime(row.due_at)}`,
+    row.error && `${row.status === "completed" ? "last error: " : ""}${errorText(row.error)}`,
+  ].filter(Boolean).join(" · "));
+  if (!details.open) return;
+  fill(details.lastChild, `${row.status} ${row.attempts} ${row.started_at} ${row.finished_at}`, () => [
+    el("dl", {}, ...factList({
+      Started: dateTime(row.started_at), Finished: row.finished_at && dateTime(row.finished_at), Position: row.position, Child: row.child && runLink(row.child),
+    })),
+    row.result !== null && payloadBlock(row.result), row.error && textBlock(row.error.traceback || errorText(row.error)),
+  ]);
+}
+
+function showTimeline(run) {
+  const all = timelineRows(run), rows = all.slice(0, timeline.rows), complete = rows.length === all.length;
+  const scale = timeScale(rows, run.created_at, complete && !run.truncated ? runEnd(run) : run.created_at);
+  keyed(byId("run-entries"), rows, (row) => row.key, makeTimelineRow, (item, row) => showTimelineRow(item.firstChild, row, run.created_at, scale));
+  byId("run-more").hidden = complete;
+  setText(byId("run-note"), [
+    !all.length && "No steps are recorded.", !complete && `Showing ${count(rows.length)} of ${count(all.length)} entries.`,
+    run.truncated && "This run is too large to show in full.", run.status === "running" && "A step appears when its first attempt ends.",
+  ].filter(Boolean).join(" "));
+}
+
+/* `run` is null while none is shown. */
+function showRun(run) {
+  for (const part of document.querySelectorAll(".of-run")) part.hidden = !run;
+  const identity = run && `${runs.path} ${run.created_at}`;
+  if (identity !== timeline.run) {
+    Object.assign(timeline, { run: identity, rows: TIMELINE_ROWS });
+    keyed(byId("run-entries"), []);
+  }
+  if (!run) return;
+  const state = `${identity} ${run.status} ${run.updated_at} ${run.cancel_requested}`;
+  fill(byId("run-facts"), state, () => factList({
+    Status: statusPill(run.status), Workflow: run.name, Version: run.version?.toString(), Started: dateTime(run.created_at),
+    Duration: el("span", { id: "run-duration" }), Activity: !run.error && runActivity(run), Parent: run.parent && runLink(run.parent),
+    Cancellation: run.cancel_requested && !run.finished_at && "requested", Retries: run.retries, "Kept until": run.expires_at && dateTime(run.expires_at),
+  }));
+  setText(byId("run-duration"), elapsed(runEnd(run) - run.created_at));
+  fill(byId("run-error"), state, () => (run.error ? [
+    el("p", { class: "problem" }, errorText(run.error)),
+    run.error.traceback ? el("details", {}, el("summary", {}, "Traceback"), textBlock(run.error.traceback)) : null,
+  ] : []));
+  fill(byId("run-input"), identity, () => [payloadBlock(run.input)]);
+  fill(byId("run-result"), state, () => [run.status === "completed" ? payloadBlock(run.result) : el("p", { class: "empty" }, run.finished_at ? "No result." : "No result yet.")]);
+  showTimeline(run);
+}
+
+byId("run-more").addEventListener("click", () => { timeline.rows += TIMELINE_ROWS; changed(); });
+byId("run-shorten").addEventListener("change", (event) => { timeline.shortened = event.target.checked; changed(); });
