@@ -43,6 +43,7 @@ from kvstore.api.rest.ttl import TtlEndpoint
 from kvstore.api.rest.txn import TxnEndpoint
 from kvstore.api.rest.watch import WatchEndpoint
 from kvstore.api.rest.whoami import whoami
+from kvstore.api.rest.workflows import WorkflowEndpoint
 from kvstore.api.stream.socket import REFUSALS, STREAMS, StreamEndpoint
 from kvstore.base.limits import ETCD_VALUE_BYTES_MAX, Limits
 from kvstore.base.metrics import Metrics
@@ -55,6 +56,8 @@ WITHOUT_HEAD = ("/v1/stream", "/v1/events", "/v1/watch/{keyspace}", "/v1/shards/
 
 KEY_PATH = r"{keyspace:[^/]*}/{key:[\s\S]*}"
 """A key may contain slashes and line breaks. arguments.address_of decodes it from the raw path."""
+
+RUN_PATH = "/v1/workflows/{keyspace}/{id:[^/]+}"  # the default pattern excludes braces
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
@@ -172,6 +175,7 @@ def _add_data_routes(
     leases = LeaseEndpoint(service, limits=limits, bodies=bodies)
     ttl = TtlEndpoint(service, limits=limits, bodies=bodies)
     watch = WatchEndpoint(service, limits=limits, bodies=bodies)
+    workflows = WorkflowEndpoint(service, ranges, limits=limits, bodies=bodies)
     app.on_shutdown.append(watch.close)
     for endpoint in (
         Endpoint("GET", "/v1/kv/{keyspace}", "scan", ranges.scan),
@@ -193,6 +197,13 @@ def _add_data_routes(
         Endpoint("GET", f"/v1/history/{KEY_PATH}", "history", HistoryEndpoint(service, limits=limits).get),
         Endpoint("GET", "/v1/watch/{keyspace}", "watch", watch.handle),
         Endpoint("POST", "/v1/watch/{keyspace}", "resumeWatch", watch.handle),
+        Endpoint("GET", "/v1/workflows/{keyspace}", "listRuns", workflows.listing),
+        Endpoint("POST", "/v1/workflows/{keyspace}", "startRun", workflows.start),
+        Endpoint("GET", RUN_PATH, "showRun", workflows.show),
+        Endpoint("DELETE", RUN_PATH, "deleteRun", workflows.delete),
+        Endpoint("POST", f"{RUN_PATH}/signal", "signalRun", workflows.signal),
+        Endpoint("POST", f"{RUN_PATH}/cancel", "cancelRun", workflows.cancel),
+        Endpoint("POST", f"{RUN_PATH}/retry", "retryRun", workflows.retry),
     ):
         _add_endpoint(app, endpoint, limits)
 

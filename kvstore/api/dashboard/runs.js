@@ -62,7 +62,7 @@ async function pollRuns() {
     Object.assign(runs, outcome);
     changed();
     const interval = runs.query.run && !runs.data?.finished_at ? RUN_REFRESH_MS : RUNS_REFRESH_MS;
-    await pause(Math.max(interval, Math.min(RUNS_TIMEOUT_MS, 4 * (performance.now() - started)))); // slow queries run less often
+    await pause(Math.max(interval, Math.min(RUNS_TIMEOUT_MS, 10 * (performance.now() - started)))); // slow queries run less often
   }
 }
 

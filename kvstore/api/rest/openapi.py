@@ -15,6 +15,8 @@ from kvstore.api.rest.openapi_schemas import BACKUP, JSON, MSGPACK, RAW, TTL, re
 from kvstore.base.errors import CODES, Code
 from kvstore.base.lease_operations import LEASE_PAGE_MAX
 from kvstore.base.limits import DEADLINE_MS_DEFAULT, KEY_BYTES_MAX, LONG_KEY_BYTES_MAX, ROUTES_WAIT_MS_MAX, Limits
+from kvstore.base.runs.limits import ID_BYTES_MAX, LIST_RUNS_MAX, NAME_BYTES_MAX
+from kvstore.base.runs.records import STATUSES
 from kvstore.base.snapshot_operations import SNAPSHOT_TTL_MS, SNAPSHOT_TTL_MS_MAX, SNAPSHOT_TTL_MS_MIN
 
 Json = dict[str, Any]
@@ -67,7 +69,13 @@ _POSITIVE: Json = {"type": "integer", "minimum": 1}
 
 
 def _parameters(limits: Limits) -> Json:
-    return {**_path_parameters(), **_query_parameters(limits), **_data_parameters(limits), **_header_parameters(limits)}
+    return {
+        **_path_parameters(),
+        **_query_parameters(limits),
+        **_data_parameters(limits),
+        **_header_parameters(limits),
+        **_workflow_parameters(),
+    }
 
 
 def _path_parameters() -> Json:
@@ -180,6 +188,23 @@ def _data_parameters(limits: Limits) -> Json:
         "previous": _query("previous", flag, "Include each key's previous value."),
         "progress": _query("progress", flag, "Send progress events. The first one ends the initial listing."),
         "allIds": _query("all_ids", flag, "Give every event an id, however long the resume token is."),
+    }
+
+
+def _workflow_parameters() -> Json:
+    text = {"type": "string", "minLength": 1}
+    return {
+        "runId": _path("id", {**text, "maxLength": ID_BYTES_MAX}, "Run id, percent-encoded, including its slashes."),
+        "runStatus": _query("status", {"type": "string", "enum": list(STATUSES)}, "Only runs with this status."),
+        "runName": _query("name", {**text, "maxLength": NAME_BYTES_MAX}, "Only runs of this workflow."),
+        "runLimit": _query("limit", {**_POSITIVE, "maximum": LIST_RUNS_MAX}, "Maximum runs per page."),
+        "runForce": _query("force", {"type": "boolean"}, "Also delete an unfinished run, without compensation."),
+        "runKey": {
+            "name": "Idempotency-Key",
+            "in": "header",
+            "schema": {**text, "maxLength": IDEMPOTENCY_KEY_CHARS_MAX},
+            "description": "Determines the id of the new run or signal, if the body has none.",
+        },
     }
 
 
@@ -317,6 +342,7 @@ def _paths(limits: Limits) -> Json:
             )
         },
         **_lease_operations(),
+        **_workflow_operations(),
         "/v1/snapshots/{keyspace}": _snapshot_operations(),
         **_ttl_and_counter_operations(),
         **_history_operations(),
@@ -348,6 +374,34 @@ def _lease_operations() -> Json:
         "/v1/leases/{keyspace}/{id}/renew": {
             "post": operation("renewLease", "Restart a lease's TTL.", "LeaseGranted", "leaseId")
         },
+    }
+
+
+def _workflow_operations() -> Json:
+    def operation(identifier: str, summary: str, result: str, *parameters: str, body: str = "") -> Json:
+        return _operation(
+            identifier, "workflows", summary, parameters=("keyspace", *parameters, "timeout"),
+            body={JSON: {"schema": reference(body)}, MSGPACK: {"schema": {}}} if body else None,
+            success={"200": _document("Done.", result)}, codes=_WRITE_CODES,
+        )  # fmt: skip
+
+    start = operation("startRun", "Start a run, unless its id exists.", "RunStarted", "runKey", body="StartRun")
+    start["responses"]["201"] = _document("The run is new.", "RunStarted")
+    run, page = "/v1/workflows/{keyspace}/{id}", ("runStatus", "runName", "runLimit", "cursor")
+    return {
+        "/v1/workflows/{keyspace}": {
+            "get": operation("listRuns", "List one page of runs, newest first.", "RunPage", *page),
+            "post": start,
+        },
+        run: {
+            "get": operation("showRun", "Read a run with its timeline. Times are Unix seconds.", "RunDetail", "runId"),
+            "delete": operation("deleteRun", "Delete a finished run.", "RunDeleted", "runId", "runForce"),
+        },
+        f"{run}/signal": {
+            "post": operation("signalRun", "Send a signal.", "RunSignalled", "runId", "runKey", body="SignalRun")
+        },
+        f"{run}/cancel": {"post": operation("cancelRun", "Request cancellation.", "RunCancelled", "runId")},
+        f"{run}/retry": {"post": operation("retryRun", "Continue a failed or paused run.", "RunRetried", "runId")},
     }
 
 

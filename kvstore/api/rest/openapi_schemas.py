@@ -8,10 +8,12 @@ from typing import Any
 import msgspec
 
 from kvstore.api.rest.arguments import NAME_PATTERN
+from kvstore.api.rest.run_documents import SignalRun, StartRun
 from kvstore.api.rest.txn_document import NUMBERS, OPERATORS
 from kvstore.base.errors import REASONS, Code, Retry
 from kvstore.base.limits import LONG_KEY_BYTES_MAX, TTL_MS_MAX, TXN_OPERATIONS_MAX, Limits
 from kvstore.base.policy_document import DURATION_SECONDS_MAX, NewCredential, PolicyDocument, Rotation
+from kvstore.base.runs.views import RunDetail, RunPage
 from kvstore.meta.desired_state import FACTOR_PREFIX
 from kvstore.meta.settings import Thresholds
 
@@ -58,12 +60,28 @@ def schemas(limits: Limits) -> Json:
         **_batch_schemas(limits),
         **_txn_schemas(limits),
         **_lease_schemas(),
+        **_workflow_schemas(),
         **_credential_schemas(),
         **_cluster_schemas(limits),
         "Defrag": _object(
             {"node": _TEXT, "released_bytes": _COUNT, "file_bytes": _COUNT, "seconds": {"type": "number"}}
         ),
         "Problem": _problem_schema(),
+    }
+
+
+def _workflow_schemas() -> Json:
+    _, documents = msgspec.json.schema_components(
+        (StartRun, SignalRun, RunPage, RunDetail), ref_template="#/components/schemas/{name}"
+    )
+    flag = {"type": "boolean"}
+    return {
+        **documents,
+        "RunStarted": _object({"id": _TEXT, "created": flag}),
+        "RunSignalled": _object({"id": _TEXT, "signal_id": _TEXT, "created": flag}),
+        "RunCancelled": _object({"id": _TEXT, "cancel_requested": flag}),
+        "RunRetried": _object({"id": _TEXT}),
+        "RunDeleted": _object({"id": _TEXT, "deleted": flag}),
     }
 
 

@@ -24,6 +24,7 @@ from kvstore.base.errors import (
     error_type,
 )
 from kvstore.base.operations import Failure, Found, Mismatch
+from kvstore.base.runs.errors import RunConflict
 from kvstore.base.shards import Route
 
 PROBLEM_TYPE = "application/problem+json"
@@ -78,7 +79,7 @@ def problem_of(error: KVError) -> ProblemResponse:
     extra: dict[str, Any] = {"reason": error.reason} if error.reason else {}
     headers: dict[str, str] = {}
     detail = error.detail
-    if isinstance(error, Conflict) and not isinstance(error, FenceLost):
+    if isinstance(error, Conflict) and not isinstance(error, FenceLost | RunConflict):
         mismatch = detail if isinstance(detail, Mismatch) else Mismatch(index=0, current=detail)
         extra["index"] = mismatch.index
         extra["current"] = None if mismatch.current is None else found_json(mismatch.current)

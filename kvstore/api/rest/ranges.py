@@ -133,6 +133,17 @@ class RangeEndpoint:
             },
         )
 
+    async def read_page(
+        self, service: DataService, keyspace: str, span: Span, *, limit: int, reverse: bool, timeout_ms: int
+    ) -> Page:
+        """One linearizable page, whose cursor continues into the next shard."""
+        page, rest, _, _ = await self._page(
+            service, keyspace, span, kind=Scan, limit=limit, reverse=reverse, staleness=LINEARIZABLE, snapshot=None,
+            deadline=_deadline(timeout_ms),
+        )  # fmt: skip
+        assert isinstance(page, Page)
+        return Page(page.items, None if rest is None else rest.end if reverse else rest.start, page.revision)
+
     async def _page(
         self,
         service: DataService,

@@ -1,0 +1,61 @@
+"""The request and response documents of /v1/workflows."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Annotated, Any
+
+import msgspec
+from msgspec.structs import replace
+
+from kvstore.base.errors import Invalid
+from kvstore.base.runs.limits import ID_BYTES_MAX, NAME_BYTES_MAX
+from kvstore.base.runs.views import RunDetail, to_json
+
+_ENTRIES_PER_TURN = 250
+
+Id = Annotated[str, msgspec.Meta(min_length=1, max_length=ID_BYTES_MAX)]
+Name = Annotated[str, msgspec.Meta(min_length=1, max_length=NAME_BYTES_MAX)]
+
+
+class StartRun(msgspec.Struct, forbid_unknown_fields=True):
+    """`input` is the workflow's only argument. Use `args` instead for several."""
+
+    name: Name
+    id: Id | msgspec.UnsetType = msgspec.UNSET
+    input: Any = msgspec.UNSET
+    args: list[Any] | msgspec.UnsetType = msgspec.UNSET
+
+    def payload(self) -> bytes:
+        if self.input is msgspec.UNSET:
+            return _payload(self.args or [])
+        if self.args is not msgspec.UNSET:
+            raise Invalid("specify either input or args")
+        return _payload([self.input])
+
+
+class SignalRun(msgspec.Struct, forbid_unknown_fields=True):
+    """A run accepts each `signal_id` once."""
+
+    name: Name
+    value: Any = None
+    signal_id: Id | msgspec.UnsetType = msgspec.UNSET
+
+    def payload(self) -> bytes:
+        return _payload(self.value)
+
+
+def _payload(value: Any) -> bytes:
+    try:
+        return msgspec.msgpack.encode(value)
+    except (OverflowError, RecursionError) as error:
+        raise Invalid(f"the payload cannot be stored: {error}") from None
+
+
+async def detail_document(run: RunDetail) -> Any:
+    """Converts a long timeline in parts, because the event loop also drives Raft."""
+    body = to_json(replace(run, timeline=[]))
+    for start in range(0, len(run.timeline), _ENTRIES_PER_TURN):
+        await asyncio.sleep(0)
+        body["timeline"] += to_json(run.timeline[start : start + _ENTRIES_PER_TURN])
+    return body

@@ -1,0 +1,60 @@
+"""Implements `base.runs.store.Store` for one request, with its caller's grants and its deadline."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import Iterable
+
+from kvstore.api.rest.call import single
+from kvstore.api.rest.cursors import Span
+from kvstore.api.rest.ranges import RangeEndpoint
+from kvstore.base.errors import Timeout
+from kvstore.base.limits import SESSION_BYTES
+from kvstore.base.operations import Condition, Found, Get, Page, Txn, TxnDone, TxnOperation
+from kvstore.service.protocol import DataService
+
+
+class RunStore:
+    """`service` must already act for the caller."""
+
+    def __init__(self, service: DataService, ranges: RangeEndpoint, keyspace: str, timeout_ms: int) -> None:
+        self._service = service
+        self._ranges = ranges
+        self._keyspace = keyspace
+        self._timeout_ms = timeout_ms
+        self._deadline: float | None = None  # counts from the first operation, after the body has arrived
+        self.written = False
+
+    async def get_record(self, key: bytes, /) -> Found | None:
+        results, _, _ = await self._service.query(self._keyspace, [Get(0, key)], timeout_ms=self._left_ms())
+        found = single(results)
+        assert found is None or isinstance(found, Found), f"a get returned {type(found).__name__}"
+        return found
+
+    async def scan_page(self, *, start: bytes, end: bytes, limit: int, reverse: bool) -> Page:
+        await asyncio.sleep(0)  # a local read may finish without yielding
+        span = Span(start=start, end=end)
+        return await self._ranges.read_page(
+            self._service, self._keyspace, span, limit=limit, reverse=reverse, timeout_ms=self._left_ms()
+        )
+
+    async def txn(
+        self, conditions: Iterable[Condition], then: Iterable[TxnOperation], otherwise: Iterable[TxnOperation], /
+    ) -> TxnDone:
+        txn = Txn(1, list(conditions), list(then), list(otherwise))
+        session = secrets.token_bytes(SESSION_BYTES)  # lets the router resend it after a change of leader
+        done = single(
+            await self._service.execute(self._keyspace, [txn], timeout_ms=self._left_ms(), session=session, low=1)
+        )
+        assert isinstance(done, TxnDone), f"a transaction returned {type(done).__name__}"
+        self.written |= done.failed is None
+        return done
+
+    def _left_ms(self) -> int:
+        now = asyncio.get_running_loop().time()
+        self._deadline = self._deadline or now + self._timeout_ms / 1_000
+        left_ms = round((self._deadline - now) * 1_000)
+        if left_ms < 1:
+            raise Timeout("the request did not finish in time; raise timeout_ms", definite=True)
+        return left_ms
