@@ -198,6 +198,11 @@ class Client:
     ) -> None:
         await self.close()
 
+    @property
+    def read_mode(self) -> ReadMode:
+        """The mode that the client was created with."""
+        return "linearizable" if self._read_mode_ms == LINEARIZABLE else "stale"
+
     # -- time and randomness
     def time(self) -> float:
         """Estimate the store's clock in Unix seconds, without a request.

@@ -157,6 +157,10 @@ class SyncClient:
     ) -> None:
         self.close()
 
+    @property
+    def read_mode(self) -> ReadMode:
+        return self._template.read_mode
+
     # -- time and randomness
     def time(self) -> float:
         return self._client.time()
