@@ -25,6 +25,7 @@ from kvstore.workflows.errors import (
     WorkflowError,
 )
 from kvstore.workflows.primitives import Cancelled, compensate, now, patched, sleep, wait_signal
+from kvstore.workflows.worker import Worker
 
 __all__ = [
     "Cancelled",
@@ -43,6 +44,7 @@ __all__ = [
     "RunPaused",
     "Step",
     "UnreadableRecord",
+    "Worker",
     "Workflow",
     "WorkflowError",
     "Workflows",

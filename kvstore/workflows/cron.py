@@ -1,0 +1,76 @@
+"""Starts the runs of a workflow that has a cron schedule.
+
+A run's id is NAME@TICK, with the tick in UTC. Runs may overlap. Of the ticks that pass while no worker is up, only the
+latest starts a run. A new or changed schedule has no missed ticks.
+
+Invariant: a tick starts at most one run, even if that run is deleted: the run is created in the transaction that
+           advances `workflows/cron/NAME`, and the time stored there never decreases.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from datetime import UTC, datetime
+from typing import Any
+
+from kvstore.workflows.definitions import Workflow
+
+from kvstore.base.runs.keys import ROOT, escape_name
+from kvstore.base.runs.records import Record, Time, encode, try_decode
+from kvstore.base.runs.transitions import Plan, create, new_run
+from kvstore.client import Client, Compare, Put
+from kvstore.workflows.cron_schedule import Schedule
+from kvstore.workflows.worker_tasks import now_ms, timer_seconds
+
+
+class Cursor(Record, frozen=True):
+    schedule: str
+    time: Time  # the ticks up to here have been handled
+
+
+class Cron:
+    """Raises PayloadError if the workflow requires arguments."""
+
+    def __init__(self, workflow: Workflow[..., Any], on_start: Callable[[], object]) -> None:
+        assert workflow.cron is not None
+        self._workflow = workflow
+        self._on_start = on_start
+        self._schedule = Schedule(workflow.cron, workflow.timezone)
+        self._text = f"{workflow.cron} {workflow.timezone}"
+        self._arguments = workflow.signature.encode_arguments(())
+        self._key = ROOT + b"cron/" + escape_name(workflow.name)
+
+    async def run(self, kv: Client, since: int) -> None:
+        """`since` is when this worker joined, in seconds. After an unknown outcome, call this again."""
+        while True:
+            now = int(kv.time())
+            if not await self.advance(kv, since, now):
+                continue
+            if (tick := self._schedule.after(now)) is None:
+                return
+            await asyncio.sleep(timer_seconds(tick - kv.time()))
+
+    async def advance(self, kv: Client, since: int, now: int) -> bool:
+        """Handle the ticks up to `now`. False if another worker changed the cursor meanwhile."""
+        found = await kv.get_record(self._key)
+        cursor = try_decode(Cursor, found.value) if found else None
+        known = cursor is not None and cursor.schedule == self._text
+        handled = max(cursor.time // 1000 if cursor else 0, 0 if known else since)
+        tick = self._schedule.latest(handled, now)
+        if tick is None and known:
+            return True
+        plan = Plan(
+            [Compare(self._key, "mod_revision", "==", found.mod_revision if found else 0)],
+            [Put(0, self._key, encode(Cursor(self._text, (tick or handled) * 1000)))],
+        )
+        if tick is not None and (await kv.txn(*(plan | self._start(kv, tick)))).failed is None:
+            self._on_start()
+            return True
+        return (await kv.txn(*plan)).failed is None  # also if a user has started a run with the tick's id
+
+    def _start(self, kv: Client, tick: int) -> Plan:
+        name, version = self._workflow.name, self._workflow.version
+        run_id = f"{name}@{datetime.fromtimestamp(tick, UTC):%Y-%m-%dT%H:%M:%SZ}"
+        run = new_run(run_id, name, nonce=kv.random.randbytes(8).hex(), now=now_ms(kv), version=version)
+        return create(run, self._arguments)

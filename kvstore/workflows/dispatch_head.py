@@ -1,0 +1,106 @@
+"""The first keys of a range that is ordered by time, kept current by watch events and refilled by scans.
+
+Invariant: every key below `_boundary` is in memory, has been taken, or will arrive as an event. A key in memory may
+           already be deleted, so whatever acts on it must be conditional.
+Invariant: at most KEYS_MAX keys are in memory, however long the range is.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from bisect import bisect_left, insort
+from collections.abc import Callable
+from typing import NamedTuple
+
+from kvstore.base.runs.keys import end_of, parse_timed
+from kvstore.client import Client
+from kvstore.workflows.worker_tasks import Retrier
+
+KEYS_MIN = 8
+PAGE_KEYS = 64
+KEYS_MAX = 128
+
+
+class Due(NamedTuple):
+    key: bytes
+    time: int
+    run_id: str
+    value: bytes
+
+
+class Head:
+    """Empty until the first `reset`, which must follow the opening of the watch."""
+
+    def __init__(self, prefix: bytes, on_change: Callable[[Head], None]) -> None:
+        self.entries: list[Due] = []  # in key order
+        self.delay_ms = 0  # how long due keys are left to other workers
+        self._prefix = self._boundary = prefix
+        self._end = end_of(prefix)
+        self._on_change = on_change
+        self._low = asyncio.Event()
+        self._pause = 0.0
+        self._changed: set[bytes] | None = None  # during a scan, the keys for which it may be outdated
+
+    def apply(self, key: bytes, value: bytes | None) -> None:
+        """Record a put, or a delete if `value` is None."""
+        if key >= self._boundary:
+            return
+        if self._changed is not None:
+            self._changed.add(key)
+        index = bisect_left(self.entries, (key,))
+        if index < len(self.entries) and self.entries[index].key == key:
+            del self.entries[index]
+        elif value is None:
+            return
+        if value is not None:
+            self._insert(key, value)
+        self._settle()
+
+    def set_delay(self, delay_ms: int) -> None:
+        self.delay_ms = delay_ms
+        self._on_change(self)
+
+    def reset(self, pause: float = 0.0) -> None:
+        """Read the range again after `pause` seconds, including the keys that were taken."""
+        self._pause = pause
+        self._truncate(self._prefix)
+        self._settle()
+
+    async def keep_filled(self, kv: Client, retrier: Retrier) -> None:
+        while True:
+            await self._low.wait()
+            if self._pause:
+                await asyncio.sleep(self._pause)
+                self._pause = 0.0
+            await retrier.until_done("read due runs", lambda: self.fill(kv))
+
+    async def fill(self, kv: Client) -> None:
+        start = reached = self._boundary
+        # The scan may miss a concurrent write, so accept all events until its extent is known.
+        self._boundary, self._changed = self._end, set()
+        try:
+            page = await kv.scan_page(start=start, end=self._end, limit=PAGE_KEYS)
+            for item in page.items:
+                if item.key not in self._changed:
+                    self._insert(item.key, item.value)
+            reached = page.cursor or self._end
+        finally:
+            self._changed = None
+            self._truncate(reached)
+            self._low.clear()
+            self._settle()
+
+    def _insert(self, key: bytes, value: bytes) -> None:
+        if parsed := parse_timed(key):
+            insort(self.entries, Due(key, *parsed, value))
+
+    def _truncate(self, boundary: bytes) -> None:
+        self._boundary = min(self._boundary, boundary)
+        del self.entries[bisect_left(self.entries, (self._boundary,)) :]
+
+    def _settle(self) -> None:
+        if len(self.entries) > KEYS_MAX:
+            self._truncate(self.entries[KEYS_MAX].key)
+        if len(self.entries) < KEYS_MIN and self._boundary < self._end:
+            self._low.set()
+        self._on_change(self)

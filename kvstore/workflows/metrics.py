@@ -1,0 +1,43 @@
+"""A worker's Prometheus metrics. Labels are names from the code, never run ids."""
+
+from __future__ import annotations
+
+from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
+
+SECONDS = (0.001, 0.005, 0.025, 0.1, 0.25, 1, 5, 30, 300, 3600)
+
+
+class WorkerMetrics:
+    def __init__(self) -> None:
+        self.registry = registry = CollectorRegistry()
+
+        def counter(name: str, meaning: str, *labels: str) -> Counter:
+            return Counter(f"kvstore_worker_{name}", meaning, labels, registry=registry)
+
+        def gauge(name: str, meaning: str) -> Gauge:
+            return Gauge(f"kvstore_worker_{name}", meaning, registry=registry)
+
+        def histogram(name: str, meaning: str) -> Histogram:
+            return Histogram(f"kvstore_worker_{name}", meaning, buckets=SECONDS, registry=registry)
+
+        self.slots = gauge("slots", "Runs that the worker may execute at once; 0 while it is not registered.")
+        self.running = gauge("running", "Runs that the worker is executing.")
+        self.executions = counter(
+            "executions",
+            "Executions that ended as completed, failed, cancelled, paused, waiting, released or lost.",
+            "workflow",
+            "outcome",
+        )
+        self.steps = counter("steps", "Step attempts that ended as completed, retried or failed.", "step", "outcome")
+        self.step_seconds = histogram("step_seconds", "Duration of a step attempt.")
+        self.claim_delay = histogram("claim_delay_seconds", "Time from when a run was due until it was claimed.")
+        self.conflicts = counter("claim_conflicts", "Claims that failed because the run had been claimed or changed.")
+        self.recovered = counter("recovered_runs", "Runs taken from dead workers.")
+        self.expired = counter("expired_runs", "Finished runs deleted after their retention period.")
+        self.cron_runs = counter("cron_runs", "Runs started by cron schedules.")
+        self.leases_lost = counter("leases_lost", "Times the worker lost its lease and abandoned its runs.")
+        self.errors = counter("errors", "Failures of the worker's own operations, such as claims and watches.")
+
+    def record_step(self, name: str, outcome: str, seconds: float) -> None:
+        self.steps.labels(name, outcome).inc()
+        self.step_seconds.observe(seconds)

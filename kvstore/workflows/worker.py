@@ -1,0 +1,128 @@
+"""The worker, which executes runs. After losing its lease it abandons them, and joins again under a new id."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from concurrent.futures import Executor, ThreadPoolExecutor
+from contextlib import AsyncExitStack
+from typing import Any
+
+from kvstore.workflows.definitions import Workflow
+from prometheus_client import CollectorRegistry
+
+from kvstore.client import Client
+from kvstore.recipes.bridge import C, Resource
+from kvstore.recipes.tasks import spawn, stop
+from kvstore.workflows.cron import Cron
+from kvstore.workflows.metrics import WorkerMetrics
+from kvstore.workflows.worker_membership import Membership, Settings
+from kvstore.workflows.worker_runner import Catalog
+from kvstore.workflows.worker_tasks import Retrier, log
+
+CONCURRENCY = 100
+CONCURRENCY_MAX = 10_000
+LEASE_SECONDS = 10.0
+SHUTDOWN_SECONDS = 20.0
+THREADS_MIN = 32  # one run may have many parallel steps
+
+
+class Worker(Resource[C]):
+    """Executes runs of `workflows` in the background, inside `async with` (Client) or `with` (SyncClient).
+
+    At most `concurrency` runs execute at once; those that only wait do not count. If the worker dies, others take over
+    its runs after `lease_ttl` seconds. Leaving the block gives the steps in progress `shutdown_timeout` seconds to
+    finish, and releases the runs.
+    """
+
+    def __init__(
+        self,
+        kv: C,
+        workflows: Iterable[Workflow[..., Any]],
+        *,
+        concurrency: int = CONCURRENCY,
+        lease_ttl: float = LEASE_SECONDS,
+        shutdown_timeout: float = SHUTDOWN_SECONDS,
+    ) -> None:
+        super().__init__(kv)
+        if type(concurrency) is not int or not 1 <= concurrency <= CONCURRENCY_MAX:
+            raise ValueError(f"concurrency must be an integer from 1 to {CONCURRENCY_MAX}, not {concurrency!r}")
+        if not 0 < lease_ttl < math.inf:
+            raise ValueError(f"lease_ttl must be a positive number of seconds, not {lease_ttl!r}")
+        if not 0 <= shutdown_timeout < math.inf:
+            raise ValueError(f"shutdown_timeout must be finite and at least 0 seconds, not {shutdown_timeout!r}")
+        catalog, metrics = _catalog(workflows), WorkerMetrics()
+        newest = (versions[max(versions)] for versions in catalog.values())
+        crons = [Cron(workflow, metrics.cron_runs.inc) for workflow in newest if workflow.cron is not None]
+        self._settings = Settings(catalog, crons, concurrency, lease_ttl, metrics)
+        self._shutdown_timeout = shutdown_timeout
+        self._membership: Membership | None = None
+        self._cleanup: AsyncExitStack | None = None
+
+    @property
+    def id(self) -> str | None:
+        """The id under which the worker is registered, if it is."""
+        membership = self._membership
+        return membership.id if membership else None
+
+    @property
+    def metrics(self) -> CollectorRegistry:
+        """The worker's Prometheus metrics."""
+        return self._settings.metrics.registry
+
+    async def _open(self, kv: Client) -> None:
+        if self._cleanup is not None:
+            raise RuntimeError("this Worker is already running")
+        self._cleanup = cleanup = AsyncExitStack()
+        executor = ThreadPoolExecutor(max(THREADS_MIN, self._settings.concurrency), "kvstore-step")
+        cleanup.callback(executor.shutdown, wait=False, cancel_futures=True)
+        retrier = Retrier(kv, self._settings.metrics.errors.inc)
+        try:
+            await self._join(kv, executor, retrier)
+        except BaseException:
+            await self._close(kv)
+            raise
+        cleanup.push_async_callback(self._leave)
+        cleanup.push_async_callback(stop, spawn(self._stay_joined(kv, executor, retrier)))
+
+    async def _close(self, kv: Client) -> None:
+        cleanup, self._cleanup = self._cleanup, None
+        if cleanup is not None:
+            await cleanup.aclose()
+
+    async def _join(self, kv: Client, executor: Executor, retrier: Retrier) -> None:
+        membership = Membership(kv, self._settings, executor, retrier)
+        await membership.join()
+        self._membership = membership
+        log.info("worker %s is ready and serves %s", membership.id, ", ".join(self._settings.catalog))
+
+    async def _stay_joined(self, kv: Client, executor: Executor, retrier: Retrier) -> None:
+        while membership := self._membership:
+            await membership.wait_lost()
+            log.warning("worker %s lost its lease: abandoning its runs and joining again", membership.id)
+            self._settings.metrics.leases_lost.inc()
+            self._membership = None
+            await membership.leave(release=False)
+            await retrier.until_done("register the worker", lambda: self._join(kv, executor, retrier))
+
+    async def _leave(self) -> None:
+        membership, self._membership = self._membership, None
+        if membership is not None:
+            try:
+                await membership.drain(self._shutdown_timeout)
+            finally:
+                await membership.leave(release=True)
+
+
+def _catalog(workflows: Iterable[Workflow[..., Any]]) -> Catalog:
+    catalog: dict[str, dict[int, Workflow[..., Any]]] = {}
+    if isinstance(workflows, str) or not isinstance(workflows, Iterable):
+        raise TypeError("workflows must be a list of @workflow functions")
+    for workflow in workflows:
+        if not isinstance(workflow, Workflow):
+            raise TypeError(f"{workflow!r} is not a workflow: decorate it with @workflow")
+        if catalog.setdefault(workflow.name, {}).setdefault(workflow.version, workflow) is not workflow:
+            raise ValueError(f"two workflows have the name {workflow.name!r} and version {workflow.version}")
+    if not catalog:
+        raise ValueError("a worker needs at least one workflow")
+    return catalog

@@ -1,0 +1,137 @@
+"""Claims due runs and executes them.
+
+Invariant: a claim is in `_claims` from before it is sent until its execution ends. Recovery releases any other run that
+           this worker holds, which is how a claim with an unknown outcome is resolved.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import zlib
+from collections.abc import Mapping
+from concurrent.futures import Executor
+from typing import Any
+
+from kvstore.workflows.definitions import Workflow
+from kvstore.workflows.execution import Execution
+
+from kvstore.base.runs import transitions
+from kvstore.base.runs.errors import UnreadableRecord
+from kvstore.base.runs.keys import RunKeys, end_of
+from kvstore.base.runs.records import Failure, Run
+from kvstore.client import Client, Invalid, Item, KVError, Page, Scan, TooLarge
+from kvstore.workflows.dispatch_head import Due
+from kvstore.workflows.metrics import WorkerMetrics
+from kvstore.workflows.worker_recovery import Recovery
+from kvstore.workflows.worker_tasks import RETRY_SECONDS_MAX, Retrier, log, now_ms
+
+CLAIM_BYTES_MAX = 16 * 1024  # shards retain the results of transactions, so a larger run is read separately
+
+Catalog = Mapping[str, Mapping[int, Workflow[..., Any]]]  # by name and version
+
+
+class Runner:
+    def __init__(
+        self, kv: Client, worker: str, catalog: Catalog, executor: Executor, retrier: Retrier, metrics: WorkerMetrics
+    ) -> None:
+        self.recovery = Recovery(kv, worker, self._executing, retrier, metrics)
+        self._kv = kv
+        self._worker = worker
+        self._catalog = catalog
+        self._executor = executor
+        self._metrics = metrics
+        self._claims: dict[str, list[_Claim]] = {}  # a run can be due again before its last execution has returned
+        self._uncertain: set[int] = set()  # buckets with a claim that timed out, and may still take effect
+        self._draining = False
+
+    def held(self, run_id: str, version: int) -> None:
+        """This worker's held key was written: by the claim, and after that for each message."""
+        if version > 1:
+            for claim in self._claims.get(run_id, ()):
+                claim.notify()
+        elif _bucket(run_id) in self._uncertain:
+            self.recovery.request(RunKeys(run_id).partition)
+
+    def notify_all(self, partition: int) -> None:
+        for run_id, claims in self._claims.items():
+            if RunKeys(run_id).partition == partition:
+                for claim in claims:
+                    claim.notify()
+
+    def drain(self) -> None:
+        self._draining = True
+        for claims in self._claims.values():
+            for claim in claims:
+                if claim.execution is not None:
+                    claim.execution.drain()
+
+    async def handle(self, due: Due) -> None:
+        stored, keys = transitions.Stored.of(due.value), RunKeys(due.run_id)
+        old = stored.run
+        if old.id != due.run_id or keys.due(old.name, old.version, due.time) != due.key:
+            raise UnreadableRecord("its due key holds the record of another run")
+        run, plan = transitions.claim(stored, self._worker, now_ms(self._kv), max(self._catalog[old.name]))
+        claim = _Claim(run)
+        self._claims.setdefault(run.id, []).append(claim)
+        try:
+            read = Scan(0, keys.prefix, end_of(keys.prefix), bytes_max=CLAIM_BYTES_MAX)
+            done = await self._kv.txn(plan.conditions, [*plan.then, read])
+            if _bucket(run.id) in self._uncertain:
+                self.recovery.request(keys.partition)
+            if done.failed is not None:
+                self._metrics.conflicts.inc()
+            elif not self._draining:
+                self._metrics.claim_delay.observe(max(0, self._kv.time() - due.time / 1000))
+                page = done.results[-1]
+                await self._execute(claim, page.items if isinstance(page, Page) and page.cursor is None else None)
+        except KVError as error:
+            if error.outcome == "unknown":
+                self._uncertain.add(_bucket(run.id))
+            self.recovery.request(keys.partition)
+            raise
+        finally:
+            self._claims[run.id].remove(claim)
+            if not self._claims[run.id]:
+                del self._claims[run.id]
+
+    async def _execute(self, claim: _Claim, items: list[Item] | None) -> None:
+        run, metrics, outcome = claim.run, self._metrics, "lost"
+        metrics.running.inc()
+        try:
+            claim.execution = Execution(
+                self._kv, self._catalog[run.name], run, items, executor=self._executor, on_step=metrics.record_step
+            )
+            if claim.notified:
+                claim.execution.notify()
+            outcome = await claim.execution.run()
+        except Exception as error:
+            if isinstance(error, KVError) and not isinstance(error, Invalid | TooLarge):
+                await asyncio.sleep(RETRY_SECONDS_MAX)  # the next owner would probably be refused too
+                raise
+            log.exception("cannot execute run %r", run.id)
+            if (await self._kv.txn(*transitions.pause(run, now_ms(self._kv), Failure.of(error)))).failed is None:
+                outcome = "paused"
+        finally:
+            metrics.running.dec()
+            metrics.executions.labels(run.name, outcome).inc()
+
+    def _executing(self, run: Run) -> bool:
+        claims = self._claims.get(run.id, ())
+        return any((claim.run.nonce, claim.run.claims) == (run.nonce, run.claims) for claim in claims)
+
+
+def _bucket(run_id: str) -> int:
+    """Bounds a set of runs. A false match only costs a sweep."""
+    return zlib.crc32(run_id.encode()) & 0xFFFF
+
+
+class _Claim:
+    def __init__(self, run: Run) -> None:
+        self.run = run
+        self.execution: Execution | None = None
+        self.notified = False  # a message's event can overtake the response to the claim
+
+    def notify(self) -> None:
+        self.notified = True
+        if self.execution is not None:
+            self.execution.notify()
