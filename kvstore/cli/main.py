@@ -13,7 +13,7 @@ from kvstore import __version__
 from kvstore.cli.guard import GuardedGroup
 from kvstore.cli.target import target_options
 
-KVSTORE = {"serve": "serve:serve", "dev": "dev:dev"}
+KVSTORE = {"serve": "serve:serve", "dev": "dev:dev", "worker": "worker:worker"}
 KVCTL = {
     "put": "data:put",
     "get": "data:get",

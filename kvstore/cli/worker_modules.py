@@ -1,0 +1,52 @@
+"""Imports the modules named on the command line of `kvstore worker`, and finds their workflows."""
+
+from __future__ import annotations
+
+import importlib
+import sys
+import traceback
+from pathlib import Path
+from typing import Any
+
+import click
+
+from kvstore.workflows.definitions import Workflow
+
+
+def load_workflows(argument: str) -> list[Workflow[..., Any]]:
+    """The workflows that a module defines or imports by name. Raises ClickException."""
+    path = Path(argument).absolute() if argument.endswith(".py") or Path(argument).name != argument else None
+    root, name = _locate(path) if path else (Path.cwd(), argument)
+    if not all(name.split(".")):
+        raise click.UsageError(f"{argument!r} is neither a module name nor a Python file")
+    sys.path[:0] = dict.fromkeys([str(root), str(Path.cwd())])
+    try:
+        module = importlib.import_module(name)
+    except (Exception, SystemExit) as error:
+        if isinstance(error, ModuleNotFoundError) and f"{name}.".startswith(f"{error.name}."):
+            raise click.UsageError(f"no module named {name!r} in {root} or on the Python path") from None
+        raise click.ClickException(f"cannot import {argument!r}:\n{_user_traceback(error)}") from None
+    origin = getattr(module, "__file__", None)
+    if path and (origin is None or not path.samefile(origin)):
+        raise click.UsageError(f"the module name {name!r} is already in use: rename {argument!r}")
+    workflows = [value for value in vars(module).values() if isinstance(value, Workflow)]
+    if not workflows:
+        raise click.UsageError(f"{origin or name} has no @workflow function")
+    return workflows
+
+
+def _locate(path: Path) -> tuple[Path, str]:
+    """The import root and module name. A file in a package keeps its full name, so that relative imports work."""
+    if path.suffix != ".py" or not path.is_file():
+        raise click.UsageError(f"{path} does not exist or is not a Python file")
+    root, parts = path.parent.resolve(), [] if path.stem == "__init__" else [path.stem]
+    while (root / "__init__.py").is_file() and root != root.parent:
+        root, parts = root.parent, [root.name, *parts]
+    return root, ".".join(parts)
+
+
+def _user_traceback(error: BaseException) -> str:
+    trace = error.__traceback__
+    while trace and trace.tb_frame.f_globals.get("__name__", "").startswith((__name__, "importlib")):
+        trace = trace.tb_next
+    return "".join(traceback.format_exception(type(error), error, trace)).rstrip()
