@@ -20,6 +20,7 @@ from prometheus_client.metrics_core import Metric
 
 from kvstore.api.dashboard.warn_levels import WARN
 from kvstore.base.metrics import Metrics
+from kvstore.workflows.metrics import WorkerMetrics
 
 ROOT = Path(__file__).parent.parent.parent
 DEPLOY = ROOT / "deploy"
@@ -33,11 +34,14 @@ needs_promtool = pytest.mark.skipif(
 
 
 def families() -> list[Metric]:
-    """All that a node shows; of the labelled ones, one child each."""
+    """All that a node or worker shows; of the labelled ones, one child each."""
     metrics = Metrics(node="n1", process=True)
     metrics.count_stream("mutate", "OK")
     metrics.count_http(method="GET", route="/v1/kv", status=200, code="OK", seconds=0.01)
-    return list(metrics.registry.collect())
+    worker = WorkerMetrics()
+    worker.record_step("charge", "completed", 0.01)
+    worker.executions.labels("order", "completed").inc()
+    return [*metrics.registry.collect(), *worker.registry.collect()]
 
 
 def sample_names() -> set[str]:
@@ -172,8 +176,10 @@ def test_promtool_finds_nothing_in_a_scrape() -> None:
 PAGE_HEAD = """# Metrics
 
 Every node serves these metrics at `GET /metrics`. The number of series does not grow with keys, clients or shards.
+The `kvstore_worker_` metrics come from `kvstore worker --metrics-listen HOST:PORT` instead. Scrape workers in a job of
+their own, since the alert rules treat every target of the job `kvstore` as a node.
 `deploy/` has Grafana dashboards and [alert rules](operations.md#alerts).
-`pytest tests/deploy --rewrite` generates this page from `kvstore/base/metrics.py`.
+`pytest tests/deploy --rewrite` generates this page from `kvstore/base/metrics.py` and `kvstore/workflows/metrics.py`.
 
 | name | type | labels | meaning |
 |---|---|---|---|"""
@@ -191,7 +197,7 @@ def page() -> str:
 
 
 def family_labels(family: Metric) -> str:
-    own = getattr(family, "_labelnames", ())
+    own = getattr(family, "_labelnames", [name for one in family.samples[:1] for name in one.labels if name != "le"])
     return ", ".join(f"`{name}`" for name in own)
 
 
