@@ -1,0 +1,122 @@
+"""The servers and application processes of the benchmark.
+
+Invariant: servers listen on loopback only, and every process ends with its context.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import shutil
+import signal
+from asyncio.subprocess import PIPE, Process
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from kvstore.base.child_process import tie_to_parent
+from kvstore.testing.ports import free_port
+from kvstore.testing.process_cluster import until
+
+ROOT = Path(__file__).parents[2]
+RESPONSE_SECONDS_MAX = 90.0
+RESPONSE_BYTES_MAX = 1 << 26
+# Nothing else is inherited, so that the user's settings cannot enable telemetry or select another server.
+ENVIRONMENT = {"PATH": os.environ.get("PATH", os.defpath), "TEMPORAL_VERSION_CHECK_DISABLED": "1"}
+TEMPORAL_SETTINGS = (
+    "frontend.enableServerVersionCheck=false",
+    "system.enableEagerWorkflowStart=true",
+)
+
+
+@dataclass(frozen=True)
+class Child:
+    process: Process
+    log: Path
+
+    def failure(self) -> RuntimeError:
+        return RuntimeError(f"{self.log.stem} exited:\n{self.log.read_text(errors='replace')[-3000:]}")
+
+    async def logged(self, text: str) -> None:
+        async def found() -> bool:
+            if self.process.returncode is not None:
+                raise self.failure()
+            return text.encode() in self.log.read_bytes()
+
+        await until(found, seconds=RESPONSE_SECONDS_MAX)
+
+    async def receive(self) -> Any:
+        assert self.process.stdout is not None
+        if line := await asyncio.wait_for(self.process.stdout.readline(), RESPONSE_SECONDS_MAX):
+            return json.loads(line)
+        raise self.failure()
+
+    async def load(self, callers: int, seconds: float) -> list[float]:
+        """Call `load.run` in an application process."""
+        assert self.process.stdin is not None
+        self.process.stdin.write(json.dumps({"callers": callers, "seconds": seconds}).encode() + b"\n")
+        return list(await self.receive())
+
+
+@contextlib.asynccontextmanager
+async def spawn(log: Path, *command: str | Path, stop: int = signal.SIGKILL, **options: Any) -> AsyncIterator[Child]:
+    with log.open("ab") as output:
+        options = {"stdin": PIPE, "stdout": output, "stderr": output, "cwd": log.parent, **options}
+        process = await asyncio.create_subprocess_exec(*command, env=ENVIRONMENT, preexec_fn=tie_to_parent(), **options)
+    try:
+        yield Child(process, log)
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            process.send_signal(stop)
+        await asyncio.wait_for(process.wait(), RESPONSE_SECONDS_MAX)
+
+
+@contextlib.asynccontextmanager
+async def application(system: str, python: str | Path, address: str, folder: Path) -> AsyncIterator[tuple[Child, str]]:
+    """Yield a ready application process and the version of its SDK."""
+    module = f"app_{system.lower()}"
+    command = (python, "-m", f"{__package__}.{module}", address)
+    async with spawn(folder / f"{module}.log", *command, cwd=ROOT, stdout=PIPE, limit=RESPONSE_BYTES_MAX) as child:
+        yield child, await child.receive()
+
+
+@contextlib.asynccontextmanager
+async def temporal(program: Path, folder: Path) -> AsyncIterator[str]:
+    """Yield the address of a development server on a SQLite file. In its favor, commits do not wait for fsync."""
+    port = free_port()
+    flags = [
+        *("--headless", "--ip=127.0.0.1", f"--port={port}", "--disable-config-file", "--db-filename=temporal.db"),
+        *("--sqlite-pragma=journal_mode=WAL", "--sqlite-pragma=synchronous=NORMAL"),
+        *(f"--dynamic-config-value={setting}" for setting in TEMPORAL_SETTINGS),
+    ]
+    async with spawn(folder / "temporal.log", program, "server", "start-dev", *flags) as server:
+        await server.logged("Server: ")
+        yield f"127.0.0.1:{port}"
+
+
+@contextlib.asynccontextmanager
+async def postgres(programs: Path, folder: Path) -> AsyncIterator[str]:
+    """Yield the URL of a new PostgreSQL instance with the default durability."""
+    data, log, port = folder / "postgres", folder / "postgres.log", free_port()
+    account = _make_data_directory(data)
+    async with spawn(log, programs / "initdb", "--no-sync", "-Atrust", "-Ubench", "-EUTF8", data, **account) as initdb:
+        if await asyncio.wait_for(initdb.process.wait(), RESPONSE_SECONDS_MAX):
+            raise initdb.failure()
+    flags = ["--listen_addresses=127.0.0.1", f"--port={port}", "--unix_socket_directories="]
+    flags += ["--shared_buffers=256MB", "--max_connections=400"]
+    async with spawn(log, programs / "postgres", "-D", data, *flags, stop=signal.SIGQUIT, **account) as server:
+        await server.logged("ready to accept connections")
+        yield f"postgresql://bench@127.0.0.1:{port}/bench"
+
+
+def _make_data_directory(data: Path) -> dict[str, Any]:
+    """Return the subprocess options that select its owner: PostgreSQL does not run as root."""
+    data.mkdir()
+    if os.geteuid() != 0:
+        return {}
+    data.parent.chmod(0o711)
+    shutil.chown(data, "postgres", "postgres")
+    return {"user": "postgres", "group": "postgres", "extra_groups": []}
