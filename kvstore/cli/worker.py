@@ -26,7 +26,7 @@ from kvstore.client import Client
 from kvstore.workflows.errors import PayloadError
 from kvstore.workflows.worker import CONCURRENCY, CONCURRENCY_MAX, LEASE_SECONDS, SHUTDOWN_SECONDS, Worker
 
-EXIT_SECONDS = 3.0
+EXIT_SECONDS = 1.0
 
 log = logging.getLogger("kvstore.workflows.worker")
 

@@ -73,6 +73,8 @@ class Worker(Resource[C]):
     async def _open(self, kv: Client) -> None:
         if self._cleanup is not None:
             raise RuntimeError("this Worker is already running")
+        if kv.read_mode != "linearizable":
+            raise ValueError("a worker needs a client with linearizable reads: stale ones could miss runs")
         self._cleanup = cleanup = AsyncExitStack()
         executor = ThreadPoolExecutor(max(THREADS_MIN, self._settings.concurrency), "kvstore-step")
         cleanup.callback(executor.shutdown, wait=False, cancel_futures=True)
