@@ -72,7 +72,7 @@ class Replay(Scheduler):
         self.outcome: Outcome | None = None
         self._run = run
         self._entries = entries
-        self._unreached = {position: entry for position, entry in entries.items() if entry.kind != "patch"}
+        self._unreached = {e.position: e for e in entries.values() if e.kind not in ("patch", "compensation")}
         self._patches = {e.name: e.value == payload.encode(True) for e in entries.values() if e.kind == "patch"}
         self._branches: dict[asyncio.Task[Any] | None, _Branch] = {None: _Branch("0.")}
         self._origins: list[tuple[BaseException, Failure]] = []
@@ -86,7 +86,7 @@ class Replay(Scheduler):
             self._main = self.create_task(self._supervise(body))
             self._branches[self._main] = _Branch("")
             self.run_ready()
-        for entry in sorted((one for one in self._entries.values() if one.order), key=lambda one: one.order):
+        for entry in sorted((one for one in self._unreached.values() if one.order), key=lambda one: one.order):
             self.deliver(entry)
         if self._unreached:
             raise self._missing(next(iter(self._unreached.values())))
@@ -127,7 +127,11 @@ class Replay(Scheduler):
                 found = f"the journal has {label(entry.kind, entry.name)} at position {position}"
                 self.refuse(f"{found}, but the code calls {label(kind, name)}. {ADVICE}", NonDeterminism)
             if not entry.order:
-                del self._unreached[position]
+                self._unreached.pop(position, None)
+            elif kind == "compensation":
+                # Compensations run alone, so they need no order. This lets `retry` repeat only those that failed.
+                future.set_result(entry)
+                return future
         self._calls += 1
         self._check_length()
         call = self.pending[position] = Call(position, kind, name, request, future)
@@ -249,6 +253,6 @@ def running(what: str, advice: str = "") -> Replay:
         loop = asyncio.get_running_loop()
     except RuntimeError:
         loop = None
-    if not isinstance(loop, Replay):
-        raise RuntimeError(f"{what} can be called only from workflow code that a worker runs{advice}")
-    return loop
+    if isinstance(loop, Replay):
+        return loop
+    raise RuntimeError(f"{what} can be called only from workflow code that a worker runs{advice}")
