@@ -4,29 +4,25 @@ from __future__ import annotations
 
 import asyncio
 import builtins
+import math
 from collections.abc import Coroutine, Sequence
 from contextlib import suppress
-from typing import Any, Protocol, overload
+from typing import Any, overload
 
 from kvstore.base.runs import control, queries, store
 from kvstore.base.runs.keys import RunKeys
 from kvstore.base.runs.limits import LIST_RUNS_MAX, SIGNAL_BYTES_MAX
-from kvstore.base.runs.records import FINISHED, Run, Status, decode
+from kvstore.base.runs.records import Run, Status, decode
 from kvstore.base.runs.transitions import create, new_run
 from kvstore.base.runs.views import RunDetail, RunInfo, RunPage
-from kvstore.client import Client, Compacted, Invalid, KVError, Put, SyncTransaction, Transaction
+from kvstore.client import Client, Compacted, Invalid, InvalidResumeToken, KVError, Put, SyncTransaction, Transaction
 from kvstore.recipes.arguments import checked_timeout
 from kvstore.recipes.bridge import C, Recipe, bridged
 from kvstore.workflows import payload
+from kvstore.workflows.definitions import Workflow
 from kvstore.workflows.errors import RunCancelled, RunFailed, RunPaused
 
 _STOPPED = {"failed": RunFailed, "cancelled": RunCancelled, "paused": RunPaused}
-
-
-class Workflow(Protocol):
-    name: str
-    version: int
-    signature: payload.Signature
 
 
 class Workflows(Recipe[C]):
@@ -34,10 +30,12 @@ class Workflows(Recipe[C]):
 
     def __init__(self, kv: C) -> None:
         super().__init__(kv)
-        self._started: dict[tuple[str, int | None], Workflow] = {}  # for the types of results
+        if kv.read_mode != "linearizable":
+            raise ValueError('workflows need a client with read_mode="linearizable"')
+        self._started: dict[tuple[str, int | None], Workflow[..., Any]] = {}  # for the types of results
 
     @bridged
-    async def start(self, kv: Client, workflow: Workflow | str, *args: Any, id: str | None = None) -> str:
+    async def start(self, kv: Client, workflow: Workflow[..., Any] | str, *args: Any, id: str | None = None) -> str:
         """Start a run and return its id, which is random by default.
 
         If the id exists, nothing changes; if it belongs to another workflow, this raises RunConflict. After an unknown
@@ -55,12 +53,14 @@ class Workflows(Recipe[C]):
 
     @overload
     def start_in(
-        self, txn: Transaction, workflow: Workflow | str, *args: Any, id: str | None = None
+        self, txn: Transaction, workflow: Workflow[..., Any] | str, *args: Any, id: str | None = None
     ) -> Coroutine[Any, Any, str]: ...
     @overload
-    def start_in(self, txn: SyncTransaction, workflow: Workflow | str, *args: Any, id: str | None = None) -> str: ...
     def start_in(
-        self, txn: Transaction | SyncTransaction, workflow: Workflow | str, *args: Any, id: str | None = None
+        self, txn: SyncTransaction, workflow: Workflow[..., Any] | str, *args: Any, id: str | None = None
+    ) -> str: ...
+    def start_in(
+        self, txn: Transaction | SyncTransaction, workflow: Workflow[..., Any] | str, *args: Any, id: str | None = None
     ) -> Coroutine[Any, Any, str] | str:
         """As `start`, but the run starts only if the transaction commits."""
         if not isinstance(txn, Transaction | SyncTransaction):
@@ -89,11 +89,9 @@ class Workflows(Recipe[C]):
 
         The result is decoded as `type`. The default is the workflow's return type, if this object has started it.
         """
-        run = await wait(kv, id, checked_timeout(timeout))
+        run, found = await wait(kv, id, checked_timeout(timeout))
         if run.status != "completed":
             raise _STOPPED[run.status](id, run.error)
-        if (found := await kv.get(RunKeys(id).result)) is None:
-            raise store.not_found(id)
         if type is None and (workflow := self._started.get((run.name, run.version))):
             return workflow.signature.decode_result(found)
         return payload.decode(found, Any if type is None else type, f"the result of run {id!r}")
@@ -146,12 +144,14 @@ class Workflows(Recipe[C]):
         return await control.cancel(kv, id, now=self._now())
 
     @bridged
-    async def retry(self, kv: Client, id: str) -> None:
+    async def retry(self, kv: Client, id: str, *, force: bool = False) -> None:
         """Continue a failed or paused run, without repeating its completed steps.
 
         Once compensation has begun, this repeats only the compensations that failed, or raises RunConflict if none did.
+        It also raises RunConflict if steps ran in response to the failure, or if a child was rolled back or deleted.
+        `force=True` discards those results instead, so that those steps and children may run again.
         """
-        await control.retry(kv, id, now=self._now())
+        await control.retry(kv, id, now=self._now(), force=force)
 
     @bridged
     async def delete(self, kv: Client, id: str, *, force: bool = False) -> bool:
@@ -161,10 +161,12 @@ class Workflows(Recipe[C]):
         """
         return await control.delete(kv, id, now=self._now(), force=force)
 
-    def _prepare(self, workflow: Workflow | str, args: Sequence[Any], run_id: str | None) -> tuple[Run, bytes]:
+    def _prepare(
+        self, workflow: Workflow[..., Any] | str, args: Sequence[Any], run_id: str | None
+    ) -> tuple[Run, bytes]:
         if isinstance(workflow, str):
             name, version, arguments = workflow, None, payload.encode(args, f"the input of {workflow}")
-        elif hasattr(workflow, "version"):
+        elif isinstance(workflow, Workflow):
             name, version, arguments = workflow.name, workflow.version, workflow.signature.encode_arguments(args)
             self._started[name, version] = workflow
         else:
@@ -195,30 +197,43 @@ async def collect(
             return RunPage(runs, cursor)
 
 
-async def wait(kv: Client, run_id: str, timeout: float | None) -> Run:
-    """Wait until the run is finished or paused, through any outage. A timeout of 0 checks once."""
+async def wait(kv: Client, run_id: str, timeout: float | None) -> tuple[Run, bytes]:
+    """Wait, through any outage, until the run is finished or paused. Return it with its result, if it has one."""
     if timeout == 0:
-        if _stopped(run := (await store.require(kv, run_id)).run):
-            return run
+        if outcome := await _read_outcome(kv, run_id, None):
+            return outcome
     else:
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout):
-                return await _follow(kv, run_id)
+                while True:
+                    with suppress(Compacted, InvalidResumeToken):
+                        return await _read_outcome(kv, run_id, math.inf) or await _watch_outcome(kv, run_id)
     raise TimeoutError(f"run {run_id!r} did not finish within {timeout:g} s")
 
 
-async def _follow(kv: Client, run_id: str) -> Run:
-    run = (await store.require(kv, run_id)).run
-    while not _stopped(run):
-        with suppress(Compacted):
-            async with kv.watch(RunKeys(run_id).record) as events:
-                run = (await store.require(kv, run_id)).run  # it may have changed before the watch began
-                while not _stopped(run):
-                    event = await anext(events)
-                    if event.value is None or (run := decode(Run, event.value)).deleting:
-                        raise store.not_found(run_id)
+async def _read_outcome(kv: Client, run_id: str, timeout: float | None) -> tuple[Run, bytes] | None:
+    keys = RunKeys(run_id)
+    page = await kv.scan_page(start=keys.record, end=keys.result + b"\0", timeout=timeout)
+    values = {item.key: item.value for item in page.items}
+    run = _record(run_id, values.get(keys.record))
+    return (run, values.get(keys.result, b"")) if run.status in (*_STOPPED, "completed") else None
+
+
+async def _watch_outcome(kv: Client, run_id: str) -> tuple[Run, bytes]:
+    """The result comes from the watch too, because a short retention may delete it before another read."""
+    keys, run = RunKeys(run_id), None
+    async with kv.watch(start=keys.record, end=keys.result + b"\0", timeout=math.inf) as events:
+        if outcome := await _read_outcome(kv, run_id, math.inf):  # it may have ended before the watch began
+            return outcome
+        while True:
+            event = await anext(events)  # the changes of one revision arrive in key order, so the record is first
+            if event.key == keys.record and (run := _record(run_id, event.value)).status in _STOPPED:
+                return run, b""
+            if event.key == keys.result and event.value and run:
+                return run, event.value
+
+
+def _record(run_id: str, data: bytes | None) -> Run:
+    if data is None or (run := decode(Run, data)).deleting:
+        raise store.not_found(run_id)
     return run
-
-
-def _stopped(run: Run) -> bool:
-    return run.status in FINISHED or run.status == "paused"

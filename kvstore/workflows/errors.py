@@ -6,7 +6,6 @@ from kvstore.base.runs.errors import RunConflict, RunNotFound, UnreadableRecord
 from kvstore.base.runs.records import Failure
 
 __all__ = [
-    "Cancelled",
     "NonDeterminism",
     "PayloadError",
     "PayloadTooLarge",
@@ -16,7 +15,6 @@ __all__ = [
     "RunFailed",
     "RunNotFound",
     "RunPaused",
-    "StepFailed",
     "UnreadableRecord",
     "WorkflowError",
 ]
@@ -36,23 +34,6 @@ class PayloadTooLarge(PayloadError, ValueError):
 
 class NonDeterminism(WorkflowError):
     """The workflow's code no longer matches the run's journal."""
-
-
-class Cancelled(BaseException):
-    """Raised inside a workflow whose run was cancelled. `except Exception` does not catch it."""
-
-
-class StepFailed(WorkflowError):
-    """A step has no attempts left. `error` describes its last exception."""
-
-    def __init__(self, step: str, error: Failure, attempts: int = 1) -> None:
-        super().__init__(step, error, attempts)
-        self.step = step
-        self.error = error
-        self.attempts = attempts
-
-    def __str__(self) -> str:
-        return f"step {self.step!r} failed on attempt {self.attempts}: {self.error.type}: {self.error.message}"
 
 
 class RunError(WorkflowError):
