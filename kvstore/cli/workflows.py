@@ -137,14 +137,15 @@ async def cancel(target: Target, run_id: str) -> None:
 
 @workflows.command()
 @id_argument
+@click.option("--force", is_flag=True, help="Discard the results of cleanup steps, and replace rolled-back children.")
 @kvctl_command
-async def retry(target: Target, run_id: str) -> None:
+async def retry(target: Target, run_id: str, force: bool) -> None:
     """Continue a failed or paused run, without repeating completed steps.
 
-    Exits with 4 if the run has another status, or if its compensations have rolled it back.
+    Exits with 4 if the run has another status, or if compensations or cleanup steps ran after its failure.
     """
     async with _connect(target) as (client, runs):
-        await runs.retry(run_id)
+        await runs.retry(run_id, force=force)
         _print(target, {"id": run_id, "retried": True}, "retrying")
         await _warn_without_worker(target, client, run_id)
 
@@ -180,7 +181,9 @@ async def _connect(target: Target) -> AsyncIterator[tuple[Client, Workflows[Clie
         raise CommandFailed("TOO_LARGE" if isinstance(error, PayloadTooLarge) else "INVALID", str(error)) from None
     except KVError as error:
         failed = failure.from_error(error)
-        failed.hint = hints.get(type(error), failed.hint) if error.definite else hints[RunConflict]
+        failed.hint = next((hint for kind, hint in hints.items() if isinstance(error, kind)), failed.hint)
+        if not error.definite:
+            failed.hint = hints[RunConflict]
         raise failed from None
 
 

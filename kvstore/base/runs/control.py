@@ -73,7 +73,7 @@ async def cancel(store: Store, run_id: str, *, now: int) -> bool:
         if run.status in FINISHED:
             return False
         if run.claims:
-            plan = deliver(stored, Message("cancel", now))
+            plan = deliver(stored, Message("cancel", now, name=run.status))
         else:  # nothing has executed, so nothing needs a worker to undo it
             cancelled = with_status(run, "cancelled", now, expires_at=now + UNSTARTED_RETENTION_MS)
             plan = Plan([stored.unchanged()], move(run, cancelled)) | await _cancel_in_parent(store, run, now)
@@ -82,10 +82,16 @@ async def cancel(store: Store, run_id: str, *, now: int) -> bool:
     return True
 
 
-async def retry(store: Store, run_id: str, *, now: int) -> None:
+async def retry(store: Store, run_id: str, *, now: int, force: bool = False) -> None:
     """Continue a failed or paused run. Raises RunConflict for any other, and for one that was rolled back."""
     for _ in _attempts(run_id):
-        if await _commit(store, await plan_retry(store, await require(store, run_id), now)):
+        stored = await require(store, run_id)
+        if stored.run.status not in ("failed", "paused"):
+            raise RunConflict(f"run {run_id!r} is {stored.run.status}: only a failed or paused run can be retried")
+        for plan in await plan_retry(store, stored, now, force=force):
+            if not await _commit(store, plan):
+                break
+        else:
             return
 
 

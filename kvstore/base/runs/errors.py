@@ -11,5 +11,9 @@ class RunConflict(Conflict):
     """The run's workflow or status does not allow the operation."""
 
 
+class RolledBack(RunConflict):
+    """The run cannot be retried, because its compensations have completed."""
+
+
 class UnreadableRecord(Invalid):
     """A stored value is damaged, was not written by this library, or has a newer format."""

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import base64
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from typing import Any
 
 from msgspec.structs import asdict
 
@@ -25,7 +26,7 @@ ROUND_KEYS = 64  # per partition
 _PREFIX_BYTES = len(layout.started_prefix(0))
 
 
-async def describe(store: Store, run_id: str) -> RunDetail:
+async def describe(store: Store, run_id: str, *, decode: Callable[[bytes | None], Any] = value_of) -> RunDetail:
     """Raises RunNotFound. The timeline of an unfinished run may be newer than its status."""
     run, keys = (await require(store, run_id)).run, RunKeys(run_id)
     arguments, result, (journal, whole_journal), (inbox, whole_inbox) = await asyncio.gather(
@@ -37,16 +38,16 @@ async def describe(store: Store, run_id: str) -> RunDetail:
     consumed = {entry.ref for entry in journal if entry.kind == "signal"}
     return RunDetail(
         **asdict(info_of(run)),
-        input=value_of(arguments.value) if arguments else None,
-        result=value_of(result.value) if result and run.status == "completed" else None,
+        input=decode(arguments.value) if arguments else None,
+        result=decode(result.value) if result and run.status == "completed" else None,
         cancel_requested=any(message.kind == "cancel" for message in inbox),
-        timeline=_timeline(journal),
+        timeline=_timeline(journal, decode),
         signals=[
             SignalInfo(
                 id=one.id,
                 name=one.name,
                 sent_at=one.sent_at / 1000,
-                value=value_of(one.value),
+                value=decode(one.value),
                 consumed=one.id in consumed,
             )
             for one in inbox
@@ -69,7 +70,7 @@ async def _read(store: Store, prefix: bytes, kind: type[R]) -> tuple[list[R], bo
     return records, size <= DESCRIBE_BYTES_MAX and len(records) == len(items)
 
 
-def _timeline(journal: Iterable[Entry]) -> list[TimelineEntry]:
+def _timeline(journal: Iterable[Entry], decode: Callable[[bytes | None], Any]) -> list[TimelineEntry]:
     return [
         TimelineEntry(
             position=entry.position,
@@ -80,11 +81,12 @@ def _timeline(journal: Iterable[Entry]) -> list[TimelineEntry]:
             finished_at=seconds(entry.finished_at),
             due_at=seconds(entry.due_at),
             attempts=entry.attempts,
-            result=value_of(entry.value),
+            result=decode(entry.value) if entry.status == "completed" else None,
             error=entry.error,
             child=entry.ref if entry.kind == "child" else None,
         )
         for entry in sorted(journal, key=lambda entry: entry.started_at)
+        if entry.kind != "unwind"
     ]
 
 

@@ -74,17 +74,17 @@ class Entry(Record, frozen=True):
     """One durable operation in a run's journal."""
 
     position: str  # identifies the operation across replays
-    kind: str  # step, compensation, sleep, signal, child, now, patch, cancel or timeout
+    kind: str  # step, compensation, sleep, signal, child, now, patch, cancel, timeout or unwind
     name: str
     status: Literal["waiting", "completed", "failed", "cancelled"]
     started_at: Time
     finished_at: Time | None = None
-    order: int = 0  # in which the workflow saw outcomes
+    order: int = 0  # in which the workflow saw outcomes; 0 = not seen
     attempts: int = 0
     due_at: Time | None = None  # the end of a sleep, backoff or wait
     value: bytes | None = None  # a payload
     error: Failure | None = None  # of the last failed attempt
-    call: str = ""  # identifies the call, if the position does not
+    after: int = 0  # the order of the last outcome that the workflow had seen when it made the call
     ref: str = ""  # the id of the child run, or of the consumed signal
 
 
@@ -94,7 +94,7 @@ class Message(Record, frozen=True):
     kind: Literal["signal", "cancel", "child"]
     sent_at: Time
     id: str = ""  # a signal's id, or a child's position
-    name: str = ""  # a signal's name, or a child's final status
+    name: str = ""  # a signal's name, a child's final status, or the run's status when it was asked to cancel
     value: bytes | None = None  # a payload
     error: Failure | None = None
 

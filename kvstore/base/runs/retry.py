@@ -1,28 +1,148 @@
-"""Decides how a failed or paused run continues."""
+"""Plans the retry of a run, by rewinding its journal to just before the failure.
+
+Invariant: unless forced, a retry discards no completed step. Steps that completed because of the failure, such as those
+           of an `except` block, may have undone earlier work, so the retry is refused instead.
+Invariant: the entry that failed the run changes last, together with the record. An interrupted retry can be repeated.
+"""
 
 from __future__ import annotations
 
-from kvstore.base.operations import Delete
-from kvstore.base.runs.errors import RunConflict
+import math
+
+from msgspec.structs import replace
+
+from kvstore.base.errors import TooLarge
+from kvstore.base.limits import MIB
+from kvstore.base.operations import Delete, Put
+from kvstore.base.runs.errors import RolledBack, RunConflict
 from kvstore.base.runs.keys import RunKeys
-from kvstore.base.runs.records import Entry, decode
-from kvstore.base.runs.store import Store, scan
+from kvstore.base.runs.records import FINISHED, Entry, Run, decode, encode
+from kvstore.base.runs.store import Store, find, scan
 from kvstore.base.runs.transitions import Plan, Stored, move, with_status
 
+DEPTH_MAX = 100
+BATCH_OPERATIONS = 500
+_INTERRUPTIONS = ("cancel", "timeout", "unwind")
 
-async def plan_retry(store: Store, stored: Stored, now: int) -> Plan:
+
+async def plan_retry(store: Store, stored: Stored, now: int, *, force: bool, depth: int = 0) -> list[Plan]:
+    """The transactions to commit, in order. Raises RunConflict."""
     run, keys = stored.run, RunKeys(stored.run.id)
-    if run.status not in ("failed", "paused"):
-        raise RunConflict(f"run {run.id!r} is {run.status}: only a failed or paused run can be retried")
     pending = with_status(run, "pending", now, due_at=now, retries=run.retries + 1, retried_at=now, crashes=0)
-    plan = Plan([stored.unchanged()], move(run, pending))
+    last = Plan([], move(run, pending))
+    guard = Plan([stored.unchanged()], [])
     if run.status == "paused":
-        return plan
+        return [guard | last]
+    if run.status == "cancelled":  # a child that continues with its parent
+        last.then.append(Delete(0, keys.cancel))
     journal = [decode(Entry, item.value) async for item in scan(store, keys.journal)]
-    if undone := [entry for entry in journal if entry.kind == "compensation"]:
-        again = [entry for entry in undone if entry.status != "completed"]
-        if not again:
-            raise RunConflict(f"run {run.id!r} was rolled back by its compensations: start a new run instead")
-    else:
-        again = [entry for entry in journal if run.error and entry.position == run.error.position]
-    return plan | Plan([], [Delete(0, keys.entry(entry.position)) for entry in again])
+    journal.sort(key=lambda entry: entry.order or math.inf)
+    if compensations := [entry for entry in journal if entry.kind == "compensation"]:
+        return _batches(guard, _repeat_compensations(run, compensations), last)
+    again, consequences = _rewind(run, journal)
+    effects = [one for one in consequences if one.kind == "child" or (one.kind, one.status) == ("step", "completed")]
+    if effects and not force:
+        raise RunConflict(
+            f"run {run.id!r} ran {effects[0].kind} {effects[0].name!r} after its failure, which may have undone "
+            "earlier steps: start a new run, or force the retry, which discards such later results"
+        )
+    plans: list[Plan] = []
+    writes: list[Put | Delete] = []
+    for index, entry in enumerate(again + consequences):
+        writes.append(Delete(0, keys.entry(entry.position)))
+        if entry.kind == "child":
+            steps, continues = await _plan_child(store, run, entry, now, force, depth, wanted=index < len(again))
+            plans += [guard | step for step in steps]
+            if continues:
+                waiting = replace(entry, status="waiting", order=0, finished_at=None, error=None)
+                writes[-1] = Put(0, keys.entry(entry.position), encode(waiting))
+    return plans + _batches(guard, writes, last)
+
+
+def _rewind(run: Run, journal: list[Entry]) -> tuple[list[Entry], list[Entry]]:
+    """The calls to make again, starting with the failed one, and the calls that may have depended on the failure."""
+    origin = "cancel" if run.status == "cancelled" else run.error.position if run.error else ""
+    delivered = [entry for entry in journal if entry.order]
+    if first := next((entry for entry in delivered if entry.position in (origin, "unwind")), None):
+        cut, time = first.order, first.finished_at
+    else:  # the workflow's own code raised
+        cut, time = (delivered[-1].order + 1, delivered[-1].finished_at) if delivered else (1, 0)
+    handled = {entry.after for entry in journal}
+    kept: dict[int, str] = {}  # the tasks of later outcomes that remain, by order
+    again: list[Entry] = []
+    consequences: list[Entry] = []
+    for entry in journal:
+        if entry.kind == "patch" or 0 < entry.order < cut:
+            continue
+        task = kept.get(entry.after)
+        # A parallel branch that continued from its own outcome did not depend on the failure.
+        independent = entry.after < cut or (task and entry.position.startswith(task) and not origin.startswith(task))
+        if not independent:
+            consequences.append(entry)
+        elif entry is first or entry.kind in _INTERRUPTIONS:
+            again.append(entry)
+        elif not entry.order:
+            if (entry.finished_at or math.inf) >= (time or 0):  # otherwise the code had given it up before
+                again.append(entry)
+        elif entry.status == "completed" or entry.order in handled:
+            kept[entry.order] = entry.position[: entry.position.rfind(".") + 1]
+        else:
+            again.append(entry)
+    return again, consequences
+
+
+def _repeat_compensations(run: Run, compensations: list[Entry]) -> list[Put | Delete]:
+    keys = RunKeys(run.id)
+    writes: list[Put | Delete] = []
+    for entry in compensations:
+        if entry.status != "completed":
+            writes.append(Delete(0, keys.entry(entry.position)))
+        elif writes:  # without an order, its result is reused when the code reaches it
+            writes.append(Put(0, keys.entry(entry.position), encode(replace(entry, order=0))))
+    if not writes:
+        raise RolledBack(f"run {run.id!r} was rolled back by its compensations: start a new run instead")
+    return writes
+
+
+async def _plan_child(
+    store: Store, parent: Run, entry: Entry, now: int, force: bool, depth: int, *, wanted: bool
+) -> tuple[list[Plan], bool]:
+    """The transactions, and whether the child continues. If it does not, the parent's code starts a new one."""
+    forget = Plan([], [Delete(0, RunKeys(parent.id).child(entry.position))])
+    stored = await find(store, entry.ref)
+    if stored is None or stored.run.deleting or not stored.run.parent or stored.run.parent.nonce != parent.nonce:
+        if not force:
+            raise RunConflict(f"child run {entry.ref!r} no longer exists: force the retry to start a new child")
+        return [forget], False
+    child = stored.run
+    forget.conditions.append(stored.unchanged())
+    if child.status not in FINISHED:
+        if not wanted or await store.get_record(RunKeys(child.id).cancel):
+            raise RunConflict(f"child run {child.id!r} is still {child.status}: retry when it has ended")
+        return [forget], True
+    if wanted and child.status == "completed":
+        return [], True
+    if depth == DEPTH_MAX:
+        raise TooLarge(f"a retry covers {DEPTH_MAX} levels of children: retry run {child.id!r} first")
+    if wanted:
+        try:
+            return [forget, *await plan_retry(store, stored, now, force=force, depth=depth + 1)], True
+        except RolledBack:
+            if not force:
+                message = f"child run {child.id!r} was rolled back: force the retry to start a new child"
+                raise RunConflict(message) from None
+    # Detach the old child, so that it can never report in place of the new one.
+    return [forget | Plan([], move(child, replace(child, parent=None)))], False
+
+
+def _batches(guard: Plan, writes: list[Put | Delete], last: Plan) -> list[Plan]:
+    """Apply the writes in reverse order, in as few transactions as fit."""
+    plans, size = [Plan([], [])], 0
+    for write in reversed(writes):
+        if len(plans[-1].then) == BATCH_OPERATIONS or size > MIB:
+            plans.append(Plan([], []))
+            size = 0
+        plans[-1].then.append(write)
+        size += len(write.value) if isinstance(write, Put) else 0
+    plans[-1] |= last
+    return [guard | plan for plan in plans]
