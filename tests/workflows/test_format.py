@@ -44,9 +44,9 @@ GOLDEN = [
         b"\xa6parent\x83\xa2id\xa1b\xa5nonce\xa1o\xa8position\xa1q\xa8deleting\xc3",
     ),
     (
-        Entry("1", "step", "s", "completed", 1, 2, order=3, attempts=4, due_at=5, value=b"\xc0", ref="r"),
-        b"\x01\x8b\xa8position\xa11\xa4kind\xa4step\xa4name\xa1s\xa6status\xa9completed\xaastarted_at\x01"
-        b"\xabfinished_at\x02\xa5order\x03\xa8attempts\x04\xa6due_at\x05\xa5value\xc4\x01\xc0\xa3ref\xa1r",
+        Entry("1", "step", "s", "completed", 1, 2, order=3, attempts=4, due_at=5, value=b"\xc0", after=2, ref="r"),
+        b"\x01\x8c\xa8position\xa11\xa4kind\xa4step\xa4name\xa1s\xa6status\xa9completed\xaastarted_at\x01"
+        b"\xabfinished_at\x02\xa5order\x03\xa8attempts\x04\xa6due_at\x05\xa5value\xc4\x01\xc0\xa5after\x02\xa3ref\xa1r",
     ),
     (
         Message("signal", 1, "i", "go", b"\xc3"),

@@ -12,8 +12,7 @@ import math
 from msgspec.structs import replace
 
 from kvstore.base.errors import TooLarge
-from kvstore.base.limits import MIB
-from kvstore.base.operations import Delete, Put
+from kvstore.base.operations import Delete, Put, TxnOperation
 from kvstore.base.runs.errors import RolledBack, RunConflict
 from kvstore.base.runs.keys import RunKeys
 from kvstore.base.runs.records import FINISHED, Entry, Run, decode, encode
@@ -33,12 +32,14 @@ async def plan_retry(store: Store, stored: Stored, now: int, *, force: bool, dep
     guard = Plan([stored.unchanged()], [])
     if run.status == "paused":
         return [guard | last]
-    if run.status == "cancelled":  # a child that continues with its parent
+    if depth:  # the parent's failure may have cancelled this child
         last.then.append(Delete(0, keys.cancel))
     journal = [decode(Entry, item.value) async for item in scan(store, keys.journal)]
     journal.sort(key=lambda entry: entry.order or math.inf)
     if compensations := [entry for entry in journal if entry.kind == "compensation"]:
-        return _batches(guard, _repeat_compensations(run, compensations), last)
+        if not (failed := [entry for entry in compensations if entry.status != "completed"]):
+            raise RolledBack(f"run {run.id!r} was rolled back by its compensations: start a new run instead")
+        return _batches(guard, [Delete(0, keys.entry(entry.position)) for entry in failed], last)
     again, consequences = _rewind(run, journal)
     effects = [one for one in consequences if one.kind == "child" or (one.kind, one.status) == ("step", "completed")]
     if effects and not force:
@@ -47,7 +48,7 @@ async def plan_retry(store: Store, stored: Stored, now: int, *, force: bool, dep
             "earlier steps: start a new run, or force the retry, which discards such later results"
         )
     plans: list[Plan] = []
-    writes: list[Put | Delete] = []
+    writes: list[TxnOperation] = []
     for index, entry in enumerate(again + consequences):
         writes.append(Delete(0, keys.entry(entry.position)))
         if entry.kind == "child":
@@ -91,19 +92,6 @@ def _rewind(run: Run, journal: list[Entry]) -> tuple[list[Entry], list[Entry]]:
     return again, consequences
 
 
-def _repeat_compensations(run: Run, compensations: list[Entry]) -> list[Put | Delete]:
-    keys = RunKeys(run.id)
-    writes: list[Put | Delete] = []
-    for entry in compensations:
-        if entry.status != "completed":
-            writes.append(Delete(0, keys.entry(entry.position)))
-        elif writes:  # without an order, its result is reused when the code reaches it
-            writes.append(Put(0, keys.entry(entry.position), encode(replace(entry, order=0))))
-    if not writes:
-        raise RolledBack(f"run {run.id!r} was rolled back by its compensations: start a new run instead")
-    return writes
-
-
 async def _plan_child(
     store: Store, parent: Run, entry: Entry, now: int, force: bool, depth: int, *, wanted: bool
 ) -> tuple[list[Plan], bool]:
@@ -135,14 +123,8 @@ async def _plan_child(
     return [forget | Plan([], move(child, replace(child, parent=None)))], False
 
 
-def _batches(guard: Plan, writes: list[Put | Delete], last: Plan) -> list[Plan]:
+def _batches(guard: Plan, writes: list[TxnOperation], last: Plan) -> list[Plan]:
     """Apply the writes in reverse order, in as few transactions as fit."""
-    plans, size = [Plan([], [])], 0
-    for write in reversed(writes):
-        if len(plans[-1].then) == BATCH_OPERATIONS or size > MIB:
-            plans.append(Plan([], []))
-            size = 0
-        plans[-1].then.append(write)
-        size += len(write.value) if isinstance(write, Put) else 0
-    plans[-1] |= last
-    return [guard | plan for plan in plans]
+    plans = [Plan([], writes[at : at + BATCH_OPERATIONS]) for at in range(0, len(writes) or 1, BATCH_OPERATIONS)]
+    plans[0] |= last
+    return [guard | plan for plan in reversed(plans)]
