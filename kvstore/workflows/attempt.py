@@ -44,7 +44,9 @@ class Attempt:
         self._step = self._invocation.step
         last = journal.entries.get(call.position)
         started_at, number = (last.started_at, last.attempts + 1) if last else (journal.now(), 1)
-        self._entry = Entry(call.position, call.kind, call.name, "completed", started_at, attempts=number)
+        self._entry = Entry(
+            call.position, call.kind, call.name, "completed", started_at, attempts=number, after=call.after
+        )
         run = journal.run
         self._context = RunContext(run.id, run.name, digest(run, call.position, call.name), number)
 

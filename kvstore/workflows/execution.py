@@ -97,7 +97,7 @@ class Execution:
         if self._run.version not in (None, self._workflow.version):
             missing = f"version {self._run.version} of workflow {self._run.name!r}"
             raise CannotContinue(f"the worker does not have {missing}: deploy it, and then retry the run")
-        self._replay = Replay(self._run, self._journal.entries)
+        self._replay = Replay(self._run, self._journal.entries)  # type: ignore[abstract]  # a loop without I/O
         try:
             advance = self._recover
             while True:
@@ -186,7 +186,7 @@ class Execution:
             if call.kind in STEPS:
                 self._ready[call] = None
                 return
-            entry = Entry(call.position, call.kind, call.name, "waiting", now := journal.now())
+            entry = Entry(call.position, call.kind, call.name, "waiting", now := journal.now(), after=call.after)
             if call.kind == "child":
                 (version, arguments), nonce = call.request, digest(run, call.position, run.retries)
                 child_id, parent = f"{run.id[:40]}-{nonce[:16]}", Parent(run.id, run.nonce, call.position)

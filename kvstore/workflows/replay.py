@@ -36,6 +36,7 @@ class Call:
     name: str
     request: Any  # an Invocation for a step, seconds or None for a wait, (version, input) for a child
     future: asyncio.Future[Entry]
+    after: int  # see Entry
 
 
 class Outcome(NamedTuple):
@@ -77,6 +78,7 @@ class Replay(Scheduler):
         self._branches: dict[asyncio.Task[Any] | None, _Branch] = {None: _Branch("0.")}
         self._origins: list[tuple[BaseException, Failure]] = []
         self._calls = 0
+        self._order = 0
         self._time = run.created_at
         self._timed_out = False
 
@@ -92,6 +94,7 @@ class Replay(Scheduler):
             raise self._missing(next(iter(self._unreached.values())))
 
     def deliver(self, entry: Entry) -> None:
+        self._order = entry.order
         self._time = max(self._time, entry.finished_at or 0)
         self._unreached.pop(entry.position, None)
         with self.entered():
@@ -128,13 +131,13 @@ class Replay(Scheduler):
                 self.refuse(f"{found}, but the code calls {label(kind, name)}. {ADVICE}", NonDeterminism)
             if not entry.order:
                 self._unreached.pop(position, None)
-            elif kind == "compensation":
+            if kind == "compensation" and entry.status != "waiting":
                 # Compensations run alone, so they need no order. This lets `retry` repeat only those that failed.
                 future.set_result(entry)
                 return future
         self._calls += 1
         self._check_length()
-        call = self.pending[position] = Call(position, kind, name, request, future)
+        call = self.pending[position] = Call(position, kind, name, request, future, self._order)
         self.issued.append(call)
         future.add_done_callback(lambda _: self._abandon(position))
         return future

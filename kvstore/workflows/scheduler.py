@@ -130,7 +130,7 @@ class Scheduler(asyncio.AbstractEventLoop):
     def _refuse_io(self, *_: Any, **__: Any) -> NoReturn:
         self.refuse("workflow code cannot use threads, sockets or processes: move that work into a step")
 
-    run_in_executor = getaddrinfo = create_connection = create_unix_connection = sock_connect = _refuse_io
+    run_in_executor = getaddrinfo = create_connection = create_unix_connection = sock_connect = _refuse_io  # type: ignore[assignment]
     subprocess_exec = subprocess_shell = _refuse_io
 
 
@@ -141,5 +141,5 @@ def _inside_as_completed() -> bool:
         if frame is None or (frame := frame.f_back) is None:
             break
         if frame.f_code.co_qualname.startswith(("as_completed", "_AsCompletedIterator")):
-            return frame.f_globals["__name__"] == asyncio.as_completed.__module__
+            return str(frame.f_globals.get("__name__")) == asyncio.as_completed.__module__
     return False
