@@ -5,7 +5,7 @@ const timeline = { rows: TIMELINE_ROWS, shortened: true, run: null };
 
 const isWork = (entry) => entry.kind === "step" || entry.kind === "compensation";
 const factList = (facts) => Object.entries(facts).filter(([, value]) => value).map(([name, value]) => el("div", {}, el("dt", {}, name), el("dd", {}, value)));
-const textBlock = (text) => el("pre", { tabindex: "0" }, text.length > PRETTY_MAX ? `${text.slice(0, PRETTY_MAX)}\n… (truncated)` : text);
+const textBlock = (text, kind) => el("pre", { tabindex: "0", class: kind }, text.length > PRETTY_MAX ? `${text.slice(0, PRETTY_MAX)}\n… (truncated)` : text);
 const payloadBlock = (value) => textBlock(JSON.stringify(value, null, 2));
 
 /* Journal entries and received signals, in order of time. An entry that a finished run left waiting ends with it. */
@@ -21,12 +21,12 @@ function timelineRows(run) {
   return [...signals, ...entries].sort((one, other) => one.started_at - other.started_at);
 }
 
-/* Maps the rows' times to percentages. Shortening caps each interval without a step, so that a sleep of days does not
-   reduce every step to a dot. */
+/* Maps the rows' times to percentages. Shortening compresses each interval without a step, so that a sleep of days does
+   not reduce every step to a dot. */
 function timeScale(rows, start, end) {
   const changes = new Map([[start, 0], [end, 0]]);
   for (const row of rows) {
-    const weight = isWork(row) && row.finished_at ? 1 : 0;
+    const weight = isWork(row) && ["completed", "failed"].includes(row.status) ? 1 : 0;
     changes.set(row.started_at, (changes.get(row.started_at) ?? 0) + weight);
     changes.set(row.end, (changes.get(row.end) ?? 0) - weight);
   }
@@ -37,8 +37,8 @@ function timeScale(rows, start, end) {
     active += changes.get(time);
     return interval;
   });
-  const cap = timeline.shortened && busy ? busy / 3 : Infinity;
-  const offsets = new Map(intervals.map(({ time, length, idle }) => [time, (total += idle ? Math.min(length, cap) : length)]));
+  const shorten = (length) => (timeline.shortened && busy ? (length * busy) / (length + busy) : length);
+  const offsets = new Map(intervals.map(({ time, length, idle }) => [time, (total += idle ? shorten(length) : length)]));
   return (time) => (100 * offsets.get(time)) / (total || 1);
 }
 
@@ -68,7 +68,7 @@ function showTimelineRow(details, row, start, scale) {
     el("dl", {}, ...factList({
       Started: dateTime(row.started_at), Finished: row.finished_at && dateTime(row.finished_at), Position: row.position, Child: row.child && runLink(row.child),
     })),
-    row.result !== null && payloadBlock(row.result), row.error && textBlock(row.error.traceback || errorText(row.error)),
+    row.result !== null && payloadBlock(row.result), row.error && textBlock(row.error.traceback || errorText(row.error), "trace"),
   ]);
 }
 
@@ -101,7 +101,7 @@ function showRun(run) {
   setText(byId("run-duration"), elapsed(runEnd(run) - run.created_at));
   fill(byId("run-error"), state, () => (run.error ? [
     el("p", { class: "problem" }, errorText(run.error)),
-    run.error.traceback ? el("details", {}, el("summary", {}, "Traceback"), textBlock(run.error.traceback)) : null,
+    run.error.traceback ? el("details", {}, el("summary", {}, "Traceback"), textBlock(run.error.traceback, "trace")) : null,
   ] : []));
   fill(byId("run-input"), identity, () => [payloadBlock(run.input)]);
   fill(byId("run-result"), state, () => [run.status === "completed" ? payloadBlock(run.result) : el("p", { class: "empty" }, run.finished_at ? "No result." : "No result yet.")]);

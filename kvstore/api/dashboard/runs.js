@@ -8,7 +8,7 @@ const RUN_LEVELS = { running: "active", paused: "warning", retrying: "warning", 
 const runs = { query: {}, path: "", data: null, problem: null, poll: null, newer: new Map() };
 
 const statusPill = (status) => el("span", { class: `pill ${RUN_LEVELS[status] ?? ""}` }, status);
-const elapsed = (seconds) => (seconds < 1 ? `${Math.max(0, Math.round(seconds * 1_000))} ms` : seconds < 10 ? `${seconds.toFixed(1)} s` : duration(seconds * 1_000));
+const elapsed = (seconds) => (seconds < 1 ? `${Math.max(0, Math.round(seconds * 1_000))} ms` : seconds < 60 ? `${seconds.toFixed(1)} s` : duration(seconds * 1_000));
 const dateTime = (seconds) => new Date(seconds * 1_000).toLocaleString("sv");
 const runEnd = (run) => run.finished_at ?? Math.max(run.updated_at, now() / 1_000);
 const errorText = (error) => (error.message ? `${error.type}: ${error.message}` : error.type);
