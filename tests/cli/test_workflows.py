@@ -1,0 +1,68 @@
+"""`kvctl workflows` and the blocking `Workflows`, with a real cluster and worker."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass
+
+import pytest
+
+from kvstore.client import SyncClient
+from kvstore.workflows import Worker, Workflows, step, wait_signal, workflow
+from tests.cli.conftest import Kvctl
+
+CONTROLS = "\x1b[2J\x9b\u202e"
+
+
+@dataclass
+class Item:
+    name: str
+
+
+def test_a_run_from_start_to_deletion(ctl: Kvctl) -> None:
+    errors = [ValueError(CONTROLS)]
+
+    @step(retries=0)
+    async def pack(item: Item, note: str) -> Item:
+        if errors:
+            raise errors.pop()
+        return Item(item.name + note)
+
+    @workflow(retention=None)
+    async def order(item: Item) -> Item:
+        return await pack(item, await wait_signal(CONTROLS))
+
+    started = ctl("workflows", "start", "order", "--id", "1", "--input", '{"name": "book"}')
+    assert started.stdout == "1\n"
+    assert "no worker serves 'order'" in started.stderr
+    signal = ("workflows", "signal", "1", CONTROLS, "--input", '"s"', "--signal-id", "x")
+    assert [ctl.json(*signal)["sent"] for _ in range(2)] == [True, False]
+    with SyncClient(ctl.endpoints) as kv, Worker(kv, [order]):
+        for text in (ctl("workflows", "show", "1", "--wait", exit_code=1).stdout, ctl("workflows", "list").stdout):
+            assert r"ValueError: \x1b[2J\x9b\u202e" in text
+            assert text.replace("\n", "").isprintable()
+        assert ctl("workflows", "retry", "1").stderr == ""
+        shown = ctl.json("workflows", "show", "1", "--wait")
+        assert shown["result"] == {"name": "books"}
+        assert [entry["kind"] for entry in shown["timeline"]] == ["signal", "step"]
+        runs = Workflows(kv)
+        assert runs.result(kv.transact(lambda txn: runs.start_in(txn, order, Item("pen"), id="1"))) == Item("books")
+    assert [ctl.json("workflows", "delete", "1")["deleted"] for _ in range(2)] == [True, False]
+    assert ctl.json("workflows", "list") == {"runs": [], "cursor": None}
+
+
+def test_exit_codes(ctl: Kvctl) -> None:
+    run_id = ctl.json("workflows", "start", "order", "--input", "null")["id"]
+    assert ctl.json("workflows", "show", run_id)["input"] == [None]
+    for command in ("show x --wait", "signal x go", "cancel x", "retry x"):
+        assert "does not exist" in ctl.error("workflows", *command.split(), exit_code=3)
+    for command in ("start other --id", "retry", "delete"):
+        assert "CONFLICT" in ctl.error("workflows", *command.split(), run_id, exit_code=4)
+    assert "double quotes" in ctl("workflows", "start", "order", "--input", "book", exit_code=2).stderr
+    assert "TOO_LARGE" in ctl.error("workflows", "start", "order", "--input", json.dumps("x" * 2**18), exit_code=1)
+    assert [ctl.json("workflows", "cancel", run_id)["requested"] for _ in range(2)] == [True, False]
+
+
+def test_stale_clients_are_refused(ctl: Kvctl) -> None:
+    with SyncClient(ctl.endpoints, read_mode="stale") as kv, pytest.raises(ValueError, match="linearizable"):
+        Workflows(kv)
