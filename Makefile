@@ -7,6 +7,7 @@
 ## make sim SEED=7    replay one simulation of a Raft group
 ## make jepsen        500 simulation seeds, then fault injection on real processes (6 to 10 minutes)
 ## make jepsen-long   an hour of fault injection on real processes
+## make saga          10,000 order sagas while workers and nodes fail; SAGA_ARGS='--runs 1000' is shorter
 ## make bugs          plant known bugs one at a time, and find a seed that exposes each
 ## make compose-test  inject faults into the containers (needs Docker with compose)
 ## make bench         many shards and clients; then etcd, ZooKeeper and Redis (35 minutes; 5 with BENCH_ARGS=--quick)
@@ -26,11 +27,12 @@ BENCH_ARGS ?=
 SCALE_ARGS ?=
 LOAD_ARGS ?=
 JEPSEN_ARGS ?=
+SAGA_ARGS ?=
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
 # The tests start hundreds of processes. Without cached bytecode, each would recompile every module.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: run test test-slow test-all lint sim bench scale load docs secret credentials compose-test jepsen jepsen-long bugs lock clean
+.PHONY: run test test-slow test-all lint sim bench scale load docs secret credentials compose-test jepsen jepsen-long saga bugs lock clean
 .DEFAULT_GOAL := help
 .PHONY: help
 help:
@@ -134,6 +136,9 @@ jepsen-long: $(VENV)/installed-bench
 	  [ $$faults = 3 ] && net=$(NETNS) || net=proxy; \
 	  $(JEPSEN) --time 300 --nodes $$nodes --read-mode $$mode --faults-at-once $$faults --net $$net $(JEPSEN_ARGS) || exit 1; \
 	done; done; done
+
+saga: $(VENV)/installed
+	$(BIN)/python -m jepsen.saga examples/saga.py $(SAGA_ARGS)
 
 bugs: $(VENV)/installed-test
 	$(BIN)/python -m jepsen bugs --save

@@ -48,6 +48,9 @@ nav:
       - transactions.md
       - leases.md
       - recipes.md
+      - queues.md
+      - workflows.md
+      - simulation.md
       - etcd.md
       - operations.md
       - security.md
