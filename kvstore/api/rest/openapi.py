@@ -199,6 +199,7 @@ def _workflow_parameters() -> Json:
         "runName": _query("name", {**text, "maxLength": NAME_BYTES_MAX}, "Only runs of this workflow."),
         "runLimit": _query("limit", {**_POSITIVE, "maximum": LIST_RUNS_MAX}, "Maximum runs per page."),
         "runForce": _query("force", {"type": "boolean"}, "Also delete an unfinished run, without compensation."),
+        "retryForce": _query("force", {"type": "boolean"}, "Retry even if cleanup steps ran after the failure."),
         "runKey": {
             "name": "Idempotency-Key",
             "in": "header",
@@ -401,7 +402,9 @@ def _workflow_operations() -> Json:
             "post": operation("signalRun", "Send a signal.", "RunSignalled", "runId", "runKey", body="SignalRun")
         },
         f"{run}/cancel": {"post": operation("cancelRun", "Request cancellation.", "RunCancelled", "runId")},
-        f"{run}/retry": {"post": operation("retryRun", "Continue a failed or paused run.", "RunRetried", "runId")},
+        f"{run}/retry": {
+            "post": operation("retryRun", "Continue a failed or paused run.", "RunRetried", "runId", "retryForce")
+        },
     }
 
 

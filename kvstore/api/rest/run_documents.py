@@ -9,9 +9,12 @@ import msgspec
 from msgspec.structs import replace
 
 from kvstore.base.errors import Invalid
-from kvstore.base.runs.limits import ID_BYTES_MAX, NAME_BYTES_MAX
-from kvstore.base.runs.views import RunDetail, to_json
+from kvstore.base.runs.limits import ID_BYTES_MAX, NAME_BYTES_MAX, PAYLOAD_BYTES_MAX
+from kvstore.base.runs.queries import describe
+from kvstore.base.runs.store import Store
+from kvstore.base.runs.views import to_json, value_of
 
+DECODED_BYTES_MAX = 2 * PAYLOAD_BYTES_MAX  # the input and result come first, so they always fit
 _ENTRIES_PER_TURN = 250
 
 Id = Annotated[str, msgspec.Meta(min_length=1, max_length=ID_BYTES_MAX)]
@@ -52,9 +55,21 @@ def _payload(value: Any) -> bytes:
         raise Invalid(f"the payload cannot be stored: {error}") from None
 
 
-async def detail_document(run: RunDetail) -> Any:
-    """Converts a long timeline in parts, because the event loop also drives Raft."""
-    body = to_json(replace(run, timeline=[]))
+async def detail_document(store: Store, run_id: str) -> Any:
+    """Bounds the payloads and converts the timeline in parts, because this event loop also drives Raft."""
+    left, omitted = DECODED_BYTES_MAX, False
+
+    def decode(payload: bytes | None) -> Any:
+        nonlocal left, omitted
+        size = len(payload or b"")
+        if size > left:
+            omitted = True
+            return f"<{size} bytes omitted>"
+        left -= size
+        return value_of(payload)
+
+    run = await describe(store, run_id, decode=decode)
+    body = to_json(replace(run, timeline=[], truncated=run.truncated or omitted))
     for start in range(0, len(run.timeline), _ENTRIES_PER_TURN):
         await asyncio.sleep(0)
         body["timeline"] += to_json(run.timeline[start : start + _ENTRIES_PER_TURN])

@@ -61,7 +61,7 @@ class WorkflowEndpoint:
 
     async def show(self, request: web.Request) -> web.Response:
         store, _ = self._begin(request, "read")
-        return document(request, await detail_document(await queries.describe(store, _run_id(request))))
+        return document(request, await detail_document(store, _run_id(request)))
 
     async def start(self, request: web.Request) -> web.Response:
         store, _ = self._begin(request, "write")
@@ -85,11 +85,11 @@ class WorkflowEndpoint:
         return document(request, {"id": run_id, "cancel_requested": requested})
 
     async def retry(self, request: web.Request) -> web.Response:
-        store, _ = self._begin(request, "write")
+        store, query = self._begin(request, "write", "force")
         _refuse_idempotency_key(request)
         await self._bodies.require_empty(request)
         run_id = _run_id(request)
-        await control.retry(store, run_id, now=self._now())
+        await control.retry(store, run_id, now=self._now(), force=flag_in(query, "force"))
         return document(request, {"id": run_id})
 
     async def delete(self, request: web.Request) -> web.Response:
