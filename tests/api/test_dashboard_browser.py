@@ -13,6 +13,7 @@ import shutil
 from collections.abc import AsyncIterator, Callable, Mapping
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlencode
 
 import pytest
 import pytest_asyncio
@@ -28,7 +29,9 @@ from kvstore.base.limits import Limits
 from kvstore.base.metrics import Metrics
 from kvstore.base.operations import Put
 from kvstore.testing import LocalCluster
+from kvstore.workflows import Worker, Workflows
 from tests.api.sample_cluster import SampleAdmin, SampleCluster, SampleRouter, busy
+from tests.api.sample_runs import invoice, order
 from tests.client.fake_guard import TOKEN, Guard
 from tests.node.test_security_status import open_node
 from tests.service.secured import secured
@@ -42,6 +45,7 @@ pytestmark = [
 ]
 DESK, PHONE = {"width": 1_360, "height": 900}, {"width": 360, "height": 740}
 PATIENCE_MS = 10_000  # for what has no bound of its own, on a machine that others use
+POLL_PATIENCE_MS = 30_000  # after a slow response, the Workflows view pauses for up to 10 s
 SHOWN_SECONDS = 2.0  # from the death of a node to the page that shows it; docs/dashboard.md promises so
 
 
@@ -543,3 +547,73 @@ async def test_the_key_list_is_bounded_and_recovers_from_floods_and_errors(look:
         await page.clock.fast_forward(2_000)
         await says(page, "#found", status)
         await says(page, "#following", "live")
+
+
+async def test_a_tenant_follows_a_run_from_a_deep_link(look: Looker) -> None:
+    text = "<img src=x>/{%&#?" + "w" * 80
+    async with secured() as api, api.cluster.client(token=token_of("root")) as kv, Worker(kv, [order, invoice]):
+        runs = Workflows(kv)
+        page = await look.open(f"{api.cluster.endpoints[0]}/#/workflows?{urlencode({'run': text})}", size=PHONE)
+        page.set_default_timeout(POLL_PATIENCE_MS)
+        await page.clock.install()
+        await log_in(page, token_of("reader"))
+        await says(page, "#runs-problem", "does not exist")
+        await runs.start(order, text, id=text)
+        await page.clock.fast_forward(2_000)
+        await says(page, "[data-kind=signal][data-status=waiting]", "approval")
+        await page.click("#run-entries summary:has-text('2 attempts')")
+        await runs.signal(text, "approval", False)
+        await says(page, "#run-error", f"ValueError: no carrier accepts {text}")
+        await says(page, "#run-entries [open]", str(2**63 - 1))  # still open, and not rounded
+        await says(page, "#run-input", text)
+        kinds = await page.locator("#run-entries .kind").all_inner_texts()
+        assert sorted(kinds) == ["child", "signal", "sleep", "step", "step", "step", "undo", "wait"]
+        first, last = [await page.locator(".lane i").nth(at).bounding_box() for at in (0, -1)]
+        assert first["x"] + first["width"] < last["x"] < PHONE["width"]
+        assert await page.evaluate("document.documentElement.scrollWidth <= innerWidth")
+        assert await page.locator("main img").count() == 0
+        for _ in ("light", "dark"):
+            assert await page.evaluate(CONTRAST) == []
+            await page.keyboard.press("d")
+        await page.click("[data-kind=child] a")
+        await says(page, "#run-result", f"invoice for {text}")
+        await page.click("#run-facts a")
+        await says(page, "#run-facts", "failed")
+        async with page.expect_event("load"):
+            await page.click("#logout")
+        await log_in(page, token_of("monitor"))
+        await says(page, "#runs-note", "only with a grant")
+        assert "no carrier" not in await page.content()
+        await page.close()
+    look.complaints = [text for text in look.complaints if "status of 401" not in text and "status of 404" not in text]
+
+
+async def test_runs_are_filtered_paged_and_kept_during_an_outage(look: Looker) -> None:
+    async with LocalCluster(nodes=1) as cluster, cluster.client() as kv:
+        runs, page = Workflows(kv), await look.open(cluster.endpoints[0])
+        page.set_default_timeout(POLL_PATIENCE_MS)
+        await page.clock.install()
+        await page.click("nav >> text=Workflows")
+        await says(page, "#runs-note", "has no runs")
+        for number in range(27):
+            await runs.start("report" if number else "<b>first", id=f"r{number:02}")
+        await runs.cancel("r05")
+        await page.clock.fast_forward(2_000)
+        await says(page, "#runs", "cancelled")
+        await page.click("#runs-older")
+        await says(page, "#runs", "<b>first")
+        assert await page.locator("#runs a").count() == 2
+        await page.select_option("#runs-status", "cancelled")
+        await says(page, "#runs", "r05")
+        assert await page.locator("#runs a").count() == 1
+        await page.fill("#runs-name", "other")
+        await page.press("#runs-name", "Enter")
+        await says(page, "#runs-note", "No matching runs")
+        await page.go_back()
+        await says(page, "#runs", "r05")
+        await page.route("**/v1/workflows/**", lambda route: route.abort())
+        await page.clock.fast_forward(2_000)
+        await says(page, "#runs-problem", "out of date")
+        await says(page, "#runs", "r05")
+        await page.close()
+    look.complaints = [text for text in look.complaints if "ERR_FAILED" not in text]
