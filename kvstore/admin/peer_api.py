@@ -158,7 +158,7 @@ class PeerClient:
         if self._session is None:
             # An operator step can hold a connection for a whole snapshot, so aiohttp's default limit of 100 could block
             # all other requests. Callers bound their own concurrency.
-            connector = aiohttp.TCPConnector(limit=0)
+            connector = aiohttp.TCPConnector(limit=0, socket_factory=self._dialer.make_socket)
             self._session = aiohttp.ClientSession(connector=connector, auto_decompress=False)
         async with self._session.request(
             method,

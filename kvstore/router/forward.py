@@ -138,7 +138,8 @@ class Forwarder:
 
     async def _open(self, address: str) -> Link:
         if self._session is None:
-            self._session = aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0))  # one per node
+            connector = aiohttp.TCPConnector(limit=0, socket_factory=self._dialer.make_socket)  # one per node
+            self._session = aiohttp.ClientSession(connector=connector)
         socket = await self._session.ws_connect(
             self._dialer.url(address, "/v1/stream"),
             ssl=self._dialer.ssl,

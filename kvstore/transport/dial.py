@@ -64,7 +64,7 @@ async def dial(
     it takes longer than settings.hello_seconds_max."""
     sockets: list[socket.socket] = []
     responses: list[aiohttp.ClientResponse] = []
-    session = _recording_session(sockets, responses)
+    session = _recording_session(dialer, sockets, responses)
     websocket: aiohttp.ClientWebSocketResponse | None = None
     try:
         try:
@@ -110,11 +110,13 @@ async def dial(
             await session.close()
 
 
-def _recording_session(sockets: list[socket.socket], responses: list[aiohttp.ClientResponse]) -> aiohttp.ClientSession:
+def _recording_session(
+    dialer: PeerDialer, sockets: list[socket.socket], responses: list[aiohttp.ClientResponse]
+) -> aiohttp.ClientSession:
     """A session for one connection. It records what `ws_connect` does not expose."""
 
     def make_socket(info: tuple[int, int, int, str, tuple[object, ...]]) -> socket.socket:
-        sockets.append(socket.socket(info[0], info[1], info[2]))
+        sockets.append(dialer.make_socket(info))
         return sockets[-1]
 
     async def record(request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:

@@ -1,10 +1,11 @@
-"""Chooses the scheme and TLS context of every connection from this node to another.
+"""Chooses the socket, scheme and TLS context of every connection from this node to another.
 
 Invariant: a node that sends TLS never falls back to plaintext.
 """
 
 from __future__ import annotations
 
+import socket
 from ssl import SSLContext
 from typing import TYPE_CHECKING
 
@@ -22,6 +23,10 @@ class PeerDialer:
 
     def url(self, address: str, path: str) -> str:
         return f"{'http' if self._tls is None else 'https'}://{address}{path}"
+
+    def make_socket(self, info: tuple[int, int, int, str, tuple[object, ...]]) -> socket.socket:
+        """The `socket_factory` of every connector, so that a test cluster's dialer can cut the connections."""
+        return socket.socket(info[0], info[1], info[2])
 
     @property
     def ssl(self) -> SSLContext | bool:

@@ -51,7 +51,8 @@ class BackupRelay:
         first = self._turn % len(addresses)
         problems = []
         timeout = aiohttp.ClientTimeout(total=None, connect=CONNECT_SECONDS, sock_read=READ_SECONDS)
-        async with aiohttp.ClientSession(timeout=timeout) as session:
+        connector = aiohttp.TCPConnector(socket_factory=self._dialer.make_socket)
+        async with aiohttp.ClientSession(connector=connector, timeout=timeout) as session:
             self._sessions.add(session)
             try:
                 for address in (*addresses[first:], *addresses[:first]):
