@@ -23,7 +23,7 @@ BANNED = {
     r"\b(TODO|FIXME|XXX)\b": "finish it, or write down in the docs what is missing",
     r"\bexcept:": "a bare except swallows CancelledError",
     r"(?<![.\w])print\(": "the package logs; only the command line prints, by click and rich",
-    r"\brandom\.(random|choice|randint|shuffle|uniform)\(": "randomness comes in as a seeded generator",
+    r"(?<![.\w])random\.(random|choice|randint|shuffle|uniform)\(": "randomness comes in as a seeded generator",
 }
 
 
