@@ -8,13 +8,13 @@ from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import AsyncExitStack
 from typing import Any
 
-from kvstore.workflows.definitions import Workflow
 from prometheus_client import CollectorRegistry
 
 from kvstore.client import Client
 from kvstore.recipes.bridge import C, Resource
 from kvstore.recipes.tasks import spawn, stop
 from kvstore.workflows.cron import Cron
+from kvstore.workflows.definitions import Workflow
 from kvstore.workflows.metrics import WorkerMetrics
 from kvstore.workflows.worker_membership import Membership, Settings
 from kvstore.workflows.worker_runner import Catalog

@@ -24,6 +24,7 @@ from kvstore.workflows.cron import Cron
 from kvstore.workflows.dispatch import Dispatcher, takeover_delay
 from kvstore.workflows.dispatch_head import Due, Head
 from kvstore.workflows.metrics import WorkerMetrics
+from kvstore.workflows.worker_recovery import delete_orphan
 from kvstore.workflows.worker_runner import Catalog, Runner
 from kvstore.workflows.worker_tasks import Retrier, now_ms
 
@@ -164,3 +165,5 @@ class Membership:
         now = max(due.time, now_ms(self._kv))  # the clock may have stepped back since the key became due
         if await control.delete(self._kv, due.run_id, now=now, expired_only=True):
             self._settings.metrics.expired.inc()
+        else:
+            await delete_orphan(self._kv, due.run_id, due.key)

@@ -14,14 +14,19 @@ from kvstore.base.runs.errors import UnreadableRecord
 from kvstore.base.runs.keys import PARTITIONS, RunKeys, held_prefix, parse_held, worker_key
 from kvstore.base.runs.records import Failure, Run
 from kvstore.base.runs.store import find, scan
-from kvstore.client import Client
+from kvstore.client import Client, Compare, Delete
 from kvstore.workflows.metrics import WorkerMetrics
 from kvstore.workflows.worker_tasks import Retrier, log, now_ms
 
 CRASHES_MAX = 6  # in a row, without a journal write
 CRASHES_WITHOUT_DELAY = 2
 BATCH_RUNS = 64
-JITTER_SECONDS = 0.2
+JITTER_MS = 200
+
+
+async def delete_orphan(kv: Client, run_id: str, key: bytes) -> None:
+    """Delete an index key if its run is gone. The forced deletion of an unreadable run leaves such keys."""
+    await kv.txn([Compare(RunKeys(run_id).record, "version", "==", 0)], [Delete(0, key)])
 
 
 class Recovery:
@@ -41,7 +46,7 @@ class Recovery:
     async def serve(self, partition: int) -> None:
         while True:
             await self._requests[partition].wait()
-            await asyncio.sleep(JITTER_SECONDS * self._kv.random.random())  # all workers see a death at once
+            await asyncio.sleep(self._kv.random.randrange(JITTER_MS) / 1000)  # all workers see a death at once
             self._requests[partition].clear()
             await self._retrier.until_done("release abandoned runs", lambda: self.sweep(partition))
 
@@ -65,6 +70,8 @@ class Recovery:
         except UnreadableRecord as error:
             self._retrier.report("use a stored run", UnreadableRecord(f"{run_id!r}: {error}"))
             return
+        if stored is None:
+            await delete_orphan(self._kv, run_id, RunKeys(run_id).held(worker))
         if stored is None or stored.run.worker != worker:
             return
         run = stored.run

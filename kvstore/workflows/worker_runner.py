@@ -12,17 +12,16 @@ from collections.abc import Mapping
 from concurrent.futures import Executor
 from typing import Any
 
-from kvstore.workflows.definitions import Workflow
-from kvstore.workflows.execution import Execution
-
 from kvstore.base.runs import transitions
 from kvstore.base.runs.errors import UnreadableRecord
 from kvstore.base.runs.keys import RunKeys, end_of
 from kvstore.base.runs.records import Failure, Run
-from kvstore.client import Client, Invalid, Item, KVError, Page, Scan, TooLarge
+from kvstore.client import Client, Get, Invalid, Item, KVError, Page, Scan, TooLarge
+from kvstore.workflows.definitions import Workflow
 from kvstore.workflows.dispatch_head import Due
+from kvstore.workflows.execution import Execution
 from kvstore.workflows.metrics import WorkerMetrics
-from kvstore.workflows.worker_recovery import Recovery
+from kvstore.workflows.worker_recovery import Recovery, delete_orphan
 from kvstore.workflows.worker_tasks import RETRY_SECONDS_MAX, Retrier, log, now_ms
 
 CLAIM_BYTES_MAX = 16 * 1024  # shards retain the results of transactions, so a larger run is read separately
@@ -75,11 +74,13 @@ class Runner:
         self._claims.setdefault(run.id, []).append(claim)
         try:
             read = Scan(0, keys.prefix, end_of(keys.prefix), bytes_max=CLAIM_BYTES_MAX)
-            done = await self._kv.txn(plan.conditions, [*plan.then, read])
-            if _bucket(run.id) in self._uncertain:
+            done = await self._kv.txn(plan.conditions, [*plan.then, read], [Get(0, keys.record)])
+            if self._draining or _bucket(run.id) in self._uncertain:
                 self.recovery.request(keys.partition)
             if done.failed is not None:
                 self._metrics.conflicts.inc()
+                if done.results[0] is None:
+                    await delete_orphan(self._kv, run.id, due.key)
             elif not self._draining:
                 self._metrics.claim_delay.observe(max(0, self._kv.time() - due.time / 1000))
                 page = done.results[-1]

@@ -49,5 +49,5 @@ class Retrier:
                 return
             except Exception as error:
                 self.report(action, error)
-            await asyncio.sleep(delay * (1 + self._kv.random.random()) / 2)
+            await asyncio.sleep(delay * self._kv.random.randrange(50, 100) / 100)
             delay = min(2 * delay, RETRY_SECONDS_MAX)

@@ -231,6 +231,16 @@ async def test_cron_starts_one_run_per_tick_and_retention_deletes_it(cluster, kv
     assert [item.key async for item in kv.scan()] == [b"workflows/cron/ticking"]
 
 
+@simulated
+async def test_index_keys_without_a_run_are_deleted(cluster, kv, runs):
+    gone = keys.RunKeys(await runs.start(job))
+    await kv.delete(gone.record)
+    await kv.put_many([(gone.held("dead"), b""), (gone.expiry(0), b"")])
+    async with Worker(kv, [job]):
+        await asyncio.sleep(0.5)
+    assert await kv.count(start=keys.ROOT, end=gone.prefix) == 0
+
+
 def test_bad_arguments_are_refused():
     kv = Client("127.0.0.1:1")
     for name in ("concurrency", "lease_ttl", "shutdown_timeout"):
