@@ -20,7 +20,7 @@ from kvstore.workflows import failures
 from kvstore.workflows.context import CURRENT, RunContext, digest
 from kvstore.workflows.definitions import Invocation
 from kvstore.workflows.errors import PayloadError
-from kvstore.workflows.journal import Journal, Lost, is_outage
+from kvstore.workflows.journal import Journal, Lost, is_outage, log
 from kvstore.workflows.replay import Call
 
 BACKOFF_SECONDS_MAX = 3_600.0
@@ -47,12 +47,16 @@ class Attempt:
         self._entry = Entry(
             call.position, call.kind, call.name, "completed", started_at, attempts=number, after=call.after
         )
+        if last is not None:
+            self._entry = replace(self._entry, error=last.error)
         run = journal.run
         self._context = RunContext(run.id, run.name, digest(run, call.position, call.name), number)
 
     async def run(self, executor: Executor | None) -> Entry:
         try:
             return await self._invoke(self._step.timeout, executor)
+        except Lost:
+            raise
         except Exception as error:
             return self._failed(error)
 
@@ -71,6 +75,9 @@ class Attempt:
                 if isinstance(error, Unavailable) and error.message.startswith("the transaction did not commit within"):
                     continue  # the time ran out in the function, and not in a request
                 if any(map(is_outage, (error, error.__cause__, error.__context__))):
+                    log.warning(
+                        "step %r of run %r is waiting for the store: %r", self._step.name, journal.run.id, error
+                    )
                     return await self._resolve()
                 return self._failed(error)
             journal.version += 1
@@ -103,12 +110,17 @@ class Attempt:
 
     async def _invoke(self, limit: float | None, executor: Executor | None, *first: Transaction) -> Entry:
         step, args, kwargs = self._invocation.copy()
+
+        def call() -> Any:
+            self._journal.check_lease()  # another worker may have completed this step
+            return step.function(*first, *args, **kwargs)
+
         previous, timeout = CURRENT.get(), None
         CURRENT.set(self._context)
         try:
-            thread = await _start_thread(executor, lambda: step.function(*args, **kwargs)) if step.threaded else None
+            thread = await _start_thread(executor, call) if step.threaded else None
             async with asyncio.timeout(limit) as timeout:
-                result = step.function(*first, *args, **kwargs) if thread is None else await thread
+                result = call() if thread is None else await thread
                 if inspect.isawaitable(result):
                     result = await result
         except TimeoutError as error:

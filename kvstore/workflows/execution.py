@@ -37,7 +37,10 @@ STOP_GRACE_MS = 5_000  # how long async steps may continue after a cancellation,
 
 
 class Execution:
-    """`run` is the claimed record, and `items` its whole key group as of the claim, if the claim could read it."""
+    """`run` is the claimed record, and `items` its whole key group as of the claim, if the claim could read it.
+
+    `lost` returns whether the worker's lease may have expired. Once true, it must stay true.
+    """
 
     def __init__(
         self,
@@ -48,6 +51,7 @@ class Execution:
         *,
         executor: Executor | None = None,
         on_step: Callable[[str, str, float], None] | None = None,
+        lost: Callable[[], bool] = lambda: False,
     ) -> None:
         self._kv = kv
         self._run = run
@@ -56,7 +60,7 @@ class Execution:
         self._executor = executor
         self._on_step = on_step
         self._loop = asyncio.get_running_loop()
-        self._journal = Journal(kv, run)
+        self._journal = Journal(kv, run, lost)
         self._replay: Replay
         self._ready: dict[Call, None] = {}  # steps that can start
         self._running: dict[Call, asyncio.Task[None]] = {}
@@ -65,6 +69,7 @@ class Execution:
         self._interrupted: set[Call] = set()  # steps that an earlier owner may have started
         self._orphans: list[Entry] = []  # children to cancel
         self._changed = asyncio.Event()
+        self._signal_calls = 0  # that found a signal in the inbox
         self._draining = False
         self._grace_end: int | None = None
 
@@ -102,6 +107,7 @@ class Execution:
             advance = self._recover
             while True:
                 self._changed.clear()
+                self._journal.check_lease()
                 if self._journal.stale:
                     await self._journal.read_inbox()
                 await self._outside_task(advance)
@@ -132,7 +138,10 @@ class Execution:
     def _recover(self) -> None:
         self._replay.start(functools.partial(self._workflow.execute, self._journal.input))
         self._collect()
-        if self._run.claims > 1:
+        if self._run.claims > self._run.clean_claim + 1:
+            now = self._journal.now()
+            for retry in [call for call in self._waiting if call.kind in STEPS and self._end_of(call, now)]:
+                self._ready[retry] = self._waiting.pop(retry)
             self._interrupted = {call for call in self._ready if not call.request.step.transactional}
         self._advance()
 
@@ -195,12 +204,14 @@ class Execution:
             else:
                 journal.add(replace(entry, due_at=None if call.request is None else after(now, call.request)))
         self._waiting[call] = None
+        if call.kind == "signal" and journal.signals.get(call.name):
+            self._signal_calls += 1
 
     def _end_waits(self) -> bool:
         """Deliver timers and messages in the order in which they occurred, however late this worker is."""
         if not self._waiting:
             return False
-        now, stop = self._journal.now(), self._stop_due()
+        now, stop, signal_calls = self._journal.now(), self._stop_due(), self._signal_calls
         due = [(end[0], call) for call in self._waiting if (end := self._end_of(call, now))]
         due = sorted((one for one in due if stop is None or one[0] <= stop[0]), key=lambda one: one[0])
         for _, call in due:
@@ -213,8 +224,8 @@ class Execution:
             if call.kind == "signal" and end[1].ref:
                 self._journal.signals[call.name].popleft()
             self._deliver(end[1])
-            if call.kind == "signal":
-                break  # the code may now wait for another signal that is older than the remaining timers
+            if call.kind == "signal" or self._signal_calls != signal_calls:
+                break  # the code may now wait for a signal that is older than the remaining timers
         return bool(due)
 
     def _end_of(self, call: Call, now: int) -> tuple[int, Entry] | None:
@@ -279,6 +290,8 @@ class Execution:
         until = self._next_time()
         if not self._running:
             now = journal.now()
+            if not self._interrupted:
+                run = replace(run, clean_claim=run.claims)
             if not self._ready and (self._draining or until is None or until > now + RESIDENT_MS):
                 reason = ", ".join(list(dict.fromkeys(label(call.kind, call.name) for call in self._waiting))[:5])
                 plan = transitions.suspend(run, now, wake=journal.wake, until=until, waiting_for=reason)
@@ -335,9 +348,13 @@ class Execution:
 
     async def _attempt(self, call: Call) -> None:
         began = self._loop.time()
-        entry = await Attempt(self._journal, call).run(self._executor)
+        try:
+            entry = await Attempt(self._journal, call).run(self._executor)
+        except Lost:
+            return  # the next round checks the lease too
+        finally:
+            self._changed.set()
         self._attempted.append((call, entry))
-        self._changed.set()
         self._report(entry, began)
 
     def _report(self, entry: Entry, began: float) -> None:

@@ -55,7 +55,8 @@ def is_outage(error: BaseException | None) -> bool:
 
 
 class Journal:
-    def __init__(self, kv: Client, run: Run) -> None:
+    def __init__(self, kv: Client, run: Run, lost: Callable[[], bool]) -> None:
+        self._lost = lost
         self.kv = kv
         self.run = run
         self.keys = RunKeys(run.id)
@@ -74,6 +75,11 @@ class Journal:
 
     def now(self) -> int:
         return int(self.kv.time() * 1000)
+
+    def check_lease(self) -> None:
+        """Safe on any thread. After a process pause, a successful response no longer proves ownership."""
+        if self._lost():
+            raise Lost
 
     async def persist(self, request: Callable[[], Awaitable[T]]) -> T:
         """Repeat an idempotent request until the store responds."""

@@ -12,7 +12,7 @@ from kvstore.workflows import payload
 from kvstore.workflows.execution import Execution
 from tests.service.test_watch import run
 
-FAULTS = ("crash before", "crash after", "response lost", "request lost", "fenced", "drain")
+FAULTS = ("crash before", "crash after", "response lost", "request lost", "fenced", "drain", "pause")
 
 
 def driven(test):
@@ -55,6 +55,10 @@ class Driver:
         self.writes += 1
         if self.writes != self.countdown:
             return await send()
+        if self.fault == "pause":  # the lease expires while the response is unread
+            response = await send()
+            self.lost = True
+            return response
         if self.fault == "fenced":
             await self.kv.txn(*transitions.release(self.claimed, self.now()))
         if self.fault == "drain":
@@ -107,7 +111,7 @@ class Driver:
     async def retry(self, run_id):
         await control.retry(self.kv, run_id, now=self.now())
 
-    async def execute(self, run_id, *workflows, timers=True):
+    async def execute(self, run_id, *workflows, timers=True, once=False):
         """Execute the run until it needs something from outside, and return its record."""
         versions = {one.version: one for one in workflows}
         for _ in range(50):
@@ -121,10 +125,13 @@ class Driver:
             self.skipped += max(record.due_at - self.now(), 0) / 1000
             self.claimed, plan = transitions.claim(stored, "worker", self.now(), max(versions))
             await self.kv.txn(*plan)
-            self.execution = Execution(self, versions, self.claimed)
+            self.lost = False
+            self.execution = Execution(self, versions, self.claimed, lost=lambda: self.lost)
             await asyncio.wait([task := asyncio.create_task(self.execution.run())])
             if not task.cancelled():
                 task.result()
+            if once:
+                return await self.record(run_id)
         raise AssertionError(f"the run makes no progress: {record}")
 
     async def complete(self, workflow, *args):

@@ -74,7 +74,8 @@ async def test_faults_repeat_no_journalled_step_and_never_reach_the_code(driver)
 
     @step
     async def charge():
-        assert "2" not in await driver.journal(current().run_id)
+        if driver.lost or "2" in await driver.journal(current().run_id):
+            caught.append("repeated")
         keys.append(current().idempotency_key)
 
     @workflow
@@ -253,6 +254,7 @@ async def test_signals_are_consumed_once_and_race_timers_by_arrival(driver):
         values = []
         try:
             async with asyncio.timeout(100):
+                await sleep(50)
                 while True:
                     values.append(await wait_signal("n"))
         except TimeoutError:
@@ -448,3 +450,32 @@ async def test_unusual_step_outcomes_are_ordinary_failures(driver):
         return [type(error).__name__ for error in await asyncio.gather(*calls, return_exceptions=True)]
 
     assert await driver.complete(flow) == ["RuntimeError"] * 3 + ["PayloadError"]
+
+
+@pytest.mark.parametrize(("end", "expected"), [("drain", [1, 2]), ("crash", [1, 2, 2])])
+@driven
+async def test_next_owner_of_a_cancelled_run_starts_only_interrupted_steps(driver, end, expected):
+    started = []
+
+    @step(backoff=0)
+    async def charge():
+        started.append(current().attempt)
+        assert started != [1]
+        if started == [1, 2]:
+            driver.lost = end == "crash"
+            driver.execution.drain()
+
+    @step
+    async def ship():
+        started.append("ship")
+
+    @workflow
+    async def flow():
+        await charge()
+        compensate(append, "refund")
+        await ship()
+
+    record = await driver.execute(await driver.start(flow), flow, once=True)
+    await driver.cancel(record.id)
+    assert (await driver.execute(record.id, flow)).status == "cancelled"
+    assert (started, await driver.get(record.id)) == (expected, b"refund")

@@ -61,6 +61,7 @@ class Run(Record, frozen=True):
     expires_at: Time | None = None
     worker: str = ""  # the owner, while running
     claims: int = 0
+    clean_claim: int = 0  # the last claim that ended with no step interrupted
     crashes: int = 0  # owners that died since the run last suspended
     retries: int = 0  # by an operator
     retried_at: Time | None = None  # the workflow's timeout counts from here, if set
