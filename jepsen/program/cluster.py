@@ -217,11 +217,15 @@ class SimulatedCluster:
     # -- waiting
 
     async def leader(self, shard: int = 2) -> str:
-        """Name of the node that leads the shard; waits for an election. Raises TimeoutError."""
+        """Name of the node that leads the shard and is not cut off; waits for an election. Raises TimeoutError."""
         async with asyncio.timeout(WAIT_SECONDS):
-            while (name := self._cluster.leader(shard)) is None:  # noqa: ASYNC110
+            while (name := self._cluster.leader(shard)) is None or self._is_cut_off(name, shard):  # noqa: ASYNC110
                 await asyncio.sleep(POLL_SECONDS)
         return name
+
+    def _is_cut_off(self, name: str, shard: int) -> bool:
+        ends = [self._ends.get(other) for other, replica in self._cluster.replicas() if replica.group == shard]
+        return 2 * sum((self._ends.get(name), end) in self._cuts for end in ends) >= len(ends)
 
     async def until(self, true: Callable[[], Awaitable[bool]], *, seconds: float = WAIT_SECONDS) -> None:
         """Poll until the condition is true. Raises TimeoutError."""

@@ -10,6 +10,7 @@ import heapq
 import itertools
 import math
 from collections.abc import Callable
+from contextlib import suppress
 from contextvars import Context
 from functools import partial
 from typing import Any
@@ -19,6 +20,7 @@ from jepsen.sim import network
 from jepsen.sim.loop import NumberedTask, Process, VirtualLoop, owner_of
 from kvstore.client import dispatcher, link, renewer, route_keeper, subscription
 
+CANCEL_ROUNDS = 10
 BACKGROUND_MODULES = {module.__name__ for module in (dispatcher, link, renewer, route_keeper, subscription)}
 
 
@@ -105,3 +107,13 @@ class ProgramLoop(VirtualLoop):
             super().end()
         finally:
             self.close()
+
+    def _cancel_tasks(self, seconds: float = 0.1) -> None:
+        """Cleanup code starts new tasks. None may be left to the garbage collector, which would fail a later test."""
+        try:
+            for _ in range(CANCEL_ROUNDS):
+                super()._cancel_tasks(seconds)
+        finally:
+            for task in sorted(asyncio.all_tasks(self), key=hash):
+                with suppress(Exception):
+                    task.get_coro().close()

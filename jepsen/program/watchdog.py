@@ -7,6 +7,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
+CHECKS = 10  # a stall of the whole machine counts as only one
 SIGNAL = signal.SIGURG  # ignored by default; test runners use SIGALRM for their own timeouts
 
 
@@ -27,9 +28,11 @@ def watchdog(progress: Callable[[], int], seconds: float | None) -> Iterator[Non
             raise Blocked(f"the program blocked the event loop for {seconds:g} real seconds (block_limit)")
 
     def watch() -> None:
-        seen = progress()
-        while not done.wait(min(seconds, threading.TIMEOUT_MAX)):
-            if seen == (seen := progress()):
+        seen, unchanged = progress(), 0
+        while not done.wait(min(seconds / CHECKS, threading.TIMEOUT_MAX)):
+            previous, seen = seen, progress()
+            unchanged = unchanged % CHECKS + 1 if seen == previous else 0
+            if unchanged == CHECKS:
                 signal.pthread_kill(main, SIGNAL)
 
     previous = signal.signal(SIGNAL, interrupt)

@@ -254,14 +254,17 @@ class VirtualLoop(asyncio.BaseEventLoop):
             process.paused = process.dead = False
             self.undo(process.held)
         self.suspended.clear()
+        self._cancel_tasks()
+        self._kept.clear()
+        self._timers.clear()
+        self.close()
+
+    def _cancel_tasks(self, seconds: float = END_SECONDS_MAX) -> None:
         left = [task for task in asyncio.all_tasks(self) if not task.done()]
         for task in sorted(left, key=hash):
             task.cancel()
         if left:
-            self.run_until_complete(asyncio.wait(left, timeout=END_SECONDS_MAX))
-        self._kept.clear()
-        self._timers.clear()
-        self.close()
+            self.run_until_complete(asyncio.wait(left, timeout=seconds))
 
 
 def simulated(body: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
