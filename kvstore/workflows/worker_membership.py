@@ -49,7 +49,7 @@ class Membership:
         self._retrier = retrier
         self._started_at = now_ms(kv)
         self._lease = kv.lease(settings.lease_ttl)
-        self._runner = Runner(kv, self.id, settings.catalog, executor, retrier, settings.metrics)
+        self._runner = Runner(kv, self.id, self._lease, settings.catalog, executor, retrier, settings.metrics)
         self._runs = Dispatcher(kv, retrier, "claim or execute a run", self._runner.handle, settings.concurrency)
         deletions = max(DELETIONS_MIN, settings.concurrency // 2)
         self._expiries = Dispatcher(kv, retrier, "delete an expired run", self._expire, deletions)

@@ -16,7 +16,7 @@ from kvstore.base.runs import transitions
 from kvstore.base.runs.errors import UnreadableRecord
 from kvstore.base.runs.keys import RunKeys, end_of
 from kvstore.base.runs.records import Failure, Run
-from kvstore.client import Client, Get, Invalid, Item, KVError, Page, Scan, TooLarge
+from kvstore.client import Client, Get, Invalid, Item, KVError, Lease, Page, Scan, TooLarge
 from kvstore.workflows.definitions import Workflow
 from kvstore.workflows.dispatch_head import Due
 from kvstore.workflows.execution import Execution
@@ -31,11 +31,19 @@ Catalog = Mapping[str, Mapping[int, Workflow[..., Any]]]  # by name and version
 
 class Runner:
     def __init__(
-        self, kv: Client, worker: str, catalog: Catalog, executor: Executor, retrier: Retrier, metrics: WorkerMetrics
+        self,
+        kv: Client,
+        worker: str,
+        lease: Lease,
+        catalog: Catalog,
+        executor: Executor,
+        retrier: Retrier,
+        metrics: WorkerMetrics,
     ) -> None:
         self.recovery = Recovery(kv, worker, self._executing, retrier, metrics)
         self._kv = kv
         self._worker = worker
+        self._lease = lease
         self._catalog = catalog
         self._executor = executor
         self._metrics = metrics
@@ -100,7 +108,13 @@ class Runner:
         metrics.running.inc()
         try:
             claim.execution = Execution(
-                self._kv, self._catalog[run.name], run, items, executor=self._executor, on_step=metrics.record_step
+                self._kv,
+                self._catalog[run.name],
+                run,
+                items,
+                executor=self._executor,
+                on_step=metrics.record_step,
+                lost=lambda: self._lease.lost,
             )
             if claim.notified:
                 claim.execution.notify()
