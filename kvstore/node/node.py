@@ -228,6 +228,7 @@ class Node:
     async def _start(self, started_ms: int) -> None:
         self.exits.enter_context(short_switch_interval())
         self._start_tls()
+        self._dialer = self.make_dialer()
         self._bind_etcd()
         stores = self.open_stores()
         self._identity = identity = self._load_identity(stores)
@@ -331,7 +332,6 @@ class Node:
 
             host, _ = split_address(self.address)
             self.tls = NodeTls(config.tls_cert, config.tls_key, config.tls_ca, host=host, mode=config.tls_mode)
-            self._dialer = PeerDialer(self.tls)
             self._spawn(self.tls.watch(), "tls-reload")
         self.metrics.add_gauge("kvstore_tls_expiry_seconds", self._tls_expiry)
 
@@ -400,6 +400,9 @@ class Node:
     def set_aside(self, why: str) -> object:
         """Move an unusable directory aside and return its new location."""
         return DataDirectory.set_aside(self.config.data, why)
+
+    def make_dialer(self) -> PeerDialer:
+        return PeerDialer(self.tls)
 
     def make_peers(self) -> PeerClient:
         return PeerClient(secrets=self._secrets, clock=self.clock, dialer=self._dialer)

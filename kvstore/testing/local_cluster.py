@@ -31,9 +31,13 @@ from kvstore.client import Client, SyncClient
 from kvstore.client.loop_thread import LoopThread
 from kvstore.node import Node
 from kvstore.testing.access import client_options
+from kvstore.testing.links import Links, PartitionableNode
+from kvstore.testing.partitions import Group, check_node, sides_of
+from kvstore.testing.pause import Pause
 from kvstore.testing.ports import free_port
 
 START_SECONDS_MAX = 30.0
+SETTLE_SECONDS = 0.01  # lets the loop handle what arrived before a fault
 TEST_MAP_BYTES = 1024 * MIB
 
 
@@ -59,6 +63,8 @@ class LocalCluster:
         self._temporary: Path | None = None
         self.nodes: dict[str, Node] = {}  # running nodes
         self._clients: list[Client] = []
+        self._links = Links(self._addresses)
+        self._pauses: dict[str, Pause] = {}
 
     # -- lifecycle
 
@@ -67,7 +73,8 @@ class LocalCluster:
             self._temporary = Path(tempfile.mkdtemp(prefix="kvstore-"))
         try:
             ports = {name: FreePort.take() for name in self._names}
-            self._addresses = {name: port.address for name, port in ports.items()}
+            self._addresses.clear()
+            self._addresses.update({name: port.address for name, port in ports.items()})
             async with asyncio.timeout(START_SECONDS_MAX):
                 await self._start_all(ports)
                 await self.wait_ready()
@@ -93,6 +100,9 @@ class LocalCluster:
         await self._end()
 
     async def _end(self) -> None:
+        for name in list(self._pauses):
+            self._resume(name, deliver=False)
+        self._links.sides = {}
         # A client that cannot be closed from this loop must not keep the nodes running.
         await asyncio.gather(*(client.close() for client in self._clients), return_exceptions=True)
         # Skip the graceful stop: transferring leadership is pointless when all nodes exit.
@@ -157,7 +167,8 @@ class LocalCluster:
         address = self._addresses[name] if port is None else port.address
         listener, datagrams = (None, None) if port is None else (port.listener, port.datagrams)
         try:
-            node = Node(self._config(name, address, join, folder), listener=listener, datagrams=datagrams)
+            config = self._config(name, address, join, folder)
+            node = PartitionableNode(config, self._links, listener=listener, datagrams=datagrams)
         except BaseException:
             if port is not None:
                 port.close()
@@ -182,11 +193,53 @@ class LocalCluster:
 
     async def stop(self, name: str) -> None:
         """Stop a node gracefully, transferring its leaderships first."""
+        self._resume(name, deliver=True)
         await self.nodes.pop(name).stop()
 
     async def kill(self, name: str) -> None:
         """Simulate a crash: no leadership transfer, no flush, and no response to pending requests."""
+        self._resume(name, deliver=False)
         await self.nodes.pop(name).kill()
+
+    # -- faults ----------------------------------------------------------------------------------------------------
+
+    async def partition(self, *groups: Group) -> None:
+        """Let nodes reach only their own group, which is a name or a list of names. Unnamed nodes form one more group.
+
+        Replaces the previous partition, and outlasts restarts. Clients still reach every node. Raises ValueError.
+        """
+        self._links.sides = sides_of(groups, self._addresses)
+        self._links.enforce()
+        await asyncio.sleep(SETTLE_SECONDS)
+
+    async def pause(self, name: str) -> None:
+        """Cut a node off from its peers and hold its clients' requests until `heal`. Raises ValueError."""
+        check_node(name, self._addresses)
+        if name not in self.nodes:
+            raise ValueError(f"{name} is not running")
+        if name not in self._pauses:
+            self._pauses[name] = Pause(self.nodes[name])
+            self._links.isolated.add(name)
+            self._links.enforce()
+        await asyncio.sleep(SETTLE_SECONDS)
+        if name in self._pauses:
+            self._pauses[name].hold_open_connections()  # an upgrade in progress has replaced its protocol
+
+    async def heal(self) -> None:
+        """End all partitions and pauses. Killed nodes stay down. `wait_ready` waits for recovery."""
+        self._links.sides = {}
+        for name in list(self._pauses):
+            self._resume(name, deliver=True)
+
+    def _resume(self, name: str, *, deliver: bool) -> None:
+        if name in self._pauses:
+            self._links.isolated.remove(name)
+            self._pauses.pop(name).release(deliver=deliver)
+
+    def _is_cut_off(self, name: str, shard: int) -> bool:
+        """Whether the node is paused, or separated from half of the shard's running replicas."""
+        holders = [other for other, node in self.nodes.items() if shard in node.host.core.replicas]
+        return name in self._pauses or 2 * sum(self._links.separates(name, other) for other in holders) >= len(holders)
 
     # -- waiting ---------------------------------------------------------------------------------------------------
 
@@ -202,7 +255,7 @@ class LocalCluster:
         return all(node.etcd is None or node.etcd.ready for node in self.nodes.values())
 
     async def leader(self, shard: int = 2) -> str:
-        """Name of the node that leads the shard; waits for an election."""
+        """Name of the node that leads the shard and is not cut off; waits for an election."""
         found = ""
 
         async def led() -> bool:
@@ -210,7 +263,7 @@ class LocalCluster:
             leading = [
                 (node.host.core.replicas[shard].raw.term, name)
                 for name, node in self.nodes.items()
-                if node.host.leads(shard)
+                if node.host.leads(shard) and not self._is_cut_off(name, shard)
             ]
             found = max(leading)[1] if leading else ""
             return bool(found)
@@ -290,6 +343,15 @@ class ThreadedCluster:
 
     def kill(self, name: str) -> Any:
         return self._call(self._cluster.kill(name))
+
+    def partition(self, *groups: Group) -> Any:
+        return self._call(self._cluster.partition(*groups))
+
+    def pause(self, name: str) -> Any:
+        return self._call(self._cluster.pause(name))
+
+    def heal(self) -> Any:
+        return self._call(self._cluster.heal())
 
     def wait_ready(self) -> Any:
         return self._call(self._cluster.wait_ready())
