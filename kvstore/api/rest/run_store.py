@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 
 from kvstore.api.rest.call import single
 from kvstore.api.rest.cursors import Span
 from kvstore.api.rest.ranges import RangeEndpoint
-from kvstore.base.errors import Timeout
+from kvstore.base.errors import KVError, Timeout
 from kvstore.base.limits import SESSION_BYTES
 from kvstore.base.operations import Condition, Found, Get, Page, Txn, TxnDone, TxnOperation
 from kvstore.service.protocol import DataService
@@ -24,7 +25,17 @@ class RunStore:
         self._keyspace = keyspace
         self._timeout_ms = timeout_ms
         self._deadline: float | None = None  # counts from the first operation, after the body has arrived
-        self.written = False
+        self._written = False
+
+    @contextmanager
+    def several_writes(self) -> Iterator[None]:
+        """Once one transaction has committed, no failure of the request is definite."""
+        try:
+            yield
+        except KVError as error:
+            if self._written:
+                raise Timeout(f"the request was partly applied ({error.message}); repeat it") from error
+            raise
 
     async def get_record(self, key: bytes, /) -> Found | None:
         results, _, _ = await self._service.query(self._keyspace, [Get(0, key)], timeout_ms=self._left_ms())
@@ -48,7 +59,7 @@ class RunStore:
             await self._service.execute(self._keyspace, [txn], timeout_ms=self._left_ms(), session=session, low=1)
         )
         assert isinstance(done, TxnDone), f"a transaction returned {type(done).__name__}"
-        self.written |= done.failed is None
+        self._written |= done.failed is None
         return done
 
     def _left_ms(self) -> int:

@@ -29,7 +29,7 @@ from kvstore.api.rest.ranges import RangeEndpoint
 from kvstore.api.rest.run_documents import SignalRun, StartRun, detail_document
 from kvstore.api.rest.run_store import RunStore
 from kvstore.base.clock import SystemClock
-from kvstore.base.errors import Invalid, KVError, Timeout
+from kvstore.base.errors import Invalid
 from kvstore.base.limits import MIB, Limits
 from kvstore.base.runs import control, queries
 from kvstore.base.runs.keys import ROOT, end_of
@@ -89,7 +89,8 @@ class WorkflowEndpoint:
         _refuse_idempotency_key(request)
         await self._bodies.require_empty(request)
         run_id = _run_id(request)
-        await control.retry(store, run_id, now=self._now(), force=flag_in(query, "force"))
+        with store.several_writes():
+            await control.retry(store, run_id, now=self._now(), force=flag_in(query, "force"))
         return document(request, {"id": run_id})
 
     async def delete(self, request: web.Request) -> web.Response:
@@ -97,12 +98,8 @@ class WorkflowEndpoint:
         _refuse_idempotency_key(request)
         await self._bodies.require_empty(request)
         run_id = _run_id(request)
-        try:
+        with store.several_writes():
             deleted = await control.delete(store, run_id, now=self._now(), force=flag_in(query, "force"))
-        except KVError as error:
-            if store.written:  # a large run takes several transactions, so the failure is not definite
-                raise Timeout(f"the run is partly deleted ({error.message}); repeat the request") from error
-            raise
         return document(request, {"id": run_id, "deleted": deleted})
 
     def _begin(self, request: web.Request, access: Access, *parameters: str) -> tuple[RunStore, dict[str, bytes]]:
