@@ -68,7 +68,7 @@ from kvstore.client.lease_calls import LeaseInfo
 from kvstore.client.retry import NodeTooOld
 from kvstore.client.snapshot import Snapshot, SyncSnapshot
 from kvstore.client.sync import SyncClient
-from kvstore.client.transact import Contention
+from kvstore.client.transact import Contention, TransactionTooSlow
 from kvstore.client.transaction import SyncTransaction, Transaction
 from kvstore.client.watch import SyncWatch, Watch
 
@@ -133,6 +133,7 @@ __all__ = [
     "Timeout",
     "TooLarge",
     "Transaction",
+    "TransactionTooSlow",
     "TxnDone",
     "Unauthenticated",
     "Unavailable",

@@ -34,6 +34,10 @@ class Contention(Conflict):
     """Other writers invalidated a transaction's reads until its time ran out. Nothing was written."""
 
 
+class TransactionTooSlow(Unavailable):
+    """A transaction's time ran out between its requests, without a conflict. Nothing was written."""
+
+
 def pause_seconds(conflicts: int, attempt: float, elapsed: float, timeout: float, rng: random.Random) -> float:
     """The pause after a conflict. `attempt` is how long the failed attempt took.
 
@@ -178,4 +182,4 @@ class Call:
         text = f"the transaction did not commit within {self._timeout:g} s"
         if self._obstacle:
             return Contention(f"{text}: {self._obstacle}")
-        return Unavailable(f"{text}: shorten it, or pass a longer timeout=")
+        return TransactionTooSlow(f"{text}: shorten it, or pass a longer timeout=")

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from kvstore.base.runs.limits import TIME_MAX
 from kvstore.base.runs.records import Entry, Failure, decode, encode
 from kvstore.base.runs.transitions import Plan
-from kvstore.client import Found, Get, Transaction, Unauthenticated, Unavailable
+from kvstore.client import Found, Get, Transaction, TransactionTooSlow, Unauthenticated
 from kvstore.workflows import failures
 from kvstore.workflows.context import CURRENT, RunContext, digest
 from kvstore.workflows.definitions import Invocation
@@ -71,9 +71,9 @@ class Attempt:
             except _CancelArrived:
                 journal.stale = True
                 return None
+            except TransactionTooSlow:
+                continue
             except Exception as error:
-                if isinstance(error, Unavailable) and error.message.startswith("the transaction did not commit within"):
-                    continue  # the time ran out in the function, and not in a request
                 if any(map(is_outage, (error, error.__cause__, error.__context__))):
                     log.warning(
                         "step %r of run %r is waiting for the store: %r", self._step.name, journal.run.id, error
