@@ -313,7 +313,7 @@ async def test_it_is_used_by_keys_alone(look: Looker, serve: Sites) -> None:
             )
         )
     names = [name for name, _, _ in seen]
-    assert names[:6] == ["Skip to the content", "Overview", "Shards", "Keys", "theme", "shortcuts"]
+    assert names[:7] == ["Skip to the content", "Overview", "Shards", "Keys", "Workflows", "theme", "shortcuts"]
     assert {"events", "operators"} <= set(names), names
     assert all(style == "solid" and width == "2px" for _, style, width in seen), seen
     await page.keyboard.press("?")
