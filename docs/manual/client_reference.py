@@ -51,6 +51,9 @@ def _entry(name: str, found: Any, *, methods: bool | None = None, level: str = "
         return
     if "__init__" in vars(found):
         yield f"{_text(vars(found)['__init__'])}\n"
+    for attribute, getter in inspect.getmembers(found, lambda one: isinstance(one, property)):
+        if not attribute.startswith("_"):
+            yield f"{level}# {name}.{attribute}\n\nA read-only attribute. {_text(getter)}\n"
     for method, function in inspect.getmembers(found, inspect.isroutine):
         if method.startswith("_") or function.__qualname__.partition(".")[0] == "object":
             continue
