@@ -74,18 +74,22 @@ class TlsSite(web.BaseSite):
 
     async def start(self) -> None:
         await super().start()
-        self._listen()
+        self.start_accepting()
 
     async def stop(self) -> None:
-        self._loop.remove_reader(self._listener.fileno())
+        self.stop_accepting()
         self._listener.close()
         await super().stop()
-        for accepted in self._opening.values():
-            accepted.abort()
         if self._opening:
             await asyncio.wait(self._opening)
 
-    def _listen(self) -> None:
+    def stop_accepting(self) -> None:
+        """Leave new connections in the backlog, and close those that have no protocol yet."""
+        self._loop.remove_reader(self._listener.fileno())
+        for accepted in self._opening.values():
+            accepted.abort()
+
+    def start_accepting(self) -> None:
         if self._listener.fileno() >= 0:
             self._loop.add_reader(self._listener.fileno(), self._accept)
 
@@ -98,7 +102,7 @@ class TlsSite(web.BaseSite):
             except OSError as error:  # out of descriptors or memory; the listener stays readable
                 self._log.warn("accept", f"cannot accept connections: {error}", now=self._loop.time())
                 self._loop.remove_reader(self._listener.fileno())
-                self._loop.call_later(ACCEPT_RETRY_SECONDS, self._listen)
+                self._loop.call_later(ACCEPT_RETRY_SECONDS, self.start_accepting)
                 return
             accepted = AcceptedSocket(raw, address[0])
             has_client_slot = self._take_slot(accepted)

@@ -73,9 +73,9 @@ class NodeEtcd:
             listener = exits.enter_context(bind_address(one.address))
             self.sockets[one._replace(port=listener.getsockname()[1])] = listener
         self.ready = False  # all keyspaces exist
-        self._runners: list[ApiRunner] = []
+        self.runners: list[ApiRunner] = []
         self._held: dict[EtcdAddress, EtcdSite] = {}
-        self._pool: Http2Pool | None = None
+        self.pool: Http2Pool | None = None
 
     async def start(self, parts: NodeParts) -> None:
         """Build the servers. The caller then runs `open_listeners` and `urls.run`."""
@@ -83,7 +83,7 @@ class NodeEtcd:
         self._keyspaces = parts.admin.keyspaces
         self.urls = EtcdUrls(config.name, own_urls(config, self.sockets), parts.gossip, parts.peers)
         parts.admin.extra_operations[OPERATION] = self.urls.describe
-        self._pool = pool = Http2Pool(metrics, parts.slots.release)
+        self.pool = pool = Http2Pool(metrics, parts.slots.release)
         batcher, bodies = Batcher(), BodyReader()
         self._exits.push_async_callback(batcher.close)
         methods = [one for module in (kv, watch, lease, lock, election) for one in module.methods(batcher)]
@@ -111,7 +111,7 @@ class NodeEtcd:
                 handler_cancellation=True,
             )
             await runner.setup()
-            self._runners.append(runner)
+            self.runners.append(runner)
             grpc = GrpcServer(endpoint, metrics, parts.fatal)
             self._exits.push_async_callback(grpc.close)
             self._held[address] = EtcdSite(runner, listener, grpc, pool)
@@ -156,16 +156,16 @@ class NodeEtcd:
 
     async def _stop_listening(self) -> None:
         self._held.clear()
-        await asyncio.gather(*(site.stop() for runner in self._runners for site in runner.sites))
+        await asyncio.gather(*(site.stop() for runner in self.runners for site in runner.sites))
 
     async def drain(self) -> None:
         """Stop listening, end the streams, and wait a bounded time for unary calls."""
-        if self._pool is not None:
+        if self.pool is not None:
             await self._stop_listening()
-            await asyncio.gather(self._pool.drain(SHUTDOWN_SECONDS), *(runner.drain() for runner in self._runners))
+            await asyncio.gather(self.pool.drain(SHUTDOWN_SECONDS), *(runner.drain() for runner in self.runners))
 
     async def _close(self) -> None:
-        assert self._pool is not None
+        assert self.pool is not None
         await self._stop_listening()
-        await self._pool.close()
-        await asyncio.gather(*(runner.cleanup() for runner in self._runners))
+        await self.pool.close()
+        await asyncio.gather(*(runner.cleanup() for runner in self.runners))

@@ -98,13 +98,13 @@ class NodeHttp:
         self._guard = BrowserGuard(config.allowed_origins, (config.listen, config.advertise_address))
         self._bodies = BodyReader()
         self._unverified_bodies = BodyReader(bytes_total_max=4 * ADMIN_BODY_BYTES_MAX)  # cannot starve other uploads
-        self._runners: list[ApiRunner] = []  # the last one serves
+        self.runners: list[ApiRunner] = []  # the last one serves
         self._admin: NodeAdmin | None = None
         self._refusal_logged_ms = -REFUSAL_LOG_MS
 
     @property
     def slots(self) -> ConnectionSlots:
-        return self._runners[-1].slots
+        return self.runners[-1].slots
 
     def set_secrets(self, secrets: Sequence[bytes]) -> None:
         """Replace the secrets that peers may sign requests with."""
@@ -153,11 +153,11 @@ class NodeHttp:
         await self._serve(ApiRunner(app, metrics=self._metrics, shutdown_timeout=SHUTDOWN_SECONDS, tls=self._tls))
 
     async def _serve(self, runner: ApiRunner) -> None:
-        self._runners.append(runner)
+        self.runners.append(runner)
         await runner.setup()
-        while len(self._runners) > 1:
-            await self._runners[0].cleanup()  # the listener stays open, so new connections wait
-            del self._runners[0]
+        while len(self.runners) > 1:
+            await self.runners[0].cleanup()  # the listener stays open, so new connections wait
+            del self.runners[0]
         # No await between here and the start: a socket that was duplicated before would be left open by a cancellation.
         await self.listen(runner)
 
@@ -171,12 +171,12 @@ class NodeHttp:
     async def drain(self) -> None:
         """Stop listening and wait a bounded time for requests in flight. Peer connections stay open."""
         self._listener.close()
-        for runner in self._runners:
+        for runner in self.runners:
             await runner.drain()
 
     async def close(self) -> None:
         self._listener.close()
-        for runner in self._runners:
+        for runner in self.runners:
             await runner.cleanup()
 
     async def _alive(self, _: web.Request) -> web.Response:

@@ -238,7 +238,7 @@ class Node:
         transport = self.make_transport()
         self._host = host = HostDriver(environment, on_fatal=self.on_fatal)
 
-        self._http = server = self.make_server()
+        self.http = server = self.make_server()
         self.exits.push_async_callback(server.close)
         self._on_secrets = [peers.set_secrets, transport.set_secrets, server.set_secrets]
         server.set_secrets(self._secrets)
@@ -305,11 +305,11 @@ class Node:
         self, service: Service, router: ShardRouter, peers: PeerClient, routes: list[web.RouteDef], cluster: str
     ) -> None:
         auth = self._authenticator
-        await self._http.serve(service, self.admin, routes, cluster=cluster, fatal=self.on_fatal, authenticator=auth)
+        await self.http.serve(service, self.admin, routes, cluster=cluster, fatal=self.on_fatal, authenticator=auth)
         if self.etcd is not None:
             from kvstore.node.etcd import NodeParts
 
-            assert auth is not None and isinstance(self._http, NodeHttp)
+            assert auth is not None and isinstance(self.http, NodeHttp)
             parts = NodeParts(
                 service=service,
                 router=router,
@@ -317,7 +317,7 @@ class Node:
                 authenticator=auth,
                 gossip=self.gossip.driver,
                 peers=peers,
-                slots=self._http.slots,
+                slots=self.http.slots,
                 tls=self.tls,
                 cluster=cluster,
                 disk_full=lambda: self.host.environment.disk_full,
@@ -678,7 +678,7 @@ class Node:
                 if self.etcd is not None:
                     await self.etcd.drain()
                 await self.gossip.leave()
-                await self._http.drain()  # needs the groups and the peer links
+                await self.http.drain()  # needs the groups and the peer links
         finally:
             try:
                 await self.exits.aclose()

@@ -11,6 +11,7 @@ from typing import cast
 from unittest import mock
 
 from kvstore.api.connection_slots import SlotHolder
+from kvstore.api.server import BoundedServer
 from kvstore.api.tls_site import TlsSite
 from kvstore.node import Node
 from kvstore.node.http import NodeHttp
@@ -50,9 +51,9 @@ class Pause:
     """Covers the client stream, REST and the etcd API, on open and new connections."""
 
     def __init__(self, node: Node) -> None:
-        http = cast(NodeHttp, node._http)
+        http = cast(NodeHttp, node.http)
         self._etcd = node.etcd
-        self._runners = [*http._runners, *(node.etcd._runners if node.etcd else ())]
+        self.runners = [*http.runners, *(node.etcd.runners if node.etcd else ())]
         self._held: list[_HeldInput] = []
         self._undo = ExitStack()
         accept = http.slots.accept
@@ -62,19 +63,17 @@ class Pause:
             return accept(transport)
 
         self._undo.enter_context(mock.patch.object(http.slots, "accept", accept_and_hold))
-        for site in [site for runner in self._runners for site in runner.sites if isinstance(site, TlsSite)]:
-            asyncio.get_running_loop().remove_reader(site._listener.fileno())  # new connections wait in the backlog
-            self._undo.callback(site._listen)
-            for accepted in (*site._opening.values(), *getattr(site, "_undecided", ())):
-                accepted.abort()  # it has no protocol to hold yet
+        for site in [site for runner in self.runners for site in runner.sites if isinstance(site, TlsSite)]:
+            site.stop_accepting()
+            self._undo.callback(site.start_accepting)
         self.hold_open_connections()
 
     def hold_open_connections(self) -> None:
-        for runner in self._runners:
-            for connection in runner._shared.connections:
+        for runner in self.runners:
+            for connection in cast(BoundedServer, runner.server).state.connections:
                 self._hold(connection.transport)
-        if self._etcd is not None and self._etcd._pool is not None:
-            for http2 in self._etcd._pool.connections:
+        if self._etcd is not None and self._etcd.pool is not None:
+            for http2 in self._etcd.pool.connections:
                 self._hold(http2.transport)
 
     def _hold(self, transport: asyncio.Transport) -> None:

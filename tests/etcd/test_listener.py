@@ -94,7 +94,7 @@ def test_tls_connection_limit_and_stop(run, tmp_path, caplog):
     async def scenario():
         async with LocalCluster(1, etcd_listen=("127.0.0.1:0",), root_tokens=("secret",), **files) as cluster:
             node, address = cluster.nodes["n1"], cluster.etcd_address()
-            slots = node._http.slots
+            slots = node.http.slots
             with await asyncio.to_thread(check_tls, address, folder):  # stays open and silent
                 slots.budget = slots.budget._replace(clients=1)
                 with connect(address) as refused:

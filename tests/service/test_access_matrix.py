@@ -143,7 +143,7 @@ for key, also in ((b"a/1", {"prefix"}), (b"b", set())):
 async def test_every_route_and_operation_has_a_rule_that_holds_for_every_role(monkeypatch):
     monkeypatch.setattr(authenticator, "FAILURES_BURST", 1_000)
     async with secured() as api:
-        for route in api.cluster.nodes["n1"]._http._runners[-1].app.router.routes():
+        for route in api.cluster.nodes["n1"].http.runners[-1].app.router.routes():
             await check_route(api, route.method, route.resource.canonical)
         assert {type(one) for one, _ in OPERATIONS} == set(get_args(ops.Mutation | ops.ReadOperation))
         frames = {stream.Hello, stream.Ping, stream.GetRoutes, stream.Read, stream.Mutate}

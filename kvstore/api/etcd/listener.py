@@ -45,6 +45,11 @@ class EtcdSite(TlsSite):
         while self._undecided:  # noqa: ASYNC110 (each closes when it next reads)
             await asyncio.sleep(0.001)
 
+    def stop_accepting(self) -> None:
+        super().stop_accepting()
+        for accepted in self._undecided:
+            accepted.abort()
+
     def _take_slot(self, accepted: AcceptedSocket) -> bool:
         if self._state.slots.claim_client(accepted):
             return True
