@@ -8,14 +8,13 @@ python -m benchmarks.workflows --sleepers 100000
 from __future__ import annotations
 
 import argparse
+import asyncio
 import contextlib
 import os
 import shutil
 import sys
 import time
 from pathlib import Path
-
-import uvloop
 
 from benchmarks.command import data_folder, machine, make_parser
 from benchmarks.workflows import comparison, processes, sleepers
@@ -57,7 +56,7 @@ def main() -> None:
         parser.error("--sleepers must be at least 1, and excludes --temporal and --postgres")
     with data_folder(arguments.folder) as folder:
         host, began = machine(folder), time.monotonic()
-        print(uvloop.run(measure(arguments, folder)))
+        print(asyncio.run(measure(arguments, folder)))  # uvloop cannot start PostgreSQL as another user
     print(
         f"\nMeasured {time.strftime('%Y-%m-%d')}, {arguments.scale} run of {time.monotonic() - began:.0f} s. "
         f"{host['cores']} cores, {host['file_system']}, Python {host['python']}. "
