@@ -176,7 +176,7 @@ def test_promtool_finds_nothing_in_a_scrape() -> None:
 PAGE_HEAD = """# Metrics
 
 Every node serves these metrics at `GET /metrics`. The number of series does not grow with keys, clients or shards.
-The metrics of workflow workers come from `kvstore worker --metrics-listen HOST:PORT` instead. Scrape workers in a job of
+Workflow metrics come from `kvstore worker --metrics-listen HOST:PORT` instead. Scrape workers in a job of
 their own, since the alert rules treat every target of the job `kvstore` as a node.
 `deploy/` has Grafana dashboards and [alert rules](operations.md#alerts).
 `pytest tests/deploy --rewrite` generates this page from `kvstore/base/metrics.py` and `kvstore/workflows/metrics.py`.
