@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import NamedTuple, TextIO
 
-from kvstore.client import Client, Watch
+from kvstore.client import Client, KVError, Watch
 from kvstore.workflows import RunCancelled, RunFailed, RunPaused, Workflows
 
 ACCOUNTS = 997  # customers, and items: orders share them, but no key is hot
@@ -41,7 +41,7 @@ class Order:
 
 
 class Orders:
-    """The client's timeout must outlast every fault, so that no write has an unknown outcome."""
+    """The client's timeout must outlast every fault: a failed request counts as a wrong outcome."""
 
     def __init__(self, kv: Client, count: int, rng: random.Random, trace: TextIO) -> None:
         self._kv = kv
@@ -79,19 +79,25 @@ class Orders:
 
     async def _customer(self, waiting: Iterator[Order]) -> None:
         for order in waiting:
-            fields = {"id": order.id, "customer": order.account, "item": order.account, "price": order.price}
-            if order.scenario is EXPIRED:
-                fields["approval_seconds"] = 2.0
-            await self._runs.start("place_order", fields, id=order.id)
-            # Signals arrive before the run waits, while it is being suspended, and afterwards.
-            if order.scenario is CANCELLED or (order.scenario is not DECLINED and self._rng.random() < 0.8):
-                await order.charged.wait()
-                await asyncio.sleep(2 * self._rng.random() ** 3)
-            if order.scenario is CANCELLED:
-                await self._runs.cancel(order.id)
-            elif order.scenario in (APPROVED, REJECTED):
-                await self._runs.signal(order.id, "approval", order.scenario is APPROVED)
-            self.outcomes[order.id] = await self._outcome(order)
+            try:
+                await self._submit(order)
+                self.outcomes[order.id] = await self._outcome(order)
+            except KVError as error:
+                self.outcomes[order.id] = f"abandoned after {type(error).__name__}"
+
+    async def _submit(self, order: Order) -> None:
+        fields = {"id": order.id, "customer": order.account, "item": order.account, "price": order.price}
+        if order.scenario is EXPIRED:
+            fields["approval_seconds"] = 2.0
+        await self._runs.start("place_order", fields, id=order.id)
+        # Signals arrive before the run waits, while it is being suspended, and afterwards.
+        if order.scenario is CANCELLED or (order.scenario is not DECLINED and self._rng.random() < 0.8):
+            await order.charged.wait()
+            await asyncio.sleep(2 * self._rng.random() ** 3)
+        if order.scenario is CANCELLED:
+            await self._runs.cancel(order.id)
+        elif order.scenario in (APPROVED, REJECTED):
+            await self._runs.signal(order.id, "approval", order.scenario is APPROVED)
 
     async def _outcome(self, order: Order) -> str:
         try:
