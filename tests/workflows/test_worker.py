@@ -257,3 +257,20 @@ def test_bad_arguments_are_refused():
 async def test_a_stale_client_is_refused():
     with pytest.raises(ValueError, match="linearizable"):
         await Worker(Client("127.0.0.1:1", read_mode="stale"), [job]).__aenter__()
+
+
+@simulated
+async def test_result_waits_through_an_outage_longer_than_the_request_timeout(cluster, kv, runs):
+    run_id = await runs.start(job, 0.1)
+    async with cluster.client(timeout=1) as waiter:
+        before = asyncio.create_task(Workflows(waiter).result(run_id))
+        await asyncio.sleep(0.5)
+        await cluster.disconnect(waiter)
+        during = asyncio.create_task(Workflows(waiter).result(run_id))
+        async with Worker(kv, [job]):
+            await runs.result(run_id)
+        with pytest.raises(TimeoutError, match="did not finish within 8 s"):
+            await Workflows(waiter).result(run_id, timeout=8)
+        assert not before.done() and not during.done()
+        await cluster.heal()
+        assert await before == await during == 0.1
