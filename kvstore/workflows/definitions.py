@@ -176,6 +176,8 @@ class Invocation(NamedTuple):
 
 
 def _copy(value: Any) -> Any:
+    if inspect.iscoroutine(value):
+        raise TypeError("a step's argument is a coroutine: the call that produced it is missing `await`")
     if isinstance(value, (list, dict, set, tuple, bytearray, msgspec.Struct)) or dataclasses.is_dataclass(value):
         with suppress(TypeError):  # it contains a resource, such as a connection
             return copy.deepcopy(value)

@@ -43,6 +43,7 @@ log = logging.getLogger(__name__)
 BATCH_ENTRIES_MAX = 100
 BATCH_BYTES = 512 * 1024
 JOURNAL_BYTES_MAX = 64 * 1024 * 1024
+CHILD_BYTES_MAX = 64 * 1024 * 1024  # in the inbox. Signals are limited when they are sent
 OUTAGES = (Unavailable, Timeout, Overloaded, DiskFull, SessionExpired, KeyspaceSuspended, Contention)
 
 
@@ -72,6 +73,7 @@ class Journal:
         self.version = 1  # of the owner key
         self._order = 0
         self._bytes = 0
+        self._child_bytes = 0  # in the last scan
 
     def now(self) -> int:
         return int(self.kv.time() * 1000)
@@ -96,7 +98,8 @@ class Journal:
 
     async def load(self, items: Sequence[Item] | None) -> None:
         async def scan() -> list[Item]:
-            return [item async for item in store.scan(self.kv, self.keys.prefix)]
+            keep = self._child_filter()
+            return [item async for item in store.scan(self.kv, self.keys.prefix) if keep(item)]
 
         if items is None:
             items = await self.persist(scan)
@@ -114,7 +117,7 @@ class Journal:
 
     async def read_inbox(self) -> None:
         self.stale = False
-        self.wake, messages = await self.persist(lambda: store.read_inbox(self.kv, self.keys))
+        self.wake, messages = await self.persist(lambda: store.read_inbox(self.kv, self.keys, self._child_filter()))
         self._sort(messages)
 
     def ordered(self, entry: Entry) -> Entry:
@@ -192,6 +195,18 @@ class Journal:
             batch |= plan
         return count, batch
 
+    def _child_filter(self) -> Callable[[Item], bool]:
+        """Drops the children's outcomes beyond the limit. The scan continues, since a cancellation needs the rest."""
+        self._child_bytes = 0
+
+        def keep(item: Item) -> bool:
+            if not item.key.startswith(self.keys.children):
+                return True
+            self._child_bytes += len(item.value)
+            return self._child_bytes <= CHILD_BYTES_MAX
+
+        return keep
+
     def _sort(self, messages: list[Message]) -> None:
         consumed = {entry.ref for entry in self.entries.values() if entry.kind == "signal"}
         self.signals = {}
@@ -202,3 +217,8 @@ class Journal:
                 self.children[message.id] = message
             elif message.id not in consumed:
                 self.signals.setdefault(message.name, deque()).append(message)
+        if self._child_bytes > CHILD_BYTES_MAX:  # workflow code must not run on part of the inbox
+            raise CannotContinue(
+                f"the results of the run's children exceed {CHILD_BYTES_MAX} bytes: "
+                "cancel the run, and return keys instead of large values"
+            )

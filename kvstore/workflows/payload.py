@@ -26,7 +26,8 @@ def encode(value: object, what: str = "the value", limit: int = PAYLOAD_BYTES_MA
     try:
         data = msgspec.msgpack.encode(value)
     except _CODEC_ERRORS as error:
-        raise PayloadError(f"{what} cannot be stored: {error}; {_SUPPORTED}") from None
+        advice = "a call is missing `await`" if "coroutine" in str(error) else _SUPPORTED
+        raise PayloadError(f"{what} cannot be stored: {error}; {advice}") from None
     if len(data) > limit:
         raise PayloadTooLarge(
             f"{what} has {len(data)} bytes; at most {limit} are allowed. Store the data under a key, and pass the key"

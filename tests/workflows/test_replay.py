@@ -479,3 +479,42 @@ async def test_next_owner_of_a_cancelled_run_starts_only_interrupted_steps(drive
     await driver.cancel(record.id)
     assert (await driver.execute(record.id, flow)).status == "cancelled"
     assert (started, await driver.get(record.id)) == (expected, b"refund")
+
+
+@driven
+async def test_large_results_of_children_pause_the_parent_which_can_be_cancelled(driver, monkeypatch):
+    monkeypatch.setattr(journal, "CHILD_BYTES_MAX", 1_500)
+
+    @workflow
+    async def child():
+        return bytes(1_000)
+
+    @workflow
+    async def flow():
+        await asyncio.gather(child(), child(), child())
+
+    run_id = (await driver.execute(await driver.start(flow), flow)).id
+    *finishing, last = [entry.ref for entry in (await driver.journal(run_id)).values()]
+    for child_id, status in zip(finishing, ("waiting", "paused"), strict=True):
+        await driver.execute(child_id, child)
+        record = await driver.execute(run_id, flow)
+        assert record.status == status
+    assert "children exceed 1500 bytes" in record.error.message
+    reader = journal.Journal(driver, record, lambda: False)
+    with pytest.raises(journal.CannotContinue):
+        await reader.read_inbox()
+    assert len(reader.children) == 1
+    await driver.cancel(run_id)
+    assert (await driver.execute(run_id, flow)).status == (await driver.record(last)).status == "cancelled"
+
+
+@driven
+async def test_a_missing_await_is_named(driver):
+    @workflow
+    async def flow(passed):
+        (call := echo(1)).close()  # avoids Python's warning
+        return await append(call) if passed else [call]
+
+    for passed in (False, True):
+        record = await driver.execute(await driver.start(flow, passed), flow)
+        assert record.status == "failed" and "missing `await`" in record.error.message

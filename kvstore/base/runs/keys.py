@@ -111,6 +111,7 @@ class RunKeys:
         self.prefix = prefix = b"%s%02d/run/{%s}/" % (ROOT, self.partition, self._id)
         self.inbox = prefix + b"inbox/"
         self.cancel = self.inbox + b"cancel"
+        self.children = self.inbox + b"child/"
         self.input = prefix + b"input"
         self.journal = prefix + b"journal/"
         self.owner = prefix + b"owner"
@@ -126,7 +127,7 @@ class RunKeys:
         return self.inbox + b"signal/" + escape(signal_id, "signal id")
 
     def child(self, position: str) -> bytes:
-        return self.inbox + b"child/" + escape(position, "journal position", POSITION_BYTES_MAX)
+        return self.children + escape(position, "journal position", POSITION_BYTES_MAX)
 
     def due(self, name: str, version: int | None, time: int) -> bytes:
         return due_prefix(self.partition, name, version) + stamp(time) + b"/" + self._id

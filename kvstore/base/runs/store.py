@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Protocol
 
@@ -82,11 +82,13 @@ class Contents:
         return contents
 
 
-async def read_inbox(store: Store, keys: RunKeys) -> tuple[int, list[Message]]:
+async def read_inbox(
+    store: Store, keys: RunKeys, keep: Callable[[Item], bool] = lambda _: True
+) -> tuple[int, list[Message]]:
     """The `wake` argument for `suspend`, and the messages that it covers, in order of arrival."""
     wake = await store.get_record(keys.wake)
     if wake is None:
         return 0, []
     # A scan of several pages could see a later message and miss an earlier one.
-    items = [item async for item in scan(store, keys.inbox) if item.create_revision <= wake.mod_revision]
+    items = [item async for item in scan(store, keys.inbox) if item.create_revision <= wake.mod_revision and keep(item)]
     return wake.version, Contents.of(keys, items).inbox
