@@ -27,8 +27,8 @@ from collections.abc import Mapping
 import msgspec
 
 from kvstore.base.errors import DamagedRecord
-from kvstore.base.limits import KEY_BYTES_MAX, SERVE_SECONDS_MAX
-from kvstore.base.operations import Get, Result
+from kvstore.base.limits import KEY_BYTES_MAX, SERVE_SECONDS_MAX, STREAM_REPLY_BYTES_MAX
+from kvstore.base.operations import Found, Get, Result
 from kvstore.base.shards import keyspace_prefix
 from kvstore.base.stream import HANDED_BACK, Gets, Results
 from kvstore.host.led_shards import LedShard, LedShards
@@ -43,6 +43,7 @@ from kvstore.replica.requests import ReplyTo
 from kvstore.state.locks import LOCKED
 
 WAITING_KEYS_MAX = 8_192  # more are handed back, and meet their own shard's admission control
+STEP_KEYS = 64  # read between checks of a reply's size
 OVERLAP_MS = 3  # a second round begins only if the first takes this long; until then, frames accumulate
 APPLY_WAIT_MS = 5  # how long a round may wait for a shard to apply its read index
 REPLY_WAIT_MS_MIN = 50  # how long it waits for a node, depending on recent reply times
@@ -184,11 +185,26 @@ class GetQueue:
         until = perf() + SERVE_SECONDS_MAX
         while frames:
             frame, shards, reply = frames.popleft()
-            reply(Results(frame.id, 0, self._read(frame, shards, readable, locked)))
+            read = self._read if len(shards) <= STEP_KEYS else self._read_in_steps
+            reply(Results(frame.id, 0, read(frame, shards, readable, locked)))
             if frames and perf() > until:
                 self.due = True
                 return False
         return True
+
+    def _read_in_steps(
+        self, frame: Gets, shards: list[LedShard | None], readable: set[LedShard | None], locked: set[LedShard | None]
+    ) -> list[Result]:
+        """Stop once the reply is full. Otherwise one frame could load a gigabyte of values that are never sent."""
+        results: list[Result] = []
+        size = 0
+        while len(results) < len(shards) and size < STREAM_REPLY_BYTES_MAX:
+            step = slice(len(results), len(results) + STEP_KEYS)
+            found = self._read(Gets(frame.id, frame.keyspace, frame.keys[step]), shards[step], readable, locked)
+            size += sum([len(one.value) for one in found if isinstance(one, Found)])
+            results += found
+        results += [HANDED_BACK] * (len(shards) - len(results))
+        return results
 
     def _read(
         self, frame: Gets, shards: list[LedShard | None], readable: set[LedShard | None], locked: set[LedShard | None]

@@ -188,3 +188,18 @@ async def test_limits(monkeypatch):
         *failed, revision = (await connection.write(*[Cas(0, b"a", b"", 0)] * 2, Put(0, b"z", b""))).results
         assert {(one.code, one.definite) for one in failed} == {(Code.TOO_LARGE, False)}
         assert revision > 0
+
+
+@pytest.mark.parametrize("last", [b"z", b"z" * (KEY_BYTES_MAX + 1)], ids=["together", "one by one"])
+@simulated
+async def test_reading_stops_when_the_reply_is_full(last):
+    async with World(nodes=1) as world:
+        connection = await two_shards(world)
+        await connection.write(Put(0, b"a", bytes(MIB)), Put(0, b"y", b"1"))
+        assert await connection.get(*[b"y", b"b", b"z"] * 100) == await connection.get(b"y", b"b", b"z") * 100
+        metrics = connection.node.environment.metrics
+        before = metrics.reads_linearizable
+        results = await connection.get(*[b"a"] * 1_023, last)
+        assert list(map(type, results[:7])) == [Found] * 7
+        assert results[7:] == [HANDED_BACK] * 1_017
+        assert metrics.reads_linearizable - before <= 64
