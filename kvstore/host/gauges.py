@@ -32,7 +32,7 @@ def add_host_gauges(metrics: Metrics, host: HostDriver) -> None:
         lambda: {
             "staged": sum(len(one.proposals.staged) for one in replicas.values()),
             "proposed": sum(len(one.proposals.proposed) for one in replicas.values()),
-            "reads": sum(len(one.reads.waiting) for one in replicas.values()),
+            "reads": host.core.gets.waiting_frames + sum(len(one.reads.waiting) for one in replicas.values()),
         },
     )
 

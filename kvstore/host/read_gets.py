@@ -82,6 +82,10 @@ class GetQueue:
         self._silent: set[str] = set()  # nodes that missed a probe and have answered none since
         self._closed = False
 
+    @property
+    def waiting_frames(self) -> int:
+        return len(self._waiting)
+
     def add(self, frame: Gets, reply: ReplyTo) -> None:
         if self._waiting_keys >= WAITING_KEYS_MAX or self._closed:
             reply(_handed_back(frame))

@@ -13,6 +13,7 @@ from kvstore.base.errors import Code
 from kvstore.base.limits import KEY_BYTES_MAX, MIB, STREAM_PROTOCOL
 from kvstore.base.operations import Batch, Cas, Delete, Found, Incr, Put
 from kvstore.base.stream import HANDED_BACK, Gets, Hello, Writes, Written, decode_replies, encode
+from kvstore.host.gauges import add_host_gauges
 from kvstore.host.read_gets import WAITING_KEYS_MAX
 from tests.host.test_shared_rounds import questions
 from tests.replica.splits import CHILD, split_at
@@ -164,6 +165,8 @@ async def test_silent_nodes_and_a_full_queue_hand_keys_back():
         world.isolate(leader)
         frames = WAITING_KEYS_MAX // 1_024 + 2
         *queued, excess = [Connection(leader).ask(Gets(1, KEYSPACE, [b"k"] * 1_024)) for _ in range(frames)]
+        add_host_gauges(leader.environment.metrics, leader.host)
+        assert leader.environment.metrics.gauge("kvstore_queue_depth")["reads"] == WAITING_KEYS_MAX // 1_024
         async with asyncio.timeout(0.001):
             replies = [await excess]
         async with asyncio.timeout(0.2):
