@@ -10,17 +10,20 @@ import asyncio
 import ssl
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import Any, TypeVar
+from typing import Annotated, Any, TypeVar
 
 import aiohttp
 import msgspec
 
+from kvstore.base.import_operations import LeaseId
+from kvstore.base.lease_operations import LEASE_TTL_MS_MAX
 from kvstore.base.limits import MIB
 from kvstore.cli.etcd_options import EtcdOptions
 from kvstore.cli.failure import CommandFailed
 from kvstore.client.tcp import ClosingConnector
 
 T = TypeVar("T")
+_Counter = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 
 RESPONSE_BYTES_MAX = 64 * MIB
 PAGE_BYTES = 4 * MIB  # the page size adapts towards this
@@ -45,16 +48,16 @@ _GATEWAY_HINT = "the source must be a client URL of etcd 3.4 or later, running w
 
 
 class SourceKey(msgspec.Struct, gc=False):
-    key: bytes
-    create_revision: int
-    mod_revision: int
-    version: int
+    key: Annotated[bytes, msgspec.Meta(min_length=1)]
+    create_revision: _Counter
+    mod_revision: _Counter
+    version: _Counter
     value: bytes = b""
-    lease: int = 0
+    lease: LeaseId = 0
 
 
 class Header(msgspec.Struct):
-    revision: int
+    revision: _Counter
     cluster_id: int = 0
 
 
@@ -62,12 +65,12 @@ class Page(msgspec.Struct):
     header: Header
     kvs: list[SourceKey] = []
     more: bool = False
-    count: int = 0
+    count: _Counter = 0
 
 
 class _Lease(msgspec.Struct, rename={"id": "ID", "granted": "grantedTTL"}, gc=False):
-    id: int
-    granted: int = 0
+    id: LeaseId
+    granted: Annotated[int, msgspec.Meta(ge=0, le=LEASE_TTL_MS_MAX // 1_000)] = 0
 
 
 class _Leases(msgspec.Struct):
@@ -75,7 +78,7 @@ class _Leases(msgspec.Struct):
 
 
 class _Token(msgspec.Struct):
-    token: str
+    token: Annotated[str, msgspec.Meta(pattern=r"\A[^\x00-\x1f\x7f]*\Z")]  # sent back in a header
 
 
 class _Error(msgspec.Struct):
