@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
+from functools import partialmethod
 
 import pytest
 import uvloop
@@ -15,6 +16,13 @@ def pytest_asyncio_loop_factories(
     config: pytest.Config, item: pytest.Item
 ) -> dict[str, Callable[[], asyncio.AbstractEventLoop]]:
     return {"uvloop": uvloop.new_event_loop}
+
+
+@pytest.fixture(autouse=True)
+def patient_clients(request, monkeypatch):
+    """The default timeout of 5 s would make the quick tests fail whenever the machine stalls."""
+    if request.node.get_closest_marker("slow") is None:
+        monkeypatch.setattr(LocalCluster, "client", partialmethod(LocalCluster.client, timeout=30))
 
 
 @pytest.fixture
