@@ -59,6 +59,7 @@ class NodeParts:
     tls: NodeTls | None
     cluster: str
     disk_full: Callable[[], bool]
+    peer_alive: Callable[[str], bool]
     fatal: Callable[[BaseException], None]
 
 
@@ -94,7 +95,7 @@ class NodeEtcd:
                 methods,
                 fixed=bool(address.named),
                 service=parts.service,
-                availability=Availability(parts.router),
+                availability=Availability(parts.router, parts.peer_alive),
                 authenticator=parts.authenticator,
                 tenants=parts.admin.tenants,
                 cluster_id=parts.cluster,

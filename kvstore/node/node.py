@@ -321,6 +321,7 @@ class Node:
                 tls=self.tls,
                 cluster=cluster,
                 disk_full=lambda: self.host.environment.disk_full,
+                peer_alive=self.host.core.liveness.is_alive,
                 fatal=self.on_fatal,
             )
             await self.etcd.start(parts)

@@ -5,6 +5,8 @@ Invariant: nothing here returns a tenant's data, so health checks may use it wit
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from kvstore.base.errors import KVError
 from kvstore.base.etcd_operations import Describe, Described
 from kvstore.base.shards import ReplicaRole
@@ -14,9 +16,11 @@ PROBE_TIMEOUT_MS = 1_000
 
 
 class Availability:
-    def __init__(self, router: ShardRouter) -> None:
+    def __init__(self, router: ShardRouter, peer_alive: Callable[[str], bool]) -> None:
+        """`peer_alive` takes the id of a node that shares a group with this one."""
         self.keyspaces = router.keyspaces
         self._router = router
+        self._peer_alive = peer_alive
         self._shards: dict[int, int] = {}  # by keyspace number
 
     def leader(self, keyspace: int) -> str | None:
@@ -29,7 +33,9 @@ class Availability:
         # A route names the last leader until the term rises, which it does not without a quorum.
         replica = self._router.replica(route.id)
         if replica is not None and not replica.failed:
-            return None if replica.leader_node is None else route.leader
+            # A follower that sees no quorum postpones its campaign, and so still names its last leader.
+            node = replica.leader_node
+            return route.leader if node is not None and (replica.is_leader or self._peer_alive(node)) else None
         alive = dict(self._router.routing().nodes)
         voters = [name in alive for name, _, role in route.replicas if role == ReplicaRole.VOTER]
         return route.leader if route.leader in alive and 2 * sum(voters) > len(voters) else None

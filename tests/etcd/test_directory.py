@@ -25,7 +25,7 @@ def router():
 def directory(router):
     policy = PolicyCache()
     policy.learn(Policy(1, tenants={2: Tenant(etcd=True), 3: Tenant(etcd=True)}))
-    return Directory(Availability(router), policy, "cluster", "d")
+    return Directory(Availability(router, lambda _: False), policy, "cluster", "d")
 
 
 def test_a_node_that_lacks_a_name_selects_no_keyspace(router, directory):
