@@ -532,6 +532,9 @@ class Dispatcher:
             raise NotFound(self._missing or f"there is no keyspace {self._keyspace!r}")
         return list(self.routes)
 
+    def follow_routes(self) -> None:
+        self._keeper.on_use()
+
     def refresh(self) -> None:
         if not self.closed:
             self._keeper.refresh()

@@ -65,7 +65,7 @@ class RouteKeeper:
             self._task = None
 
     def on_use(self) -> None:
-        """An operation was sent, the first one since `used` was reset."""
+        """A watch was opened, or the first operation was sent since `used` was reset."""
         self.used = True
         if self._listener is None and self._listen_timer is None:
             self._listen_timer = self._loop.call_later(LISTEN_AFTER_SECONDS, self._begin_to_listen)
@@ -124,9 +124,9 @@ class RouteKeeper:
         self._listener = self._spawn(self._listen())
 
     async def _listen(self) -> None:
-        """Poll while the client is in use."""
+        """Poll while the client is in use. A watch counts: it must know the current nodes when its own one fails."""
         try:
-            while self.used:
+            while self.used or any(link.serves_watches for link in self._nodes):
                 self.used = False
                 await asyncio.sleep(max(LISTEN_PAUSE_SECONDS, await self._listen_once()))
         finally:

@@ -166,6 +166,7 @@ class Subscription:
         self._buffer.mark(self._tracker.progress())
         self._stop_search()
         self._grant()
+        self._dispatcher.follow_routes()
 
     def on_changes(self, deltas: list[Delta], size: int, progress: bool) -> None:
         tracker = self._tracker

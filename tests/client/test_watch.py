@@ -37,6 +37,33 @@ async def watching(**options):
         yield cluster, server, kv, watch
 
 
+def test_a_client_that_only_watches_keeps_polling_for_new_nodes(monkeypatch):
+    """Otherwise it is stranded once the nodes that it knew have all been replaced."""
+    polls, get_routes = [], link.Link.get_routes
+
+    def counted(self, *args, **options):
+        polls.append(self.address)
+        return get_routes(self, *args, **options)
+
+    async def polls_in_second_minute():
+        await asyncio.sleep(60)
+        polls.clear()
+        await asyncio.sleep(60)
+        return len(polls)
+
+    @simulated
+    async def run():
+        cluster = Cluster()
+        FakeWatches(cluster)
+        async with client_of(cluster) as kv:
+            async with kv.watch():
+                assert await polls_in_second_minute() >= 5
+            assert await polls_in_second_minute() == 0
+
+    monkeypatch.setattr(link.Link, "get_routes", counted)
+    run()
+
+
 @simulated
 async def run_faults(seed, traces):
     rng = random.Random(seed)
