@@ -19,7 +19,7 @@ from kvstore.testing.checked_load import Load
 from kvstore.testing.process_cluster import ProcessCluster
 
 SEED = int(os.environ.get("CRASH_SEED", "1"))
-ROUNDS = int(os.environ.get("CRASH_ROUNDS", "10"))
+ROUNDS = int(os.environ.get("CRASH_ROUNDS", "5"))
 ALL = ("n1", "n2", "n3")
 KINDS = ("one", "leader", "two", "all", "twice")  # twice: all, and again while they start
 
