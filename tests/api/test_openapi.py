@@ -122,6 +122,7 @@ CROSS_RULES = re.compile(
     "|malformed body: (a grant takes|Invalid base64|the name .* is reserved|.* listed twice)|.* have the same token"
     "|specify either ttl or lease|the fencing token must|with a fence|(the|a) snapshot|cursor is not base64"
     "|specify either input or args|the payload cannot be stored|the .* bytes after escaping|.* cannot be a run id"
+    "|(malformed body: )?an etcd keyspace cannot"
     "|a transaction needs|malformed transaction: Invalid base64"
     "|(compare|then|else).*: (give .* not both|.* cannot be combined|specify either a range)"
     "|specify at or at_base64|operation [0-9]+: give (key|value|expected) or |If-None-Match: [*] requires"

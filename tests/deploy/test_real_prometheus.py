@@ -126,7 +126,10 @@ async def test_every_query_of_the_dashboards_has_an_answer(cluster: LocalCluster
     for query in queries:
         asked = query.replace("$__rate_interval", "4s").replace("$instance", ".+")
         assert "$" not in asked
-        await prometheus.wait_samples(asked)
+        if "kvstore_worker_" in asked:  # no worker is scraped here; test_files.py checks these names
+            await prometheus.query(asked)
+        else:
+            await prometheus.wait_samples(asked)
 
 
 async def test_promtool_finds_nothing_in_a_real_scrape(cluster: LocalCluster) -> None:

@@ -38,7 +38,6 @@ from kvstore.base.clock import SystemClock
 from kvstore.base.errors import Code
 from kvstore.base.operations import Failure
 from kvstore.replica.read_queue import Reads
-from kvstore.state.command import Write
 from kvstore.state.exactly_once import ExactlyOnce
 from raft import ReadState
 
@@ -168,13 +167,13 @@ def test_a_run_leaves_nothing_of_its_world_behind(broken: bool, monkeypatch: pyt
 
 def test_a_shard_that_takes_no_write_any_more_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     """What clients saw is right: all their writes were refused, and reads are answered to the end."""
-    refusal = ExactlyOnce._refusal
+    apply = ExactlyOnce.apply
     no = Failure(int(Code.UNAVAILABLE), "for good")
 
-    def refuse(self: ExactlyOnce, write: Write) -> Failure | None:
-        return no if self._executor.revision > 100 else refusal(self, write)
+    def refuse(self, write):
+        return [no] * len(write.operations) if self._executor.revision > 100 else apply(self, write)
 
-    monkeypatch.setattr(ExactlyOnce, "_refusal", refuse)
+    monkeypatch.setattr(ExactlyOnce, "apply", refuse)
     result = run_seed(1, ("register",), ())
     assert result.kinds == {"cluster"}, result.problems
     assert "accepts no writes" in result.problems[0]

@@ -47,7 +47,11 @@ async def test_new_node_gets_replicas_where_some_are_missing() -> None:
         await cluster.add("n3")
 
         async def everywhere() -> bool:
-            return all(_replicas(cluster, shard) == {"n1", "n2", "n3"} for shard in (1, 2))
+            if not all(_replicas(cluster, shard) == {"n1", "n2", "n3"} for shard in (1, 2)):
+                return False
+            # A follower that is still in an earlier configuration needs n1's vote.
+            known = [node.host.core.replicas[2].raw.conf_state for node in cluster.nodes.values()]
+            return all(len(one.voters) == 3 and not one.voters_outgoing for one in known)
 
         await cluster.until(everywhere)
         await cluster.kill("n1")  # the first one is not needed any more

@@ -31,6 +31,7 @@ from tests.replica.world import SimNode, World, simulated
 STEPS = 30
 RARE_IF_WILD = "being destroyed"
 """Since three replicas have to stay there, see `change`."""
+WILD_SEEDS = {"taken in": 11}  # where the default seed never crashes a node at that step
 
 
 class MergeStorm(Storm):
@@ -228,7 +229,7 @@ def test_storm(seed: int, aim: str, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize(("seed", "aim"), list(enumerate(aim for aim in AIMS if aim != RARE_IF_WILD)))
 def test_wild_storm(seed: int, aim: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    run(seed, aim, monkeypatch, wild=True)
+    run(WILD_SEEDS.get(aim, seed), aim, monkeypatch, wild=True)
 
 
 def run(seed: int, aim: str, monkeypatch: pytest.MonkeyPatch, *, wild: bool = False) -> None:
