@@ -27,9 +27,9 @@ def test_nodes_that_join_are_filled_with_few_moves(seed: int) -> None:
 
 
 @pytest.mark.slow
-def test_fifty_nodes_and_five_thousand_shards() -> None:
-    """Five nodes join, one dies for ever, one is drained, three lead all that is hot, and some shards grow."""
-    for result in scenarios(50, 5_000, seed=1):
+def test_fifty_nodes_and_twenty_thousand_shards() -> None:
+    """Five nodes join, one dies for ever, one is drained, three lead all that is hot, two hundred shards grow."""
+    for result in scenarios(50, 20_000, seed=1):
         assert result.restless == 0, result
         assert result.replica_moves <= 1.05 * result.replica_least, result
         assert result.replicas_off <= 0.1, result
