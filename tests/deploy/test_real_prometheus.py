@@ -126,7 +126,7 @@ async def test_every_query_of_the_dashboards_has_an_answer(cluster: LocalCluster
     for query in queries:
         asked = query.replace("$__rate_interval", "4s").replace("$instance", ".+")
         assert "$" not in asked
-        if "kvstore_worker_" in asked:  # no worker is scraped here; test_files.py checks these names
+        if re.search("kvstore_(worker|etcd)_", asked):  # neither runs here; test_files.py checks these names
             await prometheus.query(asked)
         else:
             await prometheus.wait_samples(asked)

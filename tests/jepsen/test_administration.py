@@ -167,7 +167,10 @@ class Changes:
         for name in running:
             status, rows = await self.cluster.ask(name, "/v1/shards")
             expected = [shape(row) for row in shards if name in nodes_of(row)]
-            if status != 200 or rows is None or [shape(row) for row in rows] != expected or list(overlaps(name, rows)):
+            if status != 200 or rows is None or overlaps(name, rows):
+                return False
+            # A learner that was removed while its node was down is collected only after five minutes (replica_gc).
+            if [shape(row) for row in rows if not is_learner(name, row)] != expected:
                 return False
         return bool(shards) and not list(cover.complaints(shards))
 
@@ -184,6 +187,10 @@ class Changes:
 
 def nodes_of(row: dict[str, Any]) -> list[str]:
     return [one["node"] for one in row["replicas"]]
+
+
+def is_learner(name, row):
+    return any(one["node"] == name and one["role"] == "learner" for one in row["replicas"])
 
 
 def shape(row: dict[str, Any]) -> tuple[object, ...]:
