@@ -296,7 +296,7 @@ async def test_data_that_grows_is_split_and_spread_over_a_node_that_joins(cluste
                 return False
             return spread_of(replicas) <= 2 and spread_of(leaders) <= 3 and len(leaders) == 4
 
-        await cluster.until(balanced)
+        await cluster.until(balanced, seconds=120)  # a busy receiver refuses snapshots, and senders back off
         assert len([item async for item in kv.scan(prefix=b"00")]) == 10_000
     assert errors == []
     rows = await admin_of(cluster).operators()
