@@ -89,21 +89,27 @@ def worker(modules: tuple[str, ...], metrics_listen: str | None, log_level: str,
 
 
 async def _serve(kv: Client, instance: Worker[Client]) -> None:
-    loop, task, stopping = asyncio.get_running_loop(), asyncio.current_task(), asyncio.Event()
+    loop, task = asyncio.get_running_loop(), asyncio.current_task()
     assert task is not None
+    first, second = loop.create_future(), loop.create_future()
+    started = False
 
     def on_signal() -> None:
-        if stopping.is_set() or instance.id is None:
+        if not started:
             task.cancel()
-        stopping.set()
+        elif not second.done():
+            (second if first.done() else first).set_result(None)
 
     for number in (signal.SIGINT, signal.SIGTERM):
         with suppress(NotImplementedError):  # on Windows, asyncio cancels this task on Ctrl-C
             loop.add_signal_handler(number, on_signal)
     with suppress(asyncio.CancelledError):
         async with kv, instance:
-            await stopping.wait()
+            started = True
+            await first
             log.info("stopping after the steps in progress")
+            # A cancellation inside the block would begin the wait for the steps, so it must come after this point.
+            second.add_done_callback(lambda _: task.cancel())
     log.info("stopped")
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 from collections.abc import Iterable
 from concurrent.futures import Executor, ThreadPoolExecutor
@@ -32,7 +33,7 @@ class Worker(Resource[C]):
 
     At most `concurrency` runs execute at once; those that only wait do not count. If the worker dies, others take over
     its runs after `lease_ttl` seconds. Leaving the block gives the steps in progress `shutdown_timeout` seconds to
-    finish, and releases the runs.
+    finish, and releases the runs. A cancellation during that time ends the wait.
     """
 
     def __init__(
@@ -84,8 +85,7 @@ class Worker(Resource[C]):
         except BaseException:
             await self._close(kv)
             raise
-        cleanup.push_async_callback(self._leave)
-        cleanup.push_async_callback(stop, spawn(self._stay_joined(kv, executor, retrier)))
+        cleanup.push_async_callback(self._leave, spawn(self._stay_joined(kv, executor, retrier)))
 
     async def _close(self, kv: Client) -> None:
         cleanup, self._cleanup = self._cleanup, None
@@ -107,12 +107,15 @@ class Worker(Resource[C]):
             await membership.leave(release=False)
             await retrier.until_done("register the worker", lambda: self._join(kv, executor, retrier))
 
-    async def _leave(self) -> None:
+    async def _leave(self, rejoining: asyncio.Task[None]) -> None:
+        """Invariant: a cancellation at any point skips the rest of the drain, and still releases the runs."""
         membership, self._membership = self._membership, None
-        if membership is not None:
-            try:
+        try:
+            await stop(rejoining)
+            if membership is not None:
                 await membership.drain(self._shutdown_timeout)
-            finally:
+        finally:
+            if membership is not None:
                 await membership.leave(release=True)
 
 

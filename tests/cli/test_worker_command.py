@@ -3,6 +3,7 @@
 import asyncio
 import os
 import re
+import signal
 import sys
 
 import aiohttp
@@ -55,7 +56,8 @@ def test_unusable_modules_are_explained(tmp_path, monkeypatch, argument, source,
 
 
 @pytest.mark.slow
-async def test_serves_a_file_and_exits_despite_a_blocked_step(tmp_path):
+@pytest.mark.parametrize("together", [False, True])
+async def test_serves_a_file_and_exits_despite_a_blocked_step(tmp_path, together):
     (tmp_path / "shop").mkdir()
     for name, source in {"__init__": "", "flows": SOURCE, "app": "from .flows import doubling"}.items():
         (tmp_path / "shop" / f"{name}.py").write_text(source)
@@ -73,8 +75,13 @@ async def test_serves_a_file_and_exits_despite_a_blocked_step(tmp_path):
             async with aiohttp.ClientSession() as session, session.get(url) as response:
                 assert 'kvstore_worker_steps_total{outcome="completed",step="double"} 1' in await response.text()
             await runs.start("doubling", None, id="blocked")
-            for line in (b"blocked", b"stopping"):
-                await process.stderr.readuntil(line)
+            await process.stderr.readuntil(b"blocked")
+            if together:  # both signals arrive in one iteration of the worker's loop
+                for number in (signal.SIGSTOP, signal.SIGTERM, signal.SIGINT, signal.SIGCONT):
+                    process.send_signal(number)
+            else:
+                process.terminate()
+                await process.stderr.readuntil(b"stopping")
                 process.terminate()
             assert b"Traceback" not in (await process.communicate())[1]
             assert process.returncode == 0

@@ -111,6 +111,21 @@ async def test_shutdown_finishes_short_steps_and_releases_all_runs(cluster, kv, 
 
 
 @simulated
+async def test_a_cancellation_at_any_point_ends_the_wait_for_steps(cluster, kv, runs):
+    await runs.start(job, 100, id="long")
+    for iterations in range(1, 8):
+        worker = await Worker(kv, [job], shutdown_timeout=50).__aenter__()
+        await reach(cluster, runs, "long", "running")
+        began, closing = cluster.time(), asyncio.create_task(worker.__aexit__())
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        closing.cancel()
+        await asyncio.wait([closing])
+        assert cluster.time() - began < 1
+        assert (await runs.describe("long")).status == "pending"
+
+
+@simulated
 async def test_a_worker_rejoins_after_an_outage_and_recovers_its_runs(cluster, kv, runs):
     async with cluster.client(timeout=0.5) as own, Worker(own, [job], lease_ttl=1) as worker:
         first_id = worker.id
