@@ -19,13 +19,12 @@ from kvstore.service.snapshots import Snapshots
 def start_modules(shards: Shards, gate: Gate, cluster: str) -> Handlers:
     handlers = Handlers(shards)
     # Transactions
-    finisher = Finisher(shards)
-    coordinator = Coordinator(shards, finisher)
+    coordinator = Coordinator(shards, Finisher(shards))
     for kind in (Txn, Batch):
         handlers.add(kind, coordinator.commit, when=coordinator.is_needed)
     handlers.complete = coordinator.complete
     handlers.add(TakeTurn, TurnQueue().take)
-    shards.spawn(Resolver(shards, finisher).run())
+    shards.spawn(Resolver(shards, Finisher(shards, background=True)).run())
 
     # Leases
     shards.spawn(LeaseSweeper(shards).run())

@@ -3,6 +3,10 @@
 An attempt that meets a lock, a stale route or a silent shard before its decision is aborted as a whole. The next one
 divides the request again, and keeps its age, so it eventually wins every lock conflict.
 
+Slow commits alone do not let the resolver abort an attempt: it counts from when a lock is applied, and its Abort queues
+behind a Decide that was sent earlier. Only the time between the first and the last vote matters. If that was too long,
+the next attempt prepares the slower shards first.
+
 Invariant: Decide runs under the caller's session at the caller's first key, like the same request in one shard. Of
            all attempts on all nodes, at most one therefore commits. A failed condition is decided in the same way.
 Invariant: once Decide was sent, only the anchor's response tells the outcome. Without one, the error is indefinite
@@ -23,12 +27,14 @@ from kvstore.base.versions import Feature
 from kvstore.service.commit.batches import as_txn, batch_result
 from kvstore.service.commit.finisher import Finisher, after, left_ms
 from kvstore.service.commit.parts import Part, divide
+from kvstore.service.commit.resolver import ABANDONED_SECONDS
 from kvstore.service.commit.revisions import MissingReceipt, Revisions
+from kvstore.service.commit.slow_steps import SLOW_STEP_MS, write_step
 from kvstore.service.commit.votes import combine
 from kvstore.service.handlers import Call
 from kvstore.service.shards import ATTEMPT_MS, Shards
 
-PREPARE_MS = 2_000  # includes waiting for the locks of younger transactions
+PREPARE_MS = 2_000  # extended while the leader stays; includes waiting for the locks of younger transactions
 PREPARE_SHARE = 0.7  # of the timeout; the rest lets the decision, or a definite error, reach the caller in time
 CLEANUP_SECONDS = 1.0  # the resolver does what takes longer
 PAUSE_SECONDS_MIN = 0.002
@@ -69,6 +75,7 @@ class _Commit:
         self._age = self._txn.age or min(max(0, call.frame.issued_at), 1 << 62) or shards.router.stamp_ms()
         self._deadline = after(call.timeout_ms / 1_000)
         self._prepare_by = after(PREPARE_SHARE * call.timeout_ms / 1_000)
+        self._delays: dict[int, float] = {}  # by shard: seconds by which its Prepare follows the slowest shard's
 
     async def run(self) -> Result:
         """The result that the anchor has stored, or a permanent Failure. Raises KVError."""
@@ -106,24 +113,36 @@ class _Commit:
 
     async def _prepare(self, attempt: Attempt, parts: list[Part], locked: list[KeyRange]) -> list[Prepared]:
         """Raises the first error at once. Removes the ranges from `locked` that certainly hold no lock."""
-        timeout_ms = left_ms(self._prepare_by, PREPARE_MS)
+        timeout_ms = left_ms(self._prepare_by, SLOW_STEP_MS)
+        first_vote = asyncio.Event()
+        times: dict[int, tuple[float, float]] = {}  # by shard: when its step began and ended
 
         async def prepare(part: Part) -> Prepared:
             route = part.route
             operation = Prepare(0, route.start, route.end, attempt, part.clipped.txn)
+            if delay := self._delays.get(route.id):
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(delay):
+                        await first_vote.wait()
+            sent_at = after(0)
             try:
-                vote = await self._shards.write(self._keyspace, operation, timeout_ms=timeout_ms, route=route)
+                vote = await write_step(
+                    self._shards, self._keyspace, operation, usual_ms=PREPARE_MS, timeout_ms=timeout_ms, route=route
+                )
             except KVError as error:
                 if error.definite:
                     locked.remove((route.start, route.end))
                 raise
+            finally:
+                times[route.id] = sent_at, after(0)
             assert isinstance(vote, Prepared)
+            first_vote.set()
             return vote
 
         tasks = [asyncio.create_task(prepare(part)) for part in parts]
         try:
             async with asyncio.timeout(timeout_ms / 1_000):  # a forwarded step alone may take longer
-                return await asyncio.gather(*tasks)
+                votes = await asyncio.gather(*tasks)
         except BaseException as error:
             for task in tasks:
                 task.cancel()
@@ -131,6 +150,11 @@ class _Commit:
             if isinstance(error, TimeoutError):
                 raise Timeout from None
             raise
+        finally:
+            self._delays = (delays := _delays(times)) or self._delays
+        if delays:  # a resolver is already aborting the attempt
+            raise Timeout
+        return votes
 
     async def _decide(self, decide: Decide) -> Result:
         attempt = decide.attempt
@@ -178,8 +202,10 @@ class _Commit:
         return Failure(error.code, error.message, reason=error.reason)
 
     async def _ask_anchor(self, operation: Decide | Recall) -> Result:
-        timeout_ms = left_ms(self._deadline, ATTEMPT_MS)
-        return await self._shards.write(self._keyspace, operation, timeout_ms=timeout_ms, on_behalf=self._frame)
+        timeout_ms = left_ms(self._deadline, SLOW_STEP_MS)
+        return await write_step(
+            self._shards, self._keyspace, operation, usual_ms=ATTEMPT_MS, timeout_ms=timeout_ms, on_behalf=self._frame
+        )
 
     async def complete(self, stored: Result) -> Result:
         """Resolve a commit. The caller waits only if its result needs the revisions of other shards."""
@@ -204,6 +230,15 @@ class _Commit:
 
     async def _clean_up(self, stored: Committed) -> None:
         await self._finisher.finish(self._keyspace, stored, after(CLEANUP_SECONDS))
+
+
+def _delays(times: dict[int, tuple[float, float]]) -> dict[int, float]:
+    """The delays that would have made the steps end together. Empty if they ended close enough for the resolver."""
+    ends = [ended for _, ended in times.values()]
+    if not ends or max(ends) - min(ends) <= ABANDONED_SECONDS:
+        return {}
+    slowest = max(ended - began for began, ended in times.values())
+    return {shard: slowest - (ended - began) for shard, (began, ended) in times.items()}
 
 
 def _aborted(error: KVError) -> KVError:

@@ -24,9 +24,10 @@ from kvstore.base.two_phase import (
     Resolve,
     Resolved,
 )
+from kvstore.service.commit.slow_steps import SLOW_STEP_MS, write_step
 from kvstore.service.shards import Shards
 
-STEP_MS = 1_000  # then the step is sent again, perhaps to a new leader
+STEP_MS = 1_000  # then the step is sent again if the leader has changed
 RETRY_SECONDS = 0.02
 FORGET_SECONDS = 0.05  # commits within this time share a log entry for their Forgets
 FORGETS_PER_FRAME = 256
@@ -42,7 +43,9 @@ def left_ms(deadline: float, most: int) -> int:
 
 
 class Finisher:
-    def __init__(self, shards: Shards) -> None:
+    def __init__(self, shards: Shards, *, background: bool = False) -> None:
+        """With `background`, no caller is waiting, so a deadline ends the retries but not the step in progress."""
+        self._background = background
         self._shards = shards
         self._finished: list[tuple[int, Forget]] = []  # with the keyspace
 
@@ -104,8 +107,9 @@ class Finisher:
 
     async def _repeat(self, keyspace: int, operation: Abort | Resolve, deadline: float) -> Result:
         while True:
+            timeout_ms = SLOW_STEP_MS if self._background else left_ms(deadline, SLOW_STEP_MS)
             try:
-                return await self._shards.write(keyspace, operation, timeout_ms=left_ms(deadline, STEP_MS))
+                return await write_step(self._shards, keyspace, operation, usual_ms=STEP_MS, timeout_ms=timeout_ms)
             except KVError as error:
                 if error.info.retry == Retry.NEVER or after(RETRY_SECONDS) >= deadline:
                     raise

@@ -17,7 +17,7 @@ from kvstore.service.commit.finisher import Finisher, after
 from kvstore.service.shards import Shards
 
 SWEEP_SECONDS = 0.125
-ABANDONED_SECONDS = 2.5  # longer than a coordinator spends on preparing
+ABANDONED_SECONDS = 2.5  # the time that a coordinator has from its first lock until it sends Decide
 UNANCHORED_SECONDS = 0.75  # a snapshot gives up sooner, and its lock must be gone within a second
 WORK_SECONDS = 2.0  # for one try
 RUNNING_MAX = 1_024
