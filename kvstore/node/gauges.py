@@ -1,15 +1,19 @@
-"""Gauges of bytes held or moved, whose labels span several components."""
+"""Gauges that belong to no single component."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
+from kvstore.base.clock import Clock
 from kvstore.base.metrics import Metrics
 from kvstore.host.driver import HostDriver
 from kvstore.storage.log.store import EnvLogStore
 from kvstore.storage.state.store import EnvStateStore
 from kvstore.transport.connection import LinkStats
+
+if TYPE_CHECKING:
+    from kvstore.transport.tls import NodeTls
 
 
 class Links(Protocol):
@@ -43,3 +47,11 @@ def add_byte_gauges(metrics: Metrics, host: HostDriver, links: Links, log: EnvLo
             "received": sum(stats.bytes_received for stats in links.stats().values()),
         },
     )
+
+
+def add_tls_gauge(metrics: Metrics, tls: NodeTls | None, clock: Clock) -> None:
+    def seconds_left() -> dict[str, float]:
+        expiry = {"node": float("inf")} if tls is None else tls.contexts.expiry
+        return {kind: at - clock.wall_ms() / 1_000 for kind, at in expiry.items()}
+
+    metrics.add_gauge("kvstore_tls_expiry_seconds", seconds_left)

@@ -16,25 +16,19 @@ import contextlib
 import logging
 import random
 import socket
-from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
-from pathlib import Path
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
-import msgspec
 from aiohttp import web
 
-from kvstore import __version__
 from kvstore.admin.node_admin import NodeAdmin
 from kvstore.admin.peer_api import PeerClient
 from kvstore.admin.shard_recount import ShardRecount
 from kvstore.base.clock import Clock, SystemClock
-from kvstore.base.cluster_secrets import effective_secrets
 from kvstore.base.config import NodeConfig, split_address
 from kvstore.base.errors import StartRefused, StorageFault
 from kvstore.base.ids import random_id
-from kvstore.base.limits import FORMAT_VERSION
 from kvstore.base.metrics import Metrics
 from kvstore.base.security import security_warnings
 from kvstore.base.switch_interval import short_switch_interval
@@ -44,11 +38,14 @@ from kvstore.gossip.push_pull import PushPull
 from kvstore.host.defrag import Defragmenter
 from kvstore.host.driver import HostDriver
 from kvstore.host.gauges import add_host_gauges
-from kvstore.meta.bootstrap import Founding, founding_shards
 from kvstore.meta.policy_cache import PolicyCache
-from kvstore.node.gauges import add_byte_gauges
+from kvstore.node.components import NodeServer, NodeStores, NodeTransport
+from kvstore.node.credentials import Credentials
+from kvstore.node.full_disk import watch_disk
+from kvstore.node.gauges import add_byte_gauges, add_tls_gauge
 from kvstore.node.gossip import NodeGossip
 from kvstore.node.http import NodeHttp, bind
+from kvstore.node.identity import StoredIdentity
 from kvstore.node.modules import start_modules
 from kvstore.placement.coordinator import Coordinator
 from kvstore.placement.service import PlacementService
@@ -56,7 +53,7 @@ from kvstore.replica.environment import Environment, NodeAddress
 from kvstore.router.forward import Forwarder
 from kvstore.router.router import ShardRouter
 from kvstore.router.shard_map import ShardMap
-from kvstore.service.authenticator import Authenticator, derive_secrets
+from kvstore.service.authenticator import Authenticator
 from kvstore.service.authorizer import Authorizer
 from kvstore.service.gate import Gate
 from kvstore.service.service import Service
@@ -68,15 +65,13 @@ from kvstore.storage.directory import DataDirectory, DiskWatch
 from kvstore.storage.disk_watch import disk_space
 from kvstore.storage.errors import DirectoryLost
 from kvstore.storage.gauges import add_storage_gauges
-from kvstore.storage.log.store import EnvLogStore, LmdbLogStore
+from kvstore.storage.log.store import LmdbLogStore
 from kvstore.storage.os_limits import explain_limit
 from kvstore.storage.protocol import NodeIdentity
-from kvstore.storage.state.store import EnvStateStore, LmdbStateStore
-from kvstore.transport.connection import LinkStats
+from kvstore.storage.state.store import LmdbStateStore
 from kvstore.transport.hello import Identity
 from kvstore.transport.peer_dialer import PLAINTEXT, PeerDialer
 from kvstore.transport.peer_link import WebSocketTransport
-from kvstore.transport.protocol import PeerTransport
 from kvstore.transport.settings import TransportSettings
 
 if TYPE_CHECKING:
@@ -84,50 +79,6 @@ if TYPE_CHECKING:
     from kvstore.transport.tls import NodeTls
 
 logger = logging.getLogger(__name__)
-
-DISK_WATCH_SECONDS = 1.0
-DISK_HAND_OVER_SECONDS = 5.0
-"""The interval between leadership transfers away from a full disk, which repeat if every disk is full."""
-
-
-@dataclass(slots=True)
-class NodeStores:
-    log: EnvLogStore
-    state: EnvStateStore
-    space: Callable[[], tuple[int, int]]  # (free, total) bytes of the disk
-    is_full: Callable[[], bool]
-    make_defragmenter: Callable[[HostDriver], Defragmenter] | None = None  # simulated stores have no files
-    policy_file: Path | None = None
-
-
-class NodeTransport(PeerTransport, Protocol):
-    """What a node needs of its transport beyond what the Raft groups do."""
-
-    def identify(self, identity: Identity) -> None: ...
-    def routes(self) -> list[web.RouteDef]: ...
-    def set_secrets(self, secrets: Sequence[bytes]) -> None: ...
-    def set_snapshot_rate(self, bytes_per_second: int) -> None: ...
-    def stats(self) -> Mapping[str, LinkStats]: ...
-    def queued_bytes(self, node: str) -> int: ...
-
-
-class NodeServer(Protocol):
-    """Serves clients and peers; see node/http.py."""
-
-    def set_secrets(self, secrets: Sequence[bytes]) -> None: ...
-    async def serve_founding(self) -> None: ...
-    async def serve(
-        self,
-        service: Service,
-        admin: NodeAdmin,
-        peer_routes: Iterable[web.RouteDef],
-        *,
-        cluster: str,
-        fatal: Callable[[BaseException], None],
-        authenticator: Authenticator | None = None,
-    ) -> None: ...
-    async def drain(self) -> None: ...
-    async def close(self) -> None: ...
 
 
 class Node:
@@ -143,12 +94,9 @@ class Node:
         rng: random.Random | None = None,
     ) -> None:
         """`listener` and `datagrams` are sockets already bound to config.listen. The node takes ownership of them."""
-        self._root_tokens = config.root_tokens
-        self._derives_secrets = bool(config.root_tokens) and not config.cluster_secrets
-        if self._derives_secrets:  # open peer routes would bypass authentication
-            config = replace(config, cluster_secrets=derive_secrets(config.root_tokens))
+        self._credentials = Credentials(config)
         self._authenticator: Authenticator | None = None
-        self.config = config
+        self.config = self._credentials.config
         self._listener = listener
         self._datagrams = datagrams
         self.clock = clock or SystemClock()
@@ -157,14 +105,10 @@ class Node:
         self.metrics = Metrics(node=config.name)
         self._stopped = asyncio.Event()
         self.exits = contextlib.AsyncExitStack()  # stops the components in reverse order
-        self._identity: NodeIdentity | None = None
+        self._identity: StoredIdentity | None = None
         self._admin: NodeAdmin | None = None
         self._host: HostDriver | None = None
         self._gossip: NodeGossip | None = None
-        self._version = ClusterVersion()
-        self._configured_secrets = config.cluster_secrets
-        self._secrets = effective_secrets(self._configured_secrets, config.secret_mode, self._version)
-        self._on_secrets: list[Callable[[Sequence[bytes]], None]] = []  # components that sign or verify
         self._stopping = False
         self.tls: NodeTls | None = None
         self._dialer = PLAINTEXT
@@ -231,8 +175,8 @@ class Node:
         self._dialer = self.make_dialer()
         self._bind_etcd()
         stores = self.open_stores()
-        self._identity = identity = self._load_identity(stores)
-        environment = self._make_environment(stores, identity)
+        self._identity = stored = StoredIdentity(self.config, stores, self.rng)
+        environment = self._make_environment(stores, stored)
         peers = self.make_peers()
         self.exits.push_async_callback(peers.close)
         transport = self.make_transport()
@@ -240,13 +184,13 @@ class Node:
 
         self.http = server = self.make_server()
         self.exits.push_async_callback(server.close)
-        self._on_secrets = [peers.set_secrets, transport.set_secrets, server.set_secrets]
-        server.set_secrets(self._secrets)
+        self._credentials.subscribe(peers.set_secrets, transport.set_secrets, server.set_secrets)
         endpoint = self.make_endpoint()
         self.exits.push_async_callback(endpoint.close)
-        if not identity.cluster:
+        if not stored.current.cluster:
             await server.serve_founding()
-        self._identity = identity = await self._bootstrap_or_join(stores, host, identity, peers)
+            await stored.bootstrap_or_join(host, peers, self.seeded())
+        identity = stored.current
         environment.cluster_version.learn(identity.cluster_version)
         transport.identify(
             Identity(
@@ -277,8 +221,7 @@ class Node:
         await transport.start(host)
         self.exits.push_async_callback(transport.close)
         await self.admin.keyspaces.deletion.catch_up()
-        self._on_secrets.append(gossip.set_secrets)
-        gossip.set_secrets(self._secrets)
+        self._credentials.subscribe(gossip.set_secrets)
         routes = [*transport.routes(), *gossip.routes()]
         service = self._make_service(environment, host, router, identity.cluster)
         await self._serve(service, router, peers, routes, identity.cluster)
@@ -334,11 +277,7 @@ class Node:
             host, _ = split_address(self.address)
             self.tls = NodeTls(config.tls_cert, config.tls_key, config.tls_ca, host=host, mode=config.tls_mode)
             self._spawn(self.tls.watch(), "tls-reload")
-        self.metrics.add_gauge("kvstore_tls_expiry_seconds", self._tls_expiry)
-
-    def _tls_expiry(self) -> dict[str, float]:
-        expiry = {"node": float("inf")} if self.tls is None else self.tls.contexts.expiry
-        return {kind: at - self.clock.wall_ms() / 1_000 for kind, at in expiry.items()}
+        add_tls_gauge(self.metrics, self.tls, self.clock)
 
     def _start_cluster_tasks(self, coordinator: Coordinator, placement_service: PlacementService) -> None:
         self.metrics.add_gauge("kvstore_members", self.admin.member_counts)
@@ -361,7 +300,7 @@ class Node:
             self._spawn(self.etcd.urls.run(), "etcd-urls")
 
     def _start_disk_tasks(self, environment: Environment, stores: NodeStores) -> None:
-        self._spawn(self._watch_disk(environment, stores), "disk-watch")
+        self._spawn(watch_disk(self.host, environment, stores), "disk-watch")
         if stores.make_defragmenter is not None:
             self.admin.defrag.local = defragmenter = stores.make_defragmenter(self.host)
             self._spawn(defragmenter.run(), "defrag")
@@ -406,11 +345,11 @@ class Node:
         return PeerDialer(self.tls)
 
     def make_peers(self) -> PeerClient:
-        return PeerClient(secrets=self._secrets, clock=self.clock, dialer=self._dialer)
+        return PeerClient(secrets=self._credentials.secrets, clock=self.clock, dialer=self._dialer)
 
     def make_transport(self) -> NodeTransport:
         return WebSocketTransport(
-            secrets=self._secrets,
+            secrets=self._credentials.secrets,
             rng=self.seeded(),
             settings=TransportSettings.for_elections(self.config.election_ms),
             dialer=self._dialer,
@@ -447,7 +386,8 @@ class Node:
 
     # -- wiring
 
-    def _make_environment(self, stores: NodeStores, identity: NodeIdentity) -> Environment:
+    def _make_environment(self, stores: NodeStores, stored: StoredIdentity) -> Environment:
+        identity = stored.current
         environment = Environment(
             config=self.config,
             node=identity.node,
@@ -459,17 +399,9 @@ class Node:
             state_store=stores.state,
         )
         environment.addresses[identity.node] = NodeAddress(self.name, self.address)
-        environment.cluster_version = ClusterVersion(persist=partial(self._persist_cluster_version, stores))
-        self._version = environment.cluster_version
-        self._version.on_change = lambda: self.set_secrets(self._configured_secrets)
+        environment.cluster_version = ClusterVersion(persist=stored.set_cluster_version)
+        self._credentials.begin(environment.cluster_version)
         return environment
-
-    def _persist_cluster_version(self, stores: NodeStores, version: str) -> None:
-        identity = stores.log.node_identity()
-        assert identity is not None
-        if identity.cluster_version != version:
-            self._identity = msgspec.structs.replace(identity, cluster_version=version)
-            stores.log.set_node_identity(self._identity)
 
     def _make_router(
         self,
@@ -490,18 +422,16 @@ class Node:
             environment,
             router,
             peers,
-            cluster=self._identity.cluster,
-            founders=self._identity.founders,
+            cluster=self._identity.current.cluster,
+            founders=self._identity.current.founders,
             gossip=self.gossip.driver,
             started_ms=started_ms,
-            policy=PolicyCache(stores.policy_file, self._identity.cluster),
+            policy=PolicyCache(stores.policy_file, self._identity.current.cluster),
         )
         self._authenticator = authenticator = Authenticator(
             self.config, self.admin.policy.cache, self.clock, self.metrics
         )
-        authenticator.set_root_tokens(self._root_tokens)  # either may have been reloaded during bootstrap
-        authenticator.set_secrets(self._secrets)
-        self._on_secrets.append(authenticator.set_secrets)
+        self._credentials.attach(authenticator)
         forwarder.sign = authenticator.peer_signature
         return router
 
@@ -554,93 +484,26 @@ class Node:
         self.metrics.fsync_seconds.observe(seconds)
         self.metrics.log_batch_entries.observe(batches)
 
-    def _load_identity(self, stores: NodeStores) -> NodeIdentity:
-        identity = stores.log.node_identity()
-        if identity is None:
-            if stores.state.shards():
-                raise StartRefused(
-                    f"{self.config.data} holds data but has lost the node's identity and log: move it aside and start "
-                    "with an empty directory, as a new node"
-                )
-            identity = NodeIdentity(format_version=FORMAT_VERSION, node=random_id(self.rng), name=self.name)
-        if identity.name != self.name:
-            raise StartRefused(f"{self.config.data} belongs to node {identity.name}, not {self.name}: check --data")
-        identity = msgspec.structs.replace(identity, boots=identity.boots + 1)
-        stores.log.set_node_identity(identity)
-        return identity
-
-    async def _bootstrap_or_join(
-        self, stores: NodeStores, host: HostDriver, identity: NodeIdentity, peers: PeerClient
-    ) -> NodeIdentity:
-        """Bootstrap or join the cluster, and write the initial state of this node's first shards."""
-        if identity.cluster:
-            return identity
-        identity = await Founding(self.config, identity, peers, self.seeded()).run()
-        loop = asyncio.get_running_loop()
-        for descriptor, conf_state in founding_shards(identity.founders) if identity.founders else []:
-            if descriptor.replica_on(identity.node) is None:
-                continue
-            written: asyncio.Future[None] = loop.create_future()
-            host.lifecycle.found(descriptor, conf_state, done=partial(_wake, written))
-            await written
-        stores.log.set_node_identity(identity)
-        logger.info("member of cluster %s", identity.cluster)
-        return identity
-
     def founding_state(self) -> dict[str, object]:
         """The response to other founding members."""
-        identity = self._identity
-        assert identity is not None
-        return {
-            "name": identity.name,
-            "node": identity.node,
-            "cluster": identity.cluster,
-            "founders": [list(founder) for founder in identity.founders],
-            "version": identity.cluster_version if identity.cluster else __version__,
-        }
+        assert self._identity is not None
+        return self._identity.founding_state()
 
     def set_secrets(self, secrets: Sequence[bytes]) -> None:
         """Replace the cluster secrets: the first signs, and all are accepted. Connections stay open.
 
         A node that started without a secret needs a restart to get one.
         """
-        assert bool(secrets) == bool(self._secrets)
-        self._secrets = effective_secrets(secrets, self.config.secret_mode, self._version)
-        self._configured_secrets = tuple(secrets)
-        for set_them in self._on_secrets:
-            set_them(self._secrets)
+        self._credentials.set_secrets(secrets)
 
     def set_root_tokens(self, tokens: Sequence[str]) -> None:
         """Replace the root tokens, and the cluster secrets if they are derived from them. Raises ValueError."""
-        if isinstance(tokens, str) or not all(tokens):
-            raise ValueError("root tokens must be a sequence of non-empty strings")
-        if not tokens or not self._root_tokens:
-            raise ValueError("turning authentication on or off needs a restart")
-        self._root_tokens = tuple(tokens)
-        if self._authenticator is not None:
-            self._authenticator.set_root_tokens(tokens)
-        if self._derives_secrets:
-            self.set_secrets(derive_secrets(tokens))
+        self._credentials.set_root_tokens(tokens)
 
     def seeded(self) -> random.Random:
         return random.Random(self.rng.getrandbits(64))
 
     # -- while running ---------------------------------------------------------------------------------------------
-
-    async def _watch_disk(self, environment: Environment, stores: NodeStores) -> None:
-        since_hand_over = 0.0
-        while True:
-            full = stores.is_full()
-            since_hand_over += DISK_WATCH_SECONDS
-            if full and (not environment.disk_full or since_hand_over >= DISK_HAND_OVER_SECONDS):
-                # Transfer first, so that clients see no error if another node has space. Repeat, because an election
-                # may have made this node a leader again.
-                await self.host.hand_over()
-                since_hand_over = 0.0
-            if full != environment.disk_full:
-                environment.disk_full = full
-                logger.warning("the disk is nearly full: writes are refused" if full else "the disk has room again")
-            await asyncio.sleep(DISK_WATCH_SECONDS)
 
     def on_fatal(self, error: BaseException) -> None:
         """Stop after a failed commit or a broken invariant.
@@ -699,12 +562,6 @@ class Node:
 
     async def wait_stopped(self) -> None:
         await self._stopped.wait()
-
-
-def _wake(waiter: asyncio.Future[None]) -> None:
-    """The waiter may have been cancelled."""
-    if not waiter.done():
-        waiter.set_result(None)
 
 
 def _call_each(functions: Sequence[Callable[[], None]]) -> None:
