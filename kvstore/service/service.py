@@ -31,6 +31,7 @@ from kvstore.base.operations import (
 )
 from kvstore.base.shards import Route
 from kvstore.base.stream import (
+    HANDED_BACK,
     KEY_WRITES,
     LINEARIZABLE,
     Gets,
@@ -42,6 +43,7 @@ from kvstore.base.stream import (
     Routes,
     Watch,
     Writes,
+    Written,
 )
 from kvstore.base.versions import Feature
 from kvstore.meta.policy import Access
@@ -56,6 +58,7 @@ from kvstore.service.commit.finisher import after, left_ms
 from kvstore.service.gate import Gate
 from kvstore.service.handlers import ATOMIC, Call, Handlers
 from kvstore.service.idempotency import checked_result, fingerprint_of
+from kvstore.service.tenants import Bucket
 from kvstore.service.watch.hub import WatchHub
 from kvstore.service.watch.subscription import CREDIT_BYTES, Subscription
 from kvstore.service.watch.watcher import Sink, Watcher
@@ -185,6 +188,8 @@ class Service:
             self._gate.admit(frame.keyspace, ops.gets_of(frame.keys), write=False, caller=self._caller)
         except KVError as error:
             return reply(_refusal(frame, error))
+        if (bucket := self._gate.tenants.buckets.get(frame.keyspace)) is not None:
+            reply = partial(_refund, bucket, reply)
         return self._router.node_frames.get(frame, reply)
 
     def write_keys(self, frame: Writes, reply: WrittenTo) -> None:
@@ -195,6 +200,8 @@ class Service:
             self._gate.admit(frame.keyspace, operations, write=True, caller=self._caller)
         except KVError as error:
             return reply(_refusal(frame, error), True)
+        if (bucket := self._gate.tenants.buckets.get(frame.keyspace)) is not None:
+            reply = partial(_refund, bucket, reply)
         return self._router.node_frames.write(frame, operations, self._caller.name, reply)
 
     # -- requests routed by key ------------------------------------------------------------------------------------
@@ -417,6 +424,13 @@ def _write_frame(
     if session:
         frame.fingerprint = fingerprint_of(request or operations[0])
     return frame
+
+
+def _refund(bucket: Bucket, reply: Callable[..., None], answer: Results | Written | Refused, *last: bool) -> None:
+    """An operation that is handed back is charged when the client sends it again."""
+    if not isinstance(answer, Refused):
+        bucket.refund(answer.results.count(HANDED_BACK))
+    reply(answer, *last)
 
 
 def _results(answer: Results | Refused) -> Results:

@@ -43,13 +43,16 @@ class Bucket:
             return 0
         return RETRY_STEP_MS * max(1, math.ceil(-self._tokens / self.limit * 1_000 / RETRY_STEP_MS))
 
+    def refund(self, cost: int) -> None:
+        self._tokens += cost  # `take` caps the balance before it uses it
+
 
 class Tenants:
     def __init__(self, policy: PolicyCache, meters: Meters, now_ms: Callable[[], int]) -> None:
         self._policy = policy
         self._meters = meters
         self._now_ms = now_ms
-        self._buckets: dict[int, Bucket] = {}
+        self.buckets: dict[int, Bucket] = {}  # of the keyspaces that have had a rate limit
 
     @classmethod
     def unlimited(cls) -> Tenants:
@@ -60,7 +63,7 @@ class Tenants:
         policy = self._policy.current
         tenant = None if policy is None else policy.tenants.get(keyspace)
         if tenant is not None and tenant.deleted:
-            self._buckets.pop(keyspace, None)
+            self.buckets.pop(keyspace, None)
             raise NotFound("the keyspace was deleted")
         cost = _cost(operations)
         if tenant is None:
@@ -108,9 +111,9 @@ class Tenants:
 
     def _charge(self, keyspace: int, cost: int, limit: int, meter: Meter) -> None:
         now_ms = self._now_ms()
-        bucket = self._buckets.get(keyspace)
+        bucket = self.buckets.get(keyspace)
         if bucket is None or bucket.limit != limit:
-            bucket = self._buckets[keyspace] = Bucket(limit, now_ms)
+            bucket = self.buckets[keyspace] = Bucket(limit, now_ms)
         if wait_ms := bucket.take(cost, share=meter.usage.share or self._meters.equal_share, now_ms=now_ms):
             raise RateLimited(f"the keyspace is limited to {limit:,} operations per second", retry_after_ms=wait_ms)
 
