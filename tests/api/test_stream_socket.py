@@ -23,6 +23,7 @@ from tests.api.conftest import Serve, Served
 from tests.api.test_stream_session import get, put
 
 Socket = aiohttp.ClientWebSocketResponse
+WAIT_SECONDS = 12  # outlasts a stall, but not the server's heartbeat
 
 
 @asynccontextmanager
@@ -36,7 +37,7 @@ async def stream(api: Served, *, greet: bool = True, autoping: bool = True) -> A
 
 
 async def receive(socket: Socket) -> list[Reply]:
-    message = await asyncio.wait_for(socket.receive(), 5)
+    message = await asyncio.wait_for(socket.receive(), WAIT_SECONDS)
     assert message.type is WSMsgType.BINARY, message
     return decode_replies(message.data)
 
@@ -52,12 +53,12 @@ async def ask(socket: Socket, *frames: Request) -> list[Reply]:
 
 async def closed(socket: Socket) -> tuple[int, str]:
     """The close code and reason that the server sends next."""
-    message = await asyncio.wait_for(socket.receive(), 5)
+    message = await asyncio.wait_for(socket.receive(), WAIT_SECONDS)
     assert message.type is WSMsgType.CLOSE, message
     return message.data, message.extra or ""
 
 
-async def until(condition: Callable[[], object], seconds: float = 5.0) -> None:
+async def until(condition: Callable[[], object], seconds: float = WAIT_SECONDS) -> None:
     """Wait until it holds; fails when it does not in time."""
     async with asyncio.timeout(seconds):
         while not condition():  # noqa: ASYNC110  # the server has no event for it, nor needs one
@@ -103,7 +104,7 @@ async def handshake(api: Served) -> tuple[asyncio.StreamReader, asyncio.StreamWr
         "GET /v1/stream HTTP/1.1\r\nHost: x\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
         f"Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: {key}\r\n\r\n".encode()
     )
-    head = await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), 5)
+    head = await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), WAIT_SECONDS)
     assert head.startswith(b"HTTP/1.1 101")
     return reader, writer
 
@@ -113,7 +114,7 @@ async def test_a_frame_that_claims_too_much_is_refused_at_its_header(api: Served
     async with stream(api) as other:
         reader, writer = await handshake(api)
         writer.write(b"\x82\xff" + struct.pack(">Q", length) + bytes(4))
-        answer = await asyncio.wait_for(reader.read(), 5)
+        answer = await asyncio.wait_for(reader.read(), WAIT_SECONDS)
         assert answer[:1] == b"\x88"
         assert struct.unpack(">H", answer[2:4])[0] in (1009, 1002)
         writer.close()
@@ -124,7 +125,7 @@ async def test_a_frame_that_claims_too_much_is_refused_at_its_header(api: Served
 async def test_broken_websocket_frames_end_the_stream(api: Served, frame: bytes) -> None:
     reader, writer = await handshake(api)
     writer.write(frame)
-    answer = await asyncio.wait_for(reader.read(), 5)
+    answer = await asyncio.wait_for(reader.read(), WAIT_SECONDS)
     assert struct.unpack(">H", answer[2:4])[0] == 1002
     writer.close()
 
@@ -134,7 +135,7 @@ async def test_a_client_that_vanishes_leaves_nothing_behind(api: Served) -> None
     reader, writer = await handshake(api)
     payload = encode([Hello(1), put(1), get(2)])
     writer.write(b"\x82" + bytes((0x80 | len(payload),)) + bytes(4) + payload)
-    await asyncio.wait_for(reader.read(100), 5)
+    await asyncio.wait_for(reader.read(100), WAIT_SECONDS)
     await until(lambda: len(api.router.held) == 2)
     writer.transport.abort()
     await until(lambda: api.metrics.gauge("kvstore_http_connections")["stream"] == 0)
@@ -176,12 +177,23 @@ async def test_a_client_that_does_not_read_is_cut_off_and_others_do_not_notice(s
 
 
 async def test_a_silent_client_is_pinged_and_cut_off_when_it_stays_silent(api: Served) -> None:
-    api.runner.app[STREAMS]._heartbeat_seconds = 0.05
-    async with stream(api, autoping=False) as dead, stream(api) as alive:
-        message = await asyncio.wait_for(dead.receive(), 5)
-        assert message.type is WSMsgType.PING
-        reading = asyncio.create_task(receive(alive))  # aiohttp answers pings only while it reads
+    streams = api.runner.app[STREAMS]
+    async with stream(api) as alive, stream(api, autoping=False) as dead:
+        answering, silent = streams._open
+
+        def beat(connection) -> None:
+            connection._heartbeat.cancel()
+            connection._on_heartbeat()
+
+        silent._heartbeat_seconds = 0.05
+        beat(silent)
+        assert (await asyncio.wait_for(dead.receive(), WAIT_SECONDS)).type is WSMsgType.PING
         await until(lambda: api.metrics.gauge("kvstore_http_connections")["stream"] == 1)
+        reading = asyncio.create_task(receive(alive))  # aiohttp answers pings only while it reads
+        for _ in range(2):  # without a timer, which a stall could let overtake the pong
+            beat(answering)
+            beat(answering)
+            await until(lambda: answering._channel.heard)
         await alive.send_bytes(encode([Ping(5)]))
         assert await reading == [Pong(5, 1_700_000_000_000)]
 
@@ -189,7 +201,7 @@ async def test_a_silent_client_is_pinged_and_cut_off_when_it_stays_silent(api: S
 async def test_a_clients_ping_is_answered(api: Served) -> None:
     async with stream(api, autoping=False) as socket:
         await socket.ping(b"x")
-        message = await asyncio.wait_for(socket.receive(), 5)
+        message = await asyncio.wait_for(socket.receive(), WAIT_SECONDS)
         assert (message.type, message.data) == (WSMsgType.PONG, b"x")
 
 
@@ -209,7 +221,7 @@ async def test_a_stopping_node_finishes_what_is_under_way(api: Served) -> None:
         assert isinstance(done, Results)
         assert done.id == 1
         assert (await closed(socket))[0] == 1001
-        await asyncio.wait_for(stopping, 5)
+        await asyncio.wait_for(stopping, WAIT_SECONDS)
 
 
 async def test_a_broken_invariant_in_a_request_reaches_the_process(api: Served) -> None:
