@@ -22,7 +22,7 @@ Invariant: a node that does not reply delays at most ROUNDS_MAX rounds. Later on
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 import msgspec
 
@@ -41,9 +41,9 @@ from kvstore.replica.read_queue import ROUNDS_MAX
 from kvstore.replica.replica import Replica
 from kvstore.replica.requests import ReplyTo
 from kvstore.state.locks import LOCKED
+from kvstore.state.reader import STEP_KEYS
 
 WAITING_KEYS_MAX = 8_192  # more are handed back, and meet their own shard's admission control
-STEP_KEYS = 64  # read between checks of a reply's size
 OVERLAP_MS = 3  # a second round begins only if the first takes this long; until then, frames accumulate
 APPLY_WAIT_MS = 5  # how long a round may wait for a shard to apply its read index
 REPLY_WAIT_MS_MIN = 50  # how long it waits for a node, depending on recent reply times
@@ -55,12 +55,15 @@ _Claim = tuple[LedShard, int, int, dict[int, str]]
 
 
 class _Round(msgspec.Struct, gc=False, eq=False):
+    since_ms: int  # arrival of its first frame
     began_ms: int
     frames: deque[_Waiting]
     claims: list[_Claim]
     missing: set[str]  # nodes that it still waits for
     epochs: dict[str, int]  # by node that has replied
+    counts: dict[LedShard | None, int]  # keys by shard; emptied once they are recorded
     probe: int = 0
+    confirmed_ms: int = 0  # when it stopped waiting for nodes
 
 
 class GetQueue:
@@ -78,6 +81,7 @@ class GetQueue:
         self._probes = probes
         self._waiting: deque[_Waiting] = deque()
         self._waiting_keys = 0
+        self._waiting_since_ms = 0
         self._rounds: list[_Round] = []
         self._silent: set[str] = set()  # nodes that missed a probe and have answered none since
         self._closed = False
@@ -90,6 +94,8 @@ class GetQueue:
         if self._waiting_keys >= WAITING_KEYS_MAX or self._closed:
             reply(_handed_back(frame))
             return
+        if not self._waiting:
+            self._waiting_since_ms = self._clock.boot_ms()
         self._waiting.append((frame, self.shards.locate(frame.keyspace, frame.keys), reply))
         self._waiting_keys += len(frame.keys)
         if not self._rounds or self._may_overlap():
@@ -103,7 +109,8 @@ class GetQueue:
                 round_.missing.remove(node)
                 round_.epochs[node] = epoch
                 if not round_.missing:
-                    self._voters.answer_time.add(self._clock.boot_ms() - round_.began_ms)
+                    round_.confirmed_ms = self._clock.boot_ms()
+                    self._voters.answer_time.add(round_.confirmed_ms - round_.began_ms)
                     self.due = True
 
     def tick(self, now_ms: int) -> None:
@@ -115,6 +122,7 @@ class GetQueue:
                 self._voters.pass_over(round_.missing)
                 self._silent |= round_.missing
                 round_.missing.clear()
+                round_.confirmed_ms = now_ms
 
     def advance(self, outbox: Outbox) -> None:
         """Serve the rounds that have their replies, and begin the next. `due` stays set if that needs another call."""
@@ -148,7 +156,7 @@ class GetQueue:
                 counts[shard] = counts.get(shard, 0) + 1
         claims: list[_Claim] = []
         nodes: set[str] = set()
-        for shard, count in counts.items():
+        for shard in counts:
             if shard is None:
                 continue
             replica = shard.replica
@@ -160,10 +168,7 @@ class GetQueue:
                 continue
             claims.append((shard, replica.raw.term, index, voters))
             nodes.update(voters.values())
-            replica.operations_read += count
-            if replica.splits.key_sample.is_due(count):
-                replica.splits.key_sample.take([_gets_of(shard, frames)])
-        return _Round(self._clock.boot_ms(), frames, claims, nodes, {})
+        return _Round(self._waiting_since_ms, self._clock.boot_ms(), frames, claims, nodes, {}, counts)
 
     def _serve(self, round_: _Round) -> bool:
         """Answer the round's frames. Return False if some must wait for the next Ready loop iteration."""
@@ -185,6 +190,8 @@ class GetQueue:
             elif replica.raw.has_ready() and self._clock.boot_ms() - round_.began_ms < APPLY_WAIT_MS:
                 self.due = True
                 return False
+        if round_.counts:
+            self._record(round_, readable, locked)
         frames, perf = round_.frames, self._clock.perf
         until = perf() + SERVE_SECONDS_MAX
         while frames:
@@ -196,19 +203,30 @@ class GetQueue:
                 return False
         return True
 
+    def _record(self, round_: _Round, readable: set[LedShard | None], locked: set[LedShard | None]) -> None:
+        """Feed the load statistics and the slow log. A shard that hands its keys back counts them in the Read."""
+        for shard, count in round_.counts.items():
+            if shard is not None and (shard in readable or shard in locked):
+                replica = shard.replica
+                replica.operations_read += count
+                if replica.splits.key_sample.is_due(count):
+                    replica.splits.key_sample.take([_gets_of(shard, round_.frames)])
+        round_.counts.clear()
+        slow = self._environment.slow
+        if self._clock.boot_ms() - round_.since_ms >= slow.threshold_ms and round_.frames:
+            first = round_.frames[0][1][0]
+            slow.on_gets(
+                0 if first is None else first.descriptor.id,
+                [frame for frame, _, _ in round_.frames],
+                since_ms=round_.since_ms,
+                began_ms=round_.began_ms,
+                confirmed_ms=round_.confirmed_ms,
+            )
+
     def _read_in_steps(
         self, frame: Gets, shards: list[LedShard | None], readable: set[LedShard | None], locked: set[LedShard | None]
     ) -> list[Result]:
-        """Stop once the reply is full. Otherwise one frame could load a gigabyte of values that are never sent."""
-        results: list[Result] = []
-        size = 0
-        while len(results) < len(shards) and size < STREAM_REPLY_BYTES_MAX:
-            step = slice(len(results), len(results) + STEP_KEYS)
-            found = self._read(Gets(frame.id, frame.keyspace, frame.keys[step]), shards[step], readable, locked)
-            size += sum([len(one.value) for one in found if isinstance(one, Found)])
-            results += found
-        results += [HANDED_BACK] * (len(shards) - len(results))
-        return results
+        return read_in_steps(frame, lambda part, step: self._read(part, shards[step], readable, locked))
 
     def _read(
         self, frame: Gets, shards: list[LedShard | None], readable: set[LedShard | None], locked: set[LedShard | None]
@@ -243,6 +261,19 @@ class GetQueue:
             return HANDED_BACK
         self._environment.metrics.reads_linearizable += 1
         return results[0]
+
+
+def read_in_steps(frame: Gets, read: Callable[[Gets, slice], list[Result]]) -> list[Result]:
+    """Stop once the reply is full. Otherwise one frame could load a gigabyte of values that are never sent."""
+    results: list[Result] = []
+    size = 0
+    while len(results) < len(frame.keys) and size < STREAM_REPLY_BYTES_MAX:
+        step = slice(len(results), len(results) + STEP_KEYS)
+        found = read(Gets(frame.id, frame.keyspace, frame.keys[step]), step)
+        size += sum([len(one.value) for one in found if isinstance(one, Found)])
+        results += found
+    results += [HANDED_BACK] * (len(frame.keys) - len(results))
+    return results
 
 
 def _confirmed(replica: Replica, term: int, voters: dict[int, str], epochs: dict[str, int]) -> bool:

@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Sequence
 
 from kvstore.base.config import ReadMode
-from kvstore.base.errors import Code, DamagedRecord
+from kvstore.base.errors import Code, DamagedRecord, TooLarge
 from kvstore.base.etcd_operations import ANY_STALENESS
 from kvstore.base.limits import DEADLINE_MS_MAX, OUTCOME_AHEAD_MS, OUTCOMES_AHEAD_MAX, SERVE_SECONDS_MAX
 from kvstore.base.operations import Mutation, ReadOperation, first_key
@@ -394,7 +394,11 @@ class Replica:
             return False
         if state.applied_index < raw.commit or not raw.lease_valid(clock.boot_ms()):
             return False
-        results = state.read(request.version, request.operations)
+        try:
+            results = state.read(request.version, request.operations)
+        except TooLarge as error:
+            request.answer(refusal(request.frame_id, error.code, error.message))
+            return True
         if results is None or (state.locks.parts and LOCKED in results):
             return False
         if not raw.lease_valid(clock.boot_ms()):
@@ -468,7 +472,11 @@ class Replica:
         state = self.state
         if request.reply is None:
             return
-        results = None if state is None else state.read(request.version, request.operations)
+        try:
+            results = None if state is None else state.read(request.version, request.operations)
+        except TooLarge as error:
+            request.answer(refusal(request.frame_id, error.code, error.message))
+            return
         if state is None or results is None:
             request.answer(self.refuse_route(request.frame_id, request.operations))
             return
@@ -499,7 +507,10 @@ class Replica:
     def _read_again(self, request: ReadRequest) -> Answer:
         """The read could be served before it waited, so any later state is recent enough."""
         state = self.state
-        results = None if state is None else state.read(request.version, request.operations)
+        try:
+            results = None if state is None else state.read(request.version, request.operations)
+        except TooLarge as error:
+            return refusal(request.frame_id, error.code, error.message)
         if state is None or results is None:
             return self.refuse_route(request.frame_id, request.operations)
         if request.max_staleness_ms == LINEARIZABLE:

@@ -18,6 +18,7 @@ from collections.abc import Iterable
 from kvstore.base.clock import Clock
 from kvstore.base.metrics import Metrics
 from kvstore.base.operations import first_key
+from kvstore.base.stream import Gets
 from kvstore.replica.proposals import Proposals, ProposedEntry
 from kvstore.replica.read_queue import Round
 
@@ -76,7 +77,6 @@ class SlowLog:
         if now_ms - began_ms < self.threshold_ms or not round_.requests:
             return
         self._metrics.slow_requests += len(round_.requests)
-        confirmed_ms = max(round_.confirmed_ms, round_.began_ms)
         operations = [one for request in round_.requests for one in request.operations]
         self._log(
             "slow read",
@@ -84,13 +84,26 @@ class SlowLog:
             {
                 "shard": group,
                 "index": round_.index,
-                "total_ms": now_ms - began_ms,
-                "queue_ms": round_.began_ms - began_ms,
-                "consensus_ms": confirmed_ms - round_.began_ms,
-                "apply_ms": now_ms - confirmed_ms,
+                **_read_phases(began_ms, round_.began_ms, round_.confirmed_ms, now_ms),
                 "frames": len(round_.requests),
                 "operations": len(operations),
                 "key": _shown(first_key(operations[0])) if operations else "",
+            },
+        )
+
+    def on_gets(self, group: int, frames: list[Gets], *, since_ms: int, began_ms: int, confirmed_ms: int) -> None:
+        """Log a node-wide round that reached the threshold. `group` is the first key's shard, or 0 if not led here."""
+        now_ms = self._clock.boot_ms()
+        self._metrics.slow_requests += len(frames)
+        self._log(
+            "slow read",
+            now_ms,
+            {
+                "shard": group,
+                **_read_phases(since_ms, began_ms, confirmed_ms, now_ms),
+                "frames": len(frames),
+                "operations": sum(len(frame.keys) for frame in frames),
+                "key": _shown(frames[0].keys[0]),
             },
         )
 
@@ -125,6 +138,16 @@ class SlowLog:
             fields["left_out_before"] = self._suppressed
             self._suppressed = 0
         logger.warning(message, extra=fields)
+
+
+def _read_phases(since_ms: int, began_ms: int, confirmed_ms: int, now_ms: int) -> dict[str, int]:
+    confirmed_ms = max(confirmed_ms, began_ms)
+    return {
+        "total_ms": now_ms - since_ms,
+        "queue_ms": began_ms - since_ms,
+        "consensus_ms": confirmed_ms - began_ms,
+        "apply_ms": now_ms - confirmed_ms,
+    }
 
 
 def _shown(key: bytes) -> str:

@@ -18,8 +18,10 @@ from kvstore.base.operations import Failure, Get, Mutation, Result, encode
 from kvstore.base.stream import HANDED_BACK, LINEARIZABLE, Gets, Mutate, Read, Refused, Results, Writes, Written
 from kvstore.host.driver import HostDriver
 from kvstore.host.led_shards import LedShard
+from kvstore.host.read_gets import read_in_steps
 from kvstore.replica.requests import Answer, ReplyTo
 from kvstore.router.local import overloaded, queue_read, stage_write
+from kvstore.state.reader import STEP_KEYS
 
 GATHER_SECONDS = 0.05
 
@@ -44,6 +46,8 @@ class NodeFrames:
 
     def _get_by_lease(self, frame: Gets) -> list[Result]:
         """A shard with a valid leader lease responds at once. Any other begins a round, which renews the lease."""
+        if len(frame.keys) > STEP_KEYS:
+            return read_in_steps(frame, lambda part, _: self._get_by_lease(part))
         results: list[Result] = [HANDED_BACK] * len(frame.keys)
         for shard, positions in self._divide(frame.keyspace, frame.keys).items():
             if shard is None:

@@ -18,7 +18,7 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
-from kvstore.base.errors import KVError
+from kvstore.base.errors import KVError, TooLarge
 from kvstore.base.lease_operations import DeleteLeased, ForgetKeys, InspectLease, KeyLease, LeaseInfo
 from kvstore.base.operations import Failure, GetTtl, Result, encode
 from kvstore.base.shards import Route
@@ -128,4 +128,9 @@ class Sweep:
             if isinstance(operations[0], GetTtl)
             else Mutate(0, 0, 0, ATTEMPT_MS, b"", 0, 0, encoded)
         )
-        return (await self._shards.router.send(self._keyspace, operations[0], frame, planned=route)).results
+        try:
+            return (await self._shards.router.send(self._keyspace, operations[0], frame, planned=route)).results
+        except TooLarge:  # GetTtl loads each key's value
+            if not (half := len(operations) // 2):
+                raise
+            return await self._send(route, operations[:half]) + await self._send(route, operations[half:])

@@ -55,6 +55,7 @@ class HistoryReader:
         self._prefix = prefix
         self._revision = revision
         self._budget = READ_BYTES_MAX
+        self.value_bytes = 0  # of the current records that were loaded, which the budget does not cover
 
     def changes(self, read: ReadChanges) -> ChangePage | Failure:
         position, start, end = Position(read.pieces, read.end), self._floor.start, self._floor.end
@@ -100,7 +101,7 @@ class HistoryReader:
         key, revision = read.key, read.revision
         if (refused := self.refusal(key, key + b"\0", revision)) is not None:
             return refused
-        current = self._store.get(self._prefix + key)
+        current = self._current(key)
         if current is not None and current.mod_revision <= revision:
             return current
         for span in self._spans_of(key):
@@ -135,7 +136,7 @@ class HistoryReader:
 
     def key_history(self, read: KeyHistory) -> HistoryPage:
         key, floor = read.key, self._floor.at(read.key)
-        current = self._store.get(self._prefix + key)
+        current = self._current(key)
         upto = self._revision if current is None else current.mod_revision  # no wanted change is newer
         if read.before:
             upto = min(upto, read.before - 1)
@@ -147,6 +148,11 @@ class HistoryReader:
                     changes.append(change)
                 upto = change.revision - 1 if change.previous is None else change.previous.mod_revision
         return HistoryPage(changes, upto + 1 if upto > floor else None, floor)
+
+    def _current(self, key: bytes) -> Found | None:
+        record = self._store.get(self._prefix + key)
+        self.value_bytes += 0 if record is None else len(record.value)
+        return record
 
     def _latest(self, key: bytes, upto: int) -> tuple[list[Change], int]:
         """Some of the key's latest changes up to a revision, newest first; or none, and where to continue."""

@@ -1,6 +1,8 @@
 """Executes a frame of reads on a shard's applied state.
 
 Invariant: no read returns current data under an exclusive lock: its transaction may be visible in another shard.
+Invariant: a frame stops within one step of loading more than a reply can hold. History blocks and etcd reads have
+           smaller budgets of their own.
 """
 
 from __future__ import annotations
@@ -10,13 +12,15 @@ from typing import Final, cast
 
 import msgspec
 
-from kvstore.base.errors import Code
+from kvstore.base.errors import Code, TooLarge
 from kvstore.base.etcd_operations import EtcdRead
 from kvstore.base.footprint import Access, footprint
-from kvstore.base.lease_operations import LeaseRead
+from kvstore.base.lease_operations import LeaseInfo, LeasePage, LeaseRead
+from kvstore.base.limits import STREAM_REPLY_BYTES_MAX
 from kvstore.base.operations import (
     Counted,
     Failure,
+    Found,
     Get,
     GetAt,
     GetTtl,
@@ -38,6 +42,9 @@ from kvstore.state.locks import LOCKED
 from kvstore.state.past_scan import scan_at
 from kvstore.state.reads import read_page, scan_result
 
+STEP_KEYS = 64  # gets between checks of the loaded size
+LEASE_BYTES = 64  # charged for each listed lease
+REPLY_TOO_LARGE: Final = "the values are too large for one reply"
 NOT_ALONE: Final = Failure(int(Code.INVALID), "TakeTurn, TakeSnapshot and RenewSnapshot must be alone in their frame.")
 NOT_ACTIVATED: Final = Failure(
     int(Code.UNAVAILABLE), "The shard has no history yet: that requires version 0.3.0 or later on every member."
@@ -47,7 +54,10 @@ NOT_ACTIVATED: Final = Failure(
 def read(
     executor: Executor, history: History | None, progress: Progress, operations: Sequence[ReadOperation]
 ) -> list[Result] | None:
-    """None if a key or range is outside the shard. A read that has to wait gets LOCKED. Raises DamagedRecord."""
+    """None if a key or range is outside the shard. A read that has to wait gets LOCKED.
+
+    Raises DamagedRecord, or TooLarge, on which clients of all versions divide the frame.
+    """
     results = _execute(executor, history, progress, operations)
     if results is None or not executor.locks.parts:
         return results
@@ -70,14 +80,23 @@ def _execute(
     for key in keys:
         if not start <= key < end:
             return None
-    found = executor.store.get_many(keys)
-    if len(keys) == len(operations):  # the hot path
+    if len(keys) == len(operations) <= STEP_KEYS:  # the hot path
+        return cast(list[Result], executor.store.get_many(keys))
+    found: list[Found | None] = []
+    loaded = 0
+    for first in range(0, len(keys), STEP_KEYS):
+        _check_size(loaded)
+        step = executor.store.get_many(keys[first : first + STEP_KEYS])
+        loaded += sum([len(one.value) for one in step if one is not None])
+        found += step
+    if len(keys) == len(operations):
         return cast(list[Result], found)
     gets = iter(found)
     past: HistoryReader | None = None
     etcd: EtcdReader | None = None
     results: list[Result] = []
     for operation in operations:
+        _check_size(loaded if past is None else loaded + past.value_bytes)
         if type(operation) is Get:
             results.append(next(gets))
         elif isinstance(operation, EtcdRead):  # the one shard of an etcd keyspace covers every key
@@ -90,15 +109,15 @@ def _execute(
             results.append(NOT_ALONE)
         elif isinstance(operation, Scan) and not isinstance(operation, ScanAt):
             page = scan_page(executor, operation)
+            loaded += _size(page)
             results.append(scan_result(operation, page, prefix, executor.timers, executor.leases))
         elif isinstance(operation, GetTtl):
-            results.append(
-                None
-                if executor.store.get(prefix + operation.key) is None
-                else executor.leases.of_key(prefix + operation.key) or executor.timers.left_ms(prefix + operation.key)
-            )
+            record = executor.store.get(key := prefix + operation.key)
+            loaded += 0 if record is None else len(record.value)
+            results.append(None if record is None else executor.leases.of_key(key) or executor.timers.left_ms(key))
         elif isinstance(operation, LeaseRead):
             results.append(read_leases(executor.store, executor, executor.leases, operation))
+            loaded += _size(results[-1])
         elif history is None:
             results.append(NOT_ACTIVATED)
         else:
@@ -107,12 +126,26 @@ def _execute(
                 results.append(past.changes(operation))
             elif isinstance(operation, ScanAt):
                 results.append(scan_at(operation, executor, past))
+                loaded += operation.bytes_max if operation.keys_only else _size(results[-1])
             elif isinstance(operation, GetAt):
                 results.append(past.get_at(operation))
             else:
                 assert isinstance(operation, KeyHistory)
                 results.append(past.key_history(operation))
     return results
+
+
+def _check_size(loaded: int) -> None:
+    if loaded > STREAM_REPLY_BYTES_MAX:
+        raise TooLarge(REPLY_TOO_LARGE)
+
+
+def _size(result: Result) -> int:
+    if isinstance(result, Page):
+        return sum([len(item.key) + len(item.value) for item in result.items])
+    if isinstance(result, LeaseInfo):
+        return sum(map(len, result.keys + result.unverified))
+    return LEASE_BYTES * len(result.leases) if isinstance(result, LeasePage) else 0
 
 
 def scan_page(executor: Executor, operation: Scan) -> Page:

@@ -22,15 +22,8 @@ def read_page(
     pairs, bound = store.page(
         start, end, limit=operation.limit, bytes_max=operation.bytes_max, reverse=operation.reverse
     )
-    values = type(operation) is not ScanKeys
     items = [
-        Item(
-            key[KEYSPACE_PREFIX_BYTES:],
-            one.value if values else b"",
-            one.mod_revision,
-            one.create_revision,
-            one.version,
-        )
+        Item(key[KEYSPACE_PREFIX_BYTES:], one.value, one.mod_revision, one.create_revision, one.version)
         for key, one in pairs
     ]
     cursor = None
@@ -44,6 +37,9 @@ def scan_result(operation: Scan, page: Page, prefix: bytes, timers: Timers, leas
     """Convert a page to the result that this kind of scan returns."""
     if type(operation) is Count:
         return Counted(len(page.items), page.cursor, page.revision)
+    if type(operation) is ScanKeys:
+        keys = [Item(one.key, b"", one.mod_revision, one.create_revision, one.version) for one in page.items]
+        return Page(keys, page.cursor, page.revision)
     if type(operation) is ScanTtls:
         ttls_ms = [timers.left_ms(prefix + item.key) for item in page.items]
         ids = [found.lease if (found := leases.of_key(prefix + item.key)) else 0 for item in page.items]

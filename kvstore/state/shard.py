@@ -501,7 +501,7 @@ class ShardState:
     def read(self, version: int, operations: Sequence[ReadOperation]) -> list[Result] | None:
         """Execute the reads, or return None if the epoch differs or a key or range is outside the shard.
 
-        The caller must not read from a frozen shard. Raises DamagedRecord.
+        The caller must not read from a frozen shard. Raises DamagedRecord or TooLarge.
         """
         if version != self.descriptor.version:
             return None

@@ -25,6 +25,19 @@ def lease_records(world):
     return store.scan(LEASES, KEY_LEASES + b"\xff", limit=10_000, bytes_max=1 << 30)[0]
 
 
+def test_a_sweep_divides_reads_that_load_too_much(monkeypatch):
+    async def scenario(world):
+        await split(world)
+        lease = await world.kv.grant_lease(60)
+        for number in range(7):
+            await world.kv.put(f"~{number}", bytes(10_000), lease=lease)
+        monkeypatch.setattr("kvstore.state.reader.STREAM_REPLY_BYTES_MAX", 15_000)
+        await world.kv.revoke_lease(lease)
+        assert await world.kv.count() == 0
+
+    run(scenario, nodes=1)
+
+
 def test_revocation_and_expiry_delete_the_attached_keys_of_every_shard():
     async def scenario(world):
         kv, keys = world.kv, sorted([b"a", *[b"~%d" % number for number in range(450)]])

@@ -58,6 +58,7 @@ from kvstore.base.stream import (
     encode,
 )
 from kvstore.service.protocol import DataService
+from kvstore.state.reader import REPLY_TOO_LARGE
 
 FRAMES_PER_MESSAGE_MAX = CLIENT_FRAMES_MAX  # bounds one synchronous step; 4 MiB could hold a million pings
 STEP_MESSAGE_BYTES = 64 << 10  # smaller messages (up to about 10,000 operations) are dispatched in one step
@@ -87,6 +88,7 @@ class StreamSession:
         "_backlog",
         "_cluster",
         "_denial",
+        "_discarded_bytes",
         "_draining",
         "_greeted",
         "_limits",
@@ -132,6 +134,7 @@ class StreamSession:
         self._backlog: deque[Request] = deque()  # frames of the last message not yet dispatched
         self._out: list[bytes] = []  # encoded replies, not taken yet
         self._out_bytes = 0
+        self._discarded_bytes = 0  # at least this much was read for oversized replies since the last `take`
         self.client = ""  # the name from Hello
         self.closing: tuple[CloseCode, str] | None = None  # close after sending the buffered replies
         self.closed = False  # the connection is gone
@@ -206,6 +209,10 @@ class StreamSession:
                 self._on_handshake_or_drain(frame)
                 if self.closing is not None:
                     return
+            elif self._out_bytes + self._discarded_bytes > CLIENT_OUT_BYTES_MAX and isinstance(frame, Read | Gets):
+                # Stale and lease reads run in this loop, so one message could otherwise load gigabytes.
+                self._metrics.count_stream("read", Code.OVERLOADED.name)
+                self._refuse(frame.id, Code.OVERLOADED, "the client has too many unread replies")
             elif kind is Gets and service.node_frames:
                 self._unanswered += 1
                 reads = True
@@ -236,6 +243,7 @@ class StreamSession:
         out = self._out
         if not out:
             return None
+        self._discarded_bytes = 0
         was_full = self._out_bytes >= CLIENT_OUT_BYTES_MAX
         if self._out_bytes <= _REPLY_BYTES_MAX:
             self._out = []
@@ -422,7 +430,10 @@ class StreamSession:
         else:
             data = encode(reply)
         if not data or len(data) > _REPLY_BYTES_MAX:
-            data = encode(self._refusal(reply.id, Code.TOO_LARGE, "the values are too large for one reply"))
+            reply = self._refusal(reply.id, Code.TOO_LARGE, REPLY_TOO_LARGE)
+            data = encode(reply)
+        if type(reply) is Refused and reply.code == Code.TOO_LARGE and reply.message == REPLY_TOO_LARGE:
+            self._discarded_bytes += _REPLY_BYTES_MAX
         self._answer("read", reply, data)
 
     def _answer(self, kind: str, reply: Results | Written | Refused, data: bytes, *, last: bool = True) -> None:
