@@ -27,9 +27,10 @@ def etcd_cluster():
 
 @pytest.fixture
 def etcd(etcd_cluster):
-    """A gRPC client of the shared cluster."""
+    """A gRPC client of the shared cluster. A test that makes the replicas diverge fails here, not in a later test."""
     with GrpcClient(etcd_cluster.etcd_address("n1")) as client:
         yield client
+    etcd_cluster.wait_agreed()
 
 
 @pytest.fixture

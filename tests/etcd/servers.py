@@ -33,6 +33,21 @@ class EtcdCluster(ThreadedCluster):
     def __init__(self, nodes=3, **settings):
         super().__init__(nodes, **{"etcd_listen": ("127.0.0.1:0",), **settings})
 
+    def wait_agreed(self):
+        """Wait until the replicas of each shard have applied the same entries, with the same resulting revision."""
+        deadline = time.monotonic() + START_SECONDS_MAX
+        while True:
+            positions = {
+                (group, replica.state.applied_index, replica.state.revision)
+                for node in self.nodes.values()
+                for group, replica in list(node.host.core.replicas.items())
+                if replica.state is not None
+            }
+            if len(positions) == len({group for group, _, _ in positions}):
+                return
+            assert time.monotonic() < deadline, f"replicas differ in (shard, index, revision): {sorted(positions)}"
+            time.sleep(0.01)
+
 
 @contextlib.contextmanager
 def run_etcd(folder):

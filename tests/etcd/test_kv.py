@@ -87,9 +87,10 @@ def test_the_largest_values_pass_through_every_node(etcd_cluster, prefix):
             assert client.call("DeleteRange", key=prefix, prev_kv=True).prev_kvs[0].value == value
 
 
-def test_pages_and_read_only_transactions_span_many_parts(etcd, prefix, monkeypatch):
+def test_pages_and_read_only_transactions_span_many_parts(etcd_cluster, etcd, prefix, monkeypatch):
     keys = [prefix + b"%03d" % number for number in range(100)]
     revision = etcd.call("Txn", success=list(map(put, keys))).header.revision
+    etcd_cluster.wait_agreed()  # a follower that applied that transaction under the lower limit would refuse it
     monkeypatch.setattr(etcd_reads, "PAGE_KEYS", 16)
     monkeypatch.setattr(etcd_reads, "COUNT_KEYS", 32)
     monkeypatch.setattr(conditional, "TXN_VISITED_KEYS_MAX", 50)
