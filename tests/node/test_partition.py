@@ -15,6 +15,7 @@ import pytest
 from kvstore.base.errors import Unavailable
 from kvstore.gossip.leader_hints import LeaderHints
 from kvstore.host.driver import HostDriver
+from kvstore.replica.apply import Applier
 from kvstore.testing import LocalCluster
 from kvstore.transport.protocol import GroupMessage
 from tests.node.test_http import FAST, running, url
@@ -94,18 +95,21 @@ async def test_stopped_replica_is_told_and_its_node_still_answers_for_the_shard(
 ) -> None:
     """A failed assertion while applying: the node stays, its other shard too, and the others take over."""
     async with running() as (cluster, http):
-        leader = await cluster.leader()
+        apply_writes, stopped = Applier._apply_writes, []
+
+        def broken(applier, replica, state, entry, stamp, writes, own):
+            """Fails in whichever replica proposed the put, since a slow machine may have changed the leader."""
+            if replica.group == 2 and own is not None and any(one.operations for one in writes) and not stopped:
+                stopped.extend(name for name, node in cluster.nodes.items() if node.host.core.applier is applier)
+                replica.proposals.put_back(own)
+                raise AssertionError("made up")
+            return apply_writes(applier, replica, state, entry, stamp, writes, own)
+
+        monkeypatch.setattr(Applier, "_apply_writes", broken)
+        first = url(cluster, await cluster.leader(), "/v1/kv/default/k?timeout_ms=30000")
+        assert await _problem(http.put(first, data=b"v")) == ("TIMEOUT", "unknown")
+        (leader,) = stopped
         node = cluster.nodes[leader]
-
-        apply_writes = node.host.core.applier._apply_writes
-
-        def broken(replica, *arguments):
-            assert replica.group != 2, "made up"
-            return apply_writes(replica, *arguments)
-
-        monkeypatch.setattr(node.host.core.applier, "_apply_writes", broken)
-        code, outcome = await _problem(http.put(url(cluster, leader, "/v1/kv/default/k?timeout_ms=1000"), data=b"v"))
-        assert (code, outcome) == ("TIMEOUT", "unknown")
         async with http.get(url(cluster, leader, "/v1/status")) as response:
             rows = {row["id"]: row for row in (await response.json())["shards"]}
         assert rows[2]["role"] == "failed"
@@ -113,7 +117,7 @@ async def test_stopped_replica_is_told_and_its_node_still_answers_for_the_shard(
         assert not rows[1]["problem"]
         assert not node.fatal.done()
         assert await cluster.leader() != leader
-        async with http.put(url(cluster, leader, "/v1/kv/default/k?timeout_ms=5000"), data=b"w") as response:
+        async with http.put(url(cluster, leader, "/v1/kv/default/k?timeout_ms=30000"), data=b"w") as response:
             assert response.status == 200, await response.text()  # forwarded
 
 
