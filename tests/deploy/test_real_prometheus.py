@@ -28,6 +28,7 @@ from kvstore.base.errors import KVError
 from kvstore.base.operations import Found
 from kvstore.base.shards import keyspace_prefix
 from kvstore.client import Client
+from kvstore.node.gauges import add_tls_gauge
 from kvstore.placement import large_groups
 from kvstore.storage.disk_watch import DiskWatch
 from kvstore.testing import LocalCluster
@@ -181,8 +182,10 @@ async def test_a_clock_is_off(cluster: LocalCluster, prometheus: Prometheus) -> 
 async def test_a_certificate_nears_expiry(cluster: LocalCluster, prometheus: Prometheus, tmp_path: Path) -> None:
     ca = make_ca()
     cert, key = make_node(ca, "n2", ["127.0.0.1"], days=3).write(tmp_path, "n2")
+    node, tls = cluster.nodes["n2"], NodeTls(cert, key, ca.write(tmp_path, "ca")[0], host="127.0.0.1")
     with pytest.MonkeyPatch.context() as patch, expect("KvstoreCertificateExpiring"):
-        patch.setattr(cluster.nodes["n2"], "tls", NodeTls(cert, key, ca.write(tmp_path, "ca")[0], host="127.0.0.1"))
+        patch.setitem(node.metrics._sources, "kvstore_tls_expiry_seconds", [])
+        add_tls_gauge(node.metrics, tls, node.clock)
         await prometheus.wait_firing("KvstoreCertificateExpiring", "n2")
     await prometheus.wait_quiet("KvstoreCertificateExpiring")
 
