@@ -9,6 +9,7 @@ import asyncio
 import json
 import shutil
 import socket
+import time
 import urllib.parse
 import urllib.request
 from collections.abc import Awaitable, Callable, Mapping
@@ -109,10 +110,13 @@ class Prometheus:
         return found
 
     async def wait_samples(self, expression: str, *, seconds: float = 30.0) -> None:
-        """Wait until the query returns samples. One scrape that times out makes all of a node's series stale."""
+        """Wait until the query has had samples in the last minute. A scrape that times out makes a node's series
+        stale, and on a busy machine many do in a row."""
 
         async def has_samples() -> bool:
-            return bool(await self.query(expression))
+            now = time.time()
+            arguments = urllib.parse.urlencode({"query": expression, "start": now - 60, "end": now, "step": 0.25})
+            return bool((await self._get(f"/api/v1/query_range?{arguments}"))["result"])
 
         try:
             await until(has_samples, seconds=seconds)

@@ -92,7 +92,7 @@ async def write(client: Client, writer: int) -> None:
         with contextlib.suppress(KVError):
             await client.put(f"{writer}/{number % 100}".encode(), b"v" * 200)
             await client.get(f"{writer}/{number % 100}".encode())
-        await asyncio.sleep(0.005)
+        await asyncio.sleep(0.04)  # a saturated event loop would make scrapes time out
 
 
 @module_fixture
