@@ -94,8 +94,16 @@ async def test_a_replica_that_is_taken_off_is_copied_first(cluster: LocalCluster
     watching.cancel()
     assert {len(names) for names in seen} <= {0, 3}, seen
     assert {"n4" in names for names in seen if names} == {False, True}, "it was not watched all the time"
-    with pytest.raises(NotFound, match="no replica on that node"):
-        await cluster.nodes["n1"].admin.remove_replica(2, "n4")
+
+    async def refused() -> bool:
+        """A placement driver that has just taken over may still list the replica, and report its removal again."""
+        try:
+            await cluster.nodes["n1"].admin.remove_replica(2, "n4")
+        except NotFound as error:
+            return "no replica on that node" in error.message
+        return False
+
+    await cluster.until(refused)
 
 
 async def test_what_was_decided_about_other_replicas_is_decided_anew(
