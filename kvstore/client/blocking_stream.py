@@ -20,7 +20,7 @@ from kvstore.base.stream import Hello, Ping, Pong, Reply, Request, Welcome, deco
 from kvstore.client import forks
 from kvstore.client.connection import STREAM_PATH, ConnectionLost
 from kvstore.client.credentials import Credentials
-from kvstore.client.link import DIAL_SECONDS_MAX, PING_SECONDS, SILENCE_SECONDS
+from kvstore.client.link import DIAL_SECONDS, PING_SECONDS, SILENCE_SECONDS
 
 READ_BYTES = 64 * KIB
 HEADERS_BYTES_MAX = 16 * KIB
@@ -128,7 +128,7 @@ def dial(address: str, credentials: Credentials) -> tuple[BlockingStream, Welcom
             _upgrade(connected, {"Host": address, **credentials.headers()})
             stream = BlockingStream(connected)
             hello = Hello(STREAM_PROTOCOL, f"kvstore-python/{__version__}")
-            welcome = stream.exchange(hello, monotonic() + DIAL_SECONDS_MAX)
+            welcome = stream.exchange(hello, monotonic() + DIAL_SECONDS)
             if type(welcome) is not Welcome:
                 raise ConnectionLost("the node rejected the handshake")
         except BaseException:
@@ -144,7 +144,7 @@ def _connect(host: str, port: int) -> socket.socket:
         made = None
         try:
             made = forks.make_socket(address_info)
-            made.settimeout(DIAL_SECONDS_MAX)
+            made.settimeout(DIAL_SECONDS)
             made.connect(address_info[4])
             made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             return made
@@ -159,7 +159,7 @@ def _upgrade(connected: socket.socket, headers: dict[str, str]) -> None:
     websocket = {"Upgrade": "websocket", "Sec-WebSocket-Version": "13", "Sec-WebSocket-Key": key}
     fields = "".join(f"{name}: {value}\r\n" for name, value in (headers | websocket | framing.OFFER).items())
     connected.sendall(f"GET {STREAM_PATH} HTTP/1.1\r\n{fields}\r\n".encode())
-    response, deadline = b"", monotonic() + DIAL_SECONDS_MAX
+    response, deadline = b"", monotonic() + DIAL_SECONDS
     while b"\r\n\r\n" not in response:
         response += (data := connected.recv(HEADERS_BYTES_MAX))
         if not data or len(response) > HEADERS_BYTES_MAX or monotonic() > deadline:

@@ -65,7 +65,8 @@ from kvstore.client.pending import MUTATION, Pending
 from kvstore.client.retry import error_of
 from kvstore.client.session import SeqBlock
 
-DIAL_SECONDS_MAX = 1.5  # includes the handshake
+DIAL_SECONDS = 1.5  # includes the handshakes
+DIAL_SECONDS_MAX = 6.0  # after timeouts: when many clients connect at once, abandoned TLS handshakes add load
 DIAL_PATIENCE_SECONDS = 0.25  # operations wait this long for a connection before they try another node
 PING_SECONDS = 0.5
 SILENCE_SECONDS = 1.5  # below the time of an election, so that the client is ready when a new leader is
@@ -187,6 +188,7 @@ class Link:
         self._task: asyncio.Task[None] | None = None
         self._retry_at = 0.0  # loop time
         self._slow = False  # a connection attempt has exceeded DIAL_PATIENCE_SECONDS
+        self._dial_seconds = DIAL_SECONDS  # doubles with each timeout, until a connection opens
         self._revoked = False  # the node no longer accepts this connection's credentials
         self._last_id = 0
         self._stamp = 0  # the node's last reported time, in ms
@@ -372,7 +374,7 @@ class Link:
         writer: asyncio.Task[None] | None = None
         patience = self._loop.call_later(DIAL_PATIENCE_SECONDS, self._on_slow)
         try:
-            async with asyncio.timeout(DIAL_SECONDS_MAX):
+            async with asyncio.timeout(self._dial_seconds):
                 connection = await self._connector.dial(self.address)
                 welcome = await self._greet(connection)
             self._connection = connection
@@ -380,7 +382,8 @@ class Link:
             writer = asyncio.ensure_future(self._write(connection))
             await deliver(connection, self._on_message)
         except TimeoutError:
-            self._fail(Unavailable(f"{self.address} did not answer within {DIAL_SECONDS_MAX} s"))
+            waited, self._dial_seconds = self._dial_seconds, min(2 * self._dial_seconds, DIAL_SECONDS_MAX)
+            self._fail(Unavailable(f"{self.address} did not answer within {waited:g} s"))
         except DENIALS as error:
             self._fail(type(error)(f"{self.address}: {error}"))
         except (ConnectionLost, Invalid) as error:
@@ -422,6 +425,7 @@ class Link:
         self._set_stamp(welcome.stamp, self._loop.time())
         self.state = State.OPEN
         self.dial_failed = self._revoked = False
+        self._dial_seconds = DIAL_SECONDS
         self._owner.on_open(self)
         self._wake_opened()
 
