@@ -18,9 +18,14 @@ from kvstore.base.runs.views import RunDetail, RunInfo, RunPage
 from kvstore.client import Client, Compacted, Invalid, InvalidResumeToken, KVError, Put, SyncTransaction, Transaction
 from kvstore.recipes.arguments import checked_timeout
 from kvstore.recipes.bridge import C, Recipe, bridged
+from kvstore.recipes.tasks import first
 from kvstore.workflows import payload
 from kvstore.workflows.definitions import Workflow
 from kvstore.workflows.errors import RunCancelled, RunFailed, RunPaused
+
+LOCAL_WAIT_SECONDS = 1.0  # an execution does not notice during a step that its run was deleted or taken over
+
+Ending = tuple[Run, bytes]  # a finished or paused run, and its result if it has one
 
 _STOPPED = {"failed": RunFailed, "cancelled": RunCancelled, "paused": RunPaused}
 
@@ -43,7 +48,7 @@ class Workflows(Recipe[C]):
         """
         run, arguments = self._prepare(workflow, args, id)
         try:
-            await control.start(kv, run, arguments)
+            await self._create(kv, run, arguments)
         except KVError as error:
             if error.definite:
                 raise
@@ -89,7 +94,7 @@ class Workflows(Recipe[C]):
 
         The result is decoded as `type`. The default is the workflow's return type, if this object has started it.
         """
-        run, found = await wait(kv, id, checked_timeout(timeout))
+        run, found = await wait(kv, id, checked_timeout(timeout), self._local_ending(id))
         if run.status != "completed":
             raise _STOPPED[run.status](id, run.error)
         if type is None and (workflow := self._started.get((run.name, run.version))):
@@ -161,6 +166,13 @@ class Workflows(Recipe[C]):
         """
         return await control.delete(kv, id, now=self._now(), force=force)
 
+    async def _create(self, kv: Client, run: Run, arguments: bytes) -> None:
+        await control.start(kv, run, arguments)
+
+    def _local_ending(self, run_id: str) -> asyncio.Future[Ending | None] | None:
+        """How an execution in this process finishes the run, if there is one."""
+        return None
+
     def _prepare(
         self, workflow: Workflow[..., Any] | str, args: Sequence[Any], run_id: str | None
     ) -> tuple[Run, bytes]:
@@ -197,21 +209,27 @@ async def collect(
             return RunPage(runs, cursor)
 
 
-async def wait(kv: Client, run_id: str, timeout: float | None) -> tuple[Run, bytes]:
-    """Wait, through any outage, until the run is finished or paused. Return it with its result, if it has one."""
+async def wait(
+    kv: Client, run_id: str, timeout: float | None, local: asyncio.Future[Ending | None] | None = None
+) -> Ending:
+    """Wait, through any outage, until the run is finished or paused."""
     if timeout == 0:
         if outcome := await _read_outcome(kv, run_id, None):
             return outcome
     else:
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout):
+                if local is not None:
+                    await first(local, timeout=LOCAL_WAIT_SECONDS)
+                    if local.done() and (outcome := local.result()):
+                        return outcome
                 while True:
                     with suppress(Compacted, InvalidResumeToken):
                         return await _read_outcome(kv, run_id, math.inf) or await _watch_outcome(kv, run_id)
     raise TimeoutError(f"run {run_id!r} did not finish within {timeout:g} s")
 
 
-async def _read_outcome(kv: Client, run_id: str, timeout: float | None) -> tuple[Run, bytes] | None:
+async def _read_outcome(kv: Client, run_id: str, timeout: float | None) -> Ending | None:
     keys = RunKeys(run_id)
     page = await kv.scan_page(start=keys.record, end=keys.result + b"\0", timeout=timeout)
     values = {item.key: item.value for item in page.items}
@@ -219,7 +237,7 @@ async def _read_outcome(kv: Client, run_id: str, timeout: float | None) -> tuple
     return (run, values.get(keys.result, b"")) if run.status in (*_STOPPED, "completed") else None
 
 
-async def _watch_outcome(kv: Client, run_id: str) -> tuple[Run, bytes]:
+async def _watch_outcome(kv: Client, run_id: str) -> Ending:
     """The result comes from the watch too, because a short retention may delete it before another read."""
     keys, run = RunKeys(run_id), None
     async with kv.watch(start=keys.record, end=keys.result + b"\0", timeout=math.inf) as events:

@@ -9,6 +9,8 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_right
 from collections.abc import Awaitable, Callable
+from contextvars import copy_context
+from functools import partial
 
 from kvstore.client import Client, Invalid, TooLarge
 from kvstore.workflows.dispatch_head import Due, Head
@@ -36,6 +38,7 @@ class Dispatcher:
         self._handle = handle
         self._concurrency = concurrency
         self._loop = asyncio.get_running_loop()
+        self._context = copy_context()  # a task never sees the context variables of whoever caused it
         self._timer: asyncio.TimerHandle | None = None
         self._scheduled = False
 
@@ -45,6 +48,14 @@ class Dispatcher:
             self._schedule()
         else:
             self._heads.pop(head, None)
+
+    def offer(self, run_id: str, work: Callable[[], Awaitable[None]]) -> asyncio.Task[None] | None:
+        """Start work that has no due key, if a slot is free. Invariant: it never overtakes a key that is ready."""
+        if len(self.tasks) >= self._concurrency:
+            return None
+        if self._heads and min(map(_ready_at, self._heads)) <= now_ms(self._kv):
+            return None
+        return self._start(run_id, work)
 
     def stop(self) -> None:
         """Start no more tasks."""
@@ -75,20 +86,24 @@ class Dispatcher:
                 index = self._kv.random.randrange(ready)
             due = head.entries[index]
             head.apply(due.key, None)
-            task = self._loop.create_task(self._run(head, due))
-            self.tasks[task] = None
-            task.add_done_callback(self._finished)
+            self._start(due.run_id, partial(self._handle, due), head)
         self._scheduled = False
 
-    async def _run(self, head: Head, due: Due) -> None:
+    def _start(self, run_id: str, work: Callable[[], Awaitable[None]], head: Head | None = None) -> asyncio.Task[None]:
+        task = self._loop.create_task(self._run(run_id, work, head), context=self._context.copy())
+        self.tasks[task] = None
+        task.add_done_callback(self._finished)
+        return task
+
+    async def _run(self, run_id: str, work: Callable[[], Awaitable[None]], head: Head | None) -> None:
         try:
-            await self._handle(due)
+            await work()
         except (Invalid, TooLarge) as error:  # skipped, so that it cannot block the keys behind it
-            self._retrier.report("use a stored run", Invalid(f"{due.run_id!r}: {error}"))
+            self._retrier.report("use a stored run", Invalid(f"{run_id!r}: {error}"))
         except Exception as error:
             self._retrier.report(self._action, error)
-            # The head stays empty until its shard responds, which leaves the slots to other shards.
-            head.reset(RETRY_SECONDS)
+            if head is not None:  # it stays empty until its shard responds, which leaves the slots to other shards
+                head.reset(RETRY_SECONDS)
 
     def _finished(self, task: asyncio.Task[None]) -> None:
         del self.tasks[task]

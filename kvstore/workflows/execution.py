@@ -72,6 +72,8 @@ class Execution:
         self._signal_calls = 0  # that found a signal in the inbox
         self._draining = False
         self._grace_end: int | None = None
+        self.finishing = False  # the write that finishes the run may have been sent
+        self.stored: Outcome | None = None  # once that write has committed
 
     def drain(self) -> None:
         """Start no more steps, and release the run once those in flight are journalled."""
@@ -369,6 +371,7 @@ class Execution:
     async def _finish(self, outcome: Outcome) -> str:
         journal, run, retention = self._journal, self._run, self._workflow.retention
         status, result, error = outcome
+        self.finishing = True
         while True:
             parent = None
             if run.parent is not None:
@@ -377,6 +380,7 @@ class Execution:
             expiry = None if retention is None else after(now, retention)
             plan = transitions.finish(run, status, now, result=result, error=error, expires_at=expiry, parent=parent)
             if await journal.leave(plan, status):
+                self.stored = outcome
                 return status
 
     async def _pause(self, error: Exception) -> str:

@@ -7,6 +7,7 @@ import math
 from collections.abc import Iterable
 from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import AsyncExitStack
+from functools import cached_property
 from typing import Any
 
 from prometheus_client import CollectorRegistry
@@ -14,8 +15,10 @@ from prometheus_client import CollectorRegistry
 from kvstore.client import Client
 from kvstore.recipes.bridge import C, Resource
 from kvstore.recipes.tasks import spawn, stop
+from kvstore.workflows.client import Workflows
 from kvstore.workflows.cron import Cron
 from kvstore.workflows.definitions import Workflow
+from kvstore.workflows.eager import EagerWorkflows
 from kvstore.workflows.metrics import WorkerMetrics
 from kvstore.workflows.worker_membership import Membership, Settings
 from kvstore.workflows.worker_runner import Catalog
@@ -70,6 +73,11 @@ class Worker(Resource[C]):
     def metrics(self) -> CollectorRegistry:
         """The worker's Prometheus metrics."""
         return self._settings.metrics.registry
+
+    @cached_property
+    def runs(self) -> Workflows[C]:
+        """A `Workflows` whose `start` executes the run in this worker, if it serves the workflow and has room."""
+        return EagerWorkflows(self._kv, lambda: self._membership)
 
     async def _open(self, kv: Client) -> None:
         if self._cleanup is not None:

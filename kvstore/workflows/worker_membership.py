@@ -16,10 +16,11 @@ from dataclasses import dataclass
 from functools import partial
 
 from kvstore.base.runs import control, keys
-from kvstore.base.runs.records import WorkerInfo, encode, try_decode
-from kvstore.client import Client, KVError
+from kvstore.base.runs.records import Run, WorkerInfo, encode, try_decode
+from kvstore.client import Client, KVError, Unavailable
 from kvstore.recipes.mirror import Records, follow
 from kvstore.recipes.tasks import first, spawn
+from kvstore.workflows.client import Ending
 from kvstore.workflows.cron import Cron
 from kvstore.workflows.dispatch import Dispatcher, takeover_delay
 from kvstore.workflows.dispatch_head import Due, Head
@@ -44,6 +45,7 @@ class Settings:
 class Membership:
     def __init__(self, kv: Client, settings: Settings, executor: Executor, retrier: Retrier) -> None:
         self.id = kv.random.randbytes(8).hex()
+        self.loop = asyncio.get_running_loop()
         self._kv = kv
         self._settings = settings
         self._retrier = retrier
@@ -75,6 +77,25 @@ class Membership:
             self._tasks += [spawn(head.keep_filled(self._kv, self._retrier)) for head in heads.values()]
         for cron in self._settings.crons:
             self._start("start a scheduled run", partial(cron.run, self._kv, self._started_at // 1000))
+
+    def start(self, run: Run, arguments: bytes) -> asyncio.Future[None] | None:
+        """Create a run and execute it here. The future gets the outcome of the creation. None if nothing was done."""
+        versions = self._settings.catalog.get(run.name)
+        if not versions or (run.version is not None and run.version not in versions) or self._lease.lost:
+            return None
+        created: asyncio.Future[None] = self.loop.create_future()
+        if (task := self._runs.offer(run.id, partial(self._runner.start, run, arguments, created))) is None:
+            return None
+
+        def abandon(_: object) -> None:
+            if not created.done():
+                created.set_exception(Unavailable("the worker stopped", definite=False))
+
+        task.add_done_callback(abandon)
+        return created
+
+    def ending(self, run_id: str) -> asyncio.Future[Ending | None] | None:
+        return self._runner.ending(run_id)
 
     async def wait_lost(self) -> None:
         await first(*self._endings)

@@ -1,4 +1,4 @@
-"""Claims due runs and executes them.
+"""Claims due runs and new ones, and executes them.
 
 Invariant: a claim is in `_claims` from before it is sent until its execution ends. Recovery releases any other run that
            this worker holds, which is how a claim with an unknown outcome is resolved.
@@ -8,15 +8,19 @@ from __future__ import annotations
 
 import asyncio
 import zlib
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from concurrent.futures import Executor
+from contextlib import contextmanager
 from typing import Any
 
-from kvstore.base.runs import transitions
+from msgspec.structs import replace
+
+from kvstore.base.runs import control, transitions
 from kvstore.base.runs.errors import UnreadableRecord
 from kvstore.base.runs.keys import RunKeys, end_of
 from kvstore.base.runs.records import Failure, Run
-from kvstore.client import Client, Get, Invalid, Item, KVError, Lease, Page, Scan, TooLarge
+from kvstore.client import Client, Found, Get, Invalid, Item, KVError, Lease, Page, Scan, TooLarge, TxnDone
+from kvstore.workflows.client import Ending
 from kvstore.workflows.definitions import Workflow
 from kvstore.workflows.dispatch_head import Due
 from kvstore.workflows.execution import Execution
@@ -78,13 +82,8 @@ class Runner:
         if old.id != due.run_id or keys.due(old.name, old.version, due.time) != due.key:
             raise UnreadableRecord("its due key holds the record of another run")
         run, plan = transitions.claim(stored, self._worker, now_ms(self._kv), max(self._catalog[old.name]))
-        claim = _Claim(run)
-        self._claims.setdefault(run.id, []).append(claim)
-        try:
-            read = Scan(0, keys.prefix, end_of(keys.prefix), bytes_max=CLAIM_BYTES_MAX)
-            done = await self._kv.txn(plan.conditions, [*plan.then, read], [Get(0, keys.record)])
-            if self._draining or _bucket(run.id) in self._uncertain:
-                self.recovery.request(keys.partition)
+        with self._claiming(run) as claim:
+            done = await self._send(run, plan, Scan(0, keys.prefix, end_of(keys.prefix), bytes_max=CLAIM_BYTES_MAX))
             if done.failed is not None:
                 self._metrics.conflicts.inc()
                 if done.results[0] is None:
@@ -93,15 +92,69 @@ class Runner:
                 self._metrics.claim_delay.observe(max(0, self._kv.time() - due.time / 1000))
                 page = done.results[-1]
                 await self._execute(claim, page.items if isinstance(page, Page) and page.cursor is None else None)
+
+    async def start(self, new: Run, arguments: bytes, created: asyncio.Future[None]) -> None:
+        """Create a run that is already claimed, and execute it. `created` gets the outcome of the creation."""
+        run = transitions.claimed(new, self._worker, new.created_at, max(self._catalog[new.name]))
+        keys = RunKeys(run.id)
+        with self._claiming(run) as claim:
+            try:
+                done = await self._send(run, transitions.create(run, arguments), Get(0, keys.owner))
+                found = done.results[-1]
+                assert isinstance(found, Found)
+                if done.failed is not None:
+                    control.check_existing(run, found.value)
+            except Exception as error:
+                self._recover(run, error)
+                if not created.done():
+                    created.set_exception(error)
+                return
+            if not created.done():  # the caller may have been cancelled
+                created.set_result(None)
+            if done.failed is None and not self._draining:
+                self._metrics.eager_starts.inc()
+                revision = found.mod_revision
+                owner = Item(keys.owner, found.value, revision, found.create_revision, found.version)
+                await self._execute(claim, [Item(keys.input, arguments, revision, revision, 1), owner])
+
+    def ending(self, run_id: str) -> asyncio.Future[Ending | None] | None:
+        """Resolves when the run's execution ends: with None, unless it finished the run.
+
+        Invariant: the finishing write is sent after this call, so the caller never gets an outcome that a retry or a
+                   deletion had already replaced.
+        """
+        if not (claims := self._claims.get(run_id)):
+            return None
+        claim = claims[-1]
+        return None if claim.execution is not None and claim.execution.finishing else claim.ended
+
+    @contextmanager
+    def _claiming(self, run: Run) -> Iterator[_Claim]:
+        claim = _Claim(run)
+        self._claims.setdefault(run.id, []).append(claim)
+        try:
+            yield claim
         except KVError as error:
-            if error.outcome == "unknown":
-                self._uncertain.add(_bucket(run.id))
-            self.recovery.request(keys.partition)
+            self._recover(run, error)
             raise
         finally:
             self._claims[run.id].remove(claim)
             if not self._claims[run.id]:
                 del self._claims[run.id]
+            claim.end()
+
+    async def _send(self, run: Run, plan: transitions.Plan, read: Get | Scan) -> TxnDone:
+        """The last result is that of `read`, or the run's record if the claim failed."""
+        keys = RunKeys(run.id)
+        done = await self._kv.txn(plan.conditions, [*plan.then, read], [Get(0, keys.record)])
+        if self._draining or _bucket(run.id) in self._uncertain:
+            self.recovery.request(keys.partition)
+        return done
+
+    def _recover(self, run: Run, error: Exception) -> None:
+        if isinstance(error, KVError) and error.outcome == "unknown":
+            self._uncertain.add(_bucket(run.id))
+        self.recovery.request(RunKeys(run.id).partition)
 
     async def _execute(self, claim: _Claim, items: list[Item] | None) -> None:
         run, metrics, outcome = claim.run, self._metrics, "lost"
@@ -145,6 +198,14 @@ class _Claim:
         self.run = run
         self.execution: Execution | None = None
         self.notified = False  # a message's event can overtake the response to the claim
+        self.ended: asyncio.Future[Ending | None] = asyncio.get_running_loop().create_future()
+
+    def end(self) -> None:
+        if self.execution is None or (outcome := self.execution.stored) is None:
+            self.ended.set_result(None)
+        else:
+            run = replace(self.run, status=outcome.status, error=outcome.error)
+            self.ended.set_result((run, outcome.result or b""))
 
     def notify(self) -> None:
         self.notified = True

@@ -102,10 +102,13 @@ def create(run: Run, arguments: bytes) -> Plan:
 
 def claim(due: Stored, worker: str, now: int, version: int | None = None) -> tuple[Run, Plan]:
     """`version` applies if the run has none yet. To resolve an unknown outcome, resend and then check `owned`."""
-    old = due.run
-    version = version if old.version is None else old.version
-    run = with_status(old, "running", now, worker=worker, claims=old.claims + 1, version=version)
-    return run, Plan([due.unchanged()], move(old, run))
+    run = claimed(due.run, worker, now, version)
+    return run, Plan([due.unchanged()], move(due.run, run))
+
+
+def claimed(run: Run, worker: str, now: int, version: int | None) -> Run:
+    version = version if run.version is None else run.version
+    return with_status(run, "running", now, worker=worker, claims=run.claims + 1, version=version)
 
 
 def release(run: Run, now: int, *, crashed: bool = False) -> Plan:
