@@ -10,6 +10,7 @@ from kvstore.base.key_operations import (
     BatchOperation,
     Cas,
     Condition,
+    Delete,
     DeleteRange,
     Get,
     GetAt,
@@ -165,6 +166,12 @@ def check_mutation(
     operation: BatchOperation | Batch | Txn | DeleteRange | Restore | Incr | SetTtl, limits: Limits
 ) -> None:
     check_seq(operation.seq)
+    # The usual steps of a transaction come first, because an isinstance check that fails is slow for a Struct.
+    if type(operation) is Put or type(operation) is Get or type(operation) is Delete:
+        check_key(operation.key)
+        if type(operation) is Put:
+            check_value(operation.value, limits)
+        return
     if isinstance(operation, TimedPut | TimedCas):
         check_ttl(operation.ttl_ms, least=1)
         if operation.value is None:
