@@ -34,6 +34,9 @@ async def measure(arguments: argparse.Namespace, folder: Path) -> str:
         if arguments.sleepers:
             return await sleepers.measure(cluster, arguments.sleepers, seconds=0.2 if smoke else 15)
         servers = {"kvstore": Server(",".join(cluster.endpoints), sys.executable)}
+        (folder / "queued").mkdir()
+        second = await stack.enter_async_context(ProcessCluster(folder / "queued"))  # so that workers share no runs
+        servers["kvstore queued"] = Server(",".join(second.endpoints), sys.executable)
         if arguments.temporal:
             address = await stack.enter_async_context(processes.temporal(arguments.temporal, folder))
             servers["Temporal"] = Server(address, arguments.sdk_python)

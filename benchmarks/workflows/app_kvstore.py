@@ -1,4 +1,4 @@
-"""A kvstore worker and its callers. The argument lists the endpoints."""
+"""A kvstore worker and its callers. The arguments are the endpoints and, for runs without eager start, `queued`."""
 
 from __future__ import annotations
 
@@ -30,9 +30,10 @@ async def sleeper() -> None:
     await sleep(timedelta(days=30))
 
 
-async def main(endpoints: str) -> None:
-    async with Client(endpoints.split(",")) as kv, Worker(kv, [three_steps, sleeper], concurrency=load.CALLERS_MAX):
-        runs = Workflows(kv)
+async def main(endpoints: str, mode: str = "eager") -> None:
+    kv = Client(endpoints.split(","))
+    async with kv, Worker(kv, [three_steps, sleeper], concurrency=load.CALLERS_MAX) as worker:
+        runs = Workflows(kv) if mode == "queued" else worker.runs
 
         async def execute(run_id: str, number: int) -> object:
             return await runs.result(await runs.start(three_steps, number, id=run_id))
@@ -41,4 +42,4 @@ async def main(endpoints: str) -> None:
 
 
 if __name__ == "__main__":
-    uvloop.run(main(sys.argv[1]))
+    uvloop.run(main(*sys.argv[1:]))

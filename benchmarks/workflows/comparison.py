@@ -66,7 +66,7 @@ async def measure(servers: Mapping[str, Server], folder: Path, *, rounds: int, s
                     await samples.add(running[name], callers, seconds)
                     print(f"{name}, {processes=}, {callers=}: {samples.rates[-1]:.0f}/s", file=sys.stderr)
                 order.append(order.pop(0))
-    return f"{', '.join(versions.values())}\n\n{report(results)}"
+    return f"{', '.join(dict.fromkeys(versions.values()))}\n\n{report(results)}"
 
 
 def report(results: Mapping[str, Mapping[tuple[int, int], Samples]]) -> str:
@@ -81,6 +81,11 @@ def report(results: Mapping[str, Mapping[tuple[int, int], Samples]]) -> str:
     ]
     text = table(["Measurement", ">Processes", ">Callers", *(f">{name}" for name in results)], rows)
     best = {name: max(samples.rate for samples in loads.values()) for name, loads in results.items()}
-    own = best.pop("kvstore")
-    ratios = [f"kvstore's best throughput is {own / rate:.1f} times {name}'s best." for name, rate in best.items()]
+    own = [name for name in best if name.startswith("kvstore")]
+    ratios = [
+        f"The best throughput of {name} is {best[name] / best[other]:.1f} times {other}'s best."
+        for name in own
+        for other in best
+        if other not in own
+    ]
     return "\n".join([text, "", *ratios])

@@ -76,9 +76,10 @@ async def spawn(log: Path, *command: str | Path, stop: int = signal.SIGKILL, **o
 
 @contextlib.asynccontextmanager
 async def application(system: str, python: str | Path, address: str, folder: Path) -> AsyncIterator[tuple[Child, str]]:
-    """Yield a ready application process and the version of its SDK."""
-    module = f"app_{system.lower()}"
-    command = (python, "-m", f"{__package__}.{module}", address)
+    """Yield a ready application process and the version of its SDK. `system` is a name, and optionally a mode."""
+    name, *mode = system.lower().split()
+    module = f"app_{name}"
+    command = (python, "-m", f"{__package__}.{module}", address, *mode)
     async with spawn(folder / f"{module}.log", *command, cwd=ROOT, stdout=PIPE, limit=RESPONSE_BYTES_MAX) as child:
         yield child, await child.receive()
 
