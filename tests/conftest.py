@@ -7,6 +7,7 @@ clone. A file runs on one worker, so that its module-scoped fixtures, some of th
 from __future__ import annotations
 
 import asyncio
+import os
 import signal
 from collections.abc import Generator
 from pathlib import Path
@@ -106,6 +107,14 @@ def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.Tes
     report = yield
     report.sections = [(title, text.encode(errors="backslashreplace").decode()) for title, text in report.sections]
     return report
+
+
+@pytest.fixture(scope="session", autouse=True)
+def keep_priority() -> Generator[None]:
+    """`kvctl backup` lowers its priority. In this process, that would starve every later test on the same worker."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.delattr(os, "nice")
+        yield
 
 
 @pytest.fixture

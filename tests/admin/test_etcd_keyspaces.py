@@ -3,7 +3,6 @@
 import asyncio
 import io
 import json
-import os
 
 import aiohttp
 import pytest
@@ -32,7 +31,6 @@ def cluster():
 @pytest.fixture
 def ctl(cluster, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.delattr(os, "nice")  # kvctl runs in the test's process
     return Kvctl(cluster.endpoints[0])
 
 

@@ -1,7 +1,6 @@
 """Backup and restore of single keyspaces, credentials and limits, on real clusters."""
 
 import json
-import os
 import urllib.request
 from pathlib import Path
 
@@ -32,7 +31,6 @@ def policy(ctl, body=None):
 def source(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("KVCTL_TOKEN", ROOT)
-    monkeypatch.delattr(os, "nice")  # kvctl runs in the test's process
     with ThreadedCluster(1, root_tokens=(ROOT,)) as cluster:
         ctl = Kvctl(cluster.endpoints[0])
         ctl("keyspaces", "create", "shop")

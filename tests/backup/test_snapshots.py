@@ -3,7 +3,6 @@
 import asyncio
 import itertools
 import json
-import os
 import random
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -85,7 +84,6 @@ class Bank:
 @pytest.fixture
 def bank(cluster, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.delattr(os, "nice")  # kvctl runs in the test's process
     made = Bank(cluster, "k" + str(next(NUMBERS)))
     with made.kv:
         yield made

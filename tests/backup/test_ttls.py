@@ -1,7 +1,6 @@
 """Backups with TTLs, long keys and history settings."""
 
 import json
-import os
 import random
 from pathlib import Path
 
@@ -33,7 +32,6 @@ def cluster():
 @pytest.fixture
 def ctl(cluster, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.delattr(os, "nice")  # kvctl runs in the test's process
     return Kvctl(cluster.endpoints[0])
 
 
