@@ -49,6 +49,9 @@ SLOW_FILES = {
 }
 """Every test in these files is slow. Elsewhere, mark a test that takes more than about 3 s with `pytest.mark.slow`."""
 
+SHARED = ("upgrade/", "jepsen/test_bugs.py")
+"""Long, independent tests at the end of a run. All workers share them, so that no core is left idle."""
+
 # By default, Hypothesis fails a test whose examples are slow to generate or run, which depends on the machine.
 settings.register_profile("kvstore", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("kvstore")
@@ -75,7 +78,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.slow)
         if path.parts[0] == "compose":  # one at a time: they share the Docker engine
             item.add_marker(pytest.mark.xdist_group("compose"))
-        elif path.parts[0] != "upgrade":  # these are long, independent and last, so all workers share them
+        elif not path.as_posix().startswith(SHARED):
             item.add_marker(pytest.mark.xdist_group(path.as_posix()))
 
 
