@@ -38,13 +38,13 @@ import uvloop
 
 from benchmarks.compare.daemon import memory_of, usage_of
 from benchmarks.compare.workloads import key_of
-from kvstore.base import operations as ops
+from kvstore import operations as ops
 from kvstore.base.errors import Code
 from kvstore.base.limits import MIB, STREAM_PROTOCOL
 from kvstore.base.shards import Route
-from kvstore.base.stream import GetRoutes, Hello, Mutate, Refused, Results, Routes, Welcome, decode_replies, encode
 from kvstore.cli.histogram import Histogram
 from kvstore.testing.process_cluster import ProcessCluster
+from kvstore.wire.stream import GetRoutes, Hello, Mutate, Refused, Results, Routes, Welcome, decode_replies, encode
 
 KEYS = 100_000
 VALUE = b"v" * 100

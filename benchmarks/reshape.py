@@ -21,9 +21,9 @@ import aiohttp
 import msgspec
 import uvloop
 
-from kvstore.base.operations import Put, encode
 from kvstore.base.shards import Replica, ShardDescriptor, keyspace_range
 from kvstore.client import Client
+from kvstore.operations import Put, encode
 from kvstore.state.command import CommitMerge, DecodedWrite, PrepareMerge, Split, Write
 from kvstore.state.shard import ShardState
 from kvstore.storage.protocol import Held, Record

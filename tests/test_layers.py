@@ -17,6 +17,9 @@ ROOT = Path(__file__).parent.parent
 LAYERS = (
     "raft",
     "kvstore.base",
+    "kvstore.operations",
+    "kvstore.wire",
+    "kvstore.runs",
     "kvstore.storage",
     "kvstore.backup",
     "kvstore.transport",
@@ -39,6 +42,7 @@ LAYERS = (
     "kvstore.pytest_plugin",
     "kvstore.cli",
 )
+SHARED = ("kvstore.base", "kvstore.operations", "kvstore.wire")
 ONLY_BASE = ("kvstore.client",)
 """A client may be installed without the server's parts in mind: it knows the wire, nothing else."""
 PURE_STDLIB = frozenset(
@@ -92,7 +96,7 @@ def test_imports_go_to_earlier_layers(path: Path) -> None:
         if layer is not None:
             assert layer <= own, f"{_name(path)} imports {module}, which is a later layer"
             if LAYERS[own] in ONLY_BASE:
-                assert LAYERS[layer] in (*ONLY_BASE, "kvstore.base"), f"{_name(path)} imports {module}"
+                assert LAYERS[layer] in (*ONLY_BASE, *SHARED), f"{_name(path)} imports {module}"
 
 
 @pytest.mark.parametrize("path", sorted(ROOT.glob("raft/*.py")), ids=_name)
@@ -142,7 +146,7 @@ def test_scheduling_is_pure() -> None:
         ("jepsen", "tests"),
         ("benchmarks", "tests"),
         ("kvstore/recipes", r"raft|kvstore(?!\.client$|\.recipes)"),  # only the client's public names
-        ("kvstore/workflows", r"raft|kvstore(?!\.client$|\.recipes|\.workflows|\.base\.runs)"),
+        ("kvstore/workflows", r"raft|kvstore(?!\.client$|\.recipes|\.workflows|\.runs)"),
         ("kvstore/api", r"kvstore\.(host|replica|router\.(?!attempts|forward))"),  # front ends go through service/
     ],
 )

@@ -10,11 +10,11 @@ import aiohttp
 import msgspec
 
 from kvstore.base.limits import STREAM_PROTOCOL, STREAM_REPLY_BYTES_MAX
-from kvstore.base.operations import Mutation, first_key
-from kvstore.base.operations import encode as encode_operations
 from kvstore.base.shards import Route
-from kvstore.base.stream import GetRoutes, Hello, Mutate, Refused, Reply, Routes, Welcome, decode_replies, encode
+from kvstore.operations import Mutation, first_key
+from kvstore.operations import encode as encode_operations
 from kvstore.testing.process_cluster import ProcessCluster
+from kvstore.wire.stream import GetRoutes, Hello, Mutate, Refused, Reply, Routes, Welcome, decode_replies, encode
 
 TIMEOUT_MS = 20_000
 

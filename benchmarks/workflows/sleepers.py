@@ -9,8 +9,8 @@ from functools import partial
 from benchmarks.compare.daemon import memory_of, usage_of
 from benchmarks.compare.page import table
 from benchmarks.workflows.processes import application
-from kvstore.base.runs import store
 from kvstore.client import Client
+from kvstore.runs import store
 from kvstore.testing.process_cluster import ProcessCluster, until
 from kvstore.workflows import Workflows
 

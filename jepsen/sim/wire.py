@@ -21,17 +21,17 @@ from jepsen.sim.network import CLIENTS, Host, Network, Stream
 from kvstore.admin.peer_api import PeerClient
 from kvstore.api.stream.session import StreamSession
 from kvstore.api.stream.socket import STREAMS
-from kvstore.base import stream as stream_frames
 from kvstore.base.clock import Clock
 from kvstore.base.config import NodeConfig
 from kvstore.base.errors import Invalid, Unavailable
 from kvstore.base.limits import STREAM_PROTOCOL
 from kvstore.base.metrics import Metrics
-from kvstore.base.stream import Hello, Welcome
 from kvstore.client.connection import ConnectionLost
 from kvstore.node.http import NodeHttp
 from kvstore.router.forward import Forwarder, Link
 from kvstore.service.authenticator import Caller
+from kvstore.wire import stream as stream_frames
+from kvstore.wire.stream import Hello, Welcome
 
 
 class SimConnection:

@@ -8,8 +8,8 @@ from jepsen.checker.history import History
 from jepsen.workloads.base import Complaint, Judgement, NotDone, Workload
 from jepsen.workloads.recorder import Answer, Op
 from kvstore.base.errors import Conflict
-from kvstore.base.operations import Found
 from kvstore.client import Client
+from kvstore.operations import Found
 
 ACCOUNTS = 8
 BALANCE = 100

@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Awaitable, Iterable, Sequence
 
 from jepsen.workloads.base import Workload
-from kvstore.base.operations import Found
 from kvstore.client import Client, Transaction
+from kvstore.operations import Found
 
 SLOTS = 8
 ATOMIC_READS = ("transact", "batch", "snapshot")

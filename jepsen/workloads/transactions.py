@@ -17,8 +17,8 @@ from jepsen.checker.history import History
 from jepsen.workloads.base import Judgement, NotDone, Workload
 from jepsen.workloads.recorder import Answer, Op
 from kvstore.base.errors import Conflict
-from kvstore.base.operations import Found
 from kvstore.client import Client
+from kvstore.operations import Found
 
 GROUPS = ("append", "append-too")
 LISTS_AT_ONCE = 3

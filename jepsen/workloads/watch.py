@@ -17,9 +17,9 @@ from jepsen.workloads.change_log import COMPACTED, GROUP_KEYS, Record, is_counte
 from jepsen.workloads.recorder import Answer, Op
 from jepsen.workloads.watch_check import Event, Poll, Subscription, WatchCheck
 from kvstore.base.errors import Compacted, Invalid, KVError
-from kvstore.base.operations import Found
 from kvstore.client import Client
 from kvstore.client import Watch as ClientWatch
+from kvstore.operations import Found
 
 GROUPS = 8
 KEYS = GROUPS * GROUP_KEYS

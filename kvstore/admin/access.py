@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any, Protocol
 
 from kvstore.admin.meta_group import META_TIMEOUT_MS
-from kvstore.base.operations import Mutation, Result
 from kvstore.meta.members import Records
+from kvstore.operations import Mutation, Result
 from kvstore.replica.replica import Replica
 
 CHANGE_SECONDS_MAX = 60.0  # a membership change

@@ -22,12 +22,12 @@ from kvstore.admin.peer_api import PeerClient
 from kvstore.admin.policy import PolicyAdmin
 from kvstore.base.errors import Invalid, KVError, NotFound, Timeout, Unavailable
 from kvstore.base.ids import DEFAULT_KEYSPACE, DEFAULT_KEYSPACE_NAME, META_SHARD
-from kvstore.base.operations import Delete
 from kvstore.host.driver import HostDriver
 from kvstore.meta.desired_state import FACTOR_PREFIX, setting_key
 from kvstore.meta.keyspace_tombstones import deleted_in, read_deleted
 from kvstore.meta.keyspaces import keyspace_key, read_keyspaces
 from kvstore.meta.policy import Policy, Tenant
+from kvstore.operations import Delete
 from kvstore.placement.replica_gc import NAMED_MAX, is_leaderless
 from kvstore.router.router import ShardRouter
 from kvstore.state.shard import ShardState

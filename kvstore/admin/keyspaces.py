@@ -22,7 +22,6 @@ from kvstore.admin.peer_api import PeerClient
 from kvstore.admin.policy import PolicyAdmin
 from kvstore.base.errors import Conflict, Invalid, KVError, NotFound, Unavailable
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME, META_SHARD
-from kvstore.base.operations import Batch, Cas
 from kvstore.base.versions import Feature
 from kvstore.host.driver import HostDriver
 from kvstore.meta.desired_state import FACTOR_PREFIX, checked_setting, encode_setting, setting_key
@@ -39,6 +38,7 @@ from kvstore.meta.keyspaces import (
 from kvstore.meta.policy import Tenant, read_policy
 from kvstore.meta.policy_edits import new_tenant, settings_of
 from kvstore.meta.shard_ids import take_next
+from kvstore.operations import Batch, Cas
 from kvstore.placement.driver import WARMING_UP
 from kvstore.placement.model.founders import choose_founders
 from kvstore.placement.service import PlacementService

@@ -27,13 +27,13 @@ from kvstore.base.errors import (
     NotFound,
 )
 from kvstore.base.ids import META_SHARD
-from kvstore.base.operations import Batch, Cas, Delete, Put
 from kvstore.host.driver import HostDriver
 from kvstore.meta.bootstrap import Founders
 from kvstore.meta.desired_state import draining_key, encode_setting, setting_key
 from kvstore.meta.member_status import Gossip, MemberStatus, census, count_states
 from kvstore.meta.members import MemberRecord, Records, encode_member, member_key, removed_key
 from kvstore.meta.settings import DEFAULTS
+from kvstore.operations import Batch, Cas, Delete, Put
 from kvstore.replica.environment import Environment
 from kvstore.router.router import ShardRouter
 from kvstore.transport.quiet_log import QuietLog

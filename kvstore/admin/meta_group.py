@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import msgspec
 
-from kvstore.base import operations as ops
+from kvstore import operations as ops
 from kvstore.base.errors import NotLeader, Timeout, Unavailable
-from kvstore.base.operations import Failure, Mismatch, Mutation, Result
-from kvstore.base.stream import LINEARIZABLE, Mutate, Read, Refused
+from kvstore.operations import Failure, Mismatch, Mutation, Result
 from kvstore.replica.replica import Replica
 from kvstore.router.router import ShardRouter
+from kvstore.wire.stream import LINEARIZABLE, Mutate, Read, Refused
 
 META_TIMEOUT_MS = 5_000
 

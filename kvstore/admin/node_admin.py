@@ -40,13 +40,13 @@ from kvstore.base.errors import (
     Unavailable,
 )
 from kvstore.base.ids import META_SHARD
-from kvstore.base.operations import Mutation, Result
 from kvstore.host.backup import ShardBackups
 from kvstore.host.driver import HostDriver
 from kvstore.meta.bootstrap import Founders
 from kvstore.meta.member_status import Gossip
 from kvstore.meta.members import Records, read_records
 from kvstore.meta.policy_cache import PolicyCache
+from kvstore.operations import Mutation, Result
 from kvstore.placement.coordinator import Coordinator
 from kvstore.replica.environment import Environment
 from kvstore.replica.replica import Replica

@@ -17,7 +17,6 @@ from kvstore.admin.access import CHANGE_SECONDS_MAX, META_SECONDS_MAX, NodeAcces
 from kvstore.admin.keyspaces import KeyspaceAdmin
 from kvstore.base.errors import Invalid, NotFound, NotLeader, Unavailable
 from kvstore.base.ids import META_SHARD
-from kvstore.base.operations import Batch, Cas, Delete, Get, Put
 from kvstore.base.versions import Feature
 from kvstore.host.driver import HostDriver
 from kvstore.meta.desired_state import (
@@ -32,6 +31,7 @@ from kvstore.meta.keyspace_names import Keyspaces
 from kvstore.meta.keyspaces import KeyspaceRecord
 from kvstore.meta.members import MemberRecord
 from kvstore.meta.settings import DEFAULTS, NAMES
+from kvstore.operations import Batch, Cas, Delete, Get, Put
 from kvstore.placement.driver import WARMING_UP
 from kvstore.placement.execution.replica_change import ReplicaChange
 from kvstore.placement.large_groups import LargeGroups

@@ -20,11 +20,11 @@ from kvstore.admin.access import NodeAccess
 from kvstore.admin.peer_api import PeerClient
 from kvstore.base.errors import KVError, NotLeader, Unavailable
 from kvstore.base.ids import META_SHARD
-from kvstore.base.operations import Cas, Delete, Put
 from kvstore.base.versions import Feature
 from kvstore.meta.member_status import Gossip
 from kvstore.meta.policy import Policy, policy_change, policy_version, read_policy
 from kvstore.meta.policy_cache import PolicyCache
+from kvstore.operations import Cas, Delete, Put
 from kvstore.replica.environment import Environment
 from kvstore.state.shard import ShardState
 

@@ -10,9 +10,9 @@ from base64 import b64encode
 from typing import Any
 
 from kvstore import __version__
+from kvstore import operations as ops
 from kvstore.admin.consistency.operations import ConsistencyAdmin
 from kvstore.admin.placement import PlacementAdmin
-from kvstore.base import operations as ops
 from kvstore.base.errors import (
     Unavailable,
 )

@@ -2,7 +2,7 @@
 
 Read first: app (the route table), middleware (error handling), server and connection (connection limits).
 
-Invariant: this package only translates requests into base/operations, which are executed behind service/protocol.
+Invariant: this package only translates requests into operations, which are executed behind service/protocol.
 Invariant: bad input ends in a typed error or a closed connection, in bounded time and memory, without affecting other
            clients.
 Invariant: an AssertionError or StorageFault reaches the node's `fatal` hook and never becomes a response.

@@ -25,8 +25,8 @@ from zlib import crc32
 
 import msgspec
 
-from kvstore.base.lease_operations import LEASE_TTL_MS_MAX
 from kvstore.base.limits import MIB, TTL_MS_MAX
+from kvstore.operations.leases import LEASE_TTL_MS_MAX
 
 FORMAT = 1
 FRAME_BYTES_MAX = 8 * MIB  # a full chunk plus one maximum-size value

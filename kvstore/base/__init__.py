@@ -1,8 +1,7 @@
-"""Definitions shared by every layer: error codes, limits, ids, configuration, metrics, operations and frames.
+"""Definitions shared by every layer: error codes, limits, ids, configuration and metrics.
 
-Read first: errors, operations (what a client can request), stream (how requests are framed).
+Read first: errors, limits.
 
-Invariant: this package opens no files or sockets and imports no other package of the store.
-Invariant: tags and field order in operations, stream and shards are wire and disk formats. New fields go at the end and
-           have a default.
+Invariant: this package imports no other package of the store.
+Invariant: field order in shards.py is a wire and disk format. New fields go at the end and have a default.
 """

@@ -21,10 +21,10 @@ from kvstore.base.errors import Invalid
 from kvstore.base.limits import KEYSPACE_PREFIX_BYTES
 from kvstore.base.position import Position
 from kvstore.base.private_files import create_private
-from kvstore.base.snapshot_operations import SNAPSHOT_TTL_MS_MAX, SnapshotToken
 from kvstore.base.versions import SINCE, Feature
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.rest import Rest
+from kvstore.operations.snapshots import SNAPSHOT_TTL_MS_MAX, SnapshotToken
 
 TTL = f"?ttl={SNAPSHOT_TTL_MS_MAX // 1_000}"
 RENEW_SECONDS = 60.0

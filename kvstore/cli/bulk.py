@@ -25,7 +25,6 @@ import click
 
 from kvstore.base.errors import KVError, Overloaded, TooLarge
 from kvstore.base.limits import KEY_BYTES_MAX, KIB, LONG_KEY_BYTES_MAX
-from kvstore.base.operations import Item
 from kvstore.cli import failure
 from kvstore.cli.backup_snapshots import needs_upgrade
 from kvstore.cli.data import check_range, range_options
@@ -38,6 +37,7 @@ from kvstore.cli.records import BadLine, encode_line, readable
 from kvstore.cli.render import counted, note, print_json
 from kvstore.cli.target import OPERATION_SECONDS, Target, kvctl_command
 from kvstore.cli.text_input import TextInput, UnreadableInput
+from kvstore.operations import Item
 
 if TYPE_CHECKING:
     from kvstore.client import Client

@@ -16,13 +16,13 @@ import click
 
 from kvstore.base.errors import Conflict, FenceLost, KVError
 from kvstore.base.limits import REQUEST_BYTES_MAX
-from kvstore.base.operations import Found, Item, Mismatch
 from kvstore.cli import failure
 from kvstore.cli.durations import parse_ttl
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.records import AS_BASE64, field, readable, record, shortened, typed
 from kvstore.cli.render import columns, counted, note, print_json, print_table
 from kvstore.cli.target import Target, kvctl_command, stop, target_of
+from kvstore.operations import Found, Item, Mismatch
 
 if TYPE_CHECKING:
     from kvstore.api.rest.fence import Fence

@@ -1,4 +1,4 @@
-"""`kvctl import --from-etcd`: copies a live etcd at one revision. base/import_operations.py describes the steps.
+"""`kvctl import --from-etcd`: copies a live etcd at one revision. operations/imports.py describes the steps.
 
 Invariant: keys are stored in order, one request at a time, so the shard's last key is the point to resume from.
 Invariant: no lease's TTL starts before the key counts have been compared.
@@ -20,10 +20,7 @@ import msgspec
 
 from kvstore.base.errors import KVError
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
-from kvstore.base.import_operations import Action, ImportStep
-from kvstore.base.lease_operations import LEASE_PAGE_MAX
 from kvstore.base.limits import LONG_KEY_BYTES_MAX, MIB, RESTORE_RECORDS_MAX
-from kvstore.base.operations import Item
 from kvstore.cli import failure
 from kvstore.cli.etcd_options import EtcdOptions
 from kvstore.cli.etcd_source import EtcdSource, SourceKey, open_source
@@ -35,6 +32,9 @@ from kvstore.cli.rest import describe, read_answer
 from kvstore.cli.shard_routes import field_bytes
 from kvstore.cli.target import Target
 from kvstore.client.keys import range_of
+from kvstore.operations import Item
+from kvstore.operations.imports import Action, ImportStep
+from kvstore.operations.leases import LEASE_PAGE_MAX
 
 ETCD_KEYSPACE = "etcd"  # as for --etcd-listen
 BATCH_BYTES = 1 * MIB

@@ -15,12 +15,12 @@ from typing import Annotated, Any, TypeVar
 import aiohttp
 import msgspec
 
-from kvstore.base.import_operations import LeaseId
-from kvstore.base.lease_operations import LEASE_TTL_MS_MAX
 from kvstore.base.limits import MIB
 from kvstore.cli.etcd_options import EtcdOptions
 from kvstore.cli.failure import CommandFailed
 from kvstore.client.tcp import ClosingConnector
+from kvstore.operations.imports import LeaseId
+from kvstore.operations.leases import LEASE_TTL_MS_MAX
 
 T = TypeVar("T")
 _Counter = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]

@@ -7,12 +7,12 @@ from typing import Any
 import click
 
 from kvstore.base.errors import KVError
-from kvstore.base.operations import Change
 from kvstore.cli import failure
 from kvstore.cli.data import BYTES_HELP, KEY
 from kvstore.cli.records import field, readable, record, shortened
 from kvstore.cli.render import columns, note, print_json, print_table
 from kvstore.cli.target import Target, kvctl_command
+from kvstore.operations import Change
 
 
 @click.command(epilog=BYTES_HELP + "\n\n\b\nExamples:\n  kvctl history fruit\n  kvctl get fruit --revision 12")

@@ -38,8 +38,6 @@ from kvstore.base.limits import (
     SCAN_KEYS_MAX,
     TTL_MS_MAX,
 )
-from kvstore.base.operations import Item
-from kvstore.base.snapshot_operations import Lifetime
 from kvstore.cli import failure
 from kvstore.cli.backup import checked, note_per_shard, note_policy, policy_counts
 from kvstore.cli.backup_scope import warn_of_ignored_keyspace
@@ -51,6 +49,8 @@ from kvstore.cli.restore_keyspaces import check_keyspaces, prepare_keyspaces
 from kvstore.cli.restore_scope import check_policy, restore_policy, select
 from kvstore.cli.shard_routes import RouteIndex, field_bytes, parse_routes
 from kvstore.cli.target import Target, kvctl_command
+from kvstore.operations import Item
+from kvstore.operations.snapshots import Lifetime
 from kvstore.storage.keys import DATA
 from kvstore.storage.records import decode_data
 

@@ -9,9 +9,9 @@ from typing import Any, BinaryIO
 import click
 import msgspec
 
+from kvstore import operations as ops
 from kvstore.api.rest.fence import Fence, fenced, unfenced
 from kvstore.api.rest.txn_document import JSON_DOCUMENT, done_document, txn_of
-from kvstore.base import operations as ops
 from kvstore.base.errors import Invalid, TooLarge
 from kvstore.base.limits import KIB, REQUEST_BYTES_MAX, Limits
 from kvstore.cli import failure

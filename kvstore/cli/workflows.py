@@ -10,14 +10,14 @@ import click
 import msgspec
 
 from kvstore.base.errors import KVError
-from kvstore.base.runs import queries, store, views
-from kvstore.base.runs.errors import RunConflict, RunNotFound, UnreadableRecord
-from kvstore.base.runs.records import STATUSES
 from kvstore.cli import failure
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.render import note, print_json
 from kvstore.cli.target import Target, kvctl_command
 from kvstore.cli.workflows_text import print_run, print_runs, visible
+from kvstore.runs import queries, store, views
+from kvstore.runs.errors import RunConflict, RunNotFound, UnreadableRecord
+from kvstore.runs.records import STATUSES
 
 if TYPE_CHECKING:
     from kvstore.client import Client

@@ -7,10 +7,10 @@ from typing import Any
 
 import click
 
-from kvstore.base.runs import views
-from kvstore.base.runs.limits import TIME_MAX
-from kvstore.base.runs.records import Failure
 from kvstore.cli.render import duration_text, note, print_table, to_json
+from kvstore.runs import views
+from kvstore.runs.limits import TIME_MAX
+from kvstore.runs.records import Failure
 
 CELL_CHARACTERS_MAX = 80
 

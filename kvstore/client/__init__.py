@@ -34,8 +34,23 @@ from kvstore.base.errors import (
     Unauthenticated,
     Unavailable,
 )
-from kvstore.base.events import Event
-from kvstore.base.operations import (
+from kvstore.base.shards import Route
+from kvstore.client.answers import StaleRead
+from kvstore.client.batch import BatchBuilder, BatchConflict
+from kvstore.client.client import Client, ReadMode
+from kvstore.client.connection import Connection, ConnectionLost, Connector, InvalidEndpoint, WebSocketConnector
+from kvstore.client.credentials import InvalidCredentials, TLSError
+from kvstore.client.event_buffer import WatchClosed
+from kvstore.client.fence import Fence
+from kvstore.client.lease import Lease, SyncLease
+from kvstore.client.lease_calls import LeaseInfo
+from kvstore.client.retry import NodeTooOld
+from kvstore.client.snapshot import Snapshot, SyncSnapshot
+from kvstore.client.sync import SyncClient
+from kvstore.client.transact import Contention, TransactionTooSlow
+from kvstore.client.transaction import SyncTransaction, Transaction
+from kvstore.client.watch import SyncWatch, Watch
+from kvstore.operations import (
     BatchDone,
     Cas,
     Change,
@@ -55,22 +70,7 @@ from kvstore.base.operations import (
     TimedPut,
     TxnDone,
 )
-from kvstore.base.shards import Route
-from kvstore.client.answers import StaleRead
-from kvstore.client.batch import BatchBuilder, BatchConflict
-from kvstore.client.client import Client, ReadMode
-from kvstore.client.connection import Connection, ConnectionLost, Connector, InvalidEndpoint, WebSocketConnector
-from kvstore.client.credentials import InvalidCredentials, TLSError
-from kvstore.client.event_buffer import WatchClosed
-from kvstore.client.fence import Fence
-from kvstore.client.lease import Lease, SyncLease
-from kvstore.client.lease_calls import LeaseInfo
-from kvstore.client.retry import NodeTooOld
-from kvstore.client.snapshot import Snapshot, SyncSnapshot
-from kvstore.client.sync import SyncClient
-from kvstore.client.transact import Contention, TransactionTooSlow
-from kvstore.client.transaction import SyncTransaction, Transaction
-from kvstore.client.watch import SyncWatch, Watch
+from kvstore.wire.events import Event
 
 __all__ = [
     "BatchBuilder",

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from kvstore.base.errors import KVError, Timeout
-from kvstore.base.operations import Found, Mismatch
 from kvstore.client.dispatcher import StaleAnswer
+from kvstore.operations import Found, Mismatch
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -8,10 +8,10 @@ from operator import index
 from typing import Any, Protocol, Self
 
 from kvstore.base.errors import Conflict, Invalid, TooLarge
-from kvstore.base.operations import Batch, BatchDone, Cas, Delete, Found, Get, Put, TimedCas, TimedPut, check_key
 from kvstore.client.fence import Fence
 from kvstore.client.keys import Key, Value, to_bytes
 from kvstore.client.quantities import ttl_ms
+from kvstore.operations import Batch, BatchDone, Cas, Delete, Found, Get, Put, TimedCas, TimedPut, check_key
 
 BatchOperation = Put | Delete | Cas | Get
 

@@ -18,13 +18,8 @@ from typing import Protocol
 import msgspec
 
 from kvstore.base.errors import Invalid, KVError, TooLarge
-from kvstore.base.lease_operations import RenewLease
 from kvstore.base.limits import LONG_KEY_BYTES_MAX
-from kvstore.base.operations import Mutation, ReadOperation, Txn, encode
 from kvstore.base.shards import Route
-from kvstore.base.snapshot_operations import OfRange
-from kvstore.base.stream import FRAME_ENVELOPE_BYTES, LINEARIZABLE, Gets, Mutate, Read, Writes
-from kvstore.base.turns import TakeTurn
 from kvstore.client.held import Key, key_of
 from kvstore.client.leaders import Leaders
 from kvstore.client.link import Flight, Link, timeout_ms
@@ -32,6 +27,11 @@ from kvstore.client.nodes import needs_forwarding
 from kvstore.client.pending import MUTATION, UNSTAMPED, KeySet, Pending, is_extended
 from kvstore.client.routes import RouteTable
 from kvstore.client.session import SeqBlock, Session
+from kvstore.operations import Mutation, ReadOperation, Txn, encode
+from kvstore.operations.leases import RenewLease
+from kvstore.operations.snapshots import OfRange
+from kvstore.operations.turns import TakeTurn
+from kvstore.wire.stream import FRAME_ENVELOPE_BYTES, LINEARIZABLE, Gets, Mutate, Read, Writes
 
 ONE_SHARD_ONLY = "the keys are in different shards, and must stay within one shard until every node runs version 0.3"
 

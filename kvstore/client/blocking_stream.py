@@ -16,11 +16,11 @@ from kvstore.base import framing
 from kvstore.base.errors import Invalid
 from kvstore.base.framing import HEAD, HEAD_BYTES, MESSAGE, PING, PONG, framed
 from kvstore.base.limits import KIB, MIB, STREAM_PROTOCOL, STREAM_REPLY_BYTES_MAX
-from kvstore.base.stream import Hello, Ping, Pong, Reply, Request, Welcome, decode_replies, encode
 from kvstore.client import forks
 from kvstore.client.connection import STREAM_PATH, ConnectionLost
 from kvstore.client.credentials import Credentials
 from kvstore.client.link import DIAL_SECONDS, PING_SECONDS, SILENCE_SECONDS
+from kvstore.wire.stream import Hello, Ping, Pong, Reply, Request, Welcome, decode_replies, encode
 
 READ_BYTES = 64 * KIB
 HEADERS_BYTES_MAX = 16 * KIB

@@ -23,37 +23,10 @@ from random import Random
 from types import TracebackType
 from typing import Any, Literal, Self, TypeVar, Unpack, overload
 
-from kvstore.base import stream
 from kvstore.base.errors import Conflict, Invalid, KVError, NotFound
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
-from kvstore.base.lease_operations import KeyLease
 from kvstore.base.limits import KEY_BYTES_MAX, SCAN_BYTES_MAX, SCAN_KEYS_MAX
-from kvstore.base.operations import (
-    BatchDone,
-    Change,
-    Condition,
-    Delete,
-    Found,
-    Get,
-    GetTtl,
-    Incr,
-    Item,
-    LeasedPut,
-    Mismatch,
-    Page,
-    Put,
-    Scan,
-    ScanKeys,
-    ScanTtls,
-    SetTtl,
-    TimedPage,
-    TimedPut,
-    TxnDone,
-    TxnOperation,
-    check_key,
-)
 from kvstore.base.shards import Route
-from kvstore.base.stream import LINEARIZABLE
 from kvstore.client import conditional, lease_calls, ranges
 from kvstore.client.answers import StaleRead, conflict_text, unexpected, value_of
 from kvstore.client.batch import (
@@ -83,6 +56,33 @@ from kvstore.client.submitter import Submitter, staleness_ms
 from kvstore.client.transact import Call
 from kvstore.client.transaction import Transaction, run
 from kvstore.client.watch import Watch, watched_range
+from kvstore.operations import (
+    BatchDone,
+    Change,
+    Condition,
+    Delete,
+    Found,
+    Get,
+    GetTtl,
+    Incr,
+    Item,
+    LeasedPut,
+    Mismatch,
+    Page,
+    Put,
+    Scan,
+    ScanKeys,
+    ScanTtls,
+    SetTtl,
+    TimedPage,
+    TimedPut,
+    TxnDone,
+    TxnOperation,
+    check_key,
+)
+from kvstore.operations.leases import KeyLease
+from kvstore.wire import stream
+from kvstore.wire.stream import LINEARIZABLE
 
 TIMEOUT_SECONDS = 5.0
 WAITING_MAX = 100_000  # pending operations per client; further calls raise Overloaded

@@ -8,9 +8,14 @@ from typing import Any
 import msgspec
 
 from kvstore.base.errors import Invalid, KVError, Unavailable
-from kvstore.base.lease_operations import home_key
 from kvstore.base.limits import KIB, PEER_MESSAGE_BYTES_MAX, Limits
-from kvstore.base.operations import (
+from kvstore.client.answers import unexpected
+from kvstore.client.batch import BatchOperation
+from kvstore.client.fence import Fence, fence_conditions, fence_lost
+from kvstore.client.pending import MUTATION, KeySet
+from kvstore.client.quantities import LeaseRef, lease_id, ttl_ms
+from kvstore.client.submitter import Submitter
+from kvstore.operations import (
     BatchDone,
     Cas,
     Compare,
@@ -32,12 +37,7 @@ from kvstore.base.operations import (
     encode,
     first_key,
 )
-from kvstore.client.answers import unexpected
-from kvstore.client.batch import BatchOperation
-from kvstore.client.fence import Fence, fence_conditions, fence_lost
-from kvstore.client.pending import MUTATION, KeySet
-from kvstore.client.quantities import LeaseRef, lease_id, ttl_ms
-from kvstore.client.submitter import Submitter
+from kvstore.operations.leases import home_key
 
 TTL_AND_LEASE = "ttl= cannot be combined with lease="
 _WIDEST = Limits(value_bytes_max=PEER_MESSAGE_BYTES_MAX // 2 - 64 * KIB, request_bytes_max=PEER_MESSAGE_BYTES_MAX // 2)

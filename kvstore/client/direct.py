@@ -19,9 +19,7 @@ import msgspec
 
 from kvstore.base.errors import Code, Timeout, Unavailable
 from kvstore.base.limits import KIB, SESSION_BYTES
-from kvstore.base.operations import Failure, Found, Get, Mutation, encode
 from kvstore.base.shards import Route
-from kvstore.base.stream import LINEARIZABLE, Gets, Mutate, Refused, Results
 from kvstore.client.blocking_stream import Unresponsive
 from kvstore.client.channels import Channel, Channels
 from kvstore.client.connection import ConnectionLost
@@ -31,6 +29,8 @@ from kvstore.client.loop_thread import LoopThread
 from kvstore.client.pending import MUTATION, Pending
 from kvstore.client.submitter import Submitter
 from kvstore.client.threads import has_green_threads
+from kvstore.operations import Failure, Found, Get, Mutation, encode
+from kvstore.wire.stream import LINEARIZABLE, Gets, Mutate, Refused, Results
 
 T = TypeVar("T")
 

@@ -16,9 +16,7 @@ from typing import Any, Protocol
 
 from kvstore.base.errors import Code, Forbidden, KVError, Locked, NotFound, Overloaded, Unavailable
 from kvstore.base.limits import BATCH_OPERATIONS_MAX, ETCD_VALUE_BYTES_MAX, REQUEST_BYTES_MAX
-from kvstore.base.operations import Failure
 from kvstore.base.shards import Route
-from kvstore.base.stream import HANDED_BACK, LINEARIZABLE, Refused, Results, Routes, Written
 from kvstore.client.batcher import Batcher
 from kvstore.client.connection import ConnectionLost, Connector
 from kvstore.client.held import Key, key_of
@@ -39,6 +37,8 @@ from kvstore.client.retry import (
 from kvstore.client.route_keeper import RouteKeeper
 from kvstore.client.routes import RouteTable
 from kvstore.client.session import Session
+from kvstore.operations import Failure
+from kvstore.wire.stream import HANDED_BACK, LINEARIZABLE, Refused, Results, Routes, Written
 
 SWEEP_SECONDS_MIN = 0.005
 REDIAL_MISSES = 20  # about one second of looking for a leader

@@ -15,8 +15,8 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from kvstore.base.events import Event
 from kvstore.client import forks
+from kvstore.wire.events import Event
 
 NOT_ENTERED = "the watch is not open: use it in a `with` or `async with` block"
 

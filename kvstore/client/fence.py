@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Protocol
 
 from kvstore.base.errors import FenceLost
-from kvstore.base.operations import Compare
 from kvstore.client.keys import Key, checked_key
 from kvstore.client.quantities import int64
+from kvstore.operations import Compare
 
 
 class Fence(Protocol):

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping, Set
 
 from kvstore.base.errors import Invalid, TooLarge
 from kvstore.base.limits import LONG_KEY_BYTES_MAX
-from kvstore.base.operations import check_key
+from kvstore.operations import check_key
 
 Key = bytes | str
 Value = bytes | str

@@ -7,13 +7,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TypeVar
 
-from kvstore.base import lease_operations as wire
 from kvstore.base.errors import KVError, LeaseNotFound, Timeout
-from kvstore.base.operations import GetTtl, Mutation, ReadOperation, first_key
-from kvstore.base.stream import LINEARIZABLE
 from kvstore.client.answers import unexpected
 from kvstore.client.pending import MUTATION
 from kvstore.client.submitter import Submitter
+from kvstore.operations import GetTtl, Mutation, ReadOperation, first_key
+from kvstore.operations import leases as wire
+from kvstore.wire.stream import LINEARIZABLE
 
 T = TypeVar("T")
 

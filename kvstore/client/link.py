@@ -31,9 +31,15 @@ from kvstore.base.limits import (
     REQUEST_BYTES_MAX,
     STREAM_PROTOCOL,
 )
-from kvstore.base.operations import Delta
 from kvstore.base.shards import Route
-from kvstore.base.stream import (
+from kvstore.client.connection import DENIALS, Connection, ConnectionLost, Connector, deliver
+from kvstore.client.held import Held, Key, key_of
+from kvstore.client.node_clock import NodeClock
+from kvstore.client.pending import MUTATION, Pending
+from kvstore.client.retry import error_of
+from kvstore.client.session import SeqBlock
+from kvstore.operations import Delta
+from kvstore.wire.stream import (
     HANDED_BACK,
     Cancel,
     Changes,
@@ -58,12 +64,6 @@ from kvstore.base.stream import (
     decode_replies,
     encode,
 )
-from kvstore.client.connection import DENIALS, Connection, ConnectionLost, Connector, deliver
-from kvstore.client.held import Held, Key, key_of
-from kvstore.client.node_clock import NodeClock
-from kvstore.client.pending import MUTATION, Pending
-from kvstore.client.retry import error_of
-from kvstore.client.session import SeqBlock
 
 DIAL_SECONDS = 1.5  # includes the handshakes
 DIAL_SECONDS_MAX = 6.0  # after timeouts: when many clients connect at once, abandoned TLS handshakes add load

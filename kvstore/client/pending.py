@@ -16,10 +16,10 @@ import msgspec
 
 from kvstore.base.errors import KVError
 from kvstore.base.limits import KEY_BYTES_MAX
-from kvstore.base.operations import Batch, Cas, Delete, DeleteRange, Get, Mutation, Put, ReadOperation, Scan
 from kvstore.base.shards import Route
 from kvstore.client.routes import RouteTable
 from kvstore.client.session import SeqBlock
+from kvstore.operations import Batch, Cas, Delete, DeleteRange, Get, Mutation, Put, ReadOperation, Scan
 
 MUTATION = -2
 """`Pending.mode` of a mutation; a read has its `max_staleness_ms` there, stream.LINEARIZABLE (-1) included."""

@@ -8,8 +8,8 @@ from operator import index
 from typing import Any, Protocol
 
 from kvstore.base.errors import Invalid
-from kvstore.base.lease_operations import check_lease_id
 from kvstore.base.limits import TTL_MS_MAX
+from kvstore.operations.leases import check_lease_id
 
 
 class _HasId(Protocol):

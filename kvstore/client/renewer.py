@@ -16,10 +16,10 @@ from functools import partial
 from typing import Any
 
 from kvstore.base.errors import KVError
-from kvstore.base.lease_operations import RenewLease
 from kvstore.client.forks import process_key
 from kvstore.client.pending import MUTATION
 from kvstore.client.submitter import Submitter
+from kvstore.operations.leases import RenewLease
 
 RENEW_AFTER = 1 / 3  # of the TTL
 TRUSTED = 0.95  # of the TTL; the rest allows for clock rates and late timers

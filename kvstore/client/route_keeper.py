@@ -15,10 +15,10 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 from kvstore.base.errors import KVError
-from kvstore.base.stream import Routes
 from kvstore.client.link import Link
 from kvstore.client.nodes import Nodes
 from kvstore.client.retry import backoff_seconds
+from kvstore.wire.stream import Routes
 
 REFRESH_PAUSE_SECONDS = 0.05
 ASK_SECONDS = 1.0  # GetRoutes timeout, in addition to the poll duration

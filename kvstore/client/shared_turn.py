@@ -10,9 +10,9 @@ from contextlib import suppress
 from typing import Any
 
 from kvstore.base.errors import KVError
-from kvstore.base.stream import LINEARIZABLE
-from kvstore.base.turns import POLL_SECONDS, TURN_KEYS_MAX, TakeTurn, TurnStatus
 from kvstore.client.submitter import Submitter
+from kvstore.operations.turns import POLL_SECONDS, TURN_KEYS_MAX, TakeTurn, TurnStatus
+from kvstore.wire.stream import LINEARIZABLE
 
 CONTENDED_KEYS_MAX = 1_024
 WAITING_MAX = 64  # per client; each occupies one of a connection's frames in flight

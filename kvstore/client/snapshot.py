@@ -16,9 +16,15 @@ from msgspec.structs import replace
 
 from kvstore.base.errors import Invalid, KVError, Retry
 from kvstore.base.limits import SCAN_BYTES_MAX, SCAN_KEYS_MAX
-from kvstore.base.operations import Found, Item
 from kvstore.base.resume_token import encode_token
-from kvstore.base.snapshot_operations import (
+from kvstore.client.answers import unexpected
+from kvstore.client.history import read_at
+from kvstore.client.keys import Key, checked_key, range_of
+from kvstore.client.lease_calls import remaining_ms
+from kvstore.client.pending import ScanSpan
+from kvstore.client.submitter import Submitter
+from kvstore.operations import Found, Item
+from kvstore.operations.snapshots import (
     SNAPSHOT_TTL_MS,
     PageAt,
     RenewSnapshot,
@@ -28,13 +34,7 @@ from kvstore.base.snapshot_operations import (
     TakeSnapshot,
     check_snapshot_operation,
 )
-from kvstore.base.stream import LINEARIZABLE
-from kvstore.client.answers import unexpected
-from kvstore.client.history import read_at
-from kvstore.client.keys import Key, checked_key, range_of
-from kvstore.client.lease_calls import remaining_ms
-from kvstore.client.pending import ScanSpan
-from kvstore.client.submitter import Submitter
+from kvstore.wire.stream import LINEARIZABLE
 
 RENEW_SECONDS = SNAPSHOT_TTL_MS / 6_000
 RELEASE_SECONDS = 1.0

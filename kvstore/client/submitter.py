@@ -12,14 +12,14 @@ from typing import Any
 
 from kvstore.base.errors import Invalid, KVError, Unavailable
 from kvstore.base.limits import MIB
-from kvstore.base.operations import Found, Get, Mutation, Put, ReadOperation, check_key
-from kvstore.base.stream import LINEARIZABLE
-from kvstore.base.turns import Turns
 from kvstore.client.answers import StaleRead, outcome_of, unexpected
 from kvstore.client.batch import check_size
 from kvstore.client.dispatcher import StaleAnswer
 from kvstore.client.pending import MUTATION, Pending, Shape
 from kvstore.client.runtime import Runtime
+from kvstore.operations import Found, Get, Mutation, Put, ReadOperation, check_key
+from kvstore.operations.turns import Turns
+from kvstore.wire.stream import LINEARIZABLE
 
 MANY_WINDOW = 8_192  # operations in flight per get_many or put_many
 MANY_BYTES = 32 * MIB

@@ -16,14 +16,14 @@ from functools import partial
 import msgspec
 
 from kvstore.base.errors import Code, Invalid, KVError, Retry, Unavailable
-from kvstore.base.events import Tracker
 from kvstore.base.limits import KIB
-from kvstore.base.operations import Delta
-from kvstore.base.stream import Watch
 from kvstore.client.event_buffer import EventBuffer
 from kvstore.client.link import DIAL_PATIENCE_SECONDS, Link, timeout_ms
 from kvstore.client.retry import NodeTooOld, backoff_seconds, final_error
 from kvstore.client.runtime import Runtime
+from kvstore.operations import Delta
+from kvstore.wire.events import Tracker
+from kvstore.wire.stream import Watch
 
 WINDOW_BYTES = 256 * KIB  # of encoded changes
 CREDIT_STEP_BYTES = WINDOW_BYTES // 4

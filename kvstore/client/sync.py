@@ -20,17 +20,6 @@ from typing import Any, Literal, Protocol, Self, TypeVar, Unpack, cast, overload
 from kvstore.base.errors import KVError
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
 from kvstore.base.limits import SCAN_BYTES_MAX, SCAN_KEYS_MAX
-from kvstore.base.operations import (
-    BatchDone,
-    Change,
-    Condition,
-    Found,
-    Item,
-    Page,
-    TimedPage,
-    TxnDone,
-    TxnOperation,
-)
 from kvstore.base.shards import Route
 from kvstore.client.answers import StaleRead
 from kvstore.client.batch import BatchOperation, BatchOperations
@@ -52,6 +41,17 @@ from kvstore.client.submitter import MANY_BYTES, MANY_WINDOW, Submitter
 from kvstore.client.transact import Call
 from kvstore.client.transaction import SyncTransaction, run_blocking
 from kvstore.client.watch import SyncWatch
+from kvstore.operations import (
+    BatchDone,
+    Change,
+    Condition,
+    Found,
+    Item,
+    Page,
+    TimedPage,
+    TxnDone,
+    TxnOperation,
+)
 
 T = TypeVar("T")
 

@@ -12,9 +12,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from kvstore.base.errors import Conflict, KVError, Locked, Unavailable
-from kvstore.base.operations import Compare, Found, Page, Scan, Txn
-from kvstore.base.stream import LINEARIZABLE
-from kvstore.base.turns import Turn
 from kvstore.client import ranges
 from kvstore.client.answers import unexpected
 from kvstore.client.conditional import send
@@ -22,6 +19,9 @@ from kvstore.client.fence import Fence, fence_conditions, fence_lost
 from kvstore.client.shared_turn import SharedTurn
 from kvstore.client.submitter import Submitter
 from kvstore.client.workspace import Workspace
+from kvstore.operations import Compare, Found, Page, Scan, Txn
+from kvstore.operations.turns import Turn
+from kvstore.wire.stream import LINEARIZABLE
 
 ATTEMPT_SECONDS_MIN = 0.001
 PAUSE_SECONDS_MAX = 2.0

@@ -10,7 +10,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Gener
 from operator import index
 from typing import Any, NoReturn, Self, TypeVar, cast
 
-from kvstore.base.operations import Delete, Found, Item
 from kvstore.client.batch import check_size
 from kvstore.client.conditional import make_put
 from kvstore.client.keys import Key, Value, checked_key, keys_of, range_of, range_to_delete, to_bytes
@@ -18,6 +17,7 @@ from kvstore.client.loop_thread import LoopThread
 from kvstore.client.quantities import LeaseRef
 from kvstore.client.transact import Call
 from kvstore.client.workspace import Cursor, Workspace, check_read_count
+from kvstore.operations import Delete, Found, Item
 
 T = TypeVar("T")
 

@@ -13,9 +13,7 @@ import time
 from collections.abc import Callable
 from typing import Self
 
-from kvstore.base import stream
 from kvstore.base.errors import Invalid, InvalidResumeToken
-from kvstore.base.events import Event
 from kvstore.base.position import key_after
 from kvstore.base.resume_token import decode_token
 from kvstore.client.event_buffer import EventBuffer, WatchClosed
@@ -24,6 +22,8 @@ from kvstore.client.loop_thread import FORK_CHECK_SECONDS, LoopThread
 from kvstore.client.submitter import Submitter
 from kvstore.client.subscription import Subscription
 from kvstore.client.threads import Signal
+from kvstore.wire import stream
+from kvstore.wire.events import Event
 
 
 def watched_range(key: Key | None, prefix: Key | None, start: Key | None, end: Key | None) -> tuple[bytes, bytes]:

@@ -11,7 +11,8 @@ from collections.abc import Iterator
 
 from kvstore.base.errors import TooLarge
 from kvstore.base.limits import SCAN_KEYS_MAX, TXN_OPERATIONS_MAX, TXN_READ_KEYS_MAX
-from kvstore.base.operations import (
+from kvstore.base.position import key_after
+from kvstore.operations import (
     Compare,
     Condition,
     Delete,
@@ -24,7 +25,6 @@ from kvstore.base.operations import (
     Scan,
     TxnOperation,
 )
-from kvstore.base.position import key_after
 
 
 class RangeSet:

@@ -18,7 +18,6 @@ from kvstore.backup.frames import Attributes, LeaseGrant
 from kvstore.base.errors import ERRORS, Code, DamagedRecord, Forbidden, NotFound, Overloaded, StaleRoute, Unavailable
 from kvstore.base.ids import SYSTEM_KEYSPACE
 from kvstore.base.shards import ShardDescriptor, keyspace_prefix, keyspace_range
-from kvstore.base.stream import LINEARIZABLE, Refused, Results
 from kvstore.host.backup_source import PieceSource
 from kvstore.host.driver import HostDriver
 from kvstore.replica.replica import Replica
@@ -26,6 +25,7 @@ from kvstore.replica.requests import ReadRequest, ReplyTo
 from kvstore.state.shard_meta import decode_meta
 from kvstore.storage.errors import SnapshotLost
 from kvstore.storage.protocol import ShardImage
+from kvstore.wire.stream import LINEARIZABLE, Refused, Results
 
 OPEN_MAX = 4
 BARRIER_MS = 5_000

@@ -28,13 +28,12 @@ import msgspec
 
 from kvstore.base.errors import DamagedRecord
 from kvstore.base.limits import KEY_BYTES_MAX, SERVE_SECONDS_MAX, STREAM_REPLY_BYTES_MAX
-from kvstore.base.operations import Found, Get, Result
 from kvstore.base.shards import keyspace_prefix
-from kvstore.base.stream import HANDED_BACK, Gets, Results
 from kvstore.host.led_shards import LedShard, LedShards
 from kvstore.host.outbox import Outbox
 from kvstore.host.read_rounds import ReadRounds
 from kvstore.host.shared_rounds import SharedRounds
+from kvstore.operations import Found, Get, Result
 from kvstore.replica.environment import Environment
 from kvstore.replica.feature_gate import check_features
 from kvstore.replica.read_queue import ROUNDS_MAX
@@ -42,6 +41,7 @@ from kvstore.replica.replica import Replica
 from kvstore.replica.requests import ReplyTo
 from kvstore.state.locks import LOCKED
 from kvstore.state.reader import STEP_KEYS
+from kvstore.wire.stream import HANDED_BACK, Gets, Results
 
 WAITING_KEYS_MAX = 8_192  # more are handed back, and meet their own shard's admission control
 OVERLAP_MS = 3  # a second round begins only if the first takes this long; until then, frames accumulate

@@ -16,9 +16,9 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from kvstore.base.operations import Cas
 from kvstore.base.versions import OLDEST, order
 from kvstore.meta.members import Records, encode_member, member_key
+from kvstore.operations import Cas
 from kvstore.state.shard import ShardState
 
 VERSION_KEY = b"cluster/version"

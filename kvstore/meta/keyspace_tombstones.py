@@ -9,9 +9,9 @@ from collections.abc import Iterable
 
 import msgspec
 
-from kvstore.base.operations import Cas, Put
 from kvstore.meta.members import all_items
 from kvstore.meta.policy import TENANTS_PREFIX, Policy, Tenant, policy_change
+from kvstore.operations import Cas, Put
 from kvstore.state.shard import ShardState
 
 _decode = msgspec.msgpack.Decoder(Tenant).decode

@@ -23,11 +23,11 @@ import msgspec
 
 from kvstore.base.errors import Invalid
 from kvstore.base.ids import DEFAULT_KEYSPACE, DEFAULT_KEYSPACE_NAME
-from kvstore.base.operations import Cas
 from kvstore.base.shards import Replica, ShardDescriptor, keyspace_range
 from kvstore.host.driver import HostDriver
 from kvstore.meta.keyspace_tombstones import is_deleted
 from kvstore.meta.members import all_items
+from kvstore.operations import Cas
 from kvstore.state.history import Settings
 from kvstore.state.shard import ShardState
 from raft import ConfState

@@ -9,7 +9,7 @@ from __future__ import annotations
 import msgspec
 
 from kvstore.base.limits import SCAN_BYTES_MAX, SCAN_KEYS_MAX
-from kvstore.base.operations import Item, Scan
+from kvstore.operations import Item, Scan
 from kvstore.state.shard import ShardState
 
 REMOVED_PREFIX = b"removed/"

@@ -17,9 +17,9 @@ import msgspec
 
 from kvstore.base.errors import TooLarge
 from kvstore.base.limits import BATCH_OPERATIONS_MAX, HISTORY_BYTES_DEFAULT, HISTORY_SECONDS_DEFAULT, MIB
-from kvstore.base.operations import Batch, Cas, Delete, Get, Put
 from kvstore.base.policy_document import Kind
 from kvstore.meta.members import all_items
+from kvstore.operations import Batch, Cas, Delete, Get, Put
 from kvstore.state.history import Settings
 from kvstore.state.shard import ShardState
 

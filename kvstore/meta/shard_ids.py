@@ -9,7 +9,7 @@ Called by: admin/splits and admin/keyspaces on the meta leader; recovery.
 from __future__ import annotations
 
 from kvstore.base.ids import DEFAULT_SHARD
-from kvstore.base.operations import Cas
+from kvstore.operations import Cas
 from kvstore.state.shard import ShardState
 
 KEY = b"shard-ids/next"

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from kvstore.base.operations import Batch, Txn
-from kvstore.base.snapshot_operations import RenewSnapshot, TakeSnapshot
-from kvstore.base.turns import TakeTurn
+from kvstore.operations import Batch, Txn
+from kvstore.operations.snapshots import RenewSnapshot, TakeSnapshot
+from kvstore.operations.turns import TakeTurn
 from kvstore.service.commit.coordinator import Coordinator
 from kvstore.service.commit.finisher import Finisher
 from kvstore.service.commit.resolver import Resolver

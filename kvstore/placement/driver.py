@@ -23,10 +23,10 @@ from msgspec import json
 
 from kvstore.base.errors import Conflict, Invalid, KVError, NotFound, Overloaded, Unavailable
 from kvstore.base.ids import META_SHARD
-from kvstore.base.operations import Cas, Put
 from kvstore.meta.desired_state import DesiredState
 from kvstore.meta.keyspaces import KeyspaceRecord
 from kvstore.meta.members import MemberRecord
+from kvstore.operations import Cas, Put
 from kvstore.placement.drain_pace import DrainPace
 from kvstore.placement.execution.controller import HISTORY_MAX, OperatorController
 from kvstore.placement.history import SAVE_SECONDS, History

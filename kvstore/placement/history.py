@@ -21,8 +21,8 @@ from typing import Any
 
 import msgspec
 
-from kvstore.base.operations import Put
 from kvstore.meta.members import all_items
+from kvstore.operations import Put
 from kvstore.placement.model.operators import Operator, State
 from kvstore.state.shard import ShardState
 

@@ -19,7 +19,6 @@ from msgspec.structs import replace
 from kvstore import __version__
 from kvstore.base.errors import KVError, NotLeader
 from kvstore.base.ids import META_SHARD
-from kvstore.base.operations import Cas
 from kvstore.base.versions import Feature
 from kvstore.host.driver import HostDriver
 from kvstore.meta.cluster_version import Upgrades, read_version
@@ -27,6 +26,7 @@ from kvstore.meta.desired_state import DesiredState, DesiredStateReader
 from kvstore.meta.keyspaces import KeyspaceRecord, read_keyspaces
 from kvstore.meta.member_status import Gossip
 from kvstore.meta.members import Records
+from kvstore.operations import Cas
 from kvstore.placement.driver import Actions, PlacementDriver
 from kvstore.placement.history import History
 from kvstore.placement.replica_gc import ReplicaCollector

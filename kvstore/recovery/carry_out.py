@@ -18,10 +18,10 @@ import msgspec
 
 from kvstore.base.errors import DamagedRecord
 from kvstore.base.ids import META_SHARD
-from kvstore.base.operations import Mutation, Put, encode
 from kvstore.base.shards import Replica, ReplicaRole, ShardDescriptor
 from kvstore.meta import keyspaces, shard_ids
 from kvstore.meta.keyspace_tombstones import tombstone_writes
+from kvstore.operations import Mutation, Put, encode
 from kvstore.recovery.plan import Fate, Plan, ShardPlan
 from kvstore.recovery.revisions import raised_image, raising_operation
 from kvstore.recovery.survey import NotUsable, ReplicaSurvey, StoppedNode, first_reshape, survey

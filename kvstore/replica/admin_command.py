@@ -7,14 +7,14 @@ Invariant: a command is checked when staged and again when applied. The second c
 from __future__ import annotations
 
 from kvstore.base.errors import Code
-from kvstore.base.operations import Failure
-from kvstore.base.stream import Results
+from kvstore.operations import Failure
 from kvstore.replica.proposals import ProposedEntry
 from kvstore.replica.requests import refusal
 from kvstore.state.command import AdminCommand, BarMerge, CommitMerge, PrepareMerge, RollbackMerge, Split
 from kvstore.state.merge import FROZEN, refuses_freeze
 from kvstore.state.shard import ShardState
 from kvstore.state.split import divide
+from kvstore.wire.stream import Results
 
 
 def check(state: ShardState, command: AdminCommand, *, freezing: bool) -> Failure | None:

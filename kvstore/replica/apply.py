@@ -11,8 +11,7 @@ from __future__ import annotations
 import logging
 
 from kvstore.base.errors import DamagedRecord
-from kvstore.base.operations import Failure, Result
-from kvstore.base.stream import Results
+from kvstore.operations import Failure, Result
 from kvstore.replica.membership import changed_descriptor, decode_context
 from kvstore.replica.merges import HandOver, apply_merge_step
 from kvstore.replica.proposals import ProposedEntry
@@ -23,6 +22,7 @@ from kvstore.state.apply import STALE_ROUTE
 from kvstore.state.command import AdminCommand, DecodedWrite, Split, decode_entry
 from kvstore.state.exactly_once import SESSION_EXPIRED
 from kvstore.state.shard import ShardState
+from kvstore.wire.stream import Results
 from raft import Entry, EntryKind, Ready, decode_change
 
 logger = logging.getLogger(__name__)

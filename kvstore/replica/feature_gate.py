@@ -7,20 +7,20 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvstore.base import operations as ops
+from kvstore import operations as ops
 from kvstore.base.errors import Code
-from kvstore.base.etcd_operations import EtcdMutation
-from kvstore.base.import_operations import Import
-from kvstore.base.lease_operations import LeaseMutation
 from kvstore.base.limits import KEY_BYTES_MAX, LONG_KEY_BYTES_MAX
-from kvstore.base.operations import Batch, DeleteRange, Get, Mutation, Put, ReadChanges, ReadOperation, Restore, Scan
-from kvstore.base.snapshot_operations import ChangePin
-from kvstore.base.stream import Refused
-from kvstore.base.two_phase import TWO_PHASE, Prepare
 from kvstore.base.versions import Feature
+from kvstore.operations import Batch, DeleteRange, Get, Mutation, Put, ReadChanges, ReadOperation, Restore, Scan
+from kvstore.operations.etcd import EtcdMutation
+from kvstore.operations.imports import Import
+from kvstore.operations.leases import LeaseMutation
+from kvstore.operations.snapshots import ChangePin
+from kvstore.operations.two_phase import TWO_PHASE, Prepare
 from kvstore.replica.environment import Environment
 from kvstore.replica.requests import refusal
 from kvstore.state.shard import ShardState
+from kvstore.wire.stream import Refused
 
 _NEED_ACTIVATION = (ops.TimedPut, ops.TimedCas, ops.TimedRestore, ops.Incr, ops.SetTtl, ops.Txn, Import, *TWO_PHASE)
 

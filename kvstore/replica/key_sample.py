@@ -13,7 +13,7 @@ from collections.abc import Iterable, Sequence
 from itertools import chain
 
 from kvstore.base.limits import KEY_BYTES_MAX
-from kvstore.base.operations import Mutation, ReadOperation, first_key
+from kvstore.operations import Mutation, ReadOperation, first_key
 
 KEYS = 256
 KEYS_A_SECOND = 10

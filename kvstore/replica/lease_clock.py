@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvstore.base.lease_operations import SHARD_LEASES_MAX, GrantLease
-from kvstore.base.operations import Mutation
+from kvstore.operations import Mutation
+from kvstore.operations.leases import SHARD_LEASES_MAX, GrantLease
 from kvstore.replica.countdown import Countdown
 from kvstore.replica.environment import Environment
 from kvstore.replica.timer_queue import Running

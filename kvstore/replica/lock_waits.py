@@ -15,16 +15,16 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from kvstore.base.footprint import Access, footprint
 from kvstore.base.limits import LOCK_WAIT_MIXED_MS, LOCK_WAIT_MS, LOCK_WAITERS_MAX, STAGED_BYTES_MAX
-from kvstore.base.operations import Failure, Mutation, ReadOperation, encode
-from kvstore.base.stream import Refused, Results
-from kvstore.base.two_phase import Attempt, Prepare
+from kvstore.operations import Failure, Mutation, ReadOperation, encode
+from kvstore.operations.footprint import Access, footprint
+from kvstore.operations.two_phase import Attempt, Prepare
 from kvstore.replica.environment import Environment
 from kvstore.replica.proposals import Proposals
 from kvstore.replica.requests import Answer, ReadRequest, WriteRequest
 from kvstore.state.command import DecodedWrite
 from kvstore.state.locks import LOCKED, AccessSet, Locks, wanted_by
+from kvstore.wire.stream import Refused, Results
 
 _Rank = tuple[int, bytes]
 _PLAIN: _Rank = (-1, b"")  # before every attempt

@@ -14,7 +14,7 @@ import logging
 from collections.abc import Callable
 
 from kvstore.base.errors import Code
-from kvstore.base.operations import Failure
+from kvstore.operations import Failure
 from kvstore.replica import admin_command
 from kvstore.replica.proposals import ProposedEntry
 from kvstore.replica.replica import Replica

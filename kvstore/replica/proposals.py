@@ -19,10 +19,10 @@ import msgspec
 from kvstore.base.errors import Code
 from kvstore.base.limits import ENTRY_BYTES_MAX, ENTRY_OPERATIONS_MAX, STAGED_BYTES_MAX
 from kvstore.base.shards import Route
-from kvstore.base.stream import Refused
 from kvstore.replica.admission import Admission
 from kvstore.replica.requests import AdminRequest, WriteRequest, refusal
 from kvstore.state.command import AdminCommand, Command, encode_payload
+from kvstore.wire.stream import Refused
 from raft import ProposalDropped, RawNode, UncommittedLimit
 
 LOST = "the leadership changed before the write was committed"

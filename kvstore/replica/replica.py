@@ -17,13 +17,12 @@ from collections.abc import Callable, Collection, Sequence
 
 from kvstore.base.config import ReadMode
 from kvstore.base.errors import Code, DamagedRecord, TooLarge
-from kvstore.base.etcd_operations import ANY_STALENESS
 from kvstore.base.limits import DEADLINE_MS_MAX, OUTCOME_AHEAD_MS, OUTCOMES_AHEAD_MAX, SERVE_SECONDS_MAX
-from kvstore.base.operations import Mutation, ReadOperation, first_key
 from kvstore.base.shards import Route, ShardDescriptor
-from kvstore.base.stream import LINEARIZABLE, Mutate, Read, Refused, Results
-from kvstore.base.two_phase import Prepare
 from kvstore.base.versions import Feature
+from kvstore.operations import Mutation, ReadOperation, first_key
+from kvstore.operations.etcd import ANY_STALENESS
+from kvstore.operations.two_phase import Prepare
 from kvstore.replica import admin_command
 from kvstore.replica.countdown import Countdown
 from kvstore.replica.environment import Environment, Instant
@@ -45,6 +44,7 @@ from kvstore.state.locks import LOCKED
 from kvstore.state.shard import ShardState
 from kvstore.state.stamp import StampClock
 from kvstore.storage.protocol import GroupLog
+from kvstore.wire.stream import LINEARIZABLE, Mutate, Read, Refused, Results
 from raft import Entry, RaftError, RawNode, ReadState, Role, Status
 
 logger = logging.getLogger(__name__)

@@ -14,10 +14,10 @@ from dataclasses import dataclass
 import msgspec
 
 from kvstore.base.errors import CODES, Code
-from kvstore.base.operations import ReadOperation
 from kvstore.base.shards import Route
-from kvstore.base.stream import Refused, Results
+from kvstore.operations import ReadOperation
 from kvstore.state.command import AdminCommand, Command, DecodedWrite, Write
+from kvstore.wire.stream import Refused, Results
 
 EXPIRED_PER_SWEEP = 2_000
 """Bounds the duration of a sweep: expiring a request takes a few microseconds."""

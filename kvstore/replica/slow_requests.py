@@ -17,10 +17,10 @@ from collections.abc import Iterable
 
 from kvstore.base.clock import Clock
 from kvstore.base.metrics import Metrics
-from kvstore.base.operations import first_key
-from kvstore.base.stream import Gets
+from kvstore.operations import first_key
 from kvstore.replica.proposals import Proposals, ProposedEntry
 from kvstore.replica.read_queue import Round
+from kvstore.wire.stream import Gets
 
 logger = logging.getLogger(__name__)
 

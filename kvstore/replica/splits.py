@@ -13,8 +13,8 @@ from __future__ import annotations
 import logging
 from dataclasses import dataclass
 
-from kvstore.base.operations import Failure
 from kvstore.base.shards import ReplicaRole, ShardDescriptor
+from kvstore.operations import Failure
 from kvstore.replica import admin_command
 from kvstore.replica.countdown import Countdown
 from kvstore.replica.lease_clock import LeaseClock

@@ -6,10 +6,10 @@ Invariant: the leader decides, so apply never depends on a node's configuration 
 from __future__ import annotations
 
 from kvstore.base.config import Phase
-from kvstore.base.stream import Mutate
 from kvstore.base.versions import Feature
 from kvstore.replica.environment import Environment
 from kvstore.state.command import PRINCIPAL_BYTES_MAX, FingerprintedWrite, OwnedWrite, Write
+from kvstore.wire.stream import Mutate
 
 
 def command_of(frame: Mutate, environment: Environment) -> Write:

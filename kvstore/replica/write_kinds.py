@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvstore.base.etcd_operations import CompactTo, NestedTxn, has_updates
-from kvstore.base.lease_operations import DeleteLeased, ForgetKeys, RenewLease, RevokeLease
-from kvstore.base.operations import Delete, DeleteRange, Mutation, Put, Txn
-from kvstore.base.snapshot_operations import ChangePin
-from kvstore.base.two_phase import FINISHING, Prepare
+from kvstore.operations import Delete, DeleteRange, Mutation, Put, Txn
+from kvstore.operations.etcd import CompactTo, NestedTxn, has_updates
+from kvstore.operations.leases import DeleteLeased, ForgetKeys, RenewLease, RevokeLease
+from kvstore.operations.snapshots import ChangePin
+from kvstore.operations.two_phase import FINISHING, Prepare
 
 
 def adds_no_data(operation: Mutation) -> bool:

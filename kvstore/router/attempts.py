@@ -8,9 +8,9 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from kvstore.base.errors import CODES, Code, KVError, Locked, Retry, error_type
-from kvstore.base.operations import Failure
-from kvstore.base.stream import Refused, Results
+from kvstore.operations import Failure
 from kvstore.state.exactly_once import KEY_REUSED
+from kvstore.wire.stream import Refused, Results
 
 _GIVEN_UP = frozenset({code for code in Code if CODES[code].retry == Retry.NEVER} | {Code.OVERLOADED, Code.DISK_FULL})
 """Codes for which a retry on this node would fail again or add to the load."""

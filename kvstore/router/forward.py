@@ -14,12 +14,12 @@ from typing import Any
 import aiohttp
 import msgspec
 
-from kvstore.base import stream
 from kvstore.base.errors import Invalid, Overloaded, Timeout, Unavailable
 from kvstore.base.limits import CLIENT_FRAMES_MAX, STREAM_PROTOCOL, STREAM_REPLY_BYTES_MAX
-from kvstore.base.stream import Hello, Mutate, Read, Refused, Results
 from kvstore.transport.dial import PEER_HEADER, set_socket_options
 from kvstore.transport.peer_dialer import PLAINTEXT, PeerDialer
+from kvstore.wire import stream
+from kvstore.wire.stream import Hello, Mutate, Read, Refused, Results
 
 logger = logging.getLogger(__name__)
 

@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-from kvstore.base import operations as ops
+from kvstore import operations as ops
 from kvstore.base.errors import (
     Code,
 )
-from kvstore.base.operations import (
+from kvstore.host.driver import HostDriver
+from kvstore.operations import (
     Mutation,
     ReadOperation,
 )
-from kvstore.base.stream import LINEARIZABLE, Mutate, Read, Refused
-from kvstore.base.two_phase import FINISHING
-from kvstore.host.driver import HostDriver
+from kvstore.operations.two_phase import FINISHING
 from kvstore.replica.replica import Replica
 from kvstore.replica.requests import ReplyTo, refusal
+from kvstore.wire.stream import LINEARIZABLE, Mutate, Read, Refused
 
 _FINISHING_TAGS = frozenset({kind.__struct_config__.tag for kind in FINISHING})
 

@@ -14,14 +14,14 @@ from collections.abc import Callable
 import msgspec
 
 from kvstore.base.config import ReadMode
-from kvstore.base.operations import Failure, Get, Mutation, Result, encode
-from kvstore.base.stream import HANDED_BACK, LINEARIZABLE, Gets, Mutate, Read, Refused, Results, Writes, Written
 from kvstore.host.driver import HostDriver
 from kvstore.host.led_shards import LedShard
 from kvstore.host.read_gets import read_in_steps
+from kvstore.operations import Failure, Get, Mutation, Result, encode
 from kvstore.replica.requests import Answer, ReplyTo
 from kvstore.router.local import overloaded, queue_read, stage_write
 from kvstore.state.reader import STEP_KEYS
+from kvstore.wire.stream import HANDED_BACK, LINEARIZABLE, Gets, Mutate, Read, Refused, Results, Writes, Written
 
 GATHER_SECONDS = 0.05
 

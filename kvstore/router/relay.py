@@ -14,10 +14,10 @@ import msgspec
 
 from kvstore.base.errors import Code, KVError, Unavailable
 from kvstore.base.limits import CLIENT_FRAMES_MAX, MIB, Limits
-from kvstore.base.stream import FRAME_ENVELOPE_BYTES, Mutate, Read, Refused, Results
 from kvstore.replica.requests import ReplyTo, refusal
 from kvstore.router.forward import Forwarder
 from kvstore.router.shard_map import ShardMap
+from kvstore.wire.stream import FRAME_ENVELOPE_BYTES, Mutate, Read, Refused, Results
 
 BYTES_MAX = 64 * MIB  # of frames in flight, over all clients
 LEADER_CHECK_SECONDS = 0.05

@@ -12,7 +12,7 @@ from functools import partial
 
 import msgspec
 
-from kvstore.base import operations as ops
+from kvstore import operations as ops
 from kvstore.base.errors import (
     CODES,
     Code,
@@ -26,9 +26,11 @@ from kvstore.base.errors import (
     Timeout,
     Unavailable,
 )
-from kvstore.base.footprint import fits
 from kvstore.base.ids import SYSTEM_KEYSPACE
-from kvstore.base.operations import (
+from kvstore.base.shards import Route
+from kvstore.base.versions import Feature
+from kvstore.host.driver import HostDriver
+from kvstore.operations import (
     Batch,
     DeleteRange,
     Mutation,
@@ -38,11 +40,8 @@ from kvstore.base.operations import (
     Scan,
     Txn,
 )
-from kvstore.base.shards import Route
-from kvstore.base.stream import Mutate, Poll, Read, Refused, Results, Routes
-from kvstore.base.two_phase import Prepare
-from kvstore.base.versions import Feature
-from kvstore.host.driver import HostDriver
+from kvstore.operations.footprint import fits
+from kvstore.operations.two_phase import Prepare
 from kvstore.replica.environment import Environment
 from kvstore.replica.replica import Replica
 from kvstore.replica.requests import ReplyTo, answered, refusal
@@ -53,6 +52,7 @@ from kvstore.router.local import overloaded, queue_read, stage_write
 from kvstore.router.node_frames import NodeFrames
 from kvstore.router.relay import Relay
 from kvstore.router.shard_map import ShardMap
+from kvstore.wire.stream import Mutate, Poll, Read, Refused, Results, Routes
 
 RETRY_SECONDS_MIN = 0.01
 RETRY_SECONDS_MAX = 0.2

@@ -11,12 +11,12 @@ import msgspec
 
 from kvstore.base.errors import Forbidden, KeyspaceSuspended, KVError, NotFound, Unavailable
 from kvstore.base.ids import SYSTEM_KEYSPACE
-from kvstore.base.operations import Mutation, ReadOperation
-from kvstore.base.stream import Routes
 from kvstore.meta.policy import Access, Tenant
+from kvstore.operations import Mutation, ReadOperation
 from kvstore.service.authenticator import NO_GRANT, Authenticator, Caller
 from kvstore.service.lease_owners import owned_operations, set_owner
 from kvstore.service.principal import Principal, has_restore
+from kvstore.wire.stream import Routes
 
 
 class Authorizer:

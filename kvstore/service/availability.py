@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from kvstore.base.errors import KVError
-from kvstore.base.etcd_operations import Describe, Described
 from kvstore.base.shards import ReplicaRole
+from kvstore.operations.etcd import Describe, Described
 from kvstore.router.router import ShardRouter
 
 PROBE_TIMEOUT_MS = 1_000

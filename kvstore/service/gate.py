@@ -10,15 +10,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvstore.base import etcd_operations as etcd
-from kvstore.base import lease_operations as leases
-from kvstore.base import operations as ops
+from kvstore import operations as ops
 from kvstore.base.errors import Forbidden, KeyspaceSuspended
 from kvstore.base.ids import SYSTEM_KEYSPACE
-from kvstore.base.import_operations import Import
-from kvstore.base.operations import Mutation, ReadOperation
-from kvstore.base.snapshot_operations import RenewSnapshot, ScanAt, TakeSnapshot
-from kvstore.base.turns import TakeTurn
+from kvstore.operations import Mutation, ReadOperation, etcd, leases
+from kvstore.operations.imports import Import
+from kvstore.operations.snapshots import RenewSnapshot, ScanAt, TakeSnapshot
+from kvstore.operations.turns import TakeTurn
 from kvstore.service.authenticator import ANONYMOUS, Caller
 from kvstore.service.authorizer import Authorizer
 from kvstore.service.tenants import Tenants

@@ -12,13 +12,13 @@ from typing import Any
 
 from kvstore.base.errors import Code, KVError, Overloaded, Retry, Timeout, Unavailable
 from kvstore.base.limits import DEADLINE_MS_MAX, MIB
-from kvstore.base.operations import Batch, Mutation, ReadOperation, Result, Txn, first_key
-from kvstore.base.stream import Mutate, Read, Refused, Results
-from kvstore.base.two_phase import Committed
 from kvstore.base.versions import Feature
+from kvstore.operations import Batch, Mutation, ReadOperation, Result, Txn, first_key
+from kvstore.operations.two_phase import Committed
 from kvstore.replica.requests import ReplyTo
 from kvstore.service.authenticator import Caller
 from kvstore.service.shards import Shards
+from kvstore.wire.stream import Mutate, Read, Refused, Results
 
 CALLS_MAX = 1_024  # in progress on one node
 CALL_BYTES_MAX = 64 * MIB

@@ -10,8 +10,7 @@ from __future__ import annotations
 
 from hashlib import blake2b
 
-from kvstore.base.etcd_operations import NestedDone, NestedTxn
-from kvstore.base.operations import (
+from kvstore.operations import (
     Batch,
     BatchDone,
     Cas,
@@ -27,6 +26,7 @@ from kvstore.base.operations import (
     TxnDone,
     encode,
 )
+from kvstore.operations.etcd import NestedDone, NestedTxn
 from kvstore.state.exactly_once import KEY_REUSED
 
 

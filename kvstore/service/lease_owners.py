@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvstore.base.etcd_operations import NestedTxn, Update, steps_of
-from kvstore.base.lease_operations import GrantLease, InspectLease, ListLeases, RenewLease, RevokeLease
-from kvstore.base.operations import LeasedPut, Mutation, ReadOperation, Txn
+from kvstore.operations import LeasedPut, Mutation, ReadOperation, Txn
+from kvstore.operations.etcd import NestedTxn, Update, steps_of
+from kvstore.operations.leases import GrantLease, InspectLease, ListLeases, RenewLease, RevokeLease
 
 Owned = GrantLease | RenewLease | RevokeLease | InspectLease | ListLeases | LeasedPut | NestedTxn
 _KINDS = frozenset({GrantLease, RenewLease, RevokeLease, InspectLease, ListLeases, Txn, NestedTxn})

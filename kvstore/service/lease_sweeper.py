@@ -19,11 +19,11 @@ from collections.abc import Callable, Sequence
 import msgspec
 
 from kvstore.base.errors import KVError, TooLarge
-from kvstore.base.lease_operations import DeleteLeased, ForgetKeys, InspectLease, KeyLease, LeaseInfo
-from kvstore.base.operations import Failure, GetTtl, Result, encode
 from kvstore.base.shards import Route
-from kvstore.base.stream import LINEARIZABLE, Mutate, Read
+from kvstore.operations import Failure, GetTtl, Result, encode
+from kvstore.operations.leases import DeleteLeased, ForgetKeys, InspectLease, KeyLease, LeaseInfo
 from kvstore.service.shards import ATTEMPT_MS, Shards
+from kvstore.wire.stream import LINEARIZABLE, Mutate, Read
 
 logger = logging.getLogger(__name__)
 

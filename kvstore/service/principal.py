@@ -5,20 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import get_args
 
-from kvstore.base.etcd_operations import (
-    CompactTo,
-    CompareRange,
-    Describe,
-    NestedTxn,
-    Range,
-    Remove,
-    Step,
-    Update,
-    steps_of,
-)
-from kvstore.base.import_operations import Import
-from kvstore.base.lease_operations import GrantLease, LeaseRead, RenewLease, RevokeLease
-from kvstore.base.operations import (
+from kvstore.meta.policy import Access, Grant, Role
+from kvstore.operations import (
     Batch,
     Cas,
     Compare,
@@ -41,9 +29,21 @@ from kvstore.base.operations import (
     TimedRestore,
     Txn,
 )
-from kvstore.base.snapshot_operations import RenewSnapshot, TakeSnapshot
-from kvstore.base.turns import TakeTurn
-from kvstore.meta.policy import Access, Grant, Role
+from kvstore.operations.etcd import (
+    CompactTo,
+    CompareRange,
+    Describe,
+    NestedTxn,
+    Range,
+    Remove,
+    Step,
+    Update,
+    steps_of,
+)
+from kvstore.operations.imports import Import
+from kvstore.operations.leases import GrantLease, LeaseRead, RenewLease, RevokeLease
+from kvstore.operations.snapshots import RenewSnapshot, TakeSnapshot
+from kvstore.operations.turns import TakeTurn
 
 _LEVELS: tuple[Access, ...] = get_args(Access)
 _RESTORES = frozenset({Restore, TimedRestore, Import})

@@ -10,16 +10,16 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Protocol
 
 from kvstore.backup.frames import Attributes, LeaseGrant
-from kvstore.base.events import Event
 from kvstore.base.limits import DEADLINE_MS_DEFAULT
-from kvstore.base.operations import Delete, Get, Mutation, Put, ReadOperation, Result
 from kvstore.base.policy_document import NewCredential, PolicyDocument
 from kvstore.base.shards import Route, ShardDescriptor
-from kvstore.base.stream import Gets, Mutate, Poll, Read, Refused, Results, Routes, Watch, Writes, Written
 from kvstore.meta.policy import Access
+from kvstore.operations import Delete, Get, Mutation, Put, ReadOperation, Result
 from kvstore.service.authenticator import Caller
 from kvstore.service.watch.watcher import Sink, Watcher
 from kvstore.storage.protocol import ShardImage
+from kvstore.wire.events import Event
+from kvstore.wire.stream import Gets, Mutate, Poll, Read, Refused, Results, Routes, Watch, Writes, Written
 
 ReplyTo = Callable[[Results | Refused], None]
 

@@ -12,7 +12,7 @@ from functools import partial
 
 import msgspec
 
-from kvstore.base import operations as ops
+from kvstore import operations as ops
 from kvstore.base.errors import (
     Code,
     Invalid,
@@ -21,7 +21,10 @@ from kvstore.base.errors import (
     Unavailable,
 )
 from kvstore.base.limits import DEADLINE_MS_DEFAULT, Limits
-from kvstore.base.operations import (
+from kvstore.base.shards import Route
+from kvstore.base.versions import Feature
+from kvstore.meta.policy import Access
+from kvstore.operations import (
     Delete,
     Get,
     Mutation,
@@ -29,24 +32,6 @@ from kvstore.base.operations import (
     ReadOperation,
     Result,
 )
-from kvstore.base.shards import Route
-from kvstore.base.stream import (
-    HANDED_BACK,
-    KEY_WRITES,
-    LINEARIZABLE,
-    Gets,
-    Mutate,
-    Poll,
-    Read,
-    Refused,
-    Results,
-    Routes,
-    Watch,
-    Writes,
-    Written,
-)
-from kvstore.base.versions import Feature
-from kvstore.meta.policy import Access
 from kvstore.replica.replica import Replica
 from kvstore.replica.requests import ReplyTo, answered, refusal
 from kvstore.router.attempts import error_of
@@ -62,6 +47,21 @@ from kvstore.service.tenants import Bucket
 from kvstore.service.watch.hub import WatchHub
 from kvstore.service.watch.subscription import CREDIT_BYTES, Subscription
 from kvstore.service.watch.watcher import Sink, Watcher
+from kvstore.wire.stream import (
+    HANDED_BACK,
+    KEY_WRITES,
+    LINEARIZABLE,
+    Gets,
+    Mutate,
+    Poll,
+    Read,
+    Refused,
+    Results,
+    Routes,
+    Watch,
+    Writes,
+    Written,
+)
 
 NO_OPERATIONS = msgspec.Raw(b"\x90")  # for a read whose operations are passed beside its frame
 _ORIGINAL_OPERATIONS = frozenset({Put, Delete, ops.Cas, Get, ops.DeleteRange, ops.Scan, ops.Restore})

@@ -15,10 +15,10 @@ from contextlib import suppress
 
 from kvstore.base.errors import Invalid, KVError, Retry, TooLarge, Unavailable
 from kvstore.base.limits import POSITION_PIECES_MAX, SESSION_BYTES
-from kvstore.base.operations import Mutation, Result
 from kvstore.base.position import Position
 from kvstore.base.resume_token import origin_of
-from kvstore.base.snapshot_operations import (
+from kvstore.operations import Mutation, Result
+from kvstore.operations.snapshots import (
     PIN_ID_BYTES,
     UNSETTLED,
     ChangePin,
@@ -27,7 +27,7 @@ from kvstore.base.snapshot_operations import (
     SnapshotToken,
     TakeSnapshot,
 )
-from kvstore.base.two_phase import Attempt, Prepare, Prepared, Resolve, Resolved
+from kvstore.operations.two_phase import Attempt, Prepare, Prepared, Resolve, Resolved
 from kvstore.service.handlers import Call
 from kvstore.service.shards import Shards
 from kvstore.state.pins import TOO_MANY_PINS

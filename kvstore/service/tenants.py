@@ -11,12 +11,12 @@ from collections.abc import Callable, Sequence
 
 from kvstore.admin.tenant_usage import Meter, Meters
 from kvstore.base.errors import KeyspaceSuspended, KVError, NotFound, QuotaExceeded, RateLimited, TooLarge
-from kvstore.base.etcd_operations import NestedTxn, Remove, Update, has_updates
-from kvstore.base.import_operations import Import
-from kvstore.base.lease_operations import GrantLease
-from kvstore.base.operations import Batch, Cas, Incr, Mutation, Put, ReadOperation, Restore, TimedRestore, Txn
 from kvstore.meta.policy import Tenant
 from kvstore.meta.policy_cache import PolicyCache
+from kvstore.operations import Batch, Cas, Incr, Mutation, Put, ReadOperation, Restore, TimedRestore, Txn
+from kvstore.operations.etcd import NestedTxn, Remove, Update, has_updates
+from kvstore.operations.imports import Import
+from kvstore.operations.leases import GrantLease
 
 BURST_SECONDS = 1.0
 RETRY_STEP_MS = 50  # few distinct delays, so that REST can reuse rendered refusals

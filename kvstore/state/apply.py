@@ -18,9 +18,9 @@ from collections.abc import Sequence
 from typing import Final
 
 from kvstore.base.errors import Code
-from kvstore.base.footprint import Access, fits
 from kvstore.base.limits import KEY_BYTES_MAX, KEYSPACE_PREFIX_BYTES, LONG_KEY_BYTES_MAX
-from kvstore.base.operations import (
+from kvstore.base.shards import ShardDescriptor, keyspace_prefix, user_bounds
+from kvstore.operations import (
     Batch,
     BatchDone,
     Cas,
@@ -48,9 +48,9 @@ from kvstore.base.operations import (
     TimedRestore,
     Txn,
 )
-from kvstore.base.shards import ShardDescriptor, keyspace_prefix, user_bounds
-from kvstore.base.snapshot_operations import ChangePin, Lifetime
-from kvstore.base.two_phase import Prepare
+from kvstore.operations.footprint import Access, fits
+from kvstore.operations.snapshots import ChangePin, Lifetime
+from kvstore.operations.two_phase import Prepare
 from kvstore.state.change_log import ChangeLog, EtcdChangeLog
 from kvstore.state.data import ShardData
 from kvstore.state.history import Settings

@@ -15,9 +15,9 @@ from typing import TypeVar
 import msgspec
 
 from kvstore.base.errors import DamagedRecord
-from kvstore.base.key_operations import Change, EtcdFound, Found
 from kvstore.base.limits import KIB, MIB
-from kvstore.base.snapshot_operations import Lifetime
+from kvstore.operations.keys import Change, EtcdFound, Found
+from kvstore.operations.snapshots import Lifetime
 
 BLOCK_BYTES = 512 * KIB  # an entry with more is divided
 BLOCK_OVERHEAD_BYTES = 64  # a stored block's key and headers

@@ -16,12 +16,12 @@ from collections.abc import Sequence
 import msgspec
 
 from kvstore.base.errors import DamagedRecord
-from kvstore.base.etcd_operations import CompactTo, NestedTxn, Update, steps_of
 from kvstore.base.limits import LONG_KEY_BYTES_MAX, SESSION_BYTES, Limits
-from kvstore.base.operations import Batch, DeleteRange, Mutation, Put, Restore, Txn, decode_mutations
 from kvstore.base.shards import ShardDescriptor
-from kvstore.base.snapshot_operations import ChangePin
-from kvstore.base.two_phase import TWO_PHASE, Prepare
+from kvstore.operations import Batch, DeleteRange, Mutation, Put, Restore, Txn, decode_mutations
+from kvstore.operations.etcd import CompactTo, NestedTxn, Update, steps_of
+from kvstore.operations.snapshots import ChangePin
+from kvstore.operations.two_phase import TWO_PHASE, Prepare
 from kvstore.state.maintenance import Step
 
 FORMAT = 1

@@ -17,10 +17,8 @@ from typing import Final
 import msgspec
 
 from kvstore.base.errors import Code
-from kvstore.base.footprint import contains
-from kvstore.base.lease_operations import AttachKey, home_key
 from kvstore.base.limits import KEYSPACE_PREFIX_BYTES, MIB, TXN_VISITED_BYTES_MAX, TXN_VISITED_KEYS_MAX
-from kvstore.base.operations import (
+from kvstore.operations import (
     Compare,
     Condition,
     Delete,
@@ -40,7 +38,9 @@ from kvstore.base.operations import (
     TxnDone,
     TxnOperation,
 )
-from kvstore.base.two_phase import BranchResults
+from kvstore.operations.footprint import contains
+from kvstore.operations.leases import AttachKey, home_key
+from kvstore.operations.two_phase import BranchResults
 from kvstore.state.apply import ANSWERS_TOO_LARGE, Executor
 from kvstore.state.locks import Intent
 from kvstore.state.reads import next_key

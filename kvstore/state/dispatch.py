@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-from kvstore.base.etcd_operations import EtcdMutation, NestedTxn
-from kvstore.base.footprint import footprint
-from kvstore.base.import_operations import Import
-from kvstore.base.lease_operations import LeaseMutation
-from kvstore.base.operations import (
+from kvstore.operations import (
     Batch,
     Cas,
     Delete,
@@ -15,8 +11,12 @@ from kvstore.base.operations import (
     Result,
     Txn,
 )
-from kvstore.base.snapshot_operations import ChangePin
-from kvstore.base.two_phase import TWO_PHASE
+from kvstore.operations.etcd import EtcdMutation, NestedTxn
+from kvstore.operations.footprint import footprint
+from kvstore.operations.imports import Import
+from kvstore.operations.leases import LeaseMutation
+from kvstore.operations.snapshots import ChangePin
+from kvstore.operations.two_phase import TWO_PHASE
 from kvstore.state.apply import ANSWERS_TOO_LARGE, STALE_ROUTE, Executor
 from kvstore.state.conditional import execute_txn
 from kvstore.state.etcd_import import execute_import

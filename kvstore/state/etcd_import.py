@@ -12,9 +12,9 @@ from collections import Counter
 import msgspec
 
 from kvstore.base.errors import Code, DamagedRecord
-from kvstore.base.import_operations import Import
-from kvstore.base.lease_operations import LEASE_KEYS_MAX, home_key
-from kvstore.base.operations import Failure, Restored
+from kvstore.operations import Failure, Restored
+from kvstore.operations.imports import Import
+from kvstore.operations.leases import LEASE_KEYS_MAX, home_key
 from kvstore.state.apply import Executor
 from kvstore.state.lease_records import IMPORT_KEY
 from kvstore.state.leases import LEASE_NOT_FOUND, TOO_MANY_KEYS

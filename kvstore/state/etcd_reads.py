@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Protocol
 
-from kvstore.base.etcd_operations import Described, EtcdRead, KeyValue, NestedTxn, Range, Ranged
-from kvstore.base.etcd_selection import in_key_order, select
 from kvstore.base.limits import KEYSPACE_PREFIX_BYTES, SCAN_BYTES_MAX
-from kvstore.base.operations import Failure, Item, Page, Result, Scan
 from kvstore.base.position import overlap
-from kvstore.base.snapshot_operations import ScanAt
+from kvstore.operations import Failure, Item, Page, Result, Scan
+from kvstore.operations.etcd import Described, EtcdRead, KeyValue, NestedTxn, Range, Ranged
+from kvstore.operations.etcd_selection import in_key_order, select
+from kvstore.operations.snapshots import ScanAt
 from kvstore.state.apply import ANSWERS_TOO_LARGE, Executor
 from kvstore.state.etcd_refusals import WRONG_KEYSPACE, unreadable
 from kvstore.state.history import History

@@ -1,13 +1,13 @@
-"""Why a shard refuses an operation of base/etcd_operations.py."""
+"""Why a shard refuses an operation of operations/etcd.py."""
 
 from __future__ import annotations
 
 from typing import Final
 
 from kvstore.base.errors import Code
-from kvstore.base.etcd_operations import FUTURE_REVISION, KEY_NOT_FOUND, NOT_ETCD
 from kvstore.base.limits import MIB
-from kvstore.base.operations import Failure
+from kvstore.operations import Failure
+from kvstore.operations.etcd import FUTURE_REVISION, KEY_NOT_FOUND, NOT_ETCD
 from kvstore.state.apply import Executor
 from kvstore.state.change_log import PREVIOUS_BYTES_MAX, REVISION_BYTES_MAX
 from kvstore.state.history import History

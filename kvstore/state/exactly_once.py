@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from kvstore.base.errors import Code
-from kvstore.base.operations import (
+from kvstore.operations import (
     Failure,
     Put,
     Result,

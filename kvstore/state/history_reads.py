@@ -13,7 +13,8 @@ from collections.abc import Iterator
 
 from kvstore.base.errors import Code
 from kvstore.base.limits import MIB
-from kvstore.base.operations import (
+from kvstore.base.position import Position, overlap
+from kvstore.operations import (
     Change,
     ChangePage,
     Delta,
@@ -24,7 +25,6 @@ from kvstore.base.operations import (
     KeyHistory,
     ReadChanges,
 )
-from kvstore.base.position import Position, overlap
 from kvstore.state.change_log import decode_block, plain
 from kvstore.state.data import ShardData
 from kvstore.state.history import History, Span

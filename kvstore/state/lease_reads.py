@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from kvstore.base.key_groups import group_end
-from kvstore.base.lease_operations import InspectLease, LeaseInfo, LeasePage, LeaseRead, LeaseTtl, ListLeases
 from kvstore.base.limits import KEYSPACE_PREFIX_BYTES, SCAN_BYTES_MAX
-from kvstore.base.operations import Result
+from kvstore.operations import Result
+from kvstore.operations.leases import InspectLease, LeaseInfo, LeasePage, LeaseRead, LeaseTtl, ListLeases
 from kvstore.state.data import ShardData
 from kvstore.state.lease_records import SWEEP, parse_entry
 from kvstore.state.leases import NOT_OWNER, Keys, Leases

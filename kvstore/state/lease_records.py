@@ -17,8 +17,8 @@ import struct
 import msgspec
 
 from kvstore.base.errors import DamagedRecord
-from kvstore.base.lease_operations import KeyLease, home_key
 from kvstore.base.limits import KEYSPACE_PREFIX_BYTES
+from kvstore.operations.leases import KeyLease, home_key
 from kvstore.storage.planes import LEASES
 from kvstore.storage.protocol import Record
 

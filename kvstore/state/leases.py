@@ -19,7 +19,9 @@ import msgspec
 
 from kvstore.base.errors import Code, LeaseNotFound
 from kvstore.base.key_groups import group_end
-from kvstore.base.lease_operations import (
+from kvstore.base.limits import KEYSPACE_PREFIX_BYTES, MIB, TTL_MS_MAX
+from kvstore.operations import Failure, Result
+from kvstore.operations.leases import (
     LEASE_KEYS_MAX,
     LEASE_PAGE_MAX,
     LEASE_TTL_MS_MAX,
@@ -32,8 +34,6 @@ from kvstore.base.lease_operations import (
     RenewLease,
     home_key,
 )
-from kvstore.base.limits import KEYSPACE_PREFIX_BYTES, MIB, TTL_MS_MAX
-from kvstore.base.operations import Failure, Result
 from kvstore.state.data import ShardData
 from kvstore.state.history import Settings
 from kvstore.state.lease_records import SWEEP, Lease, entry_key, entry_record, key_lease, key_lease_record, parse_entry

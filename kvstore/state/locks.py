@@ -15,11 +15,11 @@ from typing import Final
 import msgspec
 
 from kvstore.base.errors import REASONS, Code
-from kvstore.base.footprint import Access, clipped_accesses, contains, footprint, overlap
-from kvstore.base.lease_operations import AttachKey
 from kvstore.base.limits import LONG_KEY_BYTES_MAX
-from kvstore.base.operations import Delete, Failure, LeasedPut, Put, TimedPut
-from kvstore.base.two_phase import Attempt, CommitRecord, Prepare
+from kvstore.operations import Delete, Failure, LeasedPut, Put, TimedPut
+from kvstore.operations.footprint import Access, clipped_accesses, contains, footprint, overlap
+from kvstore.operations.leases import AttachKey
+from kvstore.operations.two_phase import Attempt, CommitRecord, Prepare
 
 LOCKED: Final = Failure(int(Code.OVERLOADED), REASONS["locked"].meaning, reason="locked")
 """Like every Failure, it is never stored in a session. replica/lock_waits.py retries the operation."""

@@ -32,8 +32,8 @@ import msgspec
 
 from kvstore.base.errors import Code
 from kvstore.base.ids import DEFAULT_SHARD, SYSTEM_KEYSPACE
-from kvstore.base.operations import Failure
 from kvstore.base.shards import ReplicaRole, ShardDescriptor, keyspace_prefix
+from kvstore.operations import Failure
 from kvstore.state.command import CommitMerge, PrepareMerge
 from kvstore.state.shard_meta import ABSORBED_MAX, Absorbed, Merging
 from raft.types import ConfState

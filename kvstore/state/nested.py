@@ -7,7 +7,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvstore.base.etcd_operations import (
+from kvstore.base.limits import TXN_VISITED_KEYS_MAX
+from kvstore.operations import Compare, Failure, Found, LeasedPut, Put
+from kvstore.operations.etcd import (
     Changed,
     CompareRange,
     KeyValue,
@@ -18,9 +20,7 @@ from kvstore.base.etcd_operations import (
     Remove,
     Update,
 )
-from kvstore.base.etcd_selection import select
-from kvstore.base.limits import TXN_VISITED_KEYS_MAX
-from kvstore.base.operations import Compare, Failure, Found, LeasedPut, Put
+from kvstore.operations.etcd_selection import select
 from kvstore.state.apply import ANSWERS_TOO_LARGE, Executor
 from kvstore.state.change_log import REVISION_BYTES_MAX
 from kvstore.state.conditional import Evaluation, Rejected, apply_intents, satisfies

@@ -14,11 +14,11 @@ from collections.abc import Hashable
 from itertools import accumulate
 from typing import NamedTuple
 
-from kvstore.base.key_operations import EtcdFound
 from kvstore.base.limits import MIB
-from kvstore.base.operations import Found
 from kvstore.base.position import overlap
-from kvstore.base.snapshot_operations import Lifetime
+from kvstore.operations import Found
+from kvstore.operations.keys import EtcdFound
+from kvstore.operations.snapshots import Lifetime
 from kvstore.state.change_log import decode_pinned_block, plain
 from kvstore.state.history import Span
 

@@ -1,4 +1,4 @@
-"""A shard's side of a two-phase commit (base/two_phase.py).
+"""A shard's side of a two-phase commit (operations/two_phase.py).
 
 When an attempt ends in a shard, its outcome is stored in the session table under the attempt's id. It then follows
 splits and merges, and expires, like a client's results.
@@ -17,10 +17,10 @@ from typing import Final
 from msgspec.structs import replace
 
 from kvstore.base.errors import Code
-from kvstore.base.footprint import contains
 from kvstore.base.limits import MIB, PREPARED_ATTEMPTS_MAX, PREPARED_BYTES_MAX
-from kvstore.base.operations import Failure, Result
-from kvstore.base.two_phase import (
+from kvstore.operations import Failure, Result
+from kvstore.operations.footprint import contains
+from kvstore.operations.two_phase import (
     PENDING,
     Abort,
     Attempt,

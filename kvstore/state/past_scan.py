@@ -8,9 +8,9 @@ from __future__ import annotations
 from weakref import WeakKeyDictionary
 
 from kvstore.base.limits import KEYSPACE_PREFIX_BYTES
-from kvstore.base.operations import Failure, Found, Item
 from kvstore.base.position import overlap
-from kvstore.base.snapshot_operations import PageAt, ScanAt
+from kvstore.operations import Failure, Found, Item
+from kvstore.operations.snapshots import PageAt, ScanAt
 from kvstore.state.apply import Executor
 from kvstore.state.data import ShardData
 from kvstore.state.history_reads import HistoryReader

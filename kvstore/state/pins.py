@@ -13,9 +13,9 @@ import msgspec
 from msgspec.structs import replace
 
 from kvstore.base.errors import Code
-from kvstore.base.operations import Failure
 from kvstore.base.position import Position, overlap
-from kvstore.base.snapshot_operations import ChangePin
+from kvstore.operations import Failure
+from kvstore.operations.snapshots import ChangePin
 
 PINS_MAX = 256  # per shard; a merge may exceed it
 

@@ -13,11 +13,8 @@ from typing import Final, cast
 import msgspec
 
 from kvstore.base.errors import Code, TooLarge
-from kvstore.base.etcd_operations import EtcdRead
-from kvstore.base.footprint import Access, footprint
-from kvstore.base.lease_operations import LeaseInfo, LeasePage, LeaseRead
 from kvstore.base.limits import STREAM_REPLY_BYTES_MAX
-from kvstore.base.operations import (
+from kvstore.operations import (
     Counted,
     Failure,
     Found,
@@ -31,8 +28,11 @@ from kvstore.base.operations import (
     Result,
     Scan,
 )
-from kvstore.base.snapshot_operations import OfRange, ScanAt
-from kvstore.base.turns import TakeTurn
+from kvstore.operations.etcd import EtcdRead
+from kvstore.operations.footprint import Access, footprint
+from kvstore.operations.leases import LeaseInfo, LeasePage, LeaseRead
+from kvstore.operations.snapshots import OfRange, ScanAt
+from kvstore.operations.turns import TakeTurn
 from kvstore.state.apply import Executor
 from kvstore.state.etcd_reads import EtcdReader, Progress
 from kvstore.state.history import History

@@ -9,7 +9,7 @@ Invariant: without concurrent writes, following the cursors visits every key of 
 from __future__ import annotations
 
 from kvstore.base.limits import KEY_BYTES_MAX, KEYSPACE_PREFIX_BYTES
-from kvstore.base.operations import Count, Counted, Item, Page, Scan, ScanKeys, ScanTtls, TimedPage
+from kvstore.operations import Count, Counted, Item, Page, Scan, ScanKeys, ScanTtls, TimedPage
 from kvstore.state.data import ShardData
 from kvstore.state.leases import Leases
 from kvstore.state.timers import Timers

@@ -14,12 +14,12 @@ from collections.abc import Callable
 
 import msgspec
 
-from kvstore.base.footprint import Access
-from kvstore.base.operations import (
+from kvstore.operations import (
     Delta,
     Failure,
 )
-from kvstore.base.snapshot_operations import UNSETTLED, ChangePin
+from kvstore.operations.footprint import Access
+from kvstore.operations.snapshots import UNSETTLED, ChangePin
 from kvstore.state import pins
 from kvstore.state.apply import STALE_ROUTE, Executor
 from kvstore.state.change_log import BLOCK_OVERHEAD_BYTES, ChangeLog, EtcdChangeLog

@@ -18,9 +18,9 @@ from itertools import islice
 import msgspec
 
 from kvstore.base.errors import DamagedRecord
-from kvstore.base.etcd_operations import Changed, NestedDone, Ranged
-from kvstore.base.operations import BatchDone, Found, Mismatch, Page, RangeDeleted, Restored, Result, TxnDone
-from kvstore.base.two_phase import Committed, Resolved
+from kvstore.operations import BatchDone, Found, Mismatch, Page, RangeDeleted, Restored, Result, TxnDone
+from kvstore.operations.etcd import Changed, NestedDone, Ranged
+from kvstore.operations.two_phase import Committed, Resolved
 
 FORMAT = 1
 _FORMAT_BYTE = bytes([FORMAT])

@@ -21,7 +21,7 @@ from heapq import heappop, heappush
 
 import msgspec
 
-from kvstore.base.operations import Result
+from kvstore.operations import Result
 from kvstore.state.session import Answer, Session, encode_session, result_weight
 from kvstore.state.shard_meta import StateLimits
 from kvstore.storage.protocol import dismantled

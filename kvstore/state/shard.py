@@ -15,7 +15,8 @@ import msgspec
 
 from kvstore.base.errors import Code
 from kvstore.base.limits import PREPARED_BYTES_MAX
-from kvstore.base.operations import (
+from kvstore.base.shards import ShardDescriptor, user_bounds
+from kvstore.operations import (
     Delta,
     Failure,
     Found,
@@ -25,8 +26,7 @@ from kvstore.base.operations import (
     Result,
     Scan,
 )
-from kvstore.base.shards import ShardDescriptor, user_bounds
-from kvstore.base.snapshot_operations import ChangePin
+from kvstore.operations.snapshots import ChangePin
 from kvstore.state.apply import STALE_ROUTE, Executor
 from kvstore.state.command import (
     BarMerge,

@@ -20,8 +20,8 @@ from kvstore.base.errors import Code
 from kvstore.base.ids import DEFAULT_SHARD
 from kvstore.base.key_groups import is_legal_cut
 from kvstore.base.limits import KEYSPACE_PREFIX_BYTES
-from kvstore.base.operations import Failure
 from kvstore.base.shards import Replica, ReplicaRole, ShardDescriptor
+from kvstore.operations import Failure
 from kvstore.state.command import Split
 from raft.types import ConfState
 

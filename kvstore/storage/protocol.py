@@ -15,7 +15,7 @@ from typing import Any, Protocol, final
 
 import msgspec
 
-from kvstore.base.operations import Found
+from kvstore.operations import Found
 from kvstore.storage.planes import BlockRange
 from raft.storage import LogReader
 from raft.types import ConfState, Entry, HardState, SnapshotMeta

@@ -1,13 +1,13 @@
 """Durable workflows: functions that survive crashes, because their progress is journalled in the store.
 
 Read first: definitions and primitives (the API), replay (determinism), execution (one run), worker (many runs).
-See docs/workflows.md for usage, and kvstore.base.runs for the stored format.
+See docs/workflows.md for usage, and kvstore.runs for the stored format.
 
 Invariant: a journalled step never runs again. An interrupted one may, with the same idempotency key.
 Invariant: time and randomness come from the client or the loop, so that workers can be simulated.
 """
 
-from kvstore.base.runs.views import RunDetail, RunInfo, RunPage
+from kvstore.runs.views import RunDetail, RunInfo, RunPage
 from kvstore.workflows.client import Workflows
 from kvstore.workflows.context import RunContext, current
 from kvstore.workflows.definitions import Step, Workflow, step, workflow

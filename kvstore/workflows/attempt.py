@@ -12,10 +12,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from kvstore.base.runs.limits import TIME_MAX
-from kvstore.base.runs.records import Entry, Failure, decode, encode
-from kvstore.base.runs.transitions import Plan
 from kvstore.client import Found, Get, Transaction, TransactionTooSlow, Unauthenticated
+from kvstore.runs.limits import TIME_MAX
+from kvstore.runs.records import Entry, Failure, decode, encode
+from kvstore.runs.transitions import Plan
 from kvstore.workflows import failures
 from kvstore.workflows.context import CURRENT, RunContext, digest
 from kvstore.workflows.definitions import Invocation

@@ -9,16 +9,16 @@ from collections.abc import Coroutine, Sequence
 from contextlib import suppress
 from typing import Any, overload
 
-from kvstore.base.runs import control, queries, store
-from kvstore.base.runs.keys import RunKeys
-from kvstore.base.runs.limits import LIST_RUNS_MAX, SIGNAL_BYTES_MAX
-from kvstore.base.runs.records import Run, Status, decode
-from kvstore.base.runs.transitions import create, new_run
-from kvstore.base.runs.views import RunDetail, RunInfo, RunPage
 from kvstore.client import Client, Compacted, Invalid, InvalidResumeToken, KVError, Put, SyncTransaction, Transaction
 from kvstore.recipes.arguments import checked_timeout
 from kvstore.recipes.bridge import C, Recipe, bridged
 from kvstore.recipes.tasks import first
+from kvstore.runs import control, queries, store
+from kvstore.runs.keys import RunKeys
+from kvstore.runs.limits import LIST_RUNS_MAX, SIGNAL_BYTES_MAX
+from kvstore.runs.records import Run, Status, decode
+from kvstore.runs.transitions import create, new_run
+from kvstore.runs.views import RunDetail, RunInfo, RunPage
 from kvstore.workflows import payload
 from kvstore.workflows.definitions import Workflow
 from kvstore.workflows.errors import RunCancelled, RunFailed, RunPaused

@@ -6,7 +6,7 @@ import hashlib
 from contextvars import ContextVar
 from dataclasses import dataclass
 
-from kvstore.base.runs.records import Run
+from kvstore.runs.records import Run
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,10 +14,10 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import Any
 
-from kvstore.base.runs.keys import ROOT, escape_name
-from kvstore.base.runs.records import Record, Time, encode, try_decode
-from kvstore.base.runs.transitions import Plan, create, new_run
 from kvstore.client import Client, Compare, Put
+from kvstore.runs.keys import ROOT, escape_name
+from kvstore.runs.records import Record, Time, encode, try_decode
+from kvstore.runs.transitions import Plan, create, new_run
 from kvstore.workflows.cron_schedule import Schedule
 from kvstore.workflows.definitions import Workflow
 from kvstore.workflows.worker_tasks import now_ms, timer_seconds

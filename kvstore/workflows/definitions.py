@@ -26,10 +26,10 @@ from typing import (
 
 import msgspec
 
-from kvstore.base.runs.keys import escape_name
-from kvstore.base.runs.limits import TIME_MAX
-from kvstore.base.runs.records import Entry
 from kvstore.client import Transaction
+from kvstore.runs.keys import escape_name
+from kvstore.runs.limits import TIME_MAX
+from kvstore.runs.records import Entry
 from kvstore.workflows import failures
 from kvstore.workflows.context import CURRENT
 from kvstore.workflows.cron_schedule import Schedule

@@ -12,8 +12,8 @@ from bisect import bisect_left, insort
 from collections.abc import Callable
 from typing import NamedTuple
 
-from kvstore.base.runs.keys import end_of, parse_timed
 from kvstore.client import Client
+from kvstore.runs.keys import end_of, parse_timed
 from kvstore.workflows.worker_tasks import Retrier
 
 KEYS_MIN = 8

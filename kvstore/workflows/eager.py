@@ -8,9 +8,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from kvstore.base.runs.records import Run
 from kvstore.client import Client
 from kvstore.recipes.bridge import C
+from kvstore.runs.records import Run
 from kvstore.workflows.client import Ending, Workflows
 from kvstore.workflows.worker_membership import Membership
 

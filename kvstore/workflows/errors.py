@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from kvstore.base.runs.errors import RunConflict, RunNotFound, UnreadableRecord
-from kvstore.base.runs.records import Failure
+from kvstore.runs.errors import RunConflict, RunNotFound, UnreadableRecord
+from kvstore.runs.records import Failure
 
 __all__ = [
     "NonDeterminism",

@@ -19,9 +19,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from kvstore.base.runs import control, store, transitions
-from kvstore.base.runs.records import Entry, Failure, Parent, Run
 from kvstore.client import Client, Item, TooLarge
+from kvstore.runs import control, store, transitions
+from kvstore.runs.records import Entry, Failure, Parent, Run
 from kvstore.workflows import payload
 from kvstore.workflows.attempt import Attempt, after
 from kvstore.workflows.context import digest

@@ -13,8 +13,8 @@ from typing import Any
 
 import msgspec
 
-from kvstore.base.runs.limits import ERROR_CHARACTERS_MAX
-from kvstore.base.runs.records import Failure
+from kvstore.runs.limits import ERROR_CHARACTERS_MAX
+from kvstore.runs.records import Failure
 from kvstore.workflows import payload
 from kvstore.workflows.errors import PayloadError
 

@@ -15,10 +15,6 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from kvstore.base.runs import store, transitions
-from kvstore.base.runs.keys import RunKeys
-from kvstore.base.runs.records import Entry, Message, Run, encode
-from kvstore.base.runs.transitions import Plan
 from kvstore.client import (
     Client,
     Compare,
@@ -35,6 +31,10 @@ from kvstore.client import (
     Timeout,
     Unavailable,
 )
+from kvstore.runs import store, transitions
+from kvstore.runs.keys import RunKeys
+from kvstore.runs.records import Entry, Message, Run, encode
+from kvstore.runs.transitions import Plan
 from kvstore.workflows.scheduler import CannotContinue
 
 T = TypeVar("T")

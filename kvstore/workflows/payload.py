@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from kvstore.base.runs.limits import PAYLOAD_BYTES_MAX
+from kvstore.runs.limits import PAYLOAD_BYTES_MAX
 from kvstore.workflows.errors import PayloadError, PayloadTooLarge
 
 _SUPPORTED = "use None, bool, 64-bit int, float, str, bytes, list, dict, datetime, a dataclass or a msgspec.Struct"

@@ -8,7 +8,7 @@ import inspect
 from datetime import UTC, datetime
 from typing import Any, ParamSpec, TypeVar, overload
 
-from kvstore.base.runs.keys import escape_name
+from kvstore.runs.keys import escape_name
 from kvstore.workflows import payload
 from kvstore.workflows.definitions import Duration, Invocation, Step, seconds
 from kvstore.workflows.replay import running

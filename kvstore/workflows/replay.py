@@ -18,8 +18,8 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from kvstore.base.runs.limits import JOURNAL_ENTRIES_MAX, POSITION_BYTES_MAX
-from kvstore.base.runs.records import Entry, Failure, Run, Status
+from kvstore.runs.limits import JOURNAL_ENTRIES_MAX, POSITION_BYTES_MAX
+from kvstore.runs.records import Entry, Failure, Run, Status
 from kvstore.workflows import payload
 from kvstore.workflows.context import CURRENT, RunContext, digest
 from kvstore.workflows.errors import NonDeterminism

@@ -15,11 +15,11 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
-from kvstore.base.runs import control, keys
-from kvstore.base.runs.records import Run, WorkerInfo, encode, try_decode
 from kvstore.client import Client, KVError, Unavailable
 from kvstore.recipes.mirror import Records, follow
 from kvstore.recipes.tasks import first, spawn
+from kvstore.runs import control, keys
+from kvstore.runs.records import Run, WorkerInfo, encode, try_decode
 from kvstore.workflows.client import Ending
 from kvstore.workflows.cron import Cron
 from kvstore.workflows.dispatch import Dispatcher, takeover_delay

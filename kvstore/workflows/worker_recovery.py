@@ -9,12 +9,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from kvstore.base.runs import transitions
-from kvstore.base.runs.errors import UnreadableRecord
-from kvstore.base.runs.keys import PARTITIONS, RunKeys, held_prefix, parse_held, worker_key
-from kvstore.base.runs.records import Failure, Run
-from kvstore.base.runs.store import find, scan
 from kvstore.client import Client, Compare, Delete
+from kvstore.runs import transitions
+from kvstore.runs.errors import UnreadableRecord
+from kvstore.runs.keys import PARTITIONS, RunKeys, held_prefix, parse_held, worker_key
+from kvstore.runs.records import Failure, Run
+from kvstore.runs.store import find, scan
 from kvstore.workflows.metrics import WorkerMetrics
 from kvstore.workflows.worker_tasks import Retrier, log, now_ms
 

@@ -15,11 +15,11 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from kvstore.base.runs import control, transitions
-from kvstore.base.runs.errors import UnreadableRecord
-from kvstore.base.runs.keys import RunKeys, end_of
-from kvstore.base.runs.records import Failure, Run
 from kvstore.client import Client, Found, Get, Invalid, Item, KVError, Lease, Page, Scan, TooLarge, TxnDone
+from kvstore.runs import control, transitions
+from kvstore.runs.errors import UnreadableRecord
+from kvstore.runs.keys import RunKeys, end_of
+from kvstore.runs.records import Failure, Run
 from kvstore.workflows.client import Ending
 from kvstore.workflows.definitions import Workflow
 from kvstore.workflows.dispatch_head import Due

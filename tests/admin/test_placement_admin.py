@@ -11,10 +11,10 @@ import pytest
 from kvstore.admin.placement import CATCH_UP_SECONDS_MAX, PlacementAdmin
 from kvstore.base.errors import Unavailable
 from kvstore.base.ids import META_SHARD
-from kvstore.base.stream import Results
 from kvstore.meta.members import MemberRecord
 from kvstore.placement.model.view import View
 from kvstore.placement.reports import Reporter, ShardReport, unpack_shard
+from kvstore.wire.stream import Results
 from tests.replica.world import SHARD, SimNode, World, simulated
 
 

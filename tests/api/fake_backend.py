@@ -1,6 +1,6 @@
 """A router and an admin without a cluster: one dict with revisions, cut into shards wherever a test says so.
 
-It keeps the promises of service/protocol.py (reply exactly once, on the loop) and the rules of base/operations.py, in
+It keeps the promises of service/protocol.py (reply exactly once, on the loop) and the rules of kvstore/operations, in
 the plainest way, so that it serves as an oracle too. What a test wants to go wrong it sets: `refuse`, `hold`, `fail`.
 """
 
@@ -14,10 +14,13 @@ from typing import Any
 import msgspec
 
 from kvstore.admin.event_log import Event
-from kvstore.base import lease_operations as leases
 from kvstore.base.errors import ERRORS, Code, KVError, NotFound, Overloaded, StaleRoute, Unavailable
 from kvstore.base.limits import Limits
-from kvstore.base.operations import (
+from kvstore.base.shards import Route, ShardDescriptor, keyspace_prefix
+from kvstore.meta.desired_state import check_name, checked_setting
+from kvstore.meta.policy import Tenant
+from kvstore.meta.policy_edits import settings_of
+from kvstore.operations import (
     Batch,
     BatchDone,
     Cas,
@@ -51,18 +54,15 @@ from kvstore.base.operations import (
     TxnDone,
     decode_mutations,
     decode_reads,
+    leases,
 )
-from kvstore.base.shards import Route, ShardDescriptor, keyspace_prefix
-from kvstore.base.snapshot_operations import SnapshotTaken, TakeSnapshot
-from kvstore.base.stream import Mutate, Read, Refused, Results, Routes
-from kvstore.meta.desired_state import check_name, checked_setting
-from kvstore.meta.policy import Tenant
-from kvstore.meta.policy_edits import settings_of
+from kvstore.operations.snapshots import SnapshotTaken, TakeSnapshot
 from kvstore.service.protocol import ReplyTo
 from kvstore.storage.keys import DATA
 from kvstore.storage.protocol import Record, ShardImage
 from kvstore.storage.records import encode_data
 from kvstore.storage.state.chunks import encode_chunk
+from kvstore.wire.stream import Mutate, Read, Refused, Results, Routes
 from tests.api.fake_credentials import credentials_in_memory
 from tests.api.fake_watch import FakeSource
 

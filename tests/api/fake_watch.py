@@ -3,10 +3,10 @@
 import asyncio
 import json
 
-from kvstore.base.events import Tracker
-from kvstore.base.operations import Change, Delta, Found
 from kvstore.base.position import Position
 from kvstore.base.resume_token import encode_token
+from kvstore.operations import Change, Delta, Found
+from kvstore.wire.events import Tracker
 
 
 class FakeSource:

@@ -11,7 +11,7 @@ import pytest
 from kvstore.backup.frames import BackupDamaged, FrameReader, Kind
 from kvstore.backup.piece import PieceCheck
 from kvstore.base.errors import DamagedRecord
-from kvstore.base.operations import Found, Item
+from kvstore.operations import Found, Item
 from kvstore.storage.errors import SnapshotLost
 from kvstore.storage.keys import DATA
 from tests.api.conftest import Served

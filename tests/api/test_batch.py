@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from kvstore.api.rest.batch import decode_batch
 from kvstore.base.errors import Invalid, TooLarge
 from kvstore.base.limits import Limits
-from kvstore.base.operations import Batch, Cas, Delete, Get, Put
+from kvstore.operations import Batch, Cas, Delete, Get, Put
 from tests.api.conftest import Served
 
 PATH = "/v1/batch/default"

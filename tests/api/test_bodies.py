@@ -10,7 +10,7 @@ import pytest
 from kvstore.api.rest.body import decode_json
 from kvstore.api.rest.encoding import encode_msgpack
 from kvstore.base.errors import Invalid
-from kvstore.base.operations import Found
+from kvstore.operations import Found
 from tests.api.conftest import Served
 from tests.api.test_data_path import line
 

@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from kvstore.api.rest.cursors import Piece, Span, encode_cursor, piece_of, prefix_end, rest_of, resume
 from kvstore.base.errors import Invalid
-from kvstore.base.operations import Found, Page, Scan
 from kvstore.base.shards import Route
+from kvstore.operations import Found, Page, Scan
 from tests.api.fake_backend import STALE, DictShards, FakeRouter
 
 KEYS = st.binary(min_size=1, max_size=3)

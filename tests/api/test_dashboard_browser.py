@@ -27,7 +27,7 @@ from kvstore.api.server import ApiRunner
 from kvstore.base.errors import Compacted
 from kvstore.base.limits import Limits
 from kvstore.base.metrics import Metrics
-from kvstore.base.operations import Put
+from kvstore.operations import Put
 from kvstore.testing import LocalCluster
 from kvstore.workflows import Worker, Workflows
 from tests.api.sample_cluster import SampleAdmin, SampleCluster, SampleRouter, busy

@@ -14,8 +14,8 @@ import pytest
 
 from kvstore.api import server
 from kvstore.base.errors import CODES, ERRORS, Code
-from kvstore.base.operations import Failure
-from kvstore.base.stream import Mutate, Read, Refused
+from kvstore.operations import Failure
+from kvstore.wire.stream import Mutate, Read, Refused
 from tests.api.conftest import Serve, Served, read_to_end
 from tests.api.fake_backend import refusal
 from tests.api.test_stream_socket import until

@@ -9,8 +9,8 @@ from typing import Any
 import aiohttp
 import pytest
 
-from kvstore.base import stream
 from kvstore.base.limits import STREAM_PROTOCOL
+from kvstore.wire import stream
 from tests.api.conftest import Served
 from tests.api.fake_backend import FakeRouter
 

@@ -21,7 +21,7 @@ from kvstore.api.dashboard.events import SUBSCRIBERS_MAX, WAITING_MAX, Subscribe
 from kvstore.api.dashboard.snapshot import MapMaker, RateMeter, add_up, heat, quantile_ms
 from kvstore.base.errors import Unavailable
 from kvstore.base.shards import Route
-from kvstore.base.stream import Routes
+from kvstore.wire.stream import Routes
 from tests.api.conftest import Serve, Served
 
 N1, N2 = f"{1:032x}", f"{2:032x}"

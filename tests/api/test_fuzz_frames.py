@@ -15,11 +15,11 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from kvstore.base import operations as ops
-from kvstore.base import stream
+from kvstore import operations as ops
 from kvstore.base.errors import Invalid, TooLarge
 from kvstore.base.limits import FRAME_OPERATIONS_MAX, LONG_KEY_BYTES_MAX, Limits
-from kvstore.base.operations import Batch, Cas, Delete, DeleteRange, Get, Put, Scan
+from kvstore.operations import Batch, Cas, Delete, DeleteRange, Get, Put, Scan
+from kvstore.wire import stream
 
 LIMITS = Limits(value_bytes_max=64)
 

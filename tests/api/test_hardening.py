@@ -20,7 +20,7 @@ from aiohttp import web
 from kvstore.api.connection import BoundedHandler, Connection
 from kvstore.api.rest.body import BodyReader
 from kvstore.api.stream.session import StreamSession
-from kvstore.base.operations import Found
+from kvstore.operations import Found
 from tests.api.conftest import Serve, Served, read_to_end
 from tests.api.test_stream_session import get, put
 from tests.api.test_stream_socket import ask, stream, until

@@ -10,7 +10,7 @@ import pytest
 
 from kvstore.base.errors import CODES, ERRORS, Code, Timeout
 from kvstore.base.limits import Limits
-from kvstore.base.operations import Cas, Delete, Get, Put
+from kvstore.operations import Cas, Delete, Get, Put
 from tests.api.conftest import Serve, Served
 from tests.api.fake_backend import STAMP_MS
 

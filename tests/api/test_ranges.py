@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from kvstore.base.operations import DeleteRange, Scan
+from kvstore.operations import DeleteRange, Scan
 from tests.api.conftest import Serve, Served
 
 

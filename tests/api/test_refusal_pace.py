@@ -12,7 +12,7 @@ import pytest
 from kvstore.api import refusal_pace
 from kvstore.api.refusal_pace import BURST_SECONDS, RefusalPace
 from kvstore.base.errors import Code, Overloaded
-from kvstore.base.stream import Refused, Results
+from kvstore.wire.stream import Refused, Results
 from tests.api.conftest import Serve, Served
 from tests.api.fake_backend import refusal
 from tests.api.test_data_path import Line, line

@@ -11,10 +11,10 @@ import pytest
 from kvstore.api.stream.socket import STREAMS
 from kvstore.base.channel import Channel, ChannelClosed
 from kvstore.base.framing import FRAMING_HEADER, OFFER, PLAIN
-from kvstore.base.operations import Found
 from kvstore.base.plain_channel import PlainChannel
-from kvstore.base.stream import Hello, Mutate, Results, Welcome, decode_replies, encode
 from kvstore.client.connection import WebSocketConnector
+from kvstore.operations import Found
+from kvstore.wire.stream import Hello, Mutate, Results, Welcome, decode_replies, encode
 from tests.api.conftest import Served
 from tests.api.test_stream_session import get, put
 from tests.api.test_stream_socket import until

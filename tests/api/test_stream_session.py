@@ -9,9 +9,9 @@ from typing import TypeVar
 import msgspec
 import pytest
 
+from kvstore import operations as ops
 from kvstore.api.stream import session as stream_module
 from kvstore.api.stream.session import CloseCode, StreamSession, array_header
-from kvstore.base import operations as ops
 from kvstore.base.errors import Code
 from kvstore.base.limits import (
     CLIENT_FRAMES_MAX,
@@ -21,9 +21,9 @@ from kvstore.base.limits import (
     Limits,
 )
 from kvstore.base.metrics import Metrics
-from kvstore.base.operations import Found, Mismatch, array_length
 from kvstore.base.shards import Route
-from kvstore.base.stream import (
+from kvstore.operations import Found, Mismatch, array_length
+from kvstore.wire.stream import (
     LINEARIZABLE,
     GetRoutes,
     Hello,

@@ -14,11 +14,11 @@ import msgspec
 import pytest
 from aiohttp import WSMsgType
 
+from kvstore import operations as ops
 from kvstore.api.stream.socket import STREAMS
-from kvstore.base import operations as ops
 from kvstore.base.errors import Code
-from kvstore.base.operations import Found
-from kvstore.base.stream import Hello, Ping, Pong, Refused, Reply, Request, Results, Welcome, decode_replies, encode
+from kvstore.operations import Found
+from kvstore.wire.stream import Hello, Ping, Pong, Refused, Reply, Request, Results, Welcome, decode_replies, encode
 from tests.api.conftest import Serve, Served
 from tests.api.test_stream_session import get, put
 

@@ -8,9 +8,9 @@ import random
 import msgspec
 import pytest
 
+from kvstore import operations as ops
 from kvstore.api.rest.fence import parse_fence
 from kvstore.api.rest.txn import decode_txn
-from kvstore.base import operations as ops
 from kvstore.base.errors import Invalid, TooLarge
 from kvstore.base.limits import Limits
 from kvstore.cli.txn import parse_txn

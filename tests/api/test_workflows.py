@@ -13,10 +13,10 @@ from kvstore.api.rest.body import decode_document
 from kvstore.api.rest.run_documents import SignalRun, StartRun
 from kvstore.api.rest.run_store import RunStore
 from kvstore.base.errors import Invalid, Overloaded
-from kvstore.base.operations import Put
-from kvstore.base.runs.keys import RunKeys
-from kvstore.base.runs.records import Entry, encode
 from kvstore.meta.policy import Grant
+from kvstore.operations import Put
+from kvstore.runs.keys import RunKeys
+from kvstore.runs.records import Entry, encode
 from kvstore.workflows import RunFailed, Worker, Workflows, step, wait_signal, workflow
 from tests.service.secured import CREDENTIALS, bearer, credential, secured, token
 

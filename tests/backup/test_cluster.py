@@ -27,10 +27,10 @@ from kvstore.backup.manifest import Manifest
 from kvstore.backup.piece import PieceReader
 from kvstore.backup.verify import verify
 from kvstore.base.errors import KVError, StaleRoute
-from kvstore.base.operations import Item
 from kvstore.base.shards import Route
 from kvstore.cli.backup import NICENESS
 from kvstore.client import Client
+from kvstore.operations import Item
 from kvstore.storage.keys import DATA
 from kvstore.storage.records import decode_data
 from kvstore.testing import LocalCluster

@@ -11,11 +11,11 @@ from contextlib import contextmanager
 import pytest
 
 from kvstore.base.errors import DiskFull, Invalid, Timeout, Unavailable
-from kvstore.base.two_phase import Prepare, Resolve
 from kvstore.cli import backup_run
 from kvstore.cli.failure import CommandFailed
 from kvstore.client import snapshot as client_snapshot
 from kvstore.host import backup_source
+from kvstore.operations.two_phase import Prepare, Resolve
 from kvstore.replica.environment import Environment
 from kvstore.service import snapshots
 from kvstore.service.shards import Shards

@@ -18,7 +18,8 @@ import msgspec
 
 from kvstore.base.errors import CODES, Code, Invalid, KVError
 from kvstore.base.limits import SESSION_WINDOW_MS, STAMP_AHEAD_MS_MAX, Limits
-from kvstore.base.operations import (
+from kvstore.base.shards import Route
+from kvstore.operations import (
     Batch,
     BatchDone,
     Cas,
@@ -40,8 +41,9 @@ from kvstore.base.operations import (
     decode_reads,
     first_key,
 )
-from kvstore.base.shards import Route
-from kvstore.base.stream import (
+from kvstore.operations.turns import TakeTurn
+from kvstore.replica.routes import routes_of_keys
+from kvstore.wire.stream import (
     HANDED_BACK,
     LINEARIZABLE,
     GetRoutes,
@@ -60,8 +62,6 @@ from kvstore.base.stream import (
     Writes,
     Written,
 )
-from kvstore.base.turns import TakeTurn
-from kvstore.replica.routes import routes_of_keys
 
 LOOK_SECONDS = 0.02  # between two looks for a change, for who waits
 STALE = Failure(Code.STALE_ROUTE, "moved")

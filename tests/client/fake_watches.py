@@ -7,10 +7,10 @@ from dataclasses import dataclass
 import msgspec
 
 from kvstore.base.errors import KVError
-from kvstore.base.operations import Change, Delta, Found
 from kvstore.base.position import Position
 from kvstore.base.resume_token import decode_token, encode_token
-from kvstore.base.stream import Cancel, Changes, Credit, Refused, Watch, Watching, encode
+from kvstore.operations import Change, Delta, Found
+from kvstore.wire.stream import Cancel, Changes, Credit, Refused, Watch, Watching, encode
 from tests.client.fake_cluster import Cluster, Node, Peer
 
 

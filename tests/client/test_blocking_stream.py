@@ -11,9 +11,9 @@ from time import monotonic
 import pytest
 
 from kvstore.base.framing import CLOSE, HEAD, MESSAGE, PING, framed
-from kvstore.base.stream import Gets, Ping, Pong, Results, encode
 from kvstore.client import ConnectionLost, blocking_stream
 from kvstore.client.blocking_stream import BlockingStream, Unresponsive
+from kvstore.wire.stream import Gets, Ping, Pong, Results, encode
 
 REQUEST, REPLY = Gets(1, 1, [b"a"]), Results(1, 0, [None])
 DATA = framed(PING) + framed(MESSAGE, encode([Pong(0, 0)])) + framed(MESSAGE, encode([Pong(0, 0), REPLY]))

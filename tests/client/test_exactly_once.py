@@ -17,12 +17,12 @@ import pytest
 
 from jepsen.sim.loop import simulate
 from kvstore.base.errors import Code
-from kvstore.base.operations import Cas, Failure, Put
 from kvstore.client import Client, Conflict, KVError, dispatcher
 from kvstore.client.dispatcher import Dispatcher
 from kvstore.client.link import Flight
 from kvstore.client.pending import UNSTAMPED, Pending
 from kvstore.client.retry import final_error
+from kvstore.operations import Cas, Failure, Put
 from tests.client.fake_client import client_of
 from tests.client.fake_cluster import Act, Cluster, Delay, FailEach, Fault, Refuse
 

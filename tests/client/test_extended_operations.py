@@ -9,11 +9,11 @@ import msgspec
 import pytest
 
 from jepsen.sim.loop import simulated
-from kvstore.base import operations as ops
+from kvstore import operations as ops
 from kvstore.base.errors import Code
-from kvstore.base.stream import Refused
 from kvstore.client import Invalid, NodeTooOld, Unavailable
 from kvstore.client.quantities import ttl_ms
+from kvstore.wire.stream import Refused
 from tests.client.fake_client import client_of
 from tests.client.fake_cluster import Cluster, Node
 

@@ -14,11 +14,11 @@ import pytest
 
 from jepsen.sim.loop import simulated
 from kvstore.base.errors import KVError
-from kvstore.base.operations import Put
-from kvstore.base.stream import Mutate, Read
 from kvstore.client import Client, Unavailable
 from kvstore.client.held import FEW_KEYS, FULL_FRAME, PATIENCE_SECONDS, Held
 from kvstore.client.pending import MUTATION, Pending
+from kvstore.operations import Put
+from kvstore.wire.stream import Mutate, Read
 from tests.client.fake_client import client_of
 from tests.client.fake_cluster import Act, Cluster, Delay, Node
 

@@ -12,11 +12,11 @@ import pytest
 
 from jepsen.sim.loop import simulated
 from kvstore.base.errors import Code
-from kvstore.base.operations import Put
-from kvstore.base.stream import GetRoutes, Gets, Mutate, Ping, Writes, Written
 from kvstore.client import Client, Timeout
 from kvstore.client.held import PATIENCE_SECONDS
 from kvstore.client.pending import MUTATION
+from kvstore.operations import Put
+from kvstore.wire.stream import GetRoutes, Gets, Mutate, Ping, Writes, Written
 from tests.client.fake_client import client_of
 from tests.client.fake_cluster import Act, Cluster, Delay, Refuse
 from tests.client.fake_transport import LATENCY_SECONDS

@@ -8,8 +8,6 @@ import pytest
 
 from jepsen.sim.loop import simulated
 from kvstore.base.errors import Code
-from kvstore.base.operations import Failure
-from kvstore.base.stream import Mutate
 from kvstore.client import (
     Conflict,
     DiskFull,
@@ -22,6 +20,8 @@ from kvstore.client import (
     Unavailable,
 )
 from kvstore.client.held import PATIENCE_SECONDS
+from kvstore.operations import Failure
+from kvstore.wire.stream import Mutate
 from tests.client.fake_client import client_of
 from tests.client.fake_cluster import Act, Cluster, Delay, FailEach, Fault, Refuse
 

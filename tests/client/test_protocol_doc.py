@@ -17,13 +17,13 @@ import msgpack  # type: ignore[import-untyped]
 import msgspec
 import pytest
 
-import kvstore.base.operations as ops
-import kvstore.base.stream as frames
+import kvstore.operations as ops
+import kvstore.wire.stream as frames
 from kvstore.api.stream.session import CloseCode
-from kvstore.base import two_phase
 from kvstore.base.errors import CODES
 from kvstore.base.limits import STREAM_PROTOCOL, Limits
 from kvstore.base.shards import ReplicaRole, Route
+from kvstore.operations import two_phase
 from kvstore.service.gate import PUBLIC_OPERATIONS
 from kvstore.testing import LocalCluster
 from tests.client.fake_cluster import Act, Cluster

@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from jepsen.sim.loop import simulate, simulated
 from kvstore.base.errors import Code
-from kvstore.base.operations import DeleteRange
 from kvstore.client import Forbidden, KVError, Timeout
+from kvstore.operations import DeleteRange
 from tests.client.fake_client import client_of
 from tests.client.fake_cluster import Act, Cluster, Refuse
 

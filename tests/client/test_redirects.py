@@ -9,9 +9,9 @@ import pytest
 
 from jepsen.sim.loop import simulated
 from kvstore.base.errors import Code
-from kvstore.base.operations import Failure
 from kvstore.base.shards import Route
 from kvstore.client import Client, Unavailable
+from kvstore.operations import Failure
 from tests.client.fake_client import client_of
 from tests.client.fake_cluster import Act, Cluster, FailEach, Refuse
 from tests.client.fake_transport import MemoryConnector

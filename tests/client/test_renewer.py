@@ -6,9 +6,9 @@ import pytest
 
 from jepsen.sim.loop import simulated
 from kvstore.base.errors import Code
-from kvstore.base.lease_operations import LeaseRevoked, RenewLease, RevokeLease
 from kvstore.client import Unavailable
 from kvstore.client.runtime import Runtime
+from kvstore.operations.leases import LeaseRevoked, RenewLease, RevokeLease
 from tests.client.fake_client import client_of
 from tests.client.fake_cluster import Act, Cluster, Delay, Refuse, Shard
 

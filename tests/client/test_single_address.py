@@ -15,12 +15,12 @@ import pytest
 
 from jepsen.sim.loop import simulated
 from kvstore.base.errors import Timeout
-from kvstore.base.stream import Mutate
 from kvstore.client import Client, ConnectionLost, Overloaded, Unavailable, WebSocketConnector
 from kvstore.client.link import DIAL_PATIENCE_SECONDS
 from kvstore.router import relay
 from kvstore.router.forward import Forwarder
 from kvstore.testing import LocalCluster
+from kvstore.wire.stream import Mutate
 from tests.client.fake_cluster import Cluster
 from tests.client.fake_transport import MemoryConnector
 from tests.client.test_environments import python

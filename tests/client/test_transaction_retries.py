@@ -8,10 +8,10 @@ import pytest
 
 from jepsen.sim.loop import simulated
 from kvstore.base.errors import Code
-from kvstore.base.operations import Failure, TxnDone
-from kvstore.base.stream import LINEARIZABLE, Mutate, Read
 from kvstore.client import Contention, Timeout, Unavailable, transact
 from kvstore.client.dispatcher import Dispatcher
+from kvstore.operations import Failure, TxnDone
+from kvstore.wire.stream import LINEARIZABLE, Mutate, Read
 from tests.client.fake_client import client_of
 from tests.client.fake_cluster import Act, Cluster, FailEach, Shard
 from tests.service.test_watch import run

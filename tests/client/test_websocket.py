@@ -16,8 +16,8 @@ from contextlib import contextmanager
 import pytest
 from aiohttp import web
 
-from kvstore.base.stream import Mutate, Read
 from kvstore.client import Cas, Client, Conflict, Invalid, KVError, SyncClient, Unavailable
+from kvstore.wire.stream import Mutate, Read
 from tests.client.fake_cluster import Act, Cluster, Node
 from tests.client.fake_transport import serve
 

@@ -25,10 +25,10 @@ import kvstore.node
 from kvstore.base.certificates import make_ca, make_node
 from kvstore.base.clock import SystemClock
 from kvstore.base.errors import KVError
-from kvstore.base.operations import Found
 from kvstore.base.shards import keyspace_prefix
 from kvstore.client import Client
 from kvstore.node.gauges import add_tls_gauge
+from kvstore.operations import Found
 from kvstore.placement import large_groups
 from kvstore.storage.disk_watch import DiskWatch
 from kvstore.testing import LocalCluster

@@ -10,7 +10,7 @@ from kvstore.api.etcd import errors
 from kvstore.api.etcd.batcher import Batcher
 from kvstore.api.etcd.rpc import Call, RpcError
 from kvstore.base.errors import DiskFull, Forbidden, Invalid, RateLimited, Timeout, TooLarge, Unavailable
-from kvstore.base.operations import Get, Put
+from kvstore.operations import Get, Put
 from kvstore.service.authenticator import ANONYMOUS, Caller
 from kvstore.state.apply import ANSWERS_TOO_LARGE
 from kvstore.state.exactly_once import ANSWER_HELD_BACK

@@ -12,7 +12,7 @@ from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.gateway_json import VALUES_MAX, Splitter, decode, encode
 from kvstore.api.etcd.rpc import RpcError, Status
 from kvstore.base.errors import ERRORS, REASONS, NotFound
-from kvstore.base.operations import Failure
+from kvstore.operations import Failure
 from tests.etcd.clients import to_json
 
 KINDS = [getattr(pb, name) for name in pb.Empty.DESCRIPTOR.file.message_types_by_name]

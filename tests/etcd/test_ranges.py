@@ -10,8 +10,8 @@ from kvstore.api.etcd import errors, ranges
 from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.kv_requests import SORT_TARGETS
 from kvstore.api.etcd.rpc import Call, RpcError
-from kvstore.base.etcd_operations import KeyValue, Range, Ranged
-from kvstore.base.etcd_selection import select
+from kvstore.operations.etcd import KeyValue, Range, Ranged
+from kvstore.operations.etcd_selection import select
 
 CALL = Call(None, None, "etcd", lambda revision: pb.ResponseHeader(), None, 1_000)
 

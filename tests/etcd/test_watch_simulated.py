@@ -9,9 +9,9 @@ from kvstore.api.etcd import errors, watch
 from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.batcher import Batcher
 from kvstore.api.etcd.rpc import Call
-from kvstore.base.etcd_operations import CompactTo, NestedTxn, Remove
-from kvstore.base.operations import Put
 from kvstore.node.node import Node
+from kvstore.operations import Put
+from kvstore.operations.etcd import CompactTo, NestedTxn, Remove
 from kvstore.service.authenticator import ANONYMOUS
 from kvstore.service.watch import deltas
 from tests.service.test_watch import run

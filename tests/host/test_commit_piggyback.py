@@ -10,8 +10,8 @@ import asyncio
 import pytest
 
 from jepsen.sim.loop import simulated
-from kvstore.base.stream import Results
 from kvstore.host.commit_piggyback import DELAY_SECONDS, CommitPiggyback
+from kvstore.wire.stream import Results
 from raft import Entry, EntryKind
 from tests.replica.world import SHARD, World
 

@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
-from kvstore.base.operations import Put
 from kvstore.base.shards import keyspace_prefix
-from kvstore.base.stream import Results
 from kvstore.host import flush as flush_module
+from kvstore.operations import Put
 from kvstore.storage.keys import DATA, LogKind, log_key
 from kvstore.storage.protocol import nobody_waits
+from kvstore.wire.stream import Results
 from tests.replica.world import SHARD, SimNode, World, simulated
 
 

@@ -12,12 +12,12 @@ from collections import Counter
 import pytest
 
 from kvstore.base.errors import Code
-from kvstore.base.operations import Found
-from kvstore.base.stream import Refused, Results
 from kvstore.host import campaign_limiter as turns
 from kvstore.host import campaign_scheduler as scheduler
+from kvstore.operations import Found
 from kvstore.replica.replica import Replica
 from kvstore.transport.protocol import GroupMessage
+from kvstore.wire.stream import Refused, Results
 from raft import Message, MessageType, Role
 from tests.replica.world import FIRST_MORE, SHARD, Answer, SimNode, World, simulated
 

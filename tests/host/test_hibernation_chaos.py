@@ -12,9 +12,9 @@ import contextlib
 
 import pytest
 
-from kvstore.base.operations import Found
-from kvstore.base.stream import Results
+from kvstore.operations import Found
 from kvstore.replica.replica import Replica
+from kvstore.wire.stream import Results
 from tests.replica.world import FIRST_MORE, SimNode, World, simulated
 
 GROUPS = range(FIRST_MORE, FIRST_MORE + 6)

@@ -9,9 +9,8 @@ from typing import Any, Never
 import pytest
 
 from kvstore.base.errors import Code
-from kvstore.base.operations import Found, Put
-from kvstore.base.stream import Refused, Results
 from kvstore.host import flush as flush_module
+from kvstore.operations import Found, Put
 from kvstore.placement.execution.replica_change import ReplicaChange
 from kvstore.replica import environment as environment_module
 from kvstore.replica import proposals as proposals_module
@@ -20,6 +19,7 @@ from kvstore.replica.replica import Replica
 from kvstore.state.shard import ShardState
 from kvstore.storage.memory import MemoryStateStore
 from kvstore.storage.protocol import LogWrite, ReplicaIdentity
+from kvstore.wire.stream import Refused, Results
 from raft import RawNode
 from tests.replica.world import SHARD, Answer, SimNode, World, simulated
 

@@ -10,12 +10,12 @@ import itertools
 
 import pytest
 
-from kvstore.base.operations import DeleteRange, Found, Put, RangeDeleted
-from kvstore.base.stream import Results
 from kvstore.host import core as host_core_module
 from kvstore.host.core import Effects, HostCore
+from kvstore.operations import DeleteRange, Found, Put, RangeDeleted
 from kvstore.replica import proposals as proposals_module
 from kvstore.replica import replica as replica_module
+from kvstore.wire.stream import Results
 from tests.replica.world import FIRST_MORE, World, simulated
 
 BOUND = 4

@@ -3,8 +3,8 @@
 import asyncio
 
 from kvstore.base.errors import Code
-from kvstore.base.lease_operations import GrantLease, RenewLease
 from kvstore.base.versions import ClusterVersion
+from kvstore.operations.leases import GrantLease, RenewLease
 from kvstore.replica.lease_clock import GRACE_MS
 from kvstore.state.leases import GRACES_MAX
 from tests.host.test_upkeep import assert_expiry, make_leader

@@ -7,10 +7,10 @@ import asyncio
 import pytest
 
 from jepsen.sim.loop import simulated
-from kvstore.base.operations import Put
-from kvstore.base.stream import Results
 from kvstore.host import pacing
 from kvstore.host.pacing import BUSY_OPERATIONS, LATE_SECONDS_MAX
+from kvstore.operations import Put
+from kvstore.wire.stream import Results
 from tests.replica.world import FIRST_MORE, SHARD, SimNode, World
 
 QUIET = {"tick_ms": 5_000, "heartbeat_ms": 10_000, "election_ms": 60_000}  # no tick releases anything

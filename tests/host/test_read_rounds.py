@@ -14,14 +14,14 @@ import pytest
 
 from jepsen.sim.loop import simulated
 from kvstore.base.errors import Code
-from kvstore.base.operations import Found
-from kvstore.base.stream import Refused, Results
 from kvstore.host.liveness import Liveness
 from kvstore.host.read_rounds import ASK_ALL_MS, ReadRounds
 from kvstore.host.shared_rounds import ALL_GROUPS
+from kvstore.operations import Found
 from kvstore.replica.read_queue import Reads
 from kvstore.replica.replica import Replica
 from kvstore.transport.protocol import GroupMessage
+from kvstore.wire.stream import Refused, Results
 from raft import ConfState, MessageType
 from tests.replica.world import SHARD, SimNode, World
 

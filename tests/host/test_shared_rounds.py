@@ -13,9 +13,9 @@ from contextlib import contextmanager
 import pytest
 
 from jepsen.sim.loop import simulated
-from kvstore.base.stream import Refused, Results
 from kvstore.host.shared_rounds import ALL_GROUPS
 from kvstore.transport.protocol import GroupMessage
+from kvstore.wire.stream import Refused, Results
 from raft import MessageType
 from tests.host.test_read_rounds import value_of
 from tests.replica.world import FIRST_MORE, SHARD, SimNode, World

@@ -11,11 +11,11 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from kvstore.base.stream import Results
 from kvstore.host import flush as flush_module
 from kvstore.host.slow_disk import WELL_MS
 from kvstore.placement.execution.replica_change import ReplicaChange
 from kvstore.replica import environment as environment_module
+from kvstore.wire.stream import Results
 from tests.replica.world import FIRST_MORE, SHARD, Answer, SimNode, World, simulated
 
 QUICK_SECONDS = 0.001

@@ -14,10 +14,10 @@ from typing import Any
 import pytest
 
 from kvstore.base.errors import DamagedRecord
-from kvstore.base.stream import Results
 from kvstore.host import flush, replica_factory
 from kvstore.placement.execution.replica_change import ReplicaChange
 from kvstore.storage.state.snapshot_reader import LmdbSnapshot
+from kvstore.wire.stream import Results
 from raft import Config
 from tests.replica.world import FIRST_MORE, SHARD, SimNode, World, simulated
 

@@ -12,17 +12,17 @@ from collections.abc import AsyncIterator
 import msgspec
 import pytest
 
-from kvstore.base.operations import Found, Put
 from kvstore.base.shards import Replica as Place
 from kvstore.base.shards import ReplicaRole, ShardDescriptor
-from kvstore.base.stream import Results
 from kvstore.host import flush as flush_module
 from kvstore.host.snapshots import Incoming, SnapshotOffer
+from kvstore.operations import Found, Put
 from kvstore.placement.execution.replica_change import ReplicaChange
 from kvstore.replica.membership import FOUNDERS_IDS_MAX
 from kvstore.state.shard import ShardState
 from kvstore.storage.keys import LogKind, log_key
 from kvstore.transport.protocol import SnapshotRefused
+from kvstore.wire.stream import Results
 from raft import ConfState
 from tests.replica.splits import (
     CHILD,

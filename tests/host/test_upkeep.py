@@ -10,11 +10,11 @@ import pytest
 from kvstore.admin.retention import Retention
 from kvstore.base.errors import Code
 from kvstore.base.ids import META_SHARD
-from kvstore.base.operations import Batch, DeleteRange, GetTtl, Incr, Item, KeyHistory, Restore, SetTtl, TimedPut
 from kvstore.base.versions import ClusterVersion
 from kvstore.host.upkeep import EXPIRE_KEYS_MAX, WORK_PER_MS
 from kvstore.meta.policy import Policy, Tenant
 from kvstore.meta.policy_cache import PolicyCache
+from kvstore.operations import Batch, DeleteRange, GetTtl, Incr, Item, KeyHistory, Restore, SetTtl, TimedPut
 from tests.replica.merges import Mergers
 from tests.replica.splits import CHILD, PREFIX, check_ranges, fill, split_at
 from tests.replica.world import SHARD, SimNode, World, simulated

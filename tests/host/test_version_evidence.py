@@ -5,9 +5,9 @@ from __future__ import annotations
 import msgspec
 
 from kvstore import __version__
-from kvstore.base.operations import Put, encode
 from kvstore.base.versions import ClusterVersion
 from kvstore.host.version_evidence import learn_from_entries, learn_from_snapshot
+from kvstore.operations import Put, encode
 from kvstore.state.command import BarMerge, FingerprintedWrite, Write, encode_payload
 from kvstore.storage.protocol import LogWrite
 from raft import Entry, EntryKind

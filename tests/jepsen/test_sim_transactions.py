@@ -12,8 +12,8 @@ from jepsen.sim import simulation
 from jepsen.sim.cluster import SimCluster, until
 from jepsen.sim.faults import Attack
 from jepsen.sim.leftovers import leftover
-from kvstore.base.operations import Batch, Mutation, Result, Txn
-from kvstore.base.two_phase import Decide
+from kvstore.operations import Batch, Mutation, Result, Txn
+from kvstore.operations.two_phase import Decide
 from kvstore.state import exactly_once
 from kvstore.state.apply import Executor
 from kvstore.state.dispatch import dispatch

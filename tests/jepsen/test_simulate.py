@@ -36,7 +36,7 @@ from jepsen.sim.simulation import Result, Simulation, run_plan
 from jepsen.sim.workloads import SIMULATED
 from kvstore.base.clock import SystemClock
 from kvstore.base.errors import Code
-from kvstore.base.operations import Failure
+from kvstore.operations import Failure
 from kvstore.replica.read_queue import Reads
 from kvstore.state.exactly_once import ExactlyOnce
 from raft import ReadState

@@ -16,14 +16,14 @@ import pytest
 from kvstore import __version__
 from kvstore.admin.placement import PlacementAdmin
 from kvstore.base.errors import Code
-from kvstore.base.operations import Cas, Restore
-from kvstore.base.stream import Refused, Results
 from kvstore.base.versions import OLDEST, SINCE, ClusterVersion, Feature, order
 from kvstore.meta.cluster_version import VERSION_KEY, Upgrades
 from kvstore.meta.members import Member, MemberRecord, Records
+from kvstore.operations import Cas, Restore
 from kvstore.placement.reports import NodeReport, pack, unpack_node
 from kvstore.state.command import PrepareMerge
 from kvstore.storage.protocol import Record
+from kvstore.wire.stream import Refused, Results
 from tests.replica.world import World, simulated
 
 

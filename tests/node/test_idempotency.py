@@ -5,8 +5,8 @@ import itertools
 import pytest
 
 from kvstore import __version__
-from kvstore.base.operations import Put
 from kvstore.base.versions import SINCE, Feature
+from kvstore.operations import Put
 from kvstore.service.idempotency import fingerprint_of
 from tests.node.test_http import running, url
 

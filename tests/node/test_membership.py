@@ -11,9 +11,9 @@ import pytest
 
 from kvstore.base.errors import Conflict, Invalid, NotFound, NotLeader, StartRefused
 from kvstore.base.ids import META_SHARD
-from kvstore.base.stream import Mutate, Read, Refused, Results
 from kvstore.router.router import ShardRouter
 from kvstore.testing import LocalCluster
+from kvstore.wire.stream import Mutate, Read, Refused, Results
 from tests.node.test_http import FAST, url
 
 QUICK: dict[str, Any] = {**FAST, "gossip_ms": 200}

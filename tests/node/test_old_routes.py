@@ -10,9 +10,12 @@ from typing import Any
 
 import msgspec
 
-from kvstore.base import operations as ops
+from kvstore import operations as ops
 from kvstore.base.limits import STREAM_PROTOCOL
-from kvstore.base.stream import (
+from kvstore.client import Client
+from kvstore.client.connection import WebSocketConnection, WebSocketConnector
+from kvstore.testing import LocalCluster
+from kvstore.wire.stream import (
     LINEARIZABLE,
     GetRoutes,
     Hello,
@@ -26,9 +29,6 @@ from kvstore.base.stream import (
     decode_requests,
     encode,
 )
-from kvstore.client import Client
-from kvstore.client.connection import WebSocketConnection, WebSocketConnector
-from kvstore.testing import LocalCluster
 
 CUTS = (b"f", b"m", b"t")
 KEYS = (b"a", *CUTS)

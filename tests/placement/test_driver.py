@@ -13,11 +13,11 @@ import msgspec
 import pytest
 
 from kvstore.base.errors import Conflict, Invalid, NotFound, Unavailable
-from kvstore.base.operations import Put
 from kvstore.base.shards import Replica, ReplicaRole, ShardDescriptor
 from kvstore.meta.desired_state import DesiredState
 from kvstore.meta.members import MemberRecord
 from kvstore.meta.settings import Thresholds
+from kvstore.operations import Put
 from kvstore.placement.driver import DECIDING_MAX, SILENT_SECONDS, TURN_SECONDS, WARM_UP_SECONDS, PlacementDriver
 from kvstore.placement.model.operators import Operator
 from kvstore.placement.model.view import UNEVEN_SECONDS

@@ -15,15 +15,15 @@ import pytest
 
 from kvstore.base.errors import KVError, NotFound, Unavailable
 from kvstore.base.ids import META_SHARD
-from kvstore.base.operations import Found, Put
-from kvstore.base.stream import Results
 from kvstore.meta.desired_state import DesiredState
 from kvstore.meta.members import MemberRecord
 from kvstore.meta.settings import Thresholds
+from kvstore.operations import Found, Put
 from kvstore.placement.driver import PlacementDriver
 from kvstore.placement.execution.replica_change import ReplicaChange
 from kvstore.placement.reports import Reporter, ShardReport, report_shard
 from kvstore.replica.replica import Replica
+from kvstore.wire.stream import Results
 from tests.replica.world import FIRST_MORE, SHARD, SimNode, World, simulated
 
 MORE = 6

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from kvstore.base.operations import Item
+from kvstore.operations import Item
 from kvstore.placement import history
 from kvstore.placement.driver import PlacementDriver
 from kvstore.placement.history import ABANDONED, ABANDONED_WHY, SLOTS, History

@@ -8,9 +8,9 @@ import pytest
 
 from kvstore.base.errors import Conflict, Invalid, Unavailable
 from kvstore.base.ids import META_SHARD
-from kvstore.base.stream import Results
 from kvstore.placement.execution.replica_change import ReplicaChange
 from kvstore.placement.reports import Reporter, pack, report_shard, unpack_node, unpack_shard
+from kvstore.wire.stream import Results
 from tests.replica.world import SHARD, SimNode, World, simulated
 
 

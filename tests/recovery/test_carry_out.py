@@ -13,8 +13,8 @@ import msgspec
 import pytest
 
 from kvstore.base.limits import REVISION_RESTORED_MAX
-from kvstore.base.operations import Put, Restore, encode
 from kvstore.base.shards import Replica, ShardDescriptor, keyspace_range
+from kvstore.operations import Put, Restore, encode
 from kvstore.recovery import carry_out as carry_out_module
 from kvstore.recovery.carry_out import CONF_STEP, alone, carry_out
 from kvstore.recovery.plan import Fate, Plan, make_plan

@@ -2,9 +2,9 @@
 
 import pytest
 
-from kvstore.base.operations import Put, Txn, TxnDone
-from kvstore.base.two_phase import Attempt, Decide, Prepare, Resolve
 from kvstore.node import node as node_module
+from kvstore.operations import Put, Txn, TxnDone
+from kvstore.operations.two_phase import Attempt, Decide, Prepare, Resolve
 from kvstore.recovery.carry_out import carry_out
 from kvstore.recovery.plan import make_plan
 from kvstore.recovery.revisions import REVISION_STEP

@@ -10,13 +10,13 @@ from itertools import pairwise
 import msgspec
 import pytest
 
-from kvstore.base.operations import Mutation, Put, encode
 from kvstore.base.shards import keyspace_range
-from kvstore.base.stream import Mutate, Results
+from kvstore.operations import Mutation, Put, encode
 from kvstore.replica.replica import Replica
 from kvstore.replica.requests import AdminRequest
 from kvstore.state.command import Split
 from kvstore.transport.protocol import GroupMessage
+from kvstore.wire.stream import Mutate, Results
 from tests.replica.world import SHARD, Answer, SimNode, World
 
 PREFIX = b"\0\0\0\1"

@@ -11,10 +11,10 @@ import contextlib
 import pytest
 
 from kvstore.base.errors import KVError
-from kvstore.base.operations import Found
-from kvstore.base.stream import Results
 from kvstore.host import flush as flush_module
+from kvstore.operations import Found
 from kvstore.placement.execution.replica_change import ReplicaChange
+from kvstore.wire.stream import Results
 from tests.replica.world import SHARD, SimNode, World, simulated
 from tests.state.fake_store import replicated
 

@@ -9,9 +9,9 @@ import asyncio
 
 import pytest
 
-from kvstore.base.operations import Put
-from kvstore.base.stream import Results
+from kvstore.operations import Put
 from kvstore.replica.cluster_time import CLOCKS_MAX, ClusterTime
+from kvstore.wire.stream import Results
 from tests.replica.splits import mutate_shard
 from tests.replica.world import SHARD, World, simulated
 

@@ -13,10 +13,10 @@ from msgspec.structs import replace
 from kvstore.admin.consistency.operations import ConsistencyAdmin
 from kvstore.admin.peer_api import PeerClient
 from kvstore.base.errors import Invalid, Overloaded, Unavailable
-from kvstore.base.operations import Put
 from kvstore.base.shards import keyspace_prefix
 from kvstore.base.versions import ClusterVersion
 from kvstore.host.hashes import EXPIRY_SECONDS, JOBS_MAX, HostHashes
+from kvstore.operations import Put
 from kvstore.placement.execution.replica_change import ReplicaChange
 from kvstore.replica.state_hash import SCHEME, STEP_KEYS, StateHash
 from kvstore.storage.keys import DATA

@@ -9,7 +9,7 @@ import random
 
 import pytest
 
-from kvstore.base.operations import Get
+from kvstore.operations import Get
 from kvstore.replica.key_sample import KEYS, KEYS_A_SECOND, KeySample
 
 

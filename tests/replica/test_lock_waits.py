@@ -10,13 +10,13 @@ import pytest
 from kvstore.base.config import ReadMode
 from kvstore.base.errors import Code
 from kvstore.base.limits import LOCK_WAIT_MS
-from kvstore.base.operations import Get, Incr, Mutation, Put, Txn, encode
-from kvstore.base.stream import Mutate
-from kvstore.base.two_phase import Attempt, Prepare, Prepared, Resolve
 from kvstore.host import flush
+from kvstore.operations import Get, Incr, Mutation, Put, Txn, encode
+from kvstore.operations.two_phase import Attempt, Prepare, Prepared, Resolve
 from kvstore.replica import replica
 from kvstore.router.local import stage_write
 from kvstore.state.locks import LOCKED
+from kvstore.wire.stream import Mutate
 from tests.replica.world import SHARD, SimNode, World, simulated
 
 

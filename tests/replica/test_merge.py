@@ -12,16 +12,16 @@ import msgspec
 import pytest
 
 from kvstore.base.errors import Code, Conflict, KVError
-from kvstore.base.operations import Found, Put, encode
-from kvstore.base.stream import Refused, Results
 from kvstore.host import flush
 from kvstore.host.merge_apply import MergeApply
+from kvstore.operations import Found, Put, encode
 from kvstore.placement.execution import shard_merge
 from kvstore.placement.execution.replica_change import ReplicaChange
 from kvstore.placement.execution.shard_split import ShardSplit
 from kvstore.state.command import CommitMerge, PrepareMerge, Write, encode_payload
 from kvstore.storage.protocol import SnapshotHeader
 from kvstore.transport.protocol import GroupMessage
+from kvstore.wire.stream import Refused, Results
 from tests.replica.merges import Mergers
 from tests.replica.splits import (
     CHILD,

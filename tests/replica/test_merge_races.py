@@ -10,13 +10,13 @@ import asyncio
 import pytest
 
 from kvstore.base.errors import Code, KVError
-from kvstore.base.operations import Put
-from kvstore.base.stream import Refused, Results
 from kvstore.host import flush
 from kvstore.host.backup import ShardBackups
+from kvstore.operations import Put
 from kvstore.placement.execution import shard_merge
 from kvstore.placement.execution.replica_change import ReplicaChange
 from kvstore.state.command import CommitMerge
+from kvstore.wire.stream import Refused, Results
 from tests.replica.merges import Mergers
 from tests.replica.splits import CHILD, check_ranges, covers_all, deaf_for, fill, mutate_shard, shards_of, split_at
 from tests.replica.test_merge import assert_whole, freeze, halves, is_whole, prepare

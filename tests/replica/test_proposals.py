@@ -14,11 +14,11 @@ import pytest
 
 from kvstore.base.errors import Code
 from kvstore.base.limits import ENTRY_BYTES_MAX, STAGED_BYTES_MAX
-from kvstore.base.stream import Refused, Results
 from kvstore.replica import proposals as proposals_module
 from kvstore.replica.proposals import Proposals
 from kvstore.replica.requests import Answer
 from kvstore.state.command import decode_payload
+from kvstore.wire.stream import Refused, Results
 from raft import NotLeader, ProposalDropped, RawNode, TransferInProgress, UncommittedLimit
 from tests.replica.test_requests import write_request
 

@@ -6,9 +6,9 @@ from typing import cast
 
 from kvstore.base.errors import Code
 from kvstore.base.limits import PENDING_READS_MAX
-from kvstore.base.stream import Refused, Results
 from kvstore.replica.read_queue import ROUND_RETRY_MS, ROUNDS_MAX, Reads
 from kvstore.replica.requests import Answer, ReadRequest
+from kvstore.wire.stream import Refused, Results
 from raft import NotLeader, RawNode, ReadState
 from tests.replica.test_requests import read_request
 

@@ -9,10 +9,10 @@ import msgspec
 import pytest
 
 from kvstore.base.errors import Code
-from kvstore.base.operations import Get, Put, encode
-from kvstore.base.stream import LINEARIZABLE, Refused, Results
+from kvstore.operations import Get, Put, encode
 from kvstore.replica.requests import EXPIRED_PER_SWEEP, Answer, Deadlines, ReadRequest, WriteRequest
 from kvstore.state.command import DecodedWrite, Write
+from kvstore.wire.stream import LINEARIZABLE, Refused, Results
 
 
 def write_request(

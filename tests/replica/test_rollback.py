@@ -8,11 +8,11 @@ import random
 
 import pytest
 
-from kvstore.base.operations import Found
-from kvstore.base.stream import Results
 from kvstore.host import flush, rollback
+from kvstore.operations import Found
 from kvstore.placement.execution.replica_change import ReplicaChange
 from kvstore.storage.memory import MemoryDisk
+from kvstore.wire.stream import Results
 from raft import ConfState
 from tests.replica.splits import CHILD, check_ranges, deaf_for, fill, leader_of, replica_of, split_at
 from tests.replica.world import FIRST_MORE, SHARD, SimNode, World, simulated

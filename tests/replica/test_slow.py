@@ -16,7 +16,7 @@ import pytest
 
 from kvstore.base.errors import KVError
 from kvstore.base.metrics import Metrics
-from kvstore.base.operations import Get, Mutation, Put
+from kvstore.operations import Get, Mutation, Put
 from kvstore.replica.proposals import Proposals, ProposedEntry
 from kvstore.replica.read_queue import Round
 from kvstore.replica.requests import ReadRequest, WriteRequest

@@ -11,12 +11,12 @@ from typing import Any
 import pytest
 
 from kvstore.base.errors import Code
-from kvstore.base.operations import Batch, Failure, Found, Put
-from kvstore.base.stream import Refused, Results
 from kvstore.base.versions import OLDEST, ClusterVersion
+from kvstore.operations import Batch, Failure, Found, Put
 from kvstore.replica.replica import Replica
 from kvstore.replica.splits import apply_split
 from kvstore.state.shard_meta import CHILD_FIRST_TERM
+from kvstore.wire.stream import Refused, Results
 from raft import Role
 from tests.replica.splits import (
     CHILD,

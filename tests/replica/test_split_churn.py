@@ -16,11 +16,11 @@ import contextlib
 import pytest
 
 from kvstore.base.errors import Code, KVError
-from kvstore.base.operations import Failure, Put, Result
-from kvstore.base.stream import Results
 from kvstore.host import flush as flush_module
+from kvstore.operations import Failure, Put, Result
 from kvstore.placement.execution.replica_change import ReplicaChange
 from kvstore.replica.replica import Replica
+from kvstore.wire.stream import Results
 from tests.replica.ambush import Ambush
 from tests.replica.splits import CHILD, PREFIX, check_ranges, leader_of, mutate_shard, replica_of, split_at
 from tests.replica.world import Answer, SimNode, World, simulated

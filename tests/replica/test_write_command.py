@@ -6,10 +6,10 @@ import msgspec
 import pytest
 
 from kvstore import __version__
-from kvstore.base.operations import Put, encode
-from kvstore.base.stream import Mutate
 from kvstore.base.versions import ClusterVersion
+from kvstore.operations import Put, encode
 from kvstore.replica.write_command import command_of
+from kvstore.wire.stream import Mutate
 from tests.state.machine import SESSION, STAMP, Machine
 
 

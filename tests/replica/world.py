@@ -18,12 +18,11 @@ from jepsen.sim.loop import simulated as simulated
 from kvstore.base.clock import Clock
 from kvstore.base.config import NodeConfig
 from kvstore.base.metrics import Metrics
-from kvstore.base.operations import Delete, Get, Mutation, Put, encode
 from kvstore.base.shards import Replica as Place
 from kvstore.base.shards import ShardDescriptor, keyspace_range
-from kvstore.base.stream import LINEARIZABLE, Mutate, Read, Refused, Results
 from kvstore.host.driver import HostDriver
 from kvstore.meta.bootstrap import Founders, founding_shards
+from kvstore.operations import Delete, Get, Mutation, Put, encode
 from kvstore.placement.execution.replica_change import CATCH_UP_ENTRIES
 from kvstore.replica.environment import Environment, NodeAddress
 from kvstore.replica.replica import Replica
@@ -35,6 +34,7 @@ from kvstore.storage.memory import MemoryDisk, MemoryLogStore, MemoryStateStore
 from kvstore.transport.hello import Identity
 from kvstore.transport.memory import MemoryNetwork, MemoryTransport
 from kvstore.transport.settings import TransportSettings
+from kvstore.wire.stream import LINEARIZABLE, Mutate, Read, Refused, Results
 from raft import ConfState, Role
 
 SHARD = 2

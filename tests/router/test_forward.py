@@ -11,9 +11,9 @@ import pytest
 
 from jepsen.sim.loop import simulated
 from kvstore.base.errors import Unavailable
-from kvstore.base.operations import Get, encode
-from kvstore.base.stream import LINEARIZABLE, Read
+from kvstore.operations import Get, encode
 from kvstore.router.forward import ANSWER_SECONDS, CONNECT_SECONDS, Forwarder, Link
+from kvstore.wire.stream import LINEARIZABLE, Read
 from tests.client.fake_cluster import Cluster
 from tests.client.fake_transport import serve
 

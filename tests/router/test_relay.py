@@ -12,10 +12,10 @@ import msgspec
 from jepsen.sim.loop import simulated
 from kvstore.base.errors import Code, Timeout, Unavailable
 from kvstore.base.limits import Limits
-from kvstore.base.stream import Mutate
 from kvstore.replica.requests import answered
 from kvstore.router.forward import Forwarder
 from kvstore.router.relay import ATTEMPT_MS_MAX, Relay
+from kvstore.wire.stream import Mutate
 
 
 class FailingForwarder(Forwarder):

@@ -30,11 +30,10 @@ from kvstore.base.errors import (
     Unavailable,
 )
 from kvstore.base.limits import Limits
-from kvstore.base.operations import DeleteRange, Failure, Get, Put, Scan
 from kvstore.base.shards import Route
-from kvstore.base.stream import Mutate, Read, Refused, Results
 from kvstore.host.core import HostCore
 from kvstore.host.driver import HostDriver
+from kvstore.operations import DeleteRange, Failure, Get, Put, Scan
 from kvstore.replica.cluster_time import ClusterTime
 from kvstore.replica.environment import Environment, NodeAddress, NodeAddresses
 from kvstore.replica.requests import refusal
@@ -43,6 +42,7 @@ from kvstore.router.router import ShardRouter
 from kvstore.router.shard_map import ShardMap
 from kvstore.service.service import Service
 from kvstore.state.exactly_once import ISSUED_AHEAD
+from kvstore.wire.stream import Mutate, Read, Refused, Results
 
 OK = Results(0, 0, [7])
 MOVED = Results(0, 0, [Failure(int(Code.STALE_ROUTE), "moved")])

@@ -6,10 +6,11 @@ import aiohttp
 import msgspec
 from msgspec.structs import replace
 
-from kvstore.base import operations, stream
-from kvstore.base.etcd_operations import NestedTxn, has_writes
+from kvstore import operations
 from kvstore.base.limits import STREAM_PROTOCOL
 from kvstore.meta.policy import Credential, Grant, hash_token
+from kvstore.operations.etcd import NestedTxn, has_writes
+from kvstore.wire import stream
 from tests.node.test_http import running, url
 
 

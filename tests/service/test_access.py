@@ -8,13 +8,13 @@ import aiohttp
 import pytest
 
 from kvstore.api.rest.backup import BackupEndpoint
-from kvstore.base import stream
 from kvstore.base.config import Phase
 from kvstore.base.errors import Code, Forbidden, Unavailable
-from kvstore.base.operations import Get, Put
+from kvstore.operations import Get, Put
 from kvstore.replica.replica import Replica
 from kvstore.service import authenticator
 from kvstore.service.gate import Gate
+from kvstore.wire import stream
 from tests.node.test_http import running
 from tests.service.secured import Secured, ask, bearer, frame, secured, token
 

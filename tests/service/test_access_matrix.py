@@ -4,17 +4,15 @@ from typing import get_args
 
 from msgspec.structs import asdict
 
+from kvstore import operations as ops
 from kvstore.api.rules import RULES, route_name
-from kvstore.base import etcd_operations as etcd
-from kvstore.base import lease_operations as leases
-from kvstore.base import operations as ops
-from kvstore.base import snapshot_operations as snapshots
-from kvstore.base import stream, two_phase
 from kvstore.base.errors import Code
-from kvstore.base.import_operations import Import, ImportStep
 from kvstore.base.position import Position
-from kvstore.base.turns import TakeTurn
+from kvstore.operations import etcd, leases, snapshots, two_phase
+from kvstore.operations.imports import Import, ImportStep
+from kvstore.operations.turns import TakeTurn
 from kvstore.service import authenticator
+from kvstore.wire import stream
 from tests.api.fake_watch import next_event
 from tests.service.secured import CREDENTIALS, ask, frame, secured
 

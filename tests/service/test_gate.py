@@ -3,9 +3,9 @@
 import msgspec
 
 from kvstore.base.errors import Code, Forbidden
-from kvstore.base.operations import Put
-from kvstore.base.stream import Gets, Writes, encode
+from kvstore.operations import Put
 from kvstore.service.gate import Gate
+from kvstore.wire.stream import Gets, Writes, encode
 from tests.node.test_http import running, url
 from tests.service.secured import ask, secured
 

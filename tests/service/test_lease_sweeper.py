@@ -6,7 +6,7 @@ import contextlib
 import pytest
 
 from kvstore.base.errors import Code, KVError, LeaseNotFound
-from kvstore.base.lease_operations import ForgetKeys, GrantLease, InspectLease, RenewLease, RevokeLease
+from kvstore.operations.leases import ForgetKeys, GrantLease, InspectLease, RenewLease, RevokeLease
 from kvstore.storage.planes import KEY_LEASES, LEASES
 from kvstore.testing.process_cluster import until
 from tests.service.secured import ask, frame, secured

@@ -6,16 +6,16 @@ import msgspec
 import pytest
 
 from jepsen.sim.loop import simulated
-from kvstore.base import operations as ops
+from kvstore import operations as ops
 from kvstore.base.config import ReadMode
 from kvstore.base.errors import Code
 from kvstore.base.limits import MIB
-from kvstore.base.snapshot_operations import ScanAt
-from kvstore.base.stream import HANDED_BACK, LINEARIZABLE, Gets, Read, encode
 from kvstore.meta.policy import Tenant
+from kvstore.operations.snapshots import ScanAt
 from kvstore.service.gate import Gate
 from kvstore.service.service import Service
 from kvstore.state.reader import STEP_KEYS
+from kvstore.wire.stream import HANDED_BACK, LINEARIZABLE, Gets, Read, encode
 from tests.host.test_node_frames import KEYSPACE, Connection, two_shards
 from tests.replica.world import World
 from tests.service.commit.world import run

@@ -8,7 +8,7 @@ import pytest
 
 from kvstore.base.config import split_address
 from kvstore.base.errors import Unavailable
-from kvstore.base.operations import Get
+from kvstore.operations import Get
 from kvstore.router.forward import Forwarder
 from tests.service.secured import frame, secured, token
 

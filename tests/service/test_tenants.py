@@ -7,10 +7,10 @@ from msgspec.structs import replace
 
 from kvstore.admin.tenant_usage import Ledger, Meters, Report, ShardSize
 from kvstore.base.errors import KeyspaceSuspended, NotFound, QuotaExceeded, RateLimited, TooLarge
-from kvstore.base.etcd_operations import CompactTo, NestedTxn, Range, Remove, Update
-from kvstore.base.operations import Batch, Cas, Delete, DeleteRange, Get, Put, Restore
 from kvstore.meta.policy import Policy, Tenant
 from kvstore.meta.policy_cache import PolicyCache
+from kvstore.operations import Batch, Cas, Delete, DeleteRange, Get, Put, Restore
+from kvstore.operations.etcd import CompactTo, NestedTxn, Range, Remove, Update
 from kvstore.replica.write_kinds import adds_no_data
 from kvstore.router.attempts import may_retry
 from kvstore.service.tenants import Tenants

@@ -12,11 +12,11 @@ from jepsen.sim import swarm
 from jepsen.sim.cluster import SimCluster
 from jepsen.sim.loop import VirtualLoop
 from jepsen.sim.wire import dial
-from kvstore.base import stream
 from kvstore.base.errors import Code
-from kvstore.base.events import Tracker
 from kvstore.base.resume_token import decode_token, encode_token
 from kvstore.service.watch import hub
+from kvstore.wire import stream
+from kvstore.wire.events import Tracker
 
 
 class Reader:

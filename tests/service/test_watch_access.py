@@ -4,13 +4,13 @@ import asyncio
 
 import pytest
 
+from kvstore import operations as ops
 from kvstore.api.stream.session import StreamSession
 from kvstore.api.stream.watches import OUT_BYTES_MAX
-from kvstore.base import operations as ops
-from kvstore.base import stream
 from kvstore.base.errors import Code
 from kvstore.meta.policy import Grant
 from kvstore.service.principal import Principal
+from kvstore.wire import stream
 from tests.service.secured import ask, credential, secured
 
 

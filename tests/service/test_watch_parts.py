@@ -3,8 +3,8 @@
 import random
 from itertools import product
 
-from kvstore.base.operations import Change, Delta, Found
 from kvstore.base.position import Position
+from kvstore.operations import Change, Delta, Found
 from kvstore.service.watch.deltas import FRAME_BYTES_MAX, between, next_page, size_of
 from kvstore.service.watch.index import RangeIndex
 from kvstore.service.watch.recent import BYTES_MAX, Recent

@@ -8,10 +8,10 @@ import pytest
 
 from kvstore.base import resume_token
 from kvstore.base.errors import InvalidResumeToken
-from kvstore.base.events import Tracker
-from kvstore.base.operations import Change, Delta, Found
 from kvstore.base.position import UNLISTED, Position, key_after
 from kvstore.base.resume_token import decode_token, encode_token, origin_of, resumed_position
+from kvstore.operations import Change, Delta, Found
+from kvstore.wire.events import Tracker
 
 ORIGIN = origin_of("cluster", 1)
 KEYS = [bytes([letter]) for letter in b"abcdefgh"]

@@ -4,7 +4,8 @@ import operator
 
 from msgspec.structs import replace
 
-from kvstore.base.etcd_operations import (
+from kvstore.operations import Compare
+from kvstore.operations.etcd import (
     Changed,
     CompareRange,
     KeyValue,
@@ -15,7 +16,6 @@ from kvstore.base.etcd_operations import (
     Remove,
     Update,
 )
-from kvstore.base.operations import Compare
 
 KEYS = [b"\0", b"a\0", b"m" * 600, b"m" * 601, b"\xff" * 4096, *(bytes([one]) for one in b"abcdefgxyz")]
 LEASES = (7, 8)

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 
 import msgspec
 
-from kvstore.base.operations import Result
+from kvstore.operations import Result
 from kvstore.state.session import Session
 from kvstore.state.shard_meta import decode_meta, encode_meta
 from kvstore.storage.protocol import ABSENT, BlindPut, Held, Record, ShardChange, ShardImage

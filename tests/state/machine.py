@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 import msgspec
 
-from kvstore.base.operations import Failure, Mutation, Result, encode
 from kvstore.base.shards import Replica, ShardDescriptor
+from kvstore.operations import Failure, Mutation, Result, encode
 from kvstore.state.command import DecodedWrite, Write, decode_payload, encode_payload
 from kvstore.state.shard import ShardState
 from kvstore.state.shard_meta import StateLimits

@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from kvstore.base.errors import Code
-from kvstore.base.operations import (
+from kvstore.operations import (
     Batch,
     BatchDone,
     Cas,

@@ -13,7 +13,7 @@ import hashlib
 import random
 import sys
 
-from kvstore.base.operations import Batch, Cas, Delete, DeleteRange, Get, Item, Mutation, Put, Restore
+from kvstore.operations import Batch, Cas, Delete, DeleteRange, Get, Item, Mutation, Put, Restore
 from kvstore.state.command import encode_payload
 from kvstore.state.shard_meta import StateLimits
 from tests.state.machine import STAMP, Machine, descriptor, write

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from kvstore.base.errors import DamagedRecord, Invalid, TooLarge
 from kvstore.base.limits import Limits
-from kvstore.base.operations import Batch, DeleteRange, Get, Mutation, Put, encode
+from kvstore.operations import Batch, DeleteRange, Get, Mutation, Put, encode
 from kvstore.state.command import DecodedWrite, Payload, Write, decode_payload, encode_payload
 from kvstore.state.session import decode_session
 from kvstore.state.shard_meta import decode_meta

@@ -8,7 +8,9 @@ import pytest
 from msgspec.structs import replace
 
 from kvstore.base.errors import Code, Invalid, TooLarge
-from kvstore.base.etcd_operations import (
+from kvstore.base.limits import GIB, MIB, Limits
+from kvstore.operations import Change, Compare, Failure, Put, decode_mutations, decode_reads, encode
+from kvstore.operations.etcd import (
     FUTURE_REVISION,
     NOT_ETCD,
     Changed,
@@ -24,11 +26,9 @@ from kvstore.base.etcd_operations import (
     Remove,
     Update,
 )
-from kvstore.base.etcd_selection import select
-from kvstore.base.lease_operations import GrantLease
-from kvstore.base.limits import GIB, MIB, Limits
-from kvstore.base.operations import Change, Compare, Failure, Put, decode_mutations, decode_reads, encode
-from kvstore.base.two_phase import Attempt, Prepare
+from kvstore.operations.etcd_selection import select
+from kvstore.operations.leases import GrantLease
+from kvstore.operations.two_phase import Attempt, Prepare
 from kvstore.service.lease_owners import owned_operations, set_owner
 from kvstore.state import etcd_reads, etcd_refusals, history_reads, nested, overlay
 from kvstore.state.change_log import change_bytes

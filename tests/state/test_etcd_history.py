@@ -6,9 +6,9 @@ import msgspec
 import pytest
 
 from kvstore.base.errors import Code
-from kvstore.base.etcd_operations import CompactTo, NestedTxn, Range, Remove, Update
-from kvstore.base.lease_operations import GrantLease, RevokeLease
-from kvstore.base.operations import Cas, Failure, Found, GetAt, Incr, Item, Put, ReadChanges, Restore
+from kvstore.operations import Cas, Failure, Found, GetAt, Incr, Item, Put, ReadChanges, Restore
+from kvstore.operations.etcd import CompactTo, NestedTxn, Range, Remove, Update
+from kvstore.operations.leases import GrantLease, RevokeLease
 from kvstore.state.history import Settings
 from kvstore.state.maintenance import Compact, Configure
 from kvstore.state.shard import ShardState

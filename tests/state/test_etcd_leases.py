@@ -2,8 +2,10 @@
 
 import pytest
 
-from kvstore.base.import_operations import Import, ImportStep
-from kvstore.base.lease_operations import (
+from kvstore.base.limits import GIB, MIB, TTL_MS_MAX
+from kvstore.operations import Failure, Item, Put, Restored
+from kvstore.operations.imports import Import, ImportStep
+from kvstore.operations.leases import (
     ForgetKeys,
     GrantLease,
     InspectLease,
@@ -12,8 +14,6 @@ from kvstore.base.lease_operations import (
     RevokeLease,
     home_key,
 )
-from kvstore.base.limits import GIB, MIB, TTL_MS_MAX
-from kvstore.base.operations import Failure, Item, Put, Restored
 from kvstore.state import leases
 from kvstore.state.change_log import REVISION_BYTES_MAX
 from kvstore.state.command import Maintain

@@ -15,7 +15,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvstore.base.errors import Code
-from kvstore.base.operations import Cas, Failure, Mismatch, Put, Result
+from kvstore.operations import Cas, Failure, Mismatch, Put, Result
 from kvstore.state.command import Write
 from kvstore.state.exactly_once import ISSUED_AHEAD, SESSION_EXPIRED
 from kvstore.state.sessions import SLICE_MS

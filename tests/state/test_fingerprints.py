@@ -2,7 +2,7 @@
 
 from msgspec.structs import astuple
 
-from kvstore.base.operations import Put
+from kvstore.operations import Put
 from kvstore.state.command import FingerprintedWrite
 from kvstore.state.exactly_once import KEY_REUSED
 from tests.state.machine import Machine, write

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import msgspec
 
-from kvstore.base.operations import (
+from kvstore.base.shards import Replica, ReplicaRole, ShardDescriptor
+from kvstore.operations import (
     Batch,
     BatchDone,
     Cas,
@@ -35,8 +36,7 @@ from kvstore.base.operations import (
     TxnDone,
     encode,
 )
-from kvstore.base.shards import Replica, ReplicaRole, ShardDescriptor
-from kvstore.base.two_phase import Abort, Attempt, Decide, Forget, Prepare, Recall, Resolve
+from kvstore.operations.two_phase import Abort, Attempt, Decide, Forget, Prepare, Recall, Resolve
 from kvstore.state.command import DecodedWrite, Maintain, Split, Write, decode_payload, encode_payload
 from kvstore.state.history import Settings
 from kvstore.state.maintenance import Checkpoint, Compact, Configure, Expire

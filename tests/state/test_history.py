@@ -5,7 +5,9 @@ import random
 import pytest
 
 from kvstore.base.errors import Code
-from kvstore.base.operations import (
+from kvstore.base.position import Position
+from kvstore.base.shards import user_bounds
+from kvstore.operations import (
     Batch,
     Cas,
     Change,
@@ -22,8 +24,6 @@ from kvstore.base.operations import (
     ReadChanges,
     Restore,
 )
-from kvstore.base.position import Position
-from kvstore.base.shards import user_bounds
 from kvstore.state import change_log, history_reads
 from kvstore.state.command import CommitMerge, DecodedWrite, Maintain, PrepareMerge, Split
 from kvstore.state.history import Settings

@@ -6,20 +6,8 @@ import pytest
 
 from kvstore.base.errors import Invalid, TooLarge
 from kvstore.base.key_groups import group_of
-from kvstore.base.lease_operations import (
-    DeleteLeased,
-    ForgetKeys,
-    GrantLease,
-    InspectLease,
-    KeyLease,
-    LeaseRevoked,
-    ListLeases,
-    RenewLease,
-    RevokeLease,
-    home_key,
-)
 from kvstore.base.limits import Limits
-from kvstore.base.operations import (
+from kvstore.operations import (
     Cas,
     Delete,
     DeleteRange,
@@ -34,7 +22,19 @@ from kvstore.base.operations import (
     decode_reads,
     encode,
 )
-from kvstore.base.two_phase import Attempt, Prepare, Resolve
+from kvstore.operations.leases import (
+    DeleteLeased,
+    ForgetKeys,
+    GrantLease,
+    InspectLease,
+    KeyLease,
+    LeaseRevoked,
+    ListLeases,
+    RenewLease,
+    RevokeLease,
+    home_key,
+)
+from kvstore.operations.two_phase import Attempt, Prepare, Resolve
 from kvstore.state.command import Maintain, Split
 from kvstore.state.leases import GRACES_MAX, LEASE_NOT_FOUND, NOT_OWNER, TOO_MANY_KEYS
 from kvstore.state.maintenance import Expire, ExpireLeases

@@ -14,8 +14,8 @@ import msgspec
 import pytest
 
 from kvstore.base.errors import Code
-from kvstore.base.operations import Failure, Put, Result
 from kvstore.base.shards import Replica, ReplicaRole, ShardDescriptor
+from kvstore.operations import Failure, Put, Result
 from kvstore.state.command import (
     BarMerge,
     CommitMerge,

@@ -11,7 +11,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from kvstore.base.operations import Batch, Cas, Delete, DeleteRange, Found, Get, Item, Mutation, Put, Restore, Scan
+from kvstore.operations import Batch, Cas, Delete, DeleteRange, Found, Get, Item, Mutation, Put, Restore, Scan
 from kvstore.state.session import decode_session
 from kvstore.state.shard_meta import StateLimits
 from tests.state.fake_store import remembered

@@ -6,7 +6,7 @@ import pytest
 
 from kvstore.base.errors import Code, Invalid
 from kvstore.base.limits import Limits
-from kvstore.base.operations import (
+from kvstore.operations import (
     Batch,
     BatchDone,
     Cas,

@@ -6,10 +6,10 @@ from contextlib import suppress
 import pytest
 
 from kvstore.base.errors import Code, Invalid
-from kvstore.base.operations import Cas, Delete, Failure, Found, Incr, Put, TimedPut
 from kvstore.base.position import Position
 from kvstore.base.shards import user_bounds
-from kvstore.base.snapshot_operations import ChangePin, ScanAt, SnapshotToken
+from kvstore.operations import Cas, Delete, Failure, Found, Incr, Put, TimedPut
+from kvstore.operations.snapshots import ChangePin, ScanAt, SnapshotToken
 from kvstore.state import history, history_reads, overlay, pins
 from kvstore.state.history import Settings
 from kvstore.state.maintenance import Compact, Expire

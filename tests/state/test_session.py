@@ -12,7 +12,7 @@ import sys
 import pytest
 
 from kvstore.base.errors import DamagedRecord
-from kvstore.base.operations import Found, Mismatch, Result, encode
+from kvstore.operations import Found, Mismatch, Result, encode
 from kvstore.state import session as session_module
 from kvstore.state.session import NO_SEQ, Answer, Session, decode_session, encode_session
 from kvstore.state.sessions import Sessions

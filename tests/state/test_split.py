@@ -16,8 +16,8 @@ import pytest
 
 from kvstore.base.errors import Code, DamagedRecord
 from kvstore.base.key_groups import group_end, group_of, is_legal_cut, nearest_cuts
-from kvstore.base.operations import DeleteRange, Failure, Found, Put, RangeDeleted
 from kvstore.base.shards import Replica, ReplicaRole
+from kvstore.operations import DeleteRange, Failure, Found, Put, RangeDeleted
 from kvstore.state.command import DecodedWrite, Split, decode_payload, encode_payload
 from kvstore.state.session import decode_session
 from kvstore.state.shard import ShardState

@@ -7,7 +7,7 @@ import random
 import pytest
 
 from kvstore.base.errors import DamagedRecord
-from kvstore.base.operations import (
+from kvstore.operations import (
     Batch,
     Cas,
     Delete,

@@ -8,8 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from kvstore.base.footprint import clip, clipped_accesses, footprint
-from kvstore.base.operations import (
+from kvstore.operations import (
     Compare,
     Delete,
     DeleteRange,
@@ -26,7 +25,8 @@ from kvstore.base.operations import (
     TxnDone,
     first_key,
 )
-from kvstore.base.two_phase import Abort, Attempt, Committed, Decide, Decision, Forget, Prepare, Prepared, Resolve
+from kvstore.operations.footprint import clip, clipped_accesses, footprint
+from kvstore.operations.two_phase import Abort, Attempt, Committed, Decide, Decision, Forget, Prepare, Prepared, Resolve
 from kvstore.state.locks import LOCKED
 from kvstore.state.shard_meta import StateLimits
 from tests.state.keyspace import Keyspace

@@ -7,11 +7,22 @@ from contextlib import suppress
 
 import pytest
 
-from kvstore.base import operations as ops
+from kvstore import operations as ops
 from kvstore.base.errors import DamagedRecord, Invalid, TooLarge
 from kvstore.base.limits import MIB, SESSION_WINDOW_MS, Limits
-from kvstore.base.operations import Compare, DeleteRange, Get, Put, RangeIs, Scan, Txn, TxnDone
-from kvstore.base.two_phase import Abort, Attempt, Decide, Decision, Forget, Prepare, Prepared, Recall, Receipt, Resolve
+from kvstore.operations import Compare, DeleteRange, Get, Put, RangeIs, Scan, Txn, TxnDone
+from kvstore.operations.two_phase import (
+    Abort,
+    Attempt,
+    Decide,
+    Decision,
+    Forget,
+    Prepare,
+    Prepared,
+    Recall,
+    Receipt,
+    Resolve,
+)
 from kvstore.state.apply import ANSWERS_TOO_LARGE, STALE_ROUTE
 from kvstore.state.command import Maintain
 from kvstore.state.conditional import DELETES_TOO_MUCH, READS_TOO_MUCH, RESULTS_TOO_LARGE

@@ -5,9 +5,9 @@ import functools
 import inspect
 import itertools
 
-from kvstore.base.runs import control, store, transitions
-from kvstore.base.runs.keys import RunKeys
 from kvstore.client import Timeout, Unavailable
+from kvstore.runs import control, store, transitions
+from kvstore.runs.keys import RunKeys
 from kvstore.workflows import payload
 from kvstore.workflows.execution import Execution
 from tests.service.test_watch import run

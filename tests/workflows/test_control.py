@@ -9,9 +9,9 @@ from types import SimpleNamespace
 import pytest
 import pytest_asyncio
 
-from kvstore.base.runs import control, keys, queries, store, transitions
-from kvstore.base.runs.records import Failure, Message, Parent
 from kvstore.client import Invalid, Timeout, TooLarge
+from kvstore.runs import control, keys, queries, store, transitions
+from kvstore.runs.records import Failure, Message, Parent
 from kvstore.testing import LocalCluster
 from kvstore.workflows.client import Workflows
 from kvstore.workflows.errors import PayloadTooLarge, RunCancelled, RunConflict, RunNotFound, RunPaused

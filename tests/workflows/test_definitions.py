@@ -8,8 +8,8 @@ import urllib.error
 
 import pytest
 
-from kvstore.base.runs.records import Failure
 from kvstore.client import Conflict
+from kvstore.runs.records import Failure
 from kvstore.workflows import compensate, current, failures, sleep, step, workflow
 
 

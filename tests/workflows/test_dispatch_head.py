@@ -6,8 +6,8 @@ from random import Random
 
 import pytest
 
-from kvstore.base.runs.keys import expiry_prefix, stamp
 from kvstore.client import Item, Page, Unavailable
+from kvstore.runs.keys import expiry_prefix, stamp
 from kvstore.workflows.dispatch_head import KEYS_MAX, KEYS_MIN, Head
 
 PREFIX = expiry_prefix(0)

@@ -8,8 +8,8 @@ from contextlib import contextmanager
 import pytest
 
 from jepsen import simulate
-from kvstore.base.runs import keys
 from kvstore.client import Client, KVError, Put, SyncClient, Timeout, Unavailable
+from kvstore.runs import keys
 from kvstore.testing import ThreadedCluster
 from kvstore.workflows import (
     RunCancelled,

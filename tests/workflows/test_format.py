@@ -10,10 +10,10 @@ import pytest
 
 from kvstore.base.key_groups import group_of
 from kvstore.base.limits import KEY_BYTES_MAX
-from kvstore.base.runs import keys, limits, records, transitions, views
-from kvstore.base.runs.errors import UnreadableRecord
-from kvstore.base.runs.records import Entry, Failure, Message, Owner, Parent, Run, WorkerInfo
 from kvstore.client import Invalid
+from kvstore.runs import keys, limits, records, transitions, views
+from kvstore.runs.errors import UnreadableRecord
+from kvstore.runs.records import Entry, Failure, Message, Owner, Parent, Run, WorkerInfo
 
 GOLDEN = [
     (

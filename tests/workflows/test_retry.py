@@ -5,7 +5,7 @@ from contextlib import suppress
 
 import pytest
 
-from kvstore.base.runs import retry
+from kvstore.runs import retry
 from kvstore.workflows import RunConflict, RunFailed, Worker, Workflows, compensate, sleep, step, wait_signal, workflow
 from tests.service.test_watch import run
 

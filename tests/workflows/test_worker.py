@@ -5,9 +5,9 @@ import math
 
 import pytest
 
-from kvstore.base.runs import keys, transitions
-from kvstore.base.runs.store import find
 from kvstore.client import Client, Compacted, Scan, Timeout, Watch
+from kvstore.runs import keys, transitions
+from kvstore.runs.store import find
 from kvstore.workflows import PayloadError, RunPaused, Worker, Workflows, current, step, wait_signal, workflow
 from kvstore.workflows.worker_recovery import CRASHES_MAX
 from tests.workflows.simulated import job, metric, reach, serve, simulated, work

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from kvstore.base.shards import ReplicaRole, Route
-from kvstore.base.stream import Routes
+from kvstore.wire.stream import Routes
 
 Json = dict[str, Any]
 

@@ -22,9 +22,9 @@ from kvstore.api.etcd.errors import rpc_error
 from kvstore.api.etcd.rpc import Call, RpcError
 from kvstore.base import errors
 from kvstore.base.errors import KVError, Overloaded, Timeout, Unavailable
-from kvstore.base.etcd_operations import ANY_STALENESS
 from kvstore.base.limits import KIB, MIB, SESSION_BYTES
-from kvstore.base.operations import Delete, Failure, Mutation, ReadOperation, Result, encode
+from kvstore.operations import Delete, Failure, Mutation, ReadOperation, Result, encode
+from kvstore.operations.etcd import ANY_STALENESS
 from kvstore.router.attempts import error_of_failure
 
 REQUEST_OVERHEAD_BYTES = 4 * KIB  # charged per request, so that the byte limits also bound their number

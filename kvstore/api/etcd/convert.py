@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.rpc import Message
-from kvstore.base.etcd_operations import KeyValue
+from kvstore.operations.etcd import KeyValue
 
 
 def key_range(key: bytes, range_end: bytes) -> tuple[bytes, bytes]:

@@ -13,7 +13,7 @@ from kvstore.api.etcd.lease import grant_new
 from kvstore.api.etcd.lock_queue import DEFAULT_TTL_SECONDS, LockQueue, Ticket, pause_or_raise, unary
 from kvstore.api.etcd.rpc import Call, Message, Method, RpcError, Status, Stream
 from kvstore.base.errors import KVError
-from kvstore.base.etcd_operations import KeyValue, NestedTxn, Update
+from kvstore.operations.etcd import KeyValue, NestedTxn, Update
 
 NO_LEADER = errors.EtcdError(Status.UNKNOWN, "election: no leader")
 NOT_LEADER = errors.EtcdError(Status.UNKNOWN, "election: not leader")

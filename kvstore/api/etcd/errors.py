@@ -9,9 +9,9 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from kvstore.api.etcd.rpc import RpcError, Status
-from kvstore.base import etcd_operations
 from kvstore.base.errors import Code, KeyspaceSuspended, KVError, LeaseNotFound
-from kvstore.base.operations import Failure
+from kvstore.operations import Failure
+from kvstore.operations import etcd as etcd_operations
 
 
 class EtcdError(NamedTuple):

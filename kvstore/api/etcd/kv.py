@@ -18,7 +18,8 @@ from kvstore.api.etcd.batcher import Batcher
 from kvstore.api.etcd.convert import add_key_values, key_value
 from kvstore.api.etcd.ranges import RangeReader
 from kvstore.api.etcd.rpc import Call, Message, Method, RpcError
-from kvstore.base.etcd_operations import (
+from kvstore.operations import Put
+from kvstore.operations.etcd import (
     Changed,
     CompactTo,
     NestedDone,
@@ -30,7 +31,6 @@ from kvstore.base.etcd_operations import (
     has_writes,
     steps_of,
 )
-from kvstore.base.operations import Put
 
 ITEMS_PER_STEP = 2_000  # converted before other work gets a turn
 

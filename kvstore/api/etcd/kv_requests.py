@@ -9,9 +9,9 @@ from kvstore.api.etcd import errors
 from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.convert import key_range
 from kvstore.api.etcd.rpc import Message, RpcError, Status
-from kvstore.base.etcd_operations import CompareRange, NestedTxn, Range, Remove, SortTarget, Update
 from kvstore.base.limits import KIB
-from kvstore.base.operations import Compare
+from kvstore.operations import Compare
+from kvstore.operations.etcd import CompareRange, NestedTxn, Range, Remove, SortTarget, Update
 
 WRITE_BYTES_MAX = 1_536 * KIB - 17  # etcd's limit includes the header of its log entry
 BRANCH_OPERATIONS_MAX = 128

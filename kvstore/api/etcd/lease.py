@@ -15,8 +15,9 @@ from kvstore.api.etcd import errors
 from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.batcher import Batcher
 from kvstore.api.etcd.rpc import Call, Message, Method, RpcError, Status, Stream
-from kvstore.base.etcd_operations import Describe
-from kvstore.base.lease_operations import (
+from kvstore.base.limits import MIB
+from kvstore.operations.etcd import Describe
+from kvstore.operations.leases import (
     LEASE_PAGE_MAX,
     LEASE_TTL_MS_MAX,
     GrantLease,
@@ -26,7 +27,6 @@ from kvstore.base.lease_operations import (
     RenewLease,
     RevokeLease,
 )
-from kvstore.base.limits import MIB
 
 TTL_SECONDS_MIN = 2  # etcd's, with its default election timeout
 RENEWALS_MAX = 256  # in flight per stream

@@ -8,7 +8,7 @@ from kvstore.api.etcd.batcher import Batcher
 from kvstore.api.etcd.convert import key_range
 from kvstore.api.etcd.lock_queue import LockQueue, unary
 from kvstore.api.etcd.rpc import Call, Message, Method
-from kvstore.base.etcd_operations import NestedTxn, Remove
+from kvstore.operations.etcd import NestedTxn, Remove
 
 
 def methods(batcher: Batcher) -> list[Method]:

@@ -21,10 +21,10 @@ from kvstore.api.etcd.convert import key_range, prefix_range
 from kvstore.api.etcd.lease import grant_new
 from kvstore.api.etcd.rpc import Call, Message, RpcError, Status
 from kvstore.base.errors import KVError
-from kvstore.base.etcd_operations import KeyValue, NestedDone, NestedTxn, Range, Ranged, Remove, Update
-from kvstore.base.key_operations import Compare
-from kvstore.base.lease_operations import LeaseTtl
 from kvstore.base.position import key_after
+from kvstore.operations.etcd import KeyValue, NestedDone, NestedTxn, Range, Ranged, Remove, Update
+from kvstore.operations.keys import Compare
+from kvstore.operations.leases import LeaseTtl
 from kvstore.service.protocol import EventSource
 
 DEFAULT_TTL_SECONDS = 60  # of the lease for a request that names none

@@ -9,8 +9,8 @@ from kvstore.api.etcd import errors
 from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.directory import RAFT_TERM, Directory
 from kvstore.api.etcd.rpc import Call, Message, Method, RpcError, Status, Stream
-from kvstore.base.etcd_operations import Describe, Described
-from kvstore.base.operations import Failure
+from kvstore.operations import Failure
+from kvstore.operations.etcd import Describe, Described
 from kvstore.service.availability import Availability
 from kvstore.service.protocol import TenantActions
 

@@ -19,8 +19,8 @@ from msgspec.structs import replace
 from kvstore.api.etcd import errors
 from kvstore.api.etcd.batcher import Batcher
 from kvstore.api.etcd.rpc import Call, RpcError, Status
-from kvstore.base.etcd_operations import KeyValue, Range, Ranged
 from kvstore.base.limits import MIB
+from kvstore.operations.etcd import KeyValue, Range, Ranged
 
 RESPONSE_BYTES_MAX = 256 * MIB
 ITEM_OVERHEAD_BYTES = 128  # counted for each key, besides its key and value

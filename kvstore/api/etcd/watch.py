@@ -25,10 +25,10 @@ from kvstore.api.etcd.rpc import Call, Message, Method, RpcError, Status, Stream
 from kvstore.api.etcd.watch_events import Frames
 from kvstore.api.etcd.watch_sink import EtcdWatch
 from kvstore.base.errors import Compacted, KVError, Overloaded, Retry, Unauthenticated
-from kvstore.base.etcd_operations import Describe, Described
 from kvstore.base.limits import LONG_KEY_BYTES_MAX
-from kvstore.base.operations import ReadChanges, ReadOperation
 from kvstore.base.position import UNLISTED
+from kvstore.operations import ReadChanges, ReadOperation
+from kvstore.operations.etcd import Describe, Described
 from kvstore.service.watch.hub import STOPPING
 from kvstore.service.watch.tasks import Tasks
 

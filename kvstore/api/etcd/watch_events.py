@@ -18,8 +18,8 @@ import msgspec
 from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.rpc import Message
 from kvstore.base.limits import MIB
-from kvstore.base.operations import Change, Found
-from kvstore.base.stream import decode_deltas
+from kvstore.operations import Change, Found
+from kvstore.wire.stream import decode_deltas
 
 RESPONSE_BYTES = 2 * MIB  # only a single revision or, with fragments, a single event is larger
 RECORD_BYTES = 64  # an upper bound on an encoded KeyValue, apart from its key and value

@@ -21,8 +21,8 @@ from aiohttp import web
 
 from kvstore.base.errors import Invalid, NotFound
 from kvstore.base.limits import DEADLINE_MS_DEFAULT, SESSION_BYTES, TTL_MS_MAX, Limits
-from kvstore.base.operations import check_key
-from kvstore.base.stream import LINEARIZABLE
+from kvstore.operations import check_key
+from kvstore.wire.stream import LINEARIZABLE
 
 TIMEOUT_HEADER = "Kv-Timeout-Ms"
 IDEMPOTENCY_HEADER = "Idempotency-Key"

@@ -40,7 +40,6 @@ from kvstore.backup.frames import (
     encode_leases,
 )
 from kvstore.base.errors import DamagedRecord, Invalid, NotFound, TooLarge
-from kvstore.base.import_operations import Import, ImportStep
 from kvstore.base.limits import (
     LONG_KEY_BYTES_MAX,
     MIB,
@@ -48,7 +47,8 @@ from kvstore.base.limits import (
     SNAPSHOT_CHUNK_BYTES,
     Limits,
 )
-from kvstore.base.operations import Item, Restore, Restored, TimedRestore, check_restore
+from kvstore.operations import Item, Restore, Restored, TimedRestore, check_restore
+from kvstore.operations.imports import Import, ImportStep
 from kvstore.service.protocol import Backups, BackupSource, DataService
 from kvstore.storage.errors import SnapshotLost
 from kvstore.storage.state.chunks import decode_chunk

@@ -12,8 +12,8 @@ from contextlib import suppress
 from kvstore.api.rest.call import single
 from kvstore.backup.frames import LeaseGrant
 from kvstore.base.errors import Invalid, LeaseNotFound, Timeout
-from kvstore.base.lease_operations import GrantLease, check_lease_id
-from kvstore.base.operations import Compare, Item, LeasedPut, Mutation, Txn
+from kvstore.operations import Compare, Item, LeasedPut, Mutation, Txn
+from kvstore.operations.leases import GrantLease, check_lease_id
 from kvstore.service.protocol import DataService
 
 AT_ONCE = 32

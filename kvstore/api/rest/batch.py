@@ -19,7 +19,7 @@ from kvstore.api.rest.kv import mismatch
 from kvstore.api.rest.txn_document import result_document
 from kvstore.base.errors import Invalid, TooLarge
 from kvstore.base.limits import Limits
-from kvstore.base.operations import (
+from kvstore.operations import (
     Batch,
     BatchDone,
     BatchOperation,

@@ -11,10 +11,10 @@ from kvstore.api.rest.arguments import Session
 from kvstore.api.rest.fence import Fence, fenced, unfenced
 from kvstore.api.rest.problems import raise_failure
 from kvstore.base.errors import Timeout
-from kvstore.base.operations import Batch, BatchDone, Failure, LeasedPut, Mismatch, Mutation, Put, ReadOperation, Result
-from kvstore.base.stream import LINEARIZABLE
+from kvstore.operations import Batch, BatchDone, Failure, LeasedPut, Mismatch, Mutation, Put, ReadOperation, Result
 from kvstore.service.commit.batches import as_txn, batch_result
 from kvstore.service.protocol import DataService
+from kvstore.wire.stream import LINEARIZABLE
 
 
 class Call:

@@ -12,7 +12,7 @@ from aiohttp import web
 
 from kvstore.api.rest.arguments import base64_in
 from kvstore.base.errors import Conflict, Invalid
-from kvstore.base.operations import Cas, Delete, Found, Put, TimedCas, TimedPut
+from kvstore.operations import Cas, Delete, Found, Put, TimedCas, TimedPut
 
 _ETAG = re.compile(r'(W/)?"([^"]*)"')
 _REVISION = re.compile(r"[1-9][0-9]{0,18}")

@@ -17,8 +17,8 @@ import msgpack
 import msgspec
 from aiohttp import web
 
-from kvstore.base.operations import Found, Item
 from kvstore.base.shards import Route
+from kvstore.operations import Found, Item
 
 _encode_json = msgspec.json.Encoder().encode
 

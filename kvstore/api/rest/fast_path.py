@@ -50,12 +50,12 @@ from kvstore.api.rest.rendered import (
 from kvstore.base.errors import Code, KVError
 from kvstore.base.limits import DEADLINE_MS_DEFAULT, Limits
 from kvstore.base.metrics import Metrics
-from kvstore.base.operations import Delete, Found, Get, Mismatch, Put, check_key
-from kvstore.base.stream import Refused, Results
+from kvstore.operations import Delete, Found, Get, Mismatch, Put, check_key
 from kvstore.router.attempts import settles
 from kvstore.service.authenticator import Authenticator
 from kvstore.service.idempotency import checked_result
 from kvstore.service.protocol import DataService, LeaderHere
+from kvstore.wire.stream import Refused, Results
 
 logger = logging.getLogger(__name__)
 

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from kvstore.api.rest.arguments import INT64_MAX, integer
 from kvstore.base.errors import FenceLost, Invalid
-from kvstore.base.operations import Compare, Get, Result, Scan, Txn, TxnDone, check_key
+from kvstore.operations import Compare, Get, Result, Scan, Txn, TxnDone, check_key
 
 
 class Fence(NamedTuple):

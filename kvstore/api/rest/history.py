@@ -10,7 +10,7 @@ from kvstore.api.rest.arguments import INT64_MAX, address_of, integer_in, query_
 from kvstore.api.rest.call import Call
 from kvstore.api.rest.encoding import Format, document, format_of, found_json, found_msgpack
 from kvstore.base.limits import Limits
-from kvstore.base.operations import Change, HistoryPage, KeyHistory
+from kvstore.operations import Change, HistoryPage, KeyHistory
 from kvstore.service.protocol import DataService
 
 _PARAMETERS = frozenset({"limit", "cursor", "timeout_ms"})

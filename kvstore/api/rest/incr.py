@@ -11,7 +11,7 @@ from kvstore.api.rest.conditions import refuse_conditions
 from kvstore.api.rest.encoding import document
 from kvstore.base.errors import Conflict
 from kvstore.base.limits import Limits
-from kvstore.base.operations import Found, Incr, Mismatch
+from kvstore.operations import Found, Incr, Mismatch
 from kvstore.service.protocol import DataService
 
 _PARAMETERS = frozenset({"delta", "ttl", "timeout_ms"})

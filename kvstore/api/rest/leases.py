@@ -32,7 +32,9 @@ from kvstore.api.rest.call import Call
 from kvstore.api.rest.conditions import refuse_conditions
 from kvstore.api.rest.encoding import Format, bytes_field, document, format_of
 from kvstore.base.errors import Invalid, KVError, LeaseNotFound, Timeout
-from kvstore.base.lease_operations import (
+from kvstore.base.limits import SESSION_BYTES, Limits
+from kvstore.operations import GetTtl
+from kvstore.operations.leases import (
     LEASE_PAGE_MAX,
     GrantLease,
     InspectLease,
@@ -44,8 +46,6 @@ from kvstore.base.lease_operations import (
     RenewLease,
     RevokeLease,
 )
-from kvstore.base.limits import SESSION_BYTES, Limits
-from kvstore.base.operations import GetTtl
 from kvstore.service.protocol import DataService
 
 PAGE_DEFAULT = 100  # each key in another shard than its lease costs one read

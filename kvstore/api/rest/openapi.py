@@ -13,11 +13,11 @@ from kvstore import __version__
 from kvstore.api.rest.arguments import IDEMPOTENCY_KEY_CHARS_MAX, NAME_PATTERN, STALENESS_MS_DEFAULT, STALENESS_MS_MAX
 from kvstore.api.rest.openapi_schemas import BACKUP, JSON, MSGPACK, RAW, TTL, reference, schemas
 from kvstore.base.errors import CODES, Code
-from kvstore.base.lease_operations import LEASE_PAGE_MAX
 from kvstore.base.limits import DEADLINE_MS_DEFAULT, KEY_BYTES_MAX, LONG_KEY_BYTES_MAX, ROUTES_WAIT_MS_MAX, Limits
-from kvstore.base.runs.limits import ID_BYTES_MAX, LIST_RUNS_MAX, NAME_BYTES_MAX
-from kvstore.base.runs.records import STATUSES
-from kvstore.base.snapshot_operations import SNAPSHOT_TTL_MS, SNAPSHOT_TTL_MS_MAX, SNAPSHOT_TTL_MS_MIN
+from kvstore.operations.leases import LEASE_PAGE_MAX
+from kvstore.operations.snapshots import SNAPSHOT_TTL_MS, SNAPSHOT_TTL_MS_MAX, SNAPSHOT_TTL_MS_MIN
+from kvstore.runs.limits import ID_BYTES_MAX, LIST_RUNS_MAX, NAME_BYTES_MAX
+from kvstore.runs.records import STATUSES
 
 Json = dict[str, Any]
 

@@ -13,9 +13,9 @@ from kvstore.api.rest.txn_document import NUMBERS, OPERATORS
 from kvstore.base.errors import REASONS, Code, Retry
 from kvstore.base.limits import LONG_KEY_BYTES_MAX, TTL_MS_MAX, TXN_OPERATIONS_MAX, Limits
 from kvstore.base.policy_document import DURATION_SECONDS_MAX, NewCredential, PolicyDocument, Rotation
-from kvstore.base.runs.views import RunDetail, RunPage
 from kvstore.meta.desired_state import FACTOR_PREFIX
 from kvstore.meta.settings import Thresholds
+from kvstore.runs.views import RunDetail, RunPage
 
 Json = dict[str, Any]
 

@@ -23,9 +23,9 @@ from kvstore.base.errors import (
     StaleRoute,
     error_type,
 )
-from kvstore.base.operations import Failure, Found, Mismatch
-from kvstore.base.runs.errors import RunConflict
 from kvstore.base.shards import Route
+from kvstore.operations import Failure, Found, Mismatch
+from kvstore.runs.errors import RunConflict
 
 PROBLEM_TYPE = "application/problem+json"
 _encode = msgspec.json.Encoder().encode

@@ -32,11 +32,11 @@ from kvstore.api.rest.encoding import Format, document, format_of, item_json, it
 from kvstore.api.rest.snapshot_argument import snapshot_in
 from kvstore.base.errors import Invalid, Overloaded, StaleRoute, Timeout, TooLarge
 from kvstore.base.limits import LONG_KEY_BYTES_MAX, Limits
-from kvstore.base.operations import Count, Counted, DeleteRange, Page, RangeDeleted, Scan, ScanKeys
 from kvstore.base.shards import Route
-from kvstore.base.snapshot_operations import ScanAt, SnapshotToken
-from kvstore.base.stream import LINEARIZABLE
+from kvstore.operations import Count, Counted, DeleteRange, Page, RangeDeleted, Scan, ScanKeys
+from kvstore.operations.snapshots import ScanAt, SnapshotToken
 from kvstore.service.protocol import DataService
+from kvstore.wire.stream import LINEARIZABLE
 
 RANGE_PARAMETERS = frozenset({"prefix", "start", "end", "limit", "cursor", "timeout_ms"})
 SCAN_PARAMETERS = RANGE_PARAMETERS | {"reverse", "keys_only", "count", "snapshot", "consistency", "max_staleness_ms"}

@@ -16,9 +16,9 @@ from aiohttp.http import SERVER_SOFTWARE
 from kvstore.api.browser_guard import RESPONSE_HEADERS
 from kvstore.api.rest.problems import ProblemResponse, problem, problem_of
 from kvstore.base.errors import CODES, Code
-from kvstore.base.operations import Found
-from kvstore.base.stream import Refused
+from kvstore.operations import Found
 from kvstore.router.attempts import error_of
+from kvstore.wire.stream import Refused
 
 
 class Rendered(NamedTuple):

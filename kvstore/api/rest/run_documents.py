@@ -9,10 +9,10 @@ import msgspec
 from msgspec.structs import replace
 
 from kvstore.base.errors import Invalid
-from kvstore.base.runs.limits import ID_BYTES_MAX, NAME_BYTES_MAX, PAYLOAD_BYTES_MAX
-from kvstore.base.runs.queries import describe
-from kvstore.base.runs.store import Store
-from kvstore.base.runs.views import to_json, value_of
+from kvstore.runs.limits import ID_BYTES_MAX, NAME_BYTES_MAX, PAYLOAD_BYTES_MAX
+from kvstore.runs.queries import describe
+from kvstore.runs.store import Store
+from kvstore.runs.views import to_json, value_of
 
 DECODED_BYTES_MAX = 2 * PAYLOAD_BYTES_MAX  # the input and result come first, so they always fit
 _ENTRIES_PER_TURN = 250

@@ -12,7 +12,7 @@ from kvstore.api.rest.cursors import Span
 from kvstore.api.rest.ranges import RangeEndpoint
 from kvstore.base.errors import KVError, Timeout
 from kvstore.base.limits import SESSION_BYTES
-from kvstore.base.operations import Condition, Found, Get, Page, Txn, TxnDone, TxnOperation
+from kvstore.operations import Condition, Found, Get, Page, Txn, TxnDone, TxnOperation
 from kvstore.service.protocol import DataService
 
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from kvstore.base.errors import Invalid, Unavailable
 from kvstore.base.resume_token import origin_of
-from kvstore.base.snapshot_operations import SnapshotToken
+from kvstore.operations.snapshots import SnapshotToken
 from kvstore.service.protocol import DataService
 
 

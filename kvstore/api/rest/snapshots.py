@@ -11,7 +11,7 @@ from kvstore.api.rest.call import Call
 from kvstore.api.rest.encoding import document
 from kvstore.api.rest.ranges import span_of
 from kvstore.base.limits import Limits
-from kvstore.base.snapshot_operations import (
+from kvstore.operations.snapshots import (
     SNAPSHOT_TTL_MS,
     RenewSnapshot,
     SnapshotTaken,

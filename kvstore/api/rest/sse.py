@@ -16,8 +16,8 @@ from aiohttp import web
 from kvstore.api.rest.encoding import bytes_field, found_json
 from kvstore.api.rest.problems import problem_of
 from kvstore.base.errors import KVError
-from kvstore.base.events import Event
 from kvstore.base.limits import KIB
+from kvstore.wire.events import Event
 
 RETRY = b"retry: 1000\n\n"  # a browser's reconnect delay in ms
 KEEPALIVE = b":\n\n"

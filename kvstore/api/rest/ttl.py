@@ -10,9 +10,9 @@ from kvstore.api.rest.call import Call
 from kvstore.api.rest.conditions import refuse_conditions
 from kvstore.api.rest.encoding import document
 from kvstore.base.errors import Invalid, NotFound
-from kvstore.base.lease_operations import KeyLease, LeaseTtl
 from kvstore.base.limits import Limits
-from kvstore.base.operations import GetTtl, SetTtl
+from kvstore.operations import GetTtl, SetTtl
+from kvstore.operations.leases import KeyLease, LeaseTtl
 from kvstore.service.protocol import DataService
 
 _PARAMETERS = frozenset({"timeout_ms"})

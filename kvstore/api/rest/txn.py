@@ -12,7 +12,7 @@ from kvstore.api.rest.encoding import Format, document, format_of
 from kvstore.api.rest.fence import fence_in, fenced, unfenced
 from kvstore.api.rest.txn_document import JSON_DOCUMENT, PACKED_DOCUMENT, done_document, txn_of
 from kvstore.base.limits import Limits
-from kvstore.base.operations import Txn
+from kvstore.operations import Txn
 from kvstore.service.protocol import DataService
 
 _PARAMETERS = frozenset({"fence", "timeout_ms"})

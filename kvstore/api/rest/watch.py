@@ -24,8 +24,8 @@ from kvstore.api.rest.sse import CHUNK_BYTES, KEEPALIVE, WatchEncoder, event_str
 from kvstore.api.sockets import reset
 from kvstore.base.errors import Invalid, KVError, Overloaded, Unavailable
 from kvstore.base.limits import Limits
-from kvstore.base.operations import check_key
 from kvstore.base.position import key_after
+from kvstore.operations import check_key
 from kvstore.service.protocol import DataService, EventSource
 
 KEEPALIVE_SECONDS = 10.0  # only a write reveals that the client has left

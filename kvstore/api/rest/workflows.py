@@ -31,12 +31,12 @@ from kvstore.api.rest.run_store import RunStore
 from kvstore.base.clock import SystemClock
 from kvstore.base.errors import Invalid
 from kvstore.base.limits import MIB, Limits
-from kvstore.base.runs import control, queries
-from kvstore.base.runs.keys import ROOT, end_of
-from kvstore.base.runs.limits import LIST_RUNS_MAX
-from kvstore.base.runs.transitions import new_run
-from kvstore.base.runs.views import to_json
 from kvstore.meta.policy import Access
+from kvstore.runs import control, queries
+from kvstore.runs.keys import ROOT, end_of
+from kvstore.runs.limits import LIST_RUNS_MAX
+from kvstore.runs.transitions import new_run
+from kvstore.runs.views import to_json
 from kvstore.service.protocol import DataService
 
 PAGE_DEFAULT = 100

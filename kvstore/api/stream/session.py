@@ -32,8 +32,10 @@ from kvstore.base.limits import (
     Limits,
 )
 from kvstore.base.metrics import Metrics
-from kvstore.base.operations import Failure, Found, Mismatch, Page, Result, array_length
-from kvstore.base.stream import (
+from kvstore.operations import Failure, Found, Mismatch, Page, Result, array_length
+from kvstore.service.protocol import DataService
+from kvstore.state.reader import REPLY_TOO_LARGE
+from kvstore.wire.stream import (
     HANDED_BACK,
     Cancel,
     Credit,
@@ -57,8 +59,6 @@ from kvstore.base.stream import (
     decode_requests,
     encode,
 )
-from kvstore.service.protocol import DataService
-from kvstore.state.reader import REPLY_TOO_LARGE
 
 FRAMES_PER_MESSAGE_MAX = CLIENT_FRAMES_MAX  # bounds one synchronous step; 4 MiB could hold a million pings
 STEP_MESSAGE_BYTES = 64 << 10  # smaller messages (up to about 10,000 operations) are dispatched in one step

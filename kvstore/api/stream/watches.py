@@ -11,9 +11,9 @@ import msgspec
 
 from kvstore.base.errors import KVError, Overloaded
 from kvstore.base.limits import MIB
-from kvstore.base.stream import Cancel, Changes, Credit, Refused, Watch, Watching, encode
 from kvstore.service.protocol import DataService
 from kvstore.service.watch.watcher import Watcher
+from kvstore.wire.stream import Cancel, Changes, Credit, Refused, Watch, Watching, encode
 
 WATCHES_MAX = 20_000
 OUT_BYTES_MAX = 4 * MIB

@@ -22,13 +22,13 @@ from typing import Protocol
 
 from kvstore.base.errors import ERRORS, Code, KVError, NotLeader, Timeout, Unavailable
 from kvstore.base.shards import ShardDescriptor
-from kvstore.base.stream import Results
 from kvstore.host.driver import HostDriver
 from kvstore.replica.merges import MergeStep
 from kvstore.replica.replica import Replica
 from kvstore.state.command import BarMerge, CommitMerge, PrepareMerge, RollbackMerge
 from kvstore.state.merge import has_absorbed, is_over
 from kvstore.state.shard_meta import Merging
+from kvstore.wire.stream import Results
 
 logger = logging.getLogger(__name__)
 

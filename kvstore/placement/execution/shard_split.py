@@ -18,12 +18,12 @@ from kvstore.base.ids import SYSTEM_KEYSPACE
 from kvstore.base.key_groups import is_legal_cut, nearest_cuts
 from kvstore.base.limits import KEY_BYTES_MAX, KEYSPACE_PREFIX_BYTES
 from kvstore.base.shards import ShardDescriptor, keyspace_prefix
-from kvstore.base.stream import Results
 from kvstore.host.driver import HostDriver
 from kvstore.placement.execution.split_point import Cut, find_balance, find_middle, measure_left
 from kvstore.replica.replica import Replica
 from kvstore.replica.splits import may_split
 from kvstore.state.command import Split
+from kvstore.wire.stream import Results
 
 logger = logging.getLogger(__name__)
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from kvstore.base import operations as ops
-from kvstore.base.operations import Batch, BatchDone, Cas, Compare, Found, Get, Mismatch, Txn, TxnDone
+from kvstore import operations as ops
+from kvstore.operations import Batch, BatchDone, Cas, Compare, Found, Get, Mismatch, Txn, TxnDone
 
 
 def as_txn(batch: Batch) -> Txn:

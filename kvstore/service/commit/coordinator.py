@@ -20,10 +20,9 @@ import contextlib
 
 from kvstore.base.errors import DiskFull, KVError, Locked, NotFound, Retry, SessionExpired, Timeout, Unavailable
 from kvstore.base.limits import SESSION_BYTES
-from kvstore.base.operations import Batch, Failure, Result, Txn, TxnDone, first_key
-from kvstore.base.stream import Mutate
-from kvstore.base.two_phase import Attempt, Committed, Decide, KeyRange, Prepare, Prepared, Recall
 from kvstore.base.versions import Feature
+from kvstore.operations import Batch, Failure, Result, Txn, TxnDone, first_key
+from kvstore.operations.two_phase import Attempt, Committed, Decide, KeyRange, Prepare, Prepared, Recall
 from kvstore.service.commit.batches import as_txn, batch_result
 from kvstore.service.commit.finisher import Finisher, after, left_ms
 from kvstore.service.commit.parts import Part, divide
@@ -33,6 +32,7 @@ from kvstore.service.commit.slow_steps import SLOW_STEP_MS, write_step
 from kvstore.service.commit.votes import combine
 from kvstore.service.handlers import Call
 from kvstore.service.shards import ATTEMPT_MS, Shards
+from kvstore.wire.stream import Mutate
 
 PREPARE_MS = 2_000  # extended while the leader stays; includes waiting for the locks of younger transactions
 PREPARE_SHARE = 0.7  # of the timeout; the rest lets the decision, or a definite error, reach the caller in time

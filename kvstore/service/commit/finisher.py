@@ -10,8 +10,8 @@ import contextlib
 from collections.abc import Sequence
 
 from kvstore.base.errors import KVError, Retry
-from kvstore.base.operations import Result
-from kvstore.base.two_phase import (
+from kvstore.operations import Result
+from kvstore.operations.two_phase import (
     Abort,
     Attempt,
     Branch,

@@ -6,9 +6,9 @@ import asyncio
 from typing import NamedTuple
 
 from kvstore.base.errors import TooLarge
-from kvstore.base.footprint import Clipped, clip, footprint
-from kvstore.base.operations import Txn
 from kvstore.base.shards import Route
+from kvstore.operations import Txn
+from kvstore.operations.footprint import Clipped, clip, footprint
 from kvstore.service.shards import Shards
 
 TXN_SHARDS_MAX = 256

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 from kvstore.base.errors import KVError
 from kvstore.base.shards import user_bounds
-from kvstore.base.two_phase import Attempt, CommitRecord, KeyRange
+from kvstore.operations.two_phase import Attempt, CommitRecord, KeyRange
 from kvstore.replica.replica import Replica
 from kvstore.service.commit.finisher import Finisher, after
 from kvstore.service.shards import Shards

@@ -12,9 +12,9 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from kvstore.base import operations as ops
-from kvstore.base.operations import Batch, BatchDone, Found, Item, Mismatch, Page, RangeDeleted, Result, Txn, TxnDone
-from kvstore.base.two_phase import PENDING, BranchResults, Committed, Receipt
+from kvstore import operations as ops
+from kvstore.operations import Batch, BatchDone, Found, Item, Mismatch, Page, RangeDeleted, Result, Txn, TxnDone
+from kvstore.operations.two_phase import PENDING, BranchResults, Committed, Receipt
 from kvstore.state.exactly_once import KEY_REUSED
 
 _Record = TypeVar("_Record", Found, Item)

@@ -11,10 +11,10 @@ from __future__ import annotations
 import asyncio
 
 from kvstore.base.errors import Timeout
-from kvstore.base.operations import Mutation, Result, first_key
 from kvstore.base.shards import Route
-from kvstore.base.stream import Mutate
+from kvstore.operations import Mutation, Result, first_key
 from kvstore.service.shards import Shards
+from kvstore.wire.stream import Mutate
 
 SLOW_STEP_MS = 15_000  # the longest wait for one leader
 CHECK_SECONDS = 0.1

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 
-from kvstore.base.turns import HOLD_SECONDS_MAX, POLL_SECONDS, TakeTurn, Turn, Turns, TurnStatus
+from kvstore.operations.turns import HOLD_SECONDS_MAX, POLL_SECONDS, TakeTurn, Turn, Turns, TurnStatus
 from kvstore.service.handlers import Call
 
 TURNS_MAX = 256  # per keyspace, held or waiting; leaves room for its commits among the node's calls

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from kvstore.base.errors import TooLarge
-from kvstore.base.operations import DeleteRange, Failure, Item, Page, RangeDeleted, Scan, Txn, TxnDone
-from kvstore.base.two_phase import PENDING, BranchResults, Prepared
+from kvstore.operations import DeleteRange, Failure, Item, Page, RangeDeleted, Scan, Txn, TxnDone
+from kvstore.operations.two_phase import PENDING, BranchResults, Prepared
 from kvstore.router.attempts import error_of_failure
 from kvstore.service.commit.parts import Part
 

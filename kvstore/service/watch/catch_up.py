@@ -14,8 +14,8 @@ from functools import partial
 from kvstore.base.errors import KVError, RateLimited
 from kvstore.base.limits import POSITION_PIECES_MAX
 from kvstore.base.metrics import Metrics
-from kvstore.base.operations import Delta
 from kvstore.base.position import UNLISTED, Position
+from kvstore.operations import Delta
 from kvstore.service.watch.deltas import for_stream, next_page
 from kvstore.service.watch.feed import Feed
 from kvstore.service.watch.source import Source

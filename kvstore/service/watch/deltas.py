@@ -7,8 +7,8 @@ from collections.abc import Iterable
 import msgspec
 
 from kvstore.base.limits import MIB
-from kvstore.base.operations import Change, Delta, encode
 from kvstore.base.position import UNLISTED, Position, key_after
+from kvstore.operations import Change, Delta, encode
 
 PAGE_BYTES = 1 * MIB  # a page ends at the next revision after this size
 FRAME_BYTES_MAX = 8 * MIB  # only a larger revision is divided

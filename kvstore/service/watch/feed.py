@@ -16,8 +16,8 @@ from itertools import count
 import msgspec
 
 from kvstore.base.metrics import Metrics
-from kvstore.base.operations import Delta
 from kvstore.base.position import UNLISTED, Position, overlap
+from kvstore.operations import Delta
 from kvstore.service.watch.deltas import FRAME_BYTES_MAX, for_stream, lowest, size_of, take, without_previous
 from kvstore.service.watch.index import RangeIndex
 from kvstore.service.watch.watcher import Group, Watcher

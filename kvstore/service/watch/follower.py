@@ -14,9 +14,9 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from kvstore.base.errors import Compacted, KVError, Unavailable
-from kvstore.base.operations import Delta
 from kvstore.base.position import UNLISTED, overlap
 from kvstore.base.shards import Route
+from kvstore.operations import Delta
 from kvstore.service.watch.deltas import lowest, part_of
 from kvstore.service.watch.feed import Feed
 from kvstore.service.watch.source import Source

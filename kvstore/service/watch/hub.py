@@ -13,11 +13,10 @@ from functools import partial
 
 from kvstore.base.errors import Invalid, KVError, Overloaded, TooLarge, Unavailable
 from kvstore.base.limits import DEADLINE_MS_MAX, LONG_KEY_BYTES_MAX
-from kvstore.base.operations import Delta, ReadChanges, Scan
 from kvstore.base.resume_token import origin_of
-from kvstore.base.stream import Poll, Watch
 from kvstore.base.versions import Feature
 from kvstore.host.driver import HostDriver
+from kvstore.operations import Delta, ReadChanges, Scan
 from kvstore.replica.environment import Environment
 from kvstore.replica.requests import ReplyTo
 from kvstore.router.router import ShardRouter
@@ -29,6 +28,7 @@ from kvstore.service.watch.source import Source
 from kvstore.service.watch.tail import Tail
 from kvstore.service.watch.tasks import Tasks
 from kvstore.service.watch.watcher import RevisionWatch, Sink, Watcher
+from kvstore.wire.stream import Poll, Watch
 
 logger = logging.getLogger(__name__)
 

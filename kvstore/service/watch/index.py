@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from os.path import commonprefix
 
 from kvstore.base.limits import LONG_KEY_BYTES_MAX
-from kvstore.base.operations import Change
 from kvstore.base.position import key_after
+from kvstore.operations import Change
 from kvstore.service.watch.deltas import between
 from kvstore.service.watch.watcher import Group
 

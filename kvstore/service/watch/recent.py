@@ -12,8 +12,8 @@ from collections import deque
 from itertools import islice
 
 from kvstore.base.limits import MIB
-from kvstore.base.operations import Change, Delta
 from kvstore.base.position import Position
+from kvstore.operations import Change, Delta
 from kvstore.service.watch.deltas import OVERHEAD_BYTES, PAGE_BYTES, lowest, size_of
 
 BYTES_MAX = 16 * MIB

@@ -9,14 +9,14 @@ import msgspec
 
 from kvstore.base.errors import Code, Compacted, StaleRoute, TooLarge, error_type
 from kvstore.base.limits import KEY_BYTES_MAX
-from kvstore.base.operations import Change, ChangePage, Delta, Failure, Found, Page, ReadChanges, Result, Scan, encode
 from kvstore.base.position import UNLISTED, Position
 from kvstore.base.shards import Route
-from kvstore.base.stream import LINEARIZABLE, Poll, Read
+from kvstore.operations import Change, ChangePage, Delta, Failure, Found, Page, ReadChanges, Result, Scan, encode
 from kvstore.router.router import ShardRouter
 from kvstore.service.watch.deltas import between
 from kvstore.service.watch.tail import Tail
 from kvstore.state.reads import next_key
+from kvstore.wire.stream import LINEARIZABLE, Poll, Read
 
 ATTEMPT_MS = 1_500
 

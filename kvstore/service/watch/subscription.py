@@ -9,10 +9,10 @@ from collections.abc import Callable
 import msgspec
 
 from kvstore.base.errors import KVError, Unavailable
-from kvstore.base.events import Event, Tracker
 from kvstore.base.limits import KIB
-from kvstore.base.stream import decode_deltas
 from kvstore.service.watch.watcher import Sink, Watcher
+from kvstore.wire.events import Event, Tracker
+from kvstore.wire.stream import decode_deltas
 
 CREDIT_BYTES = 256 * KIB
 FRAMES_MAX = 256

@@ -11,16 +11,16 @@ from collections.abc import Callable
 from functools import partial
 
 from kvstore.base.errors import Code
-from kvstore.base.operations import ChangePage, Delta, Failure, ReadChanges
 from kvstore.base.position import Position
 from kvstore.base.shards import user_bounds
-from kvstore.base.stream import Poll, Refused, Results
 from kvstore.host.driver import HostDriver
+from kvstore.operations import ChangePage, Delta, Failure, ReadChanges
 from kvstore.replica.requests import ReplyTo, refusal
 from kvstore.router.router import ShardRouter
 from kvstore.service.watch.deltas import lowest, next_page
 from kvstore.service.watch.recent import Recent
 from kvstore.state.shard import ShardState
+from kvstore.wire.stream import Poll, Refused, Results
 
 OBSERVE_SECONDS = 10.0
 WAIT_MS_MAX = 2_000

@@ -10,8 +10,8 @@ import msgspec
 
 from kvstore.base.errors import KVError
 from kvstore.base.position import UNLISTED, Position
-from kvstore.base.stream import Watch
 from kvstore.service.authenticator import Caller
+from kvstore.wire.stream import Watch
 
 WEIGHT_BYTES = 4_096  # a watch counts once more towards the limits for this much of bounds and token
 

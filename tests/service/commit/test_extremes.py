@@ -5,10 +5,10 @@ from collections import Counter
 
 import pytest
 
-from kvstore.base import operations as ops
+from kvstore import operations as ops
 from kvstore.base.errors import KVError
-from kvstore.base.lease_operations import GrantLease, RenewLease, RevokeLease, home_key
 from kvstore.base.limits import TTL_MS_MAX, Limits
+from kvstore.operations.leases import GrantLease, RenewLease, RevokeLease, home_key
 from kvstore.testing import LocalCluster
 from tests.service.commit.world import Steps
 

@@ -6,8 +6,8 @@ import pytest
 
 from kvstore.base.errors import KVError, Timeout
 from kvstore.base.ids import META_SHARD
-from kvstore.base.operations import Batch, Compare, Put, Txn, TxnDone
-from kvstore.base.two_phase import Abort, Decide, Forget, Prepare, Resolve
+from kvstore.operations import Batch, Compare, Put, Txn, TxnDone
+from kvstore.operations.two_phase import Abort, Decide, Forget, Prepare, Resolve
 from kvstore.router.router import ShardRouter
 from tests.service.commit.world import Hold, run
 

@@ -8,18 +8,18 @@ import msgspec
 import pytest
 
 from jepsen.sim.loop import simulated
-from kvstore.base import operations as ops
+from kvstore import operations as ops
 from kvstore.base.errors import Code, Overloaded
-from kvstore.base.lease_operations import GrantLease, RevokeLease, home_key
-from kvstore.base.operations import Batch, Compare, Get, Put, Txn, TxnDone
-from kvstore.base.stream import Read, Results
-from kvstore.base.two_phase import Abort, Attempt, Decide, Forget, Prepare, Recall, Resolve
 from kvstore.base.versions import ClusterVersion
 from kvstore.meta.policy import Grant
+from kvstore.operations import Batch, Compare, Get, Put, Txn, TxnDone
+from kvstore.operations.leases import GrantLease, RevokeLease, home_key
+from kvstore.operations.two_phase import Abort, Attempt, Decide, Forget, Prepare, Recall, Resolve
 from kvstore.service import handlers
 from kvstore.service.authenticator import ANONYMOUS
 from kvstore.service.commit import parts
 from kvstore.service.principal import Principal
+from kvstore.wire.stream import Read, Results
 from tests.service.commit.world import run
 
 KEYS = [bytes([letter]) for letter in b"abcdmnotuz"]

@@ -3,7 +3,7 @@
 import pytest
 
 from kvstore.base.errors import Code
-from kvstore.base.two_phase import Forget
+from kvstore.operations.two_phase import Forget
 from tests.service.secured import ask, frame, secured
 
 

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from kvstore.base.two_phase import Decide, Prepare
+from kvstore.operations.two_phase import Decide, Prepare
 from kvstore.router.router import ShardRouter
 from tests.service.commit.test_faults import Request
 from tests.service.commit.world import run

@@ -8,13 +8,13 @@ import pytest
 from jepsen.sim.loop import simulated
 from kvstore.base.errors import Invalid
 from kvstore.base.limits import Limits
-from kvstore.base.operations import decode_reads, encode
-from kvstore.base.stream import Read
-from kvstore.base.turns import TakeTurn, TurnStatus
+from kvstore.operations import decode_reads, encode
+from kvstore.operations.turns import TakeTurn, TurnStatus
 from kvstore.service.authenticator import Caller
 from kvstore.service.commit.turn_queue import TURNS_MAX, TurnQueue
 from kvstore.service.handlers import Call
 from kvstore.state.reader import NOT_ALONE
+from kvstore.wire.stream import Read
 from tests.state.keyspace import Keyspace
 
 

@@ -11,11 +11,11 @@ from jepsen.sim import swarm
 from jepsen.sim.cluster import SimCluster, until
 from jepsen.sim.loop import VirtualLoop
 from jepsen.sim.wire import dial
-from kvstore.base import stream
 from kvstore.base.errors import KVError
-from kvstore.base.operations import Get, encode, first_key
 from kvstore.node import Node
+from kvstore.operations import Get, encode, first_key
 from kvstore.router.router import ShardRouter
+from kvstore.wire import stream
 
 
 class Hold:

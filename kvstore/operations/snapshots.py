@@ -12,11 +12,11 @@ from typing import NamedTuple
 import msgspec
 
 from kvstore.base.errors import Invalid, InvalidResumeToken, TooLarge
-from kvstore.base.key_operations import Page, Scan
 from kvstore.base.limits import LONG_KEY_BYTES_MAX
 from kvstore.base.position import Position
 from kvstore.base.resume_token import decode_token, encode_token
-from kvstore.base.validation import check_read
+from kvstore.operations.keys import Page, Scan
+from kvstore.operations.validation import check_read
 
 SNAPSHOT_TTL_MS = 60_000
 SNAPSHOT_TTL_MS_MIN = 1_000

@@ -13,9 +13,9 @@ from typing import Literal
 
 import msgspec
 
-from kvstore.base.operations import Change, Delta, Found
 from kvstore.base.position import UNLISTED, Position, key_after
 from kvstore.base.resume_token import decode_token, encode_token
+from kvstore.operations import Change, Delta, Found
 
 TRAIL_STEPS = 32  # or one per piece if that is more, so that copying the position costs O(1) per step
 

@@ -5,7 +5,23 @@ from __future__ import annotations
 from itertools import pairwise
 
 from kvstore.base.errors import Invalid, TooLarge
-from kvstore.base.key_operations import (
+from kvstore.base.limits import (
+    BATCH_OPERATIONS_MAX,
+    DELETE_RANGE_KEYS_MAX,
+    KEY_BYTES_MAX,
+    LONG_KEY_BYTES_MAX,
+    POSITION_PIECES_MAX,
+    RESTORE_RECORDS_MAX,
+    REVISION_RESTORED_MAX,
+    SCAN_BYTES_MAX,
+    SCAN_KEYS_MAX,
+    TTL_MS_MAX,
+    TXN_OPERATIONS_MAX,
+    TXN_READ_KEYS_MAX,
+    Limits,
+)
+from kvstore.base.position import Piece
+from kvstore.operations.keys import (
     Batch,
     BatchOperation,
     Cas,
@@ -29,24 +45,8 @@ from kvstore.base.key_operations import (
     TimedRestore,
     Txn,
 )
-from kvstore.base.lease_operations import check_lease_id
-from kvstore.base.limits import (
-    BATCH_OPERATIONS_MAX,
-    DELETE_RANGE_KEYS_MAX,
-    KEY_BYTES_MAX,
-    LONG_KEY_BYTES_MAX,
-    POSITION_PIECES_MAX,
-    RESTORE_RECORDS_MAX,
-    REVISION_RESTORED_MAX,
-    SCAN_BYTES_MAX,
-    SCAN_KEYS_MAX,
-    TTL_MS_MAX,
-    TXN_OPERATIONS_MAX,
-    TXN_READ_KEYS_MAX,
-    Limits,
-)
-from kvstore.base.position import Piece
-from kvstore.base.two_phase import (
+from kvstore.operations.leases import check_lease_id
+from kvstore.operations.two_phase import (
     Abort,
     Decide,
     Prepare,

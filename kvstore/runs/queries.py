@@ -11,14 +11,14 @@ from msgspec.structs import asdict
 
 from kvstore.base.errors import Invalid
 from kvstore.base.limits import MIB
-from kvstore.base.operations import Item
-from kvstore.base.runs import keys as layout
-from kvstore.base.runs.errors import UnreadableRecord
-from kvstore.base.runs.keys import RunKeys, end_of
-from kvstore.base.runs.limits import LIST_RUNS_MAX
-from kvstore.base.runs.records import STATUSES, Entry, Message, R, Run, WorkerInfo, try_decode
-from kvstore.base.runs.store import Store, find, require, scan
-from kvstore.base.runs.views import RunDetail, RunInfo, RunPage, SignalInfo, TimelineEntry, info_of, seconds, value_of
+from kvstore.operations import Item
+from kvstore.runs import keys as layout
+from kvstore.runs.errors import UnreadableRecord
+from kvstore.runs.keys import RunKeys, end_of
+from kvstore.runs.limits import LIST_RUNS_MAX
+from kvstore.runs.records import STATUSES, Entry, Message, R, Run, WorkerInfo, try_decode
+from kvstore.runs.store import Store, find, require, scan
+from kvstore.runs.views import RunDetail, RunInfo, RunPage, SignalInfo, TimelineEntry, info_of, seconds, value_of
 
 DESCRIBE_BYTES_MAX = 4 * MIB  # of the journal, and again of the inbox
 LIST_ROUNDS_MAX = 4

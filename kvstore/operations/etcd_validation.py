@@ -1,4 +1,4 @@
-"""Checks the operations of etcd_operations.py against the limits. Every function raises Invalid or TooLarge.
+"""Checks the operations of operations/etcd.py against the limits. Every function raises Invalid or TooLarge.
 
 As in etcd, a range whose start is not below its end is empty, and compared numbers may be negative.
 """
@@ -6,7 +6,8 @@ As in etcd, a range whose start is not below its end is empty, and compared numb
 from __future__ import annotations
 
 from kvstore.base.errors import Invalid, TooLarge
-from kvstore.base.etcd_operations import (
+from kvstore.base.limits import LONG_KEY_BYTES_MAX, Limits
+from kvstore.operations.etcd import (
     CompactTo,
     CompareRange,
     EtcdMutation,
@@ -17,10 +18,9 @@ from kvstore.base.etcd_operations import (
     Update,
     has_writes,
 )
-from kvstore.base.key_operations import Compare
-from kvstore.base.lease_operations import check_lease_id
-from kvstore.base.limits import LONG_KEY_BYTES_MAX, Limits
-from kvstore.base.validation import check_key, check_seq, check_value
+from kvstore.operations.keys import Compare
+from kvstore.operations.leases import check_lease_id
+from kvstore.operations.validation import check_key, check_seq, check_value
 
 NESTED_DEPTH_MAX = 128
 NESTED_STEPS_MAX = 10_000  # conditions and operations, in both branches and at every depth

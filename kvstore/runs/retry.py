@@ -12,12 +12,12 @@ import math
 from msgspec.structs import replace
 
 from kvstore.base.errors import TooLarge
-from kvstore.base.operations import Delete, Put, TxnOperation
-from kvstore.base.runs.errors import RolledBack, RunConflict
-from kvstore.base.runs.keys import RunKeys
-from kvstore.base.runs.records import FINISHED, Entry, Run, decode, encode
-from kvstore.base.runs.store import Store, find, scan
-from kvstore.base.runs.transitions import Plan, Stored, move, with_status
+from kvstore.operations import Delete, Put, TxnOperation
+from kvstore.runs.errors import RolledBack, RunConflict
+from kvstore.runs.keys import RunKeys
+from kvstore.runs.records import FINISHED, Entry, Run, decode, encode
+from kvstore.runs.store import Store, find, scan
+from kvstore.runs.transitions import Plan, Stored, move, with_status
 
 DEPTH_MAX = 100
 BATCH_OPERATIONS = 500

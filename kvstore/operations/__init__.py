@@ -12,10 +12,15 @@ from __future__ import annotations
 import msgspec
 
 from kvstore.base.errors import Invalid
-from kvstore.base.etcd_operations import EtcdMutation, EtcdRead, EtcdResult
-from kvstore.base.etcd_validation import check_etcd_mutation, check_etcd_read
-from kvstore.base.import_operations import Import
-from kvstore.base.key_operations import (
+from kvstore.base.limits import (
+    FRAME_OPERATIONS_MAX,
+    LONG_KEY_BYTES_MAX,
+    Limits,
+)
+from kvstore.operations.etcd import EtcdMutation, EtcdRead, EtcdResult
+from kvstore.operations.etcd_validation import check_etcd_mutation, check_etcd_read
+from kvstore.operations.imports import Import
+from kvstore.operations.keys import (
     Batch,
     BatchDone,
     BatchOperation,
@@ -59,13 +64,8 @@ from kvstore.base.key_operations import (
     TxnDone,
     TxnOperation,
 )
-from kvstore.base.lease_operations import LeaseMutation, LeaseRead, LeaseResult, check_lease_operation
-from kvstore.base.limits import (
-    FRAME_OPERATIONS_MAX,
-    LONG_KEY_BYTES_MAX,
-    Limits,
-)
-from kvstore.base.snapshot_operations import (
+from kvstore.operations.leases import LeaseMutation, LeaseRead, LeaseResult, check_lease_operation
+from kvstore.operations.snapshots import (
     ChangePin,
     OfRange,
     PageAt,
@@ -74,8 +74,8 @@ from kvstore.base.snapshot_operations import (
     SnapshotTaken,
     check_snapshot_operation,
 )
-from kvstore.base.turns import TakeTurn, check_turn
-from kvstore.base.two_phase import (
+from kvstore.operations.turns import TakeTurn, check_turn
+from kvstore.operations.two_phase import (
     TWO_PHASE,
     Committed,
     Decision,
@@ -83,7 +83,7 @@ from kvstore.base.two_phase import (
     Resolved,
     TwoPhaseOperation,
 )
-from kvstore.base.validation import (
+from kvstore.operations.validation import (
     check_key,
     check_mutation,
     check_position,

@@ -6,11 +6,11 @@ from collections.abc import AsyncIterator, Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Protocol
 
-from kvstore.base.operations import Condition, Found, Item, Page, TxnDone, TxnOperation
-from kvstore.base.runs.errors import RunNotFound, UnreadableRecord
-from kvstore.base.runs.keys import RunKeys, end_of
-from kvstore.base.runs.records import Entry, Message, decode
-from kvstore.base.runs.transitions import Stored
+from kvstore.operations import Condition, Found, Item, Page, TxnDone, TxnOperation
+from kvstore.runs.errors import RunNotFound, UnreadableRecord
+from kvstore.runs.keys import RunKeys, end_of
+from kvstore.runs.records import Entry, Message, decode
+from kvstore.runs.transitions import Stored
 
 
 class Store(Protocol):

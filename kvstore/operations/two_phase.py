@@ -11,8 +11,8 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
-from kvstore.base.key_operations import BatchDone, Failure, Found, Mismatch, Page, RangeDeleted, Txn, TxnDone
 from kvstore.base.limits import SESSION_BYTES
+from kvstore.operations.keys import BatchDone, Failure, Found, Mismatch, Page, RangeDeleted, Txn, TxnDone
 
 PENDING: Final = -1
 """Stands for the transaction's own revision in a prepared result: a write's result, `RangeDeleted.revision`, and the

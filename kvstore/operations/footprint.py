@@ -12,11 +12,11 @@ from typing import NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
-from kvstore.base import operations as ops
-from kvstore.base.etcd_operations import CompareRange, NestedTxn, Range, Remove, Step, Update, steps_of
-from kvstore.base.lease_operations import DeleteLeased, home_key
-from kvstore.base.operations import Condition, DeleteRange, LeasedPut, RangeIs, Scan, Txn, TxnOperation
-from kvstore.base.snapshot_operations import ScanAt
+from kvstore import operations as ops
+from kvstore.operations import Condition, DeleteRange, LeasedPut, RangeIs, Scan, Txn, TxnOperation
+from kvstore.operations.etcd import CompareRange, NestedTxn, Range, Remove, Step, Update, steps_of
+from kvstore.operations.leases import DeleteLeased, home_key
+from kvstore.operations.snapshots import ScanAt
 
 _WRITES = (ops.Put, ops.Delete, ops.Cas, ops.Incr, ops.SetTtl, DeleteLeased)
 _READS = (ops.Get, ops.Compare, ops.GetTtl)

@@ -201,7 +201,7 @@ class LeasedPut(Put, tag=21, gc=False):
     """A Put, only inside a Txn, whose key is deleted when the lease ends. Any other Put or Cas detaches the key."""
 
     lease: int
-    owner: str = ""  # set by the service; see lease_operations.py
+    owner: str = ""  # set by the service; see operations/leases.py
 
 
 class Compare(msgspec.Struct, array_like=True, tag=1, gc=False, frozen=True):

@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from kvstore.base.runs.records import FINISHED, Failure, Run, Status
+from kvstore.runs.records import FINISHED, Failure, Run, Status
 
 JSON_DEPTH_MAX = 100
 UNREADABLE = "<unreadable>"

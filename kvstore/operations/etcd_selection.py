@@ -11,8 +11,8 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from kvstore.base.etcd_operations import KeyValue, Range
-from kvstore.base.key_operations import Item
+from kvstore.operations.etcd import KeyValue, Range
+from kvstore.operations.keys import Item
 
 _Item = TypeVar("_Item", Item, KeyValue)
 

@@ -14,8 +14,8 @@ import msgspec
 
 from kvstore.base.errors import Invalid
 from kvstore.base.limits import DEADLINE_MS_DEFAULT, KIB, SESSION_BYTES
-from kvstore.base.operations import Cas, Delete, Delta, Incr, Put, Result, SetTtl, TimedCas, TimedPut
 from kvstore.base.shards import Route
+from kvstore.operations import Cas, Delete, Delta, Incr, Put, Result, SetTtl, TimedCas, TimedPut
 
 LINEARIZABLE = -1
 """The `Read.max_staleness_ms` that requests a linearizable read."""

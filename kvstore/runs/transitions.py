@@ -16,9 +16,9 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from kvstore.base.errors import Invalid
-from kvstore.base.operations import Compare, Condition, Delete, Put, TxnOperation
-from kvstore.base.runs.keys import RunKeys
-from kvstore.base.runs.records import Failure, Message, Owner, Parent, Run, Status, decode, encode
+from kvstore.operations import Compare, Condition, Delete, Put, TxnOperation
+from kvstore.runs.keys import RunKeys
+from kvstore.runs.records import Failure, Message, Owner, Parent, Run, Status, decode, encode
 
 
 class Plan(NamedTuple):

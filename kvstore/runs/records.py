@@ -11,8 +11,8 @@ from typing import Annotated, Any, Literal, TypeVar, cast, get_args
 
 import msgspec
 
-from kvstore.base.runs.errors import UnreadableRecord
-from kvstore.base.runs.limits import ERROR_CHARACTERS_MAX
+from kvstore.runs.errors import UnreadableRecord
+from kvstore.runs.limits import ERROR_CHARACTERS_MAX
 
 FORMAT = b"\x01"
 

@@ -22,7 +22,7 @@ import zlib
 from urllib.parse import unquote
 
 from kvstore.base.errors import Invalid
-from kvstore.base.runs.limits import ID_BYTES_MAX, NAME_BYTES_MAX, POSITION_BYTES_MAX, TIME_MAX
+from kvstore.runs.limits import ID_BYTES_MAX, NAME_BYTES_MAX, POSITION_BYTES_MAX, TIME_MAX
 
 ROOT = b"workflows/"
 WORKERS = ROOT + b"workers/"

@@ -18,7 +18,7 @@ from enum import IntEnum
 import msgspec
 
 from kvstore.base.errors import Invalid
-from kvstore.base.validation import check_key
+from kvstore.operations.validation import check_key
 
 HOLD_SECONDS_MAX = 1.0
 POLL_SECONDS = 0.5  # a waiter must ask again after this, so one that has died soon leaves the queue

@@ -9,14 +9,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from kvstore.base.errors import TooLarge, Unavailable
-from kvstore.base.operations import Compare, Delete, DeleteRange, Found, Get, Put, TxnOperation
-from kvstore.base.runs.errors import RunConflict, UnreadableRecord
-from kvstore.base.runs.keys import RunKeys, end_of, escape_name
-from kvstore.base.runs.limits import PAYLOAD_BYTES_MAX, SIGNAL_BYTES_MAX, SIGNALS_MAX
-from kvstore.base.runs.records import FINISHED, Message, Run, decode, encode
-from kvstore.base.runs.retry import plan_retry
-from kvstore.base.runs.store import Store, find, require
-from kvstore.base.runs.transitions import Plan, Stored, create, deliver, move, stored_keys, with_status
+from kvstore.operations import Compare, Delete, DeleteRange, Found, Get, Put, TxnOperation
+from kvstore.runs.errors import RunConflict, UnreadableRecord
+from kvstore.runs.keys import RunKeys, end_of, escape_name
+from kvstore.runs.limits import PAYLOAD_BYTES_MAX, SIGNAL_BYTES_MAX, SIGNALS_MAX
+from kvstore.runs.records import FINISHED, Message, Run, decode, encode
+from kvstore.runs.retry import plan_retry
+from kvstore.runs.store import Store, find, require
+from kvstore.runs.transitions import Plan, Stored, create, deliver, move, stored_keys, with_status
 
 ATTEMPTS_MAX = 100
 UNSTARTED_RETENTION_MS = 7 * 86_400_000  # only workers know a workflow's own retention

@@ -6,8 +6,8 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from kvstore.base.key_operations import Restore
-from kvstore.base.lease_operations import LEASE_PAGE_MAX, LEASE_TTL_MS_MAX
+from kvstore.operations.keys import Restore
+from kvstore.operations.leases import LEASE_PAGE_MAX, LEASE_TTL_MS_MAX
 
 LeaseId = Annotated[int, msgspec.Meta(ge=-(1 << 63), le=(1 << 63) - 1)]
 LeaseTtlMs = Annotated[int, msgspec.Meta(ge=1, le=LEASE_TTL_MS_MAX)]
