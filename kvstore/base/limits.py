@@ -48,9 +48,12 @@ HISTORY_BYTES_DEFAULT = 128 * MIB  # per shard
 ETCD_HISTORY_BYTES_DEFAULT = 2 * GIB  # etcd's default quota, which includes its history
 POSITION_PIECES_MAX = 16_384  # key ranges in one position or resume token
 
+COST_BYTES = 4 * KIB  # this many bytes of a request cost as much as one key; see operations/traits.py
+FRAME_COST_MAX = 2_048  # of a frame of several mutations; the largest frame of single-key writes costs this much
 ENTRY_BYTES_MAX = 1 * MIB  # staged commands are packed into entries of about this size
 ENTRY_OPERATIONS_MAX = 1_024  # an entry is applied in one step, at 2 to 50 us per operation
 APPLIED_PER_ITERATION_MAX = 1_024  # operations or changed keys; further entries wait for the next iteration
+SLICE_SECONDS = 0.001  # one step of a long job; see long_work.py
 SERVE_SECONDS_MAX = 0.002  # time for one shard's reads per iteration
 APPLY_SECONDS_MAX = 0.01  # time for applying per iteration; cold keys may need disk reads
 STAGED_BYTES_MAX = 32 * MIB  # commands not yet proposed, per replica; then OVERLOADED

@@ -17,11 +17,11 @@ from kvstore.base.clock import Clock
 from kvstore.base.config import NodeConfig
 from kvstore.base.errors import Code
 from kvstore.base.limits import MEMTABLE_BYTES_MAX, MEMTABLE_COMMANDS_MAX
+from kvstore.base.long_work import LongWork
 from kvstore.base.metrics import Metrics
 from kvstore.base.shards import Route
 from kvstore.base.versions import ClusterVersion
 from kvstore.replica.cluster_time import ClusterTime
-from kvstore.replica.long_work import LongWork
 from kvstore.replica.slow_requests import SlowLog
 from kvstore.state.history import Settings
 from kvstore.storage.protocol import LogStore, StateStore
@@ -92,11 +92,12 @@ class Environment:
     unresolved: dict[int, None] = field(default_factory=dict)  # groups that may have locks or commit records
     sweep_lease: Callable[[int, int, Callable[[], None]], None] = lambda keyspace, lease, done: done()
     """`LeaseSweeper.request`, once the node's service has started."""
-    long_work: LongWork = field(default_factory=LongWork)
+    long_work: LongWork = field(init=False)
     slow: SlowLog = field(init=False)
     cluster_time: ClusterTime = field(init=False)
 
     def __post_init__(self) -> None:
+        self.long_work = LongWork(self.clock.perf)
         self.slow = SlowLog(self.config.slow_request_ms, self.clock, self.metrics)
         self.cluster_time = ClusterTime(self.clock)
 

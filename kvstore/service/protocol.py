@@ -11,6 +11,7 @@ from typing import Any, Protocol
 
 from kvstore.backup.frames import Attributes, LeaseGrant
 from kvstore.base.limits import DEADLINE_MS_DEFAULT
+from kvstore.base.long_work import Slices
 from kvstore.base.policy_document import NewCredential, PolicyDocument
 from kvstore.base.shards import Route, ShardDescriptor
 from kvstore.meta.policy import Access
@@ -74,6 +75,9 @@ class DataService(Protocol):
 
     def is_etcd(self, keyspace: str) -> bool:
         """Whether this node knows the name as that of an etcd keyspace."""
+
+    def slices(self, keyspace: str) -> Slices:
+        """Paces a long job that a front end does for the keyspace, such as parsing or encoding."""
 
     # -- stream frames
     def mutate(self, frame: Mutate, reply: ReplyTo) -> None:

@@ -21,6 +21,7 @@ from kvstore.base.errors import (
     Unavailable,
 )
 from kvstore.base.limits import DEADLINE_MS_DEFAULT, Limits
+from kvstore.base.long_work import Slices
 from kvstore.base.shards import Route
 from kvstore.base.versions import Feature
 from kvstore.meta.policy import Access
@@ -107,6 +108,9 @@ class Service:
 
     def is_etcd(self, keyspace: str) -> bool:
         return self._gate.tenants.is_etcd(self._router.keyspaces.numbers().get(keyspace, 0))
+
+    def slices(self, keyspace: str) -> Slices:
+        return self._router.long_work.slices(self._router.keyspaces.numbers().get(keyspace, 0))
 
     def _limits_of(self, keyspace: int) -> Limits:
         return self._limits.for_keyspace(etcd=self._gate.tenants.is_etcd(keyspace))

@@ -16,6 +16,7 @@ import msgspec
 from kvstore.admin.event_log import Event
 from kvstore.base.errors import ERRORS, Code, KVError, NotFound, Overloaded, StaleRoute, Unavailable
 from kvstore.base.limits import Limits
+from kvstore.base.long_work import LongWork
 from kvstore.base.shards import Route, ShardDescriptor, keyspace_prefix
 from kvstore.meta.desired_state import check_name, checked_setting
 from kvstore.meta.policy import Tenant
@@ -388,6 +389,9 @@ class FakeRouter:
         await self.may_watch.wait()
         self.sources.append(FakeSource())
         return self.sources[-1]
+
+    def slices(self, keyspace):
+        return LongWork().slices(0)
 
     def throttled(self, keyspace: str) -> None:
         return None

@@ -14,8 +14,8 @@ import pytest
 
 from kvstore.base.errors import Invalid, Unavailable
 from kvstore.base.key_groups import is_legal_cut
+from kvstore.base.long_work import LongWork
 from kvstore.placement.execution.split_point import SAMPLE_KEYS_MIN, find_balance, find_middle, measure_left
-from kvstore.replica.long_work import LongWork
 from kvstore.storage.protocol import Record, StateStore
 from tests.state.fake_store import FakeStore
 from tests.state.machine import PREFIX, descriptor

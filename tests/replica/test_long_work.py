@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from itertools import pairwise
 
-from kvstore.replica.long_work import LongWork
+from kvstore.base.long_work import LongWork
 
 WORKERS = 3
 STEPS = 5
@@ -50,3 +50,26 @@ async def test_who_is_cancelled_holds_nobody_up() -> None:
         await second
         await work.next_step()
     assert first.cancelled()
+
+
+async def test_keyspaces_take_turns_however_many_jobs_they_have():
+    work, order = LongWork(), []
+
+    async def job(keyspace):
+        await work.next_step(keyspace)
+        order.append(keyspace)
+
+    await asyncio.gather(*map(job, [7] * 5 + [8] * 2))
+    assert order == [7, 8, 7, 8, 7, 7, 7]
+
+
+async def test_a_job_pauses_only_once_its_slice_is_used_up():
+    now, ran = [0.0], []
+    slices = LongWork(lambda: now[0]).slices(7)
+    asyncio.get_running_loop().call_soon(ran.append, "request")
+    await slices.pause()
+    assert not ran
+    now[0] += 0.002
+    await slices.pause()
+    assert ran
+    assert not slices.used_up

@@ -9,6 +9,7 @@ ROOT = Path(__file__).parents[2]
 RELEASE_0_1 = "cc0f293e4ebb1d01887243ea3d63f53f1bef714b"  # directory format 1
 FORMAT_2 = "979d1d07c135065c9699dec314cfe150013bd8d4"
 RELEASE_0_2 = "eacdd983e66a48cf2c114717e4d290f3ff70d576"  # directory format 3, backup format 1
+RELEASE_0_3 = "ff1b9b3b56e9112d521c6b25773ede048f7ad9dd"  # directory format 4, backup formats 2 and 3
 
 
 def program_of(commit: str, folder: Path) -> dict[str, str]:

@@ -1,0 +1,75 @@
+"""Paces long jobs, such as listings, history replays and snapshots, so that requests run between their steps.
+
+Invariant: all jobs on a node together run one step per event loop iteration, however many jobs there are.
+Invariant: keyspaces take turns, so the number of one keyspace's jobs does not slow those of another.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import deque
+from collections.abc import Callable
+
+from kvstore.base.ids import SYSTEM_KEYSPACE
+from kvstore.base.limits import SLICE_SECONDS
+
+
+class LongWork:
+    """One per node. Within a keyspace, jobs run first in, first out."""
+
+    def __init__(self, perf: Callable[[], float] = time.perf_counter) -> None:
+        self.perf = perf
+        self._waiting: dict[int, deque[asyncio.Future[None]]] = {}  # by keyspace, in turn order; no queue is empty
+        self._runs = False  # `_round` is scheduled
+
+    async def next_step(self, keyspace: int = SYSTEM_KEYSPACE) -> None:
+        """Wait until the caller may run one step. The node's own jobs share the system keyspace's turn."""
+        loop = asyncio.get_running_loop()
+        waiter = loop.create_future()
+        self._waiting.setdefault(keyspace, deque()).append(waiter)
+        if not self._runs:
+            self._runs = True
+            loop.call_soon(self._round)
+        await waiter
+
+    def slices(self, keyspace: int) -> Slices:
+        return Slices(self, keyspace)
+
+    def _round(self) -> None:
+        while self._waiting:
+            keyspace = next(iter(self._waiting))
+            queue = self._waiting.pop(keyspace)
+            waiter = queue.popleft()
+            if queue:
+                self._waiting[keyspace] = queue
+            if not waiter.done():  # skip cancelled waiters
+                waiter.set_result(None)
+                waiter.get_loop().call_soon(self._round)
+                return
+        self._runs = False
+
+
+class Slices:
+    """Divides one job into steps of about SLICE_SECONDS. The first starts at once, so a short job never waits."""
+
+    __slots__ = ("_keyspace", "_until", "_work")
+
+    def __init__(self, work: LongWork, keyspace: int) -> None:
+        self._work = work
+        self._keyspace = keyspace
+        self._until = work.perf() + SLICE_SECONDS
+
+    @property
+    def used_up(self) -> bool:
+        return self._work.perf() > self._until
+
+    async def pause(self) -> None:
+        """Wait for the next slice if this one is used up. Call between small pieces of work."""
+        if self.used_up:
+            await self.next()
+
+    async def next(self) -> None:
+        """Wait for a new slice."""
+        await self._work.next_step(self._keyspace)
+        self._until = self._work.perf() + SLICE_SECONDS
