@@ -8,15 +8,11 @@ from __future__ import annotations
 from kvstore.base.errors import Invalid, TooLarge
 from kvstore.base.limits import LONG_KEY_BYTES_MAX, Limits
 from kvstore.operations.etcd import (
-    CompactTo,
     CompareRange,
-    EtcdMutation,
-    EtcdRead,
     NestedTxn,
     Range,
     Remove,
     Update,
-    has_writes,
 )
 from kvstore.operations.keys import Compare
 from kvstore.operations.leases import check_lease_id
@@ -27,19 +23,9 @@ NESTED_STEPS_MAX = 10_000  # conditions and operations, in both branches and at 
 BOUND_BYTES_MAX = LONG_KEY_BYTES_MAX + 1  # a bound may follow the longest key
 
 
-def check_etcd_mutation(operation: EtcdMutation, limits: Limits) -> None:
-    check_seq(operation.seq)
-    if not isinstance(operation, CompactTo):
-        _check_txn(operation, limits, 1, NESTED_STEPS_MAX)
-
-
-def check_etcd_read(operation: EtcdRead, limits: Limits) -> None:
-    if isinstance(operation, Range):
-        _check_range(operation)
-    elif isinstance(operation, NestedTxn):
-        _check_txn(operation, limits, 1, NESTED_STEPS_MAX)
-        if has_writes(operation):
-            raise Invalid("a transaction that writes cannot be sent as a read")
+def check_nested(txn: NestedTxn, limits: Limits) -> None:
+    check_seq(txn.seq)
+    _check_txn(txn, limits, 1, NESTED_STEPS_MAX)
 
 
 def _check_bounds(start: bytes, end: bytes) -> None:
@@ -47,7 +33,7 @@ def _check_bounds(start: bytes, end: bytes) -> None:
         raise TooLarge(f"a range bound exceeds {BOUND_BYTES_MAX} bytes")
 
 
-def _check_range(read: Range) -> None:
+def check_etcd_range(read: Range) -> None:
     _check_bounds(read.start, read.end)
     if read.limit < 0 or read.revision < 0:
         raise Invalid("the limit and the revision of a range must not be negative")
@@ -78,7 +64,7 @@ def _check_txn(txn: NestedTxn, limits: Limits, depth: int, steps_left: int) -> i
             if step.lease:
                 check_lease_id(step.lease)
         elif isinstance(step, Range):
-            _check_range(step)
+            check_etcd_range(step)
         elif isinstance(step, Remove):
             _check_bounds(step.start, step.end)
         else:

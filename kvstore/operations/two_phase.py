@@ -42,7 +42,7 @@ class Prepare(msgspec.Struct, array_like=True, tag=23, gc=False):
     key: bytes
     end: bytes
     attempt: Attempt
-    txn: Txn | None  # from `footprint.clip`; None takes a shared lock on the whole range
+    txn: Txn | None  # from `clipping.clip`; None takes a shared lock on the whole range
 
 
 class Prepared(msgspec.Struct, array_like=True, tag=13, gc=False, frozen=True):

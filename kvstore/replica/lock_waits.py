@@ -17,7 +17,7 @@ import msgspec
 
 from kvstore.base.limits import LOCK_WAIT_MIXED_MS, LOCK_WAIT_MS, LOCK_WAITERS_MAX, STAGED_BYTES_MAX
 from kvstore.operations import Failure, Mutation, ReadOperation, encode
-from kvstore.operations.footprint import Access, footprint
+from kvstore.operations.traits import Access, footprint
 from kvstore.operations.two_phase import Attempt, Prepare
 from kvstore.replica.environment import Environment
 from kvstore.replica.proposals import Proposals

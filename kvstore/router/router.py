@@ -40,7 +40,7 @@ from kvstore.operations import (
     Scan,
     Txn,
 )
-from kvstore.operations.footprint import fits
+from kvstore.operations.clipping import fits
 from kvstore.operations.two_phase import Prepare
 from kvstore.replica.environment import Environment
 from kvstore.replica.replica import Replica

@@ -48,8 +48,9 @@ from kvstore.operations import (
     TimedRestore,
     Txn,
 )
-from kvstore.operations.footprint import Access, fits
+from kvstore.operations.clipping import fits
 from kvstore.operations.snapshots import ChangePin, Lifetime
+from kvstore.operations.traits import Access
 from kvstore.operations.two_phase import Prepare
 from kvstore.state.change_log import ChangeLog, EtcdChangeLog
 from kvstore.state.data import ShardData

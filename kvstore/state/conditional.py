@@ -38,7 +38,7 @@ from kvstore.operations import (
     TxnDone,
     TxnOperation,
 )
-from kvstore.operations.footprint import contains
+from kvstore.operations.clipping import contains
 from kvstore.operations.leases import AttachKey, home_key
 from kvstore.operations.two_phase import BranchResults
 from kvstore.state.apply import ANSWERS_TOO_LARGE, Executor

@@ -12,10 +12,10 @@ from kvstore.operations import (
     Txn,
 )
 from kvstore.operations.etcd import EtcdMutation, NestedTxn
-from kvstore.operations.footprint import footprint
 from kvstore.operations.imports import Import
 from kvstore.operations.leases import LeaseMutation
 from kvstore.operations.snapshots import ChangePin
+from kvstore.operations.traits import footprint
 from kvstore.operations.two_phase import TWO_PHASE
 from kvstore.state.apply import ANSWERS_TOO_LARGE, STALE_ROUTE, Executor
 from kvstore.state.conditional import execute_txn

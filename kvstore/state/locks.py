@@ -17,8 +17,9 @@ import msgspec
 from kvstore.base.errors import REASONS, Code
 from kvstore.base.limits import LONG_KEY_BYTES_MAX
 from kvstore.operations import Delete, Failure, LeasedPut, Put, TimedPut
-from kvstore.operations.footprint import Access, clipped_accesses, contains, footprint, overlap
+from kvstore.operations.clipping import clipped_accesses, contains, overlap
 from kvstore.operations.leases import AttachKey
+from kvstore.operations.traits import Access, footprint
 from kvstore.operations.two_phase import Attempt, CommitRecord, Prepare
 
 LOCKED: Final = Failure(int(Code.OVERLOADED), REASONS["locked"].meaning, reason="locked")

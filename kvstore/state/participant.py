@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from kvstore.base.errors import Code
 from kvstore.base.limits import MIB, PREPARED_ATTEMPTS_MAX, PREPARED_BYTES_MAX
 from kvstore.operations import Failure, Result
-from kvstore.operations.footprint import contains
+from kvstore.operations.clipping import contains
 from kvstore.operations.two_phase import (
     PENDING,
     Abort,

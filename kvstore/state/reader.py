@@ -29,9 +29,9 @@ from kvstore.operations import (
     Scan,
 )
 from kvstore.operations.etcd import EtcdRead
-from kvstore.operations.footprint import Access, footprint
 from kvstore.operations.leases import LeaseInfo, LeasePage, LeaseRead
 from kvstore.operations.snapshots import OfRange, ScanAt
+from kvstore.operations.traits import Access, footprint
 from kvstore.operations.turns import TakeTurn
 from kvstore.state.apply import Executor
 from kvstore.state.etcd_reads import EtcdReader, Progress

@@ -18,8 +18,8 @@ from kvstore.operations import (
     Delta,
     Failure,
 )
-from kvstore.operations.footprint import Access
 from kvstore.operations.snapshots import UNSETTLED, ChangePin
+from kvstore.operations.traits import Access
 from kvstore.state import pins
 from kvstore.state.apply import STALE_ROUTE, Executor
 from kvstore.state.change_log import BLOCK_OVERHEAD_BYTES, ChangeLog, EtcdChangeLog

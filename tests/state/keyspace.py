@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from kvstore.base.shards import user_bounds
 from kvstore.operations import Mutation, ReadOperation, Result, first_key
-from kvstore.operations.footprint import contains
+from kvstore.operations.clipping import contains
 from kvstore.state.command import DecodedWrite, Split
 from kvstore.state.shard import ShardState
 from kvstore.state.shard_meta import StateLimits

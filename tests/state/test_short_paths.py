@@ -8,7 +8,7 @@ from kvstore.base.errors import DamagedRecord
 from kvstore.base.limits import KEY_BYTES_MAX
 from kvstore.base.shards import user_bounds
 from kvstore.operations import Compare, Delete, Get, LeasedPut, Put, TimedPut, Txn
-from kvstore.operations.footprint import fits
+from kvstore.operations.clipping import fits
 from kvstore.state.command import DecodedWrite, Maintain
 from kvstore.state.conditional import Evaluation
 from kvstore.state.history import History, Settings

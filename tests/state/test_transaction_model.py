@@ -25,7 +25,8 @@ from kvstore.operations import (
     TxnDone,
     first_key,
 )
-from kvstore.operations.footprint import clip, clipped_accesses, footprint
+from kvstore.operations.clipping import clip, clipped_accesses
+from kvstore.operations.traits import footprint
 from kvstore.operations.two_phase import Abort, Attempt, Committed, Decide, Decision, Forget, Prepare, Prepared, Resolve
 from kvstore.state.locks import LOCKED
 from kvstore.state.shard_meta import StateLimits

@@ -8,7 +8,8 @@ from typing import NamedTuple
 from kvstore.base.errors import TooLarge
 from kvstore.base.shards import Route
 from kvstore.operations import Txn
-from kvstore.operations.footprint import Clipped, clip, footprint
+from kvstore.operations.clipping import Clipped, clip
+from kvstore.operations.traits import footprint
 from kvstore.service.shards import Shards
 
 TXN_SHARDS_MAX = 256

@@ -1,0 +1,118 @@
+"""The operations that a frame may hold, and their results."""
+
+from __future__ import annotations
+
+from kvstore.operations.etcd import EtcdMutation, EtcdRead, EtcdResult
+from kvstore.operations.imports import Import
+from kvstore.operations.keys import (
+    Batch,
+    BatchDone,
+    Cas,
+    ChangePage,
+    Count,
+    Counted,
+    Delete,
+    DeleteRange,
+    Failure,
+    Found,
+    Get,
+    GetAt,
+    GetTtl,
+    HistoryPage,
+    Incr,
+    KeyHistory,
+    Mismatch,
+    Page,
+    Put,
+    RangeDeleted,
+    ReadChanges,
+    Restore,
+    Restored,
+    Scan,
+    ScanKeys,
+    ScanTtls,
+    SetTtl,
+    TimedCas,
+    TimedPage,
+    TimedPut,
+    TimedRestore,
+    Txn,
+    TxnDone,
+)
+from kvstore.operations.leases import LeaseMutation, LeaseRead, LeaseResult
+from kvstore.operations.snapshots import (
+    ChangePin,
+    PageAt,
+    SnapshotRead,
+    SnapshotTaken,
+)
+from kvstore.operations.turns import TakeTurn
+from kvstore.operations.two_phase import (
+    Committed,
+    Decision,
+    Prepared,
+    Resolved,
+    TwoPhaseOperation,
+)
+
+Mutation = (
+    Txn
+    | Put
+    | Delete
+    | Cas
+    | Batch
+    | DeleteRange
+    | Restore
+    | TimedPut
+    | TimedCas
+    | TimedRestore
+    | Import
+    | Incr
+    | SetTtl
+    | TwoPhaseOperation
+    | ChangePin
+    | LeaseMutation
+    | EtcdMutation
+)
+ReadOperation = (
+    Get
+    | Scan
+    | GetTtl
+    | GetAt
+    | KeyHistory
+    | ReadChanges
+    | ScanKeys
+    | Count
+    | ScanTtls
+    | SnapshotRead
+    | LeaseRead
+    | TakeTurn
+    | EtcdRead
+)
+
+
+Result = (
+    int
+    | None
+    | Found
+    | Page
+    | Mismatch
+    | BatchDone
+    | RangeDeleted
+    | Failure
+    | Restored
+    | TimedPage
+    | Counted
+    | HistoryPage
+    | ChangePage
+    | TxnDone
+    | Prepared
+    | Committed
+    | Decision
+    | Resolved
+    | SnapshotTaken
+    | PageAt
+    | LeaseResult
+    | EtcdResult
+)
+"""int = the revision of the change (0 = nothing to change); None = a Get that found nothing."""

@@ -1,0 +1,446 @@
+"""One row for each operation, and for each step that an operation can contain.
+
+Routing, locks, authorization, quotas, disk-full checks, rate limits, admission and version gates ask the functions at
+the end of this module, and do not test an operation's type themselves. All keys are user keys, and an empty range end
+is the end of the keyspace.
+
+Invariant: an operation without a row fails the import of this module.
+Invariant: `locks` decides results in apply, so a released row's never changes. `cost` is used only before a proposal,
+           so any release may change it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, replace
+from enum import IntEnum
+from operator import attrgetter
+from types import NoneType
+from typing import Any, Literal, NamedTuple, get_args
+
+from kvstore.base.limits import COST_BYTES, SCAN_KEYS_MAX, TXN_VISITED_KEYS_MAX, Limits
+from kvstore.base.versions import Feature
+from kvstore.operations import etcd, keys, leases, snapshots, turns, two_phase
+from kvstore.operations.etcd_validation import check_etcd_range, check_nested
+from kvstore.operations.imports import Import
+from kvstore.operations.kinds import Mutation, ReadOperation
+from kvstore.operations.validation import check_mutation, check_read, check_seq, check_two_phase
+
+SCANNED_PER_COST = 16  # reading this many neighbouring keys takes as long as one write
+
+Operation = Mutation | ReadOperation
+Step = Operation | keys.Condition | etcd.Step
+Level = Literal["read", "write", "admin"]
+KeysIn = Callable[[bytes, bytes, int], int]
+"""(start, end, limit) -> how many keys an operation will find in that range, at most `limit`."""
+
+
+class Priority(IntEnum):
+    """What happens to an operation when a node is short of capacity."""
+
+    ORDINARY = 0  # shed first, with a definite outcome
+    RENEWAL = 1  # passes queues, the memtable limit and rate limits, within an allowance of its own
+    FINISHING = 2  # never refused, because locks are waiting for it
+
+
+class Access(NamedTuple):
+    """A read, or a write if `exclusive`, of the non-empty range [start, end)."""
+
+    start: bytes
+    end: bytes
+    exclusive: bool
+
+    @classmethod
+    def of_key(cls, key: bytes, *, exclusive: bool) -> Access:
+        return cls(key, key + b"\0", exclusive)
+
+
+Need = tuple[Level, bytes | None, bytes | None]
+"""A grant that must cover [start, end). Without an end it must cover that key, and without a start any key."""
+
+
+def _nothing(_: Any) -> list[Any]:
+    return []
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Traits:
+    """The functions take the operation. Its `steps` add their own locks, needs, keys, data and versions."""
+
+    results: tuple[type, ...]  # besides Failure
+    access: Level | None  # a grant of this level on the whole keyspace always suffices; None = only nodes send it
+    needs: Callable[[Any], list[Need]] = _nothing  # what suffices otherwise
+    check: Callable[[Any, Limits], None] = lambda one, limits: None  # raises Invalid or TooLarge; covers its steps
+    since: Feature | None = Feature.HISTORY  # None = every release has it
+    priority: Priority = Priority.ORDINARY
+    route: Callable[[Any], bytes] = attrgetter("key")  # selects the shard; b"" = the keyspace's first
+    one_shard: bool = False  # planned for one shard's range, so it is not routed again after a split or merge
+    steps: Callable[[Any], Sequence[Step]] | None = None
+    locks: Callable[[Any], list[Access]] = _nothing  # what must be unlocked for it to run
+    longest_key: Callable[[Any], int] = lambda one: len(one.key)
+    adds_data: Callable[[Any], bool] = lambda one: False
+    count: Callable[[Any], int] | None = None  # operations charged to a rate limit; None = 1
+    cost: Callable[[Any, KeysIn], int] | None = None  # its work and that of its steps, in keys written; None = 1
+
+
+# -- what several rows share ------------------------------------------------------------------------------------------
+
+
+def _always(_: Any) -> bool:
+    return True
+
+
+def _no_key(_: Any) -> int:
+    return 0
+
+
+def _any_key(level: Level) -> Callable[[Any], list[Need]]:
+    return lambda one: [(level, None, None)]
+
+
+def _all_keys(level: Level) -> Callable[[Any], list[Need]]:
+    return lambda one: [(level, b"", b"")]
+
+
+def _longest_bound(one: Any) -> int:
+    return max(len(one.start), len(one.end))
+
+
+def _range_locks(one: keys.Scan | keys.DeleteRange | keys.RangeIs, *, exclusive: bool = False) -> list[Access]:
+    """An empty range locks its start, so that a transaction's footprint always includes its `first_key`."""
+    if one.end and one.start >= one.end:
+        return [Access.of_key(one.start, exclusive=False)]
+    return [Access(one.start, one.end, exclusive)]
+
+
+def _etcd_locks(start: bytes, end: bytes, *, exclusive: bool = False) -> list[Access]:
+    return [Access(start, end, exclusive)] if not end or start < end else []
+
+
+def _leased_locks(one: keys.LeasedPut | etcd.Update) -> list[Access]:
+    written = Access.of_key(one.key, exclusive=True)
+    return [written, Access.of_key(leases.home_key(one.lease), exclusive=False)] if one.lease else [written]
+
+
+def _page_cost(one: Any, _: KeysIn) -> int:
+    return 1 + int(one.limit) // SCANNED_PER_COST
+
+
+def _etcd_keys(start: bytes, end: bytes, keys_in: KeysIn) -> int:
+    return 1 if end == start + b"\0" else keys_in(start, end, TXN_VISITED_KEYS_MAX)
+
+
+def _txn_route(txn: keys.Txn) -> bytes:
+    for step in (*txn.then[:1], *txn.conditions[:1], *txn.otherwise[:1]):
+        return first_key(step)
+    return b""
+
+
+def _txn_locks(txn: keys.Txn) -> list[Access]:
+    return [] if txn.conditions or txn.then or txn.otherwise else [Access.of_key(b"", exclusive=False)]
+
+
+def _txn_cost(txn: keys.Txn | etcd.NestedTxn, keys_in: KeysIn) -> int:
+    branch = max(_total_cost(txn.then, keys_in), _total_cost(txn.otherwise, keys_in))
+    return max(1, _total_cost(txn.conditions, keys_in) + branch)
+
+
+def _prepare_cost(prepare: two_phase.Prepare, keys_in: KeysIn) -> int:
+    """It also pays for the steps that finish its transaction, which are never refused."""
+    return 4 if prepare.txn is None else 4 + 2 * _txn_cost(prepare.txn, keys_in)
+
+
+def _check_lease_write(one: leases.LeaseMutation, _: Limits) -> None:
+    check_seq(one.seq)
+    leases.check_lease_operation(one)
+
+
+_KEY_READ = Traits(
+    results=(keys.Found, NoneType),
+    access="read",
+    needs=lambda one: [("read", one.key, None)],
+    check=lambda one, limits: check_read(one),
+    locks=lambda one: [Access(one.key, one.key + b"\0", False)],
+)
+_KEY_WRITE = Traits(
+    results=(int,),
+    access="write",
+    needs=lambda one: [("write", one.key, None)],
+    check=check_mutation,
+    locks=lambda one: [Access(one.key, one.key + b"\0", True)],
+)
+_PUT = replace(_KEY_WRITE, adds_data=_always)
+_CAS = replace(_KEY_WRITE, results=(int, keys.Mismatch), adds_data=lambda one: one.value is not None)
+_RANGE = Traits(
+    results=(),
+    access="read",
+    needs=lambda one: [("read", one.start, one.end)],
+    route=attrgetter("start"),
+    longest_key=_longest_bound,
+)
+_SCAN = replace(
+    _RANGE,
+    results=(keys.Page,),
+    check=lambda one, limits: check_read(one),
+    one_shard=True,
+    locks=_range_locks,
+    cost=lambda one, keys_in: 1 + keys_in(one.start, one.end, one.limit) // SCANNED_PER_COST,
+)
+_RESTORE = Traits(
+    results=(keys.Restored,),
+    access="admin",
+    needs=_all_keys("admin"),  # it sets the revision of a whole shard
+    check=check_mutation,
+    one_shard=True,
+    locks=lambda one: [Access.of_key(item.key, exclusive=True) for item in one.records],
+    longest_key=lambda one: max([len(one.key), *[len(item.key) for item in one.records]]),
+    adds_data=_always,
+    count=lambda one: len(one.records),
+    cost=lambda one, keys_in: max(1, len(one.records)),
+)
+_TRANSACTION = Traits(results=(), access="write", needs=_any_key("read"), longest_key=_no_key, cost=_txn_cost)
+_SNAPSHOT = replace(_RANGE, check=lambda one, limits: snapshots.check_snapshot_operation(one))
+_LEASE_WRITE = Traits(results=(int,), access="write", needs=_any_key("write"), check=_check_lease_write)
+_LEASE_READ = Traits(
+    results=(int,), access="read", needs=_any_key("read"), check=lambda one, limits: leases.check_lease_operation(one)
+)
+_FINISHING = Traits(
+    results=(int,),
+    access=None,
+    check=check_two_phase,
+    priority=Priority.FINISHING,
+    longest_key=_no_key,  # it must reach the shard even if its transaction was refused
+)
+_OUTCOMES = (two_phase.Committed, keys.TxnDone, keys.BatchDone, keys.Mismatch)
+
+
+TRAITS: dict[type, Traits] = {
+    # -- single keys
+    keys.Get: replace(_KEY_READ, since=None),
+    keys.GetTtl: replace(_KEY_READ, results=(int, NoneType, leases.KeyLease)),
+    keys.Put: replace(_PUT, since=None),
+    keys.TimedPut: _PUT,
+    keys.LeasedPut: replace(_PUT, locks=_leased_locks),
+    keys.Delete: replace(_KEY_WRITE, since=None),
+    keys.Cas: replace(_CAS, since=None),
+    keys.TimedCas: _CAS,
+    keys.Incr: replace(_PUT, results=(keys.Found, keys.Mismatch)),
+    keys.SetTtl: _KEY_WRITE,
+    # -- ranges
+    keys.Scan: replace(_SCAN, since=None),
+    keys.ScanKeys: _SCAN,
+    keys.ScanTtls: replace(_SCAN, results=(keys.TimedPage,)),
+    keys.Count: replace(_SCAN, results=(keys.Counted,)),
+    keys.DeleteRange: replace(
+        _RANGE,
+        results=(keys.RangeDeleted,),
+        access="write",
+        needs=lambda one: [("write", one.start, one.end)],
+        check=check_mutation,
+        since=None,
+        one_shard=True,
+        locks=lambda one: _range_locks(one, exclusive=True),
+        cost=lambda one, keys_in: max(1, keys_in(one.start, one.end, one.limit)),
+    ),
+    keys.Restore: replace(_RESTORE, since=Feature.RESTORE),
+    keys.TimedRestore: _RESTORE,
+    Import: _RESTORE,
+    # -- batches and transactions
+    keys.Batch: Traits(
+        results=(keys.BatchDone, keys.Mismatch),
+        access="write",
+        check=check_mutation,
+        since=None,
+        route=lambda one: one.operations[0].key if one.operations else b"",
+        steps=attrgetter("operations"),
+        longest_key=_no_key,
+        count=lambda one: len(one.operations),
+        cost=lambda one, keys_in: max(1, len(one.operations)),
+    ),
+    keys.Txn: replace(
+        _TRANSACTION,
+        results=(keys.TxnDone,),
+        check=check_mutation,
+        route=_txn_route,
+        steps=lambda one: (*one.conditions, *one.then, *one.otherwise),
+        locks=_txn_locks,
+        count=lambda one: max(len(one.conditions), len(one.then), len(one.otherwise)),
+    ),
+    keys.Compare: replace(_KEY_READ, results=()),
+    keys.RangeIs: replace(
+        _RANGE,
+        locks=_range_locks,
+        longest_key=lambda one: max(len(one.start.removesuffix(b"\0")), len(one.end.removesuffix(b"\0"))),
+        cost=lambda one, keys_in: 1 + len(one.keys) // SCANNED_PER_COST,
+    ),
+    turns.TakeTurn: Traits(
+        results=(int,),
+        access="write",  # a read that can delay writers
+        needs=lambda one: [("write", key, None) for key in (None, *one.keys)],
+        check=lambda one, limits: turns.check_turn(one),
+    ),
+    # -- two-phase commit
+    two_phase.Prepare: replace(
+        _FINISHING,
+        results=(two_phase.Prepared,),
+        priority=Priority.ORDINARY,
+        longest_key=lambda one: 0 if one.txn is None else longest_key(one.txn),
+        adds_data=lambda one: one.txn is not None and adds_data(one.txn),
+        cost=_prepare_cost,
+    ),
+    two_phase.Decide: replace(_FINISHING, results=_OUTCOMES),
+    two_phase.Recall: replace(_FINISHING, results=_OUTCOMES),
+    two_phase.Abort: replace(_FINISHING, results=(two_phase.Decision,)),
+    two_phase.Resolve: replace(_FINISHING, results=(two_phase.Resolved,)),
+    two_phase.Forget: _FINISHING,
+    # -- history and snapshots, which ignore locks
+    keys.GetAt: replace(_KEY_READ, results=(keys.Found, NoneType, int), locks=_nothing),
+    keys.KeyHistory: replace(_KEY_READ, results=(keys.HistoryPage,), locks=_nothing, cost=_page_cost),
+    keys.ReadChanges: replace(
+        _KEY_READ,
+        results=(keys.ChangePage,),
+        needs=lambda one: [("read", min(one.pieces, default=(b"", 0))[0], one.end)],  # its key only selects a shard
+        locks=_nothing,
+        longest_key=_no_key,  # the bounds of a position lie between keys
+        cost=lambda one, keys_in: 1 + SCAN_KEYS_MAX // SCANNED_PER_COST,
+    ),
+    snapshots.ScanAt: replace(_SCAN, results=(snapshots.PageAt, NoneType), check=_SNAPSHOT.check, locks=_nothing),
+    snapshots.TakeSnapshot: replace(_SNAPSHOT, results=(snapshots.SnapshotTaken,)),
+    snapshots.RenewSnapshot: replace(_SNAPSHOT, results=(int,), priority=Priority.RENEWAL),
+    snapshots.ChangePin: replace(_SNAPSHOT, results=(int,), access=None, needs=_nothing, priority=Priority.RENEWAL),
+    # -- leases, whose shard checks the owner
+    leases.GrantLease: replace(_LEASE_WRITE, adds_data=_always),
+    leases.RenewLease: replace(_LEASE_WRITE, priority=Priority.RENEWAL),
+    leases.RevokeLease: replace(_LEASE_WRITE, results=(leases.LeaseRevoked,)),
+    leases.ForgetKeys: replace(_LEASE_WRITE, access=None, cost=lambda one, keys_in: max(1, len(one.keys))),
+    leases.DeleteLeased: replace(_LEASE_WRITE, access=None, locks=_KEY_WRITE.locks),
+    leases.LeaseTtl: _LEASE_READ,
+    leases.InspectLease: replace(_LEASE_READ, results=(leases.LeaseInfo, NoneType), cost=_page_cost),
+    leases.ListLeases: replace(_LEASE_READ, results=(leases.LeasePage,), cost=_page_cost),
+    # -- etcd keyspaces, whose range bounds are checked by `check` alone
+    etcd.Range: replace(
+        _RANGE,
+        results=(etcd.Ranged,),
+        check=lambda one, limits: check_etcd_range(one),
+        locks=lambda one: [] if one.revision else _etcd_locks(one.start, one.end),
+        longest_key=lambda one: len(one.start),
+        cost=lambda one, keys_in: 1 + _etcd_keys(one.start, one.end, keys_in) // SCANNED_PER_COST,
+    ),
+    etcd.NestedTxn: replace(
+        _TRANSACTION,
+        results=(etcd.NestedDone,),
+        check=check_nested,
+        steps=etcd.steps_of,
+        count=lambda one: max(len(one.conditions), count(one.then), count(one.otherwise)),
+    ),
+    etcd.Update: replace(_PUT, results=(etcd.Changed,), locks=_leased_locks),
+    etcd.Remove: replace(
+        _RANGE,
+        results=(etcd.Changed,),
+        access="write",
+        needs=lambda one: [("write", one.start, one.end)],
+        locks=lambda one: _etcd_locks(one.start, one.end, exclusive=True),
+        longest_key=_no_key,
+        cost=lambda one, keys_in: max(1, _etcd_keys(one.start, one.end, keys_in)),
+    ),
+    etcd.CompareRange: Traits(
+        results=(),
+        access="read",
+        needs=lambda one: [("read", one.key, one.end)],
+        locks=lambda one: _etcd_locks(one.key, one.end),
+        longest_key=_no_key,
+        cost=lambda one, keys_in: 1 + _etcd_keys(one.key, one.end, keys_in) // SCANNED_PER_COST,
+    ),
+    etcd.CompactTo: Traits(
+        results=(int,),
+        access="write",
+        needs=_all_keys("write"),  # it drops the history of every key
+        check=lambda one, limits: check_seq(one.seq),
+    ),
+    etcd.Describe: Traits(results=(etcd.Described,), access="read", needs=_any_key("read")),
+}
+
+
+def require_rows(kinds: Iterable[type]) -> None:
+    if missing := sorted([kind.__name__ for kind in kinds if kind not in TRAITS]):
+        raise TypeError(f"operations/traits.py has no row for {', '.join(missing)}")
+
+
+require_rows(get_args(Step | keys.BatchOperation | keys.TxnOperation))
+
+
+def kinds_with(wanted: Callable[[Traits], object]) -> frozenset[type]:
+    """For hot paths: comparing a frame's types with a set is faster than looking at each row."""
+    return frozenset({kind for kind, traits in TRAITS.items() if wanted(traits)})
+
+
+PUBLIC = kinds_with(lambda traits: traits.access)
+_COUNT_ONE = kinds_with(lambda traits: traits.count is None)
+_COST_ONE = kinds_with(lambda traits: traits.cost is None)
+
+
+# -- what the rest of the store asks ----------------------------------------------------------------------------------
+
+
+def _with_steps(operation: Step) -> Sequence[Step]:
+    steps = TRAITS[type(operation)].steps
+    return (operation,) if steps is None else (operation, *steps(operation))
+
+
+def first_key(operation: Step) -> bytes:
+    """The key to route by."""
+    return TRAITS[type(operation)].route(operation)
+
+
+def footprint(operation: Step) -> list[Access]:
+    """What must be unlocked for the operation to run. Empty if it ignores locks, as reads of history do."""
+    return [access for one in _with_steps(operation) for access in TRAITS[type(one)].locks(one)]
+
+
+def needs(operation: Step) -> list[Need]:
+    """The grants that a caller must all have. The operation must be PUBLIC."""
+    return [need for one in _with_steps(operation) for need in TRAITS[type(one)].needs(one)]
+
+
+def longest_key(operation: Step) -> int:
+    """The length of the longest key or bound that the keyspace's key limit applies to."""
+    return max([TRAITS[type(one)].longest_key(one) for one in _with_steps(operation)])
+
+
+def adds_data(operation: Step) -> bool:
+    """Whether a quota or a full disk refuses it."""
+    return any(TRAITS[type(one)].adds_data(one) for one in _with_steps(operation))
+
+
+def features(operations: Iterable[Step]) -> list[Feature]:
+    """What every member must support before the operations are proposed, newest first."""
+    found = {TRAITS[type(one)].since for operation in operations for one in _with_steps(operation)}
+    return [feature for feature in reversed(Feature) if feature in found]
+
+
+def priority(operations: Iterable[Step]) -> Priority:
+    """A frame has the priority of its least urgent operation."""
+    return min([TRAITS[kind].priority for kind in set(map(type, operations))], default=Priority.ORDINARY)
+
+
+def count(operations: Sequence[Step]) -> int:
+    """The operations that a rate limit is charged for."""
+    if _COUNT_ONE.issuperset(map(type, operations)):
+        return len(operations)
+    return sum([1 if (of := TRAITS[type(one)].count) is None else max(1, of(one)) for one in operations])
+
+
+def full_page(_start: bytes, _end: bytes, limit: int) -> int:
+    """The KeysIn of a caller that cannot look at the data."""
+    return min(limit, SCAN_KEYS_MAX)
+
+
+def cost(operations: Sequence[Step], size: int = 0, keys_in: KeysIn = full_page) -> int:
+    """The work of operations that take `size` bytes when encoded. Writing one small key costs 1."""
+    return _total_cost(operations, keys_in) + size // COST_BYTES
+
+
+def _total_cost(steps: Sequence[Step], keys_in: KeysIn) -> int:
+    if _COST_ONE.issuperset(map(type, steps)):
+        return len(steps)
+    return sum([1 if (of := TRAITS[type(one)].cost) is None else of(one, keys_in) for one in steps])
