@@ -12,6 +12,7 @@ Invariant: label values come from fixed sets, never from client input.
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 from prometheus_client import CollectorRegistry, ProcessCollector
@@ -294,6 +295,9 @@ class Metrics:
         # (method, route, status, code name or "OK") -> count
         self.http_requests: dict[tuple[str, str, int, str], int] = {}
         self.http_seconds: dict[str, Histogram] = {}  # by route
+        # By the number of a keyspace that exists, in the units of `traits.cost`
+        self.keyspace_cost: defaultdict[int, int] = defaultdict(int)  # work that this node's replicas accepted
+        self.keyspace_shed: defaultdict[int, int] = defaultdict(int)  # work that it refused for lack of capacity
 
         self._sources: dict[str, list[GaugeSource]] = {name: [] for name in _GAUGES}
         self.registry = CollectorRegistry(auto_describe=False)

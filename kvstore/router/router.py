@@ -73,6 +73,7 @@ class ShardRouter:
         self._stamps_ms, self._stamped_at_ms = (0, 0), -STAMP_AGE_MS  # cached, and when (boot clock)
         self.node_frames = NodeFrames(host, self.stamp_ms)
         self.long_work = environment.long_work
+        self.metrics = environment.metrics
         self.keyspaces = shard_map.keyspaces
         self.find_keyspace: Callable[[str], Awaitable[int]] = _unknown
         """Asks the meta group for a keyspace that this node does not know. Raises NotFound."""

@@ -79,6 +79,9 @@ class DataService(Protocol):
     def slices(self, keyspace: str) -> Slices:
         """Paces a long job that a front end does for the keyspace, such as parsing or encoding."""
 
+    def count_shed(self, keyspace: str, cost: int) -> None:
+        """Record work that a front end refused for lack of capacity, before it reached the service."""
+
     # -- stream frames
     def mutate(self, frame: Mutate, reply: ReplyTo) -> None:
         """Stage at the local leader, or refuse (NOT_LEADER, STALE_ROUTE, OVERLOADED, ...)."""

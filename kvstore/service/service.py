@@ -112,6 +112,10 @@ class Service:
     def slices(self, keyspace: str) -> Slices:
         return self._router.long_work.slices(self._router.keyspaces.numbers().get(keyspace, 0))
 
+    def count_shed(self, keyspace: str, cost: int) -> None:
+        if (number := self._router.keyspaces.numbers().get(keyspace)) is not None:
+            self._router.metrics.keyspace_shed[number] += cost
+
     def _limits_of(self, keyspace: int) -> Limits:
         return self._limits.for_keyspace(etcd=self._gate.tenants.is_etcd(keyspace))
 

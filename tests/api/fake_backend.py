@@ -393,6 +393,9 @@ class FakeRouter:
     def slices(self, keyspace):
         return LongWork().slices(0)
 
+    def count_shed(self, keyspace, cost):
+        return None
+
     def throttled(self, keyspace: str) -> None:
         return None
 
