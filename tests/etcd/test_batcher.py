@@ -11,6 +11,8 @@ from kvstore.api.etcd.batcher import Batcher
 from kvstore.api.etcd.rpc import Call, RpcError
 from kvstore.base.errors import DiskFull, Forbidden, Invalid, RateLimited, Timeout, TooLarge, Unavailable
 from kvstore.operations import Get, Put
+from kvstore.operations.etcd import NestedTxn, Update
+from kvstore.operations.leases import RenewLease
 from kvstore.service.authenticator import ANONYMOUS, Caller
 from kvstore.state.apply import ANSWERS_TOO_LARGE
 from kvstore.state.exactly_once import ANSWER_HELD_BACK
@@ -22,9 +24,13 @@ class Service:
     def __init__(self, respond=list):
         self.respond = respond
         self.calls = []
+        self.shed = []
+
+    def count_shed(self, keyspace, cost):
+        self.shed.append((keyspace, cost))
 
     async def execute(self, keyspace, operations, **options):
-        keys = [one.key for one in operations]
+        keys = [getattr(one, "key", b"") for one in operations]
         self.calls.append({"keys": keys, "seqs": [one.seq for one in operations], **options})
         await asyncio.sleep(0.001)
         return self.respond(keys)
@@ -169,3 +175,24 @@ async def test_an_error_from_converting_a_result_fails_only_its_request():
     batcher, call = Batcher(), Service().call()
     futures = [batcher.write(call, Put(0, b"k", b""), refuse), *put_all(batcher, call)]
     assert await outcomes(futures) == [errors.LEASE_EXISTS, *KEYS]
+
+
+@simulated
+async def test_renewals_have_their_own_calls_and_their_own_bounded_allowance(monkeypatch):
+    monkeypatch.setattr(batching, "PENDING_BYTES_MAX", 20 * batching.REQUEST_OVERHEAD_BYTES)
+    monkeypatch.setattr(batching, "PENDING_RENEWALS_MAX", 6)
+    service, batcher = Service(), Batcher()
+    puts = put_all(batcher, service.call())
+    renewals = [batcher.write(service.call(), RenewLease(0, lease)) for lease in range(1, 6)]
+    assert (await outcomes(puts))[10:] == [errors.TOO_MANY_REQUESTS] * 10
+    assert [one == errors.TOO_MANY_REQUESTS for one in await outcomes(renewals)] == [False] * 3 + [True] * 2
+    assert [len(one["keys"]) for one in service.calls] == [10, 3]
+    assert service.shed == [("etcd", 1)] * 12
+
+
+@simulated
+async def test_calls_are_sized_by_cost():
+    service, batcher = Service(), Batcher()
+    updates = [Update(b"%d" % number, b"") for number in range(100)]
+    await outcomes([batcher.write(service.call(), NestedTxn(0, [], updates)) for _ in range(25)])
+    assert [len(one["keys"]) for one in service.calls] == [10, 10, 5]

@@ -5,6 +5,7 @@ Invariant: only requests with the same keyspace and credentials share a call. A 
 Invariant: a session serves one call at a time, and the router repeats that call across leader changes. A write is sent
            in another call only after a definite failure, so it is applied at most once.
 Invariant: a keyspace may hold only as many pending bytes as remain free, so a busy one leaves room for others.
+Invariant: renewals share neither a call nor an allowance with other requests, so they keep their priority.
 """
 
 from __future__ import annotations
@@ -22,18 +23,23 @@ from kvstore.api.etcd.errors import rpc_error
 from kvstore.api.etcd.rpc import Call, RpcError
 from kvstore.base import errors
 from kvstore.base.errors import KVError, Overloaded, Timeout, Unavailable
-from kvstore.base.limits import KIB, MIB, SESSION_BYTES
-from kvstore.operations import Delete, Failure, Mutation, ReadOperation, Result, encode
+from kvstore.base.limits import ENTRY_OPERATIONS_MAX, FRAME_OPERATIONS_MAX, KIB, MIB, SESSION_BYTES
+from kvstore.operations import Delete, Failure, Mutation, ReadOperation, Result, encode, traits
 from kvstore.operations.etcd import ANY_STALENESS
 from kvstore.router.attempts import error_of_failure
 
 REQUEST_OVERHEAD_BYTES = 4 * KIB  # charged per request, so that the byte limits also bound their number
 BATCH_BYTES_MAX = 1 * MIB  # a larger request is sent alone
+BATCH_COST_MAX = ENTRY_OPERATIONS_MAX  # so is a more costly one
 PENDING_BYTES_MAX = 512 * MIB
+PENDING_RENEWALS_MAX = 131_072  # a keyspace gets half: one for each of 65,000 leases
 IDLE_SESSIONS_MAX = 256
 LEADER_WAIT_MS = 500  # how long a serializable read waits for the leader
 RETRY_SECONDS = 0.02
 
+assert BATCH_COST_MAX <= FRAME_OPERATIONS_MAX  # every operation costs at least 1
+
+_RENEWALS = traits.kinds_with(lambda row: row.priority is traits.Priority.RENEWAL)
 _SESSION_REQUEST = Delete(0, b"etcd")  # never executed: it gives all calls of a session the same fingerprint
 _CAUSED_BY_ONE = frozenset({errors.Forbidden, errors.TooLarge, errors.Invalid, errors.DiskFull})
 _TEMPORARY = frozenset({Overloaded, errors.Locked, Unavailable, errors.StaleRoute, errors.SessionExpired})
@@ -66,11 +72,33 @@ class _Request(msgspec.Struct, gc=False):
             self.future.set_exception(error)
 
 
+class _Allowance:
+    """The bytes of pending requests."""
+
+    def __init__(self, size: int) -> None:
+        self._used: dict[str, int] = {}  # by keyspace
+        self._free = size
+
+    def take(self, keyspace: str, size: int) -> bool:
+        if (used := self._used.get(keyspace, 0)) >= self._free:
+            return False
+        self._used[keyspace] = used + size
+        self._free -= size
+        return True
+
+    def release(self, keyspace: str, size: int) -> None:
+        self._free += size
+        if used := self._used.pop(keyspace) - size:
+            self._used[keyspace] = used
+
+
 class _Batch(msgspec.Struct):
     keyspace: str
     mode: _Mode
+    allowance: _Allowance
     requests: list[_Request] = []
     size: int = 0
+    cost: int = 0
 
 
 class Batcher:
@@ -79,8 +107,8 @@ class Batcher:
     def __init__(self) -> None:
         self._open: dict[tuple[object, ...], _Batch] = {}
         self._tasks: dict[asyncio.Task[None], _Batch] = {}
-        self._used: dict[str, int] = {}  # pending bytes by keyspace
-        self._free = PENDING_BYTES_MAX
+        self._ordinary = _Allowance(PENDING_BYTES_MAX)
+        self._renewals = _Allowance(PENDING_RENEWALS_MAX * REQUEST_OVERHEAD_BYTES)
         self._sessions: deque[bytes] = deque(maxlen=IDLE_SESSIONS_MAX)
         self._next_seq = 1
 
@@ -99,26 +127,28 @@ class Batcher:
         if self._tasks:
             await asyncio.wait(self._tasks)
 
-    def _add(self, call: Call, operation: object, finish: Finish | None, mode: _Mode) -> asyncio.Future[Any]:
+    def _add(self, call: Call, operation: traits.Operation, finish: Finish | None, mode: _Mode) -> asyncio.Future[Any]:
         loop = asyncio.get_running_loop()
         future = loop.create_future()
         keyspace, caller = call.keyspace, call.caller
-        used = self._used.get(keyspace, 0)
-        if used >= self._free:
+        size = len(encode(operation))
+        cost = traits.cost((operation,), size)
+        size += REQUEST_OVERHEAD_BYTES
+        allowance = self._renewals if type(operation) in _RENEWALS else self._ordinary
+        if not allowance.take(keyspace, size):
+            call.service.count_shed(keyspace, cost)
             future.set_exception(rpc_error(Overloaded()))
             return future
-        size = len(encode(operation)) + REQUEST_OVERHEAD_BYTES
-        self._used[keyspace] = used + size
-        self._free -= size
-        key = (keyspace, mode, caller.name, caller.proof, caller.expires_ms, call.timeout_ms)
+        key = (keyspace, mode, allowance, caller.name, caller.proof, caller.expires_ms, call.timeout_ms)
         batch = self._open.get(key)
-        if batch is None or batch.size + size > BATCH_BYTES_MAX:
-            batch = self._open[key] = _Batch(keyspace, mode)
+        if batch is None or batch.size + size > BATCH_BYTES_MAX or batch.cost + cost > BATCH_COST_MAX:
+            batch = self._open[key] = _Batch(keyspace, mode, allowance)
             task = loop.create_task(self._run(key, batch, loop.time() + call.timeout_ms / 1_000))
             self._tasks[task] = batch
             task.add_done_callback(self._release)
         batch.requests.append(_Request(call, operation, finish, future))
         batch.size += size
+        batch.cost += cost
         return future
 
     async def _run(self, key: tuple[object, ...], batch: _Batch, deadline: float) -> None:
@@ -132,9 +162,7 @@ class Batcher:
 
     def _release(self, task: asyncio.Task[None]) -> None:
         batch = self._tasks.pop(task)
-        self._free += batch.size
-        if used := self._used.pop(batch.keyspace) - batch.size:
-            self._used[batch.keyspace] = used
+        batch.allowance.release(batch.keyspace, batch.size)
         if task.cancelled():
             self._open.clear()  # the task may not have started
             for request in batch.requests:
