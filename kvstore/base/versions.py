@@ -35,6 +35,7 @@ class Feature(StrEnum):
     REQUEST_FINGERPRINT = "detecting a reused idempotency key"
     POLICY = "managing credentials and tenants"
     HISTORY = "using history, watches, TTLs, counters, transactions, leases, snapshots or long keys"
+    FAIRNESS = "keeping the history of large revisions, and the limits that protect other callers"
 
 
 SINCE: Mapping[Feature, str] = {
@@ -47,6 +48,7 @@ SINCE: Mapping[Feature, str] = {
     Feature.REQUEST_FINGERPRINT: "0.3.0",
     Feature.POLICY: "0.3.0",
     Feature.HISTORY: "0.3.0",
+    Feature.FAIRNESS: "0.4.0",
 }
 assert set(SINCE) == set(Feature)
 

@@ -1,29 +1,49 @@
 """Infers the cluster version from replicated data, which can reach a node before the placement driver's reply does.
 
-Persisting cluster version 0.3 raises the directory's format, so that 0.2 refuses to open it.
+Persisting a cluster version raises the directory's format, so that older releases refuse to open it.
 
-Invariant: a node persists that version before it stores an entry or snapshot that 0.2 cannot read.
+Invariant: a node persists a version before it stores an entry or snapshot that the releases before it cannot read.
 Invariant: the version never exceeds the cluster's record, since a leader proposes new commands only once it has risen.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import suppress
 
 from kvstore import __version__
 from kvstore.base.errors import DamagedRecord
-from kvstore.base.versions import SINCE, ClusterVersion, Feature, order
-from kvstore.state.command import BarMerge, CommitMerge, PrepareMerge, RollbackMerge, Split, Write, decode_payload
+from kvstore.base.versions import OLDEST, SINCE, ClusterVersion, Feature, order
+from kvstore.state.command import (
+    BarMerge,
+    Command,
+    CommitMerge,
+    Maintain,
+    PrepareMerge,
+    RollbackMerge,
+    Split,
+    Write,
+    decode_payload,
+)
+from kvstore.state.maintenance import Activate
 from kvstore.storage.protocol import LogWrite
-from raft import Entry, EntryKind
+from raft import EntryKind
 
 _COMMANDS_OF_0_2 = frozenset((Write, Split, PrepareMerge, CommitMerge, RollbackMerge, BarMerge))
+_MAINTAIN = b"\x96\x12"  # how every Maintain command starts: an array of six, and its tag
 
 
 def learn_from_entries(version: ClusterVersion, writes: Iterable[LogWrite]) -> None:
     """Call before submitting `writes`. Raises StorageFault."""
-    if not version.allows(Feature.HISTORY) and any(_is_new(entry) for write in writes for entry in write.entries):
-        version.learn(SINCE[Feature.HISTORY])
+    if version.allows(Feature.FAIRNESS):
+        return
+    for write in writes:
+        for entry in write.entries:
+            if entry.kind != EntryKind.NORMAL or (version.allows(Feature.HISTORY) and _MAINTAIN not in entry.data):
+                continue
+            with suppress(DamagedRecord):  # applying the entry reports it
+                for command in decode_payload(entry.data).commands:
+                    version.learn(_first_version(command))
 
 
 def learn_from_snapshot(version: ClusterVersion, senders: str) -> None:
@@ -31,11 +51,8 @@ def learn_from_snapshot(version: ClusterVersion, senders: str) -> None:
     version.learn(min(__version__, senders, key=order))
 
 
-def _is_new(entry: Entry) -> bool:
-    """New operations inside a plain write need no check: the shard's activation command precedes them."""
-    if entry.kind != EntryKind.NORMAL or not entry.data:
-        return False
-    try:
-        return any(type(command) not in _COMMANDS_OF_0_2 for command in decode_payload(entry.data).commands)
-    except DamagedRecord:
-        return False  # applying the entry reports it
+def _first_version(command: Command) -> str:
+    """New operations and steps need no check of their own: the shard's activation precedes them."""
+    if type(command) is Maintain and Activate in map(type, command.steps()):
+        return SINCE[Feature.FAIRNESS]
+    return OLDEST if type(command) in _COMMANDS_OF_0_2 else SINCE[Feature.HISTORY]

@@ -14,10 +14,10 @@ from kvstore.admin.peer_api import PeerClient
 from kvstore.base.config import NodeConfig
 from kvstore.base.errors import StartRefused
 from kvstore.base.ids import random_id
-from kvstore.base.limits import FORMAT_VERSION
 from kvstore.host.driver import HostDriver
 from kvstore.meta.bootstrap import Founding, founding_shards
 from kvstore.node.components import NodeStores
+from kvstore.storage.directory import FORMAT_VERSION
 from kvstore.storage.protocol import NodeIdentity
 
 logger = logging.getLogger(__name__)

@@ -17,7 +17,7 @@ from kvstore.replica.proposals import Proposals
 from kvstore.replica.requests import Answer, WriteRequest
 from kvstore.state.command import DecodedWrite, Maintain
 from kvstore.state.history import Settings
-from kvstore.state.maintenance import Compact, Configure, Expire, ExpireLeases, Step
+from kvstore.state.maintenance import RULES_0_4, Activate, Compact, Configure, Expire, ExpireLeases, Step
 from kvstore.state.shard import ShardState
 
 FULL_DISK_HISTORY_MS = 2_000  # enough for a watch to continue after a split or a leader change
@@ -31,7 +31,7 @@ class Maintainer:
         self._proposals = proposals
         self._environment = environment
         self._pending: list[type[Step]] = []
-        self._configuring: tuple[int, int, Settings] | None = None  # (term, shard version, settings) last staged
+        self._configuring: tuple[int, int, Configure] | None = None  # (term, shard version, step) last staged
         self._settled: tuple[Settings | None, Settings | None] = None, None  # (wanted, current) that need no step
 
     def pending(self, kind: type[Step]) -> int:
@@ -62,19 +62,32 @@ class Maintainer:
     def configure(self, state: ShardState, term: int) -> bool:
         """Activate the shard or update its settings, if needed. Return whether that staged a step."""
         wanted, current = self._environment.settings_of(state.descriptor.keyspace), state.settings
-        if wanted is None or (wanted is self._settled[0] and current is self._settled[1]):
+        if wanted is None:
+            return False
+        if state.rules < RULES_0_4 and self._environment.cluster_version.allows(Feature.FAIRNESS):
+            settings = wanted if current is None or _replaces(wanted, current) else current
+            return self._stage_once(state, term, Activate(settings, RULES_0_4))
+        if wanted is self._settled[0] and current is self._settled[1]:
             return False
         if current is None:
             if not self._environment.cluster_version.allows(Feature.HISTORY):
                 return False
-        elif wanted.etcd != current.etcd:
-            return False  # the kind never changes: this node's policy predates the keyspace
-        elif wanted.version <= current.version or replace(wanted, version=current.version) == current:
+        elif not _replaces(wanted, current):
             self._settled = wanted, current
-            return False  # most policy changes concern something else, and must not wake every shard
-        attempt = (term, state.descriptor.version, wanted)
-        if attempt == self._configuring and self.pending(Configure):
+            return False
+        return self._stage_once(state, term, Configure(wanted))
+
+    def _stage_once(self, state: ShardState, term: int, step: Configure) -> bool:
+        attempt = (term, state.descriptor.version, step)
+        if attempt == self._configuring and self.pending(type(step)):
             return False
         self._configuring = attempt
-        self.stage(state, Configure(wanted))
+        self.stage(state, step)
         return True
+
+
+def _replaces(wanted: Settings, current: Settings) -> bool:
+    if wanted.etcd != current.etcd:
+        return False  # the kind never changes: this node's policy predates the keyspace
+    # Most policy changes concern something else, and must not wake every shard.
+    return wanted.version > current.version and replace(wanted, version=current.version) != current

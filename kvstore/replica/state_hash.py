@@ -42,6 +42,8 @@ class StateHash:
                 (state.settings, state.history, state.timers.meta, state.locks.meta, state.leases.meta)
             )
         )
+        if state.rules:  # only once every member hashes them
+            self._sha.update(msgspec.msgpack.encode(state.rules))
         self._view = store.open_view(SnapshotHeader(shard.id, state.image(), shard.start, shard.end))
         self._records = iter(self._view)
 

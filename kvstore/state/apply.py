@@ -92,6 +92,7 @@ class Executor:
         "log",
         "prefix",
         "revision",
+        "rules",
         "settings",
         "stamp",
         "start",
@@ -121,6 +122,7 @@ class Executor:
         self.changes = 0  # keys written or deleted by the last entry
         self.log: ChangeLog | None = None  # None if nothing needs the changes, so that puts need not read
         self.settings: Settings | None = None
+        self.rules = 0  # see maintenance.RULES_0_4
         self.follow(descriptor)
 
     @property

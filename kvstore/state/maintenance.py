@@ -7,11 +7,20 @@ import msgspec
 from kvstore.state.history import Settings
 from kvstore.state.timeline import Timeline
 
+RULES_0_4 = 4
+"""A shard's *rules* name the release whose behaviour apply follows. They are 0 until the first Activate."""
+
 
 class Configure(msgspec.Struct, array_like=True, tag=1, frozen=True, forbid_unknown_fields=True):
     """Adopts settings unless the shard has newer ones. The first activates history and the operations added with it."""
 
     settings: Settings
+
+
+class Activate(Configure, tag=20, frozen=True):
+    """A Configure that also raises the shard's rules. They never fall, and a merge takes the higher ones."""
+
+    rules: int
 
 
 class Compact(msgspec.Struct, array_like=True, tag=2, frozen=True, forbid_unknown_fields=True):
@@ -43,4 +52,4 @@ class ExpireLeases(msgspec.Struct, array_like=True, tag=10, frozen=True, forbid_
     grace_ms: int = 0  # extends them instead, unless they have used up their grace periods
 
 
-Step = Configure | Compact | Expire | Checkpoint | ExpireLeases
+Step = Configure | Activate | Compact | Expire | Checkpoint | ExpireLeases

@@ -24,7 +24,7 @@ from kvstore.state import pins
 from kvstore.state.apply import STALE_ROUTE, Executor
 from kvstore.state.change_log import BLOCK_OVERHEAD_BYTES, ChangeLog, EtcdChangeLog
 from kvstore.state.history import History
-from kvstore.state.maintenance import Compact, Configure
+from kvstore.state.maintenance import Activate, Compact, Configure
 from kvstore.state.reader import NOT_ACTIVATED
 from kvstore.storage.planes import block_key
 from kvstore.storage.protocol import Record
@@ -121,6 +121,8 @@ class Recorder:
     def retain(self, step: Configure | Compact) -> None:
         self.end_changes()  # earlier writes of the entry fall under the earlier settings
         settings = self._executor.settings
+        if isinstance(step, Activate):
+            self._executor.rules = max(self._executor.rules, step.rules)
         if isinstance(step, Configure):
             if settings is None or step.settings.version >= settings.version:
                 etcd = settings is not None and settings.etcd

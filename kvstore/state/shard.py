@@ -115,7 +115,7 @@ class ShardState:
         self._taken_in_by: ShardState | None = None
         self.timers = Timers(store, TIMERS, meta.timers)
         self._executor = Executor(store, meta.descriptor, meta.limits, meta.revision, self.timers)
-        self._executor.settings = meta.settings
+        self._executor.settings, self._executor.rules = meta.settings, meta.rules
         self.leases = self._executor.leases = Leases(store, self._executor, meta.leases)
         self.locks = self._executor.locks
         self.locks.absorb(meta.locks)
@@ -167,6 +167,11 @@ class ShardState:
     def settings(self) -> Settings | None:
         """None until the shard is activated."""
         return self._executor.settings
+
+    @property
+    def rules(self) -> int:
+        """Compare with `maintenance.RULES_0_4`. Any value above 0 implies `settings`."""
+        return self._executor.rules
 
     @property
     def history(self) -> History | None:
@@ -247,7 +252,7 @@ class ShardState:
             self._advance(index, term)
             return [[STALE_ROUTE] * len(decoded.operations) for decoded in writes]
         executor, recorder, once = self._executor, self._recorder, self._once
-        settings = executor.settings
+        settings, rules = executor.settings, executor.rules
         if stamp < self.stamp:
             stamp = self.stamp
         executor.begin_entry(stamp)
@@ -260,7 +265,7 @@ class ShardState:
             recorder.end_changes()
         except BaseException:
             executor.roll_back()
-            executor.settings = settings
+            executor.settings, executor.rules = settings, rules
             self._sessions.roll_back()
             recorder.roll_back()
             raise
@@ -323,6 +328,7 @@ class ShardState:
             timers=self.timers.meta,
             leases=self.leases.split(),
             locks=self.locks.split(user_bounds(right)[0]),
+            rules=self.rules,
         )
         members = conf_to_tuple(first_members(right))
         image = ShardImage(FOUNDING_INDEX, FOUNDING_TERM, members, encode_meta(meta))
@@ -399,6 +405,7 @@ class ShardState:
         assert source.descriptor == commit.source
         executor = self._executor
         executor.settings = max(filter(None, (self.settings, source.settings)), default=None)
+        executor.rules = max(self.rules, source.rules)
         if executor.settings is not None:
             history = self._recorder.history_or_empty().joined(source._recorder.history_or_empty())
             self._recorder.history = history.compacted(executor.settings, max(self.stamp, source.stamp))
@@ -531,6 +538,7 @@ class ShardState:
             self.timers.meta,
             leases=self.leases.meta,
             locks=self.locks.meta,
+            rules=self.rules,
         )
         conf_state = conf_to_tuple(self.conf_state)
         blocks = () if self.history is None else self.history.blocks()

@@ -7,7 +7,7 @@
     reserve   space released when the disk is full (`disk_watch`)
 
 Invariant: at most one node has the directory open, even within one process.
-Invariant: once FORMAT says FORMAT_VERSION, it is never lowered.
+Invariant: once FORMAT exceeds FORMAT_VERSION_RUNNING, it is never lowered.
 Invariant: if FORMAT exists, both environments must have its id. Otherwise the directory is lost, not new: its replicas
            may have voted, so it never serves under its old ids. `set_aside` keeps it for inspection.
 """
@@ -26,8 +26,9 @@ from pathlib import Path
 import lmdb
 
 from kvstore.base.errors import DamagedRecord, StartRefused
-from kvstore.base.limits import FORMAT_VERSION, FORMAT_VERSION_AT_REST, FORMAT_VERSION_RUNNING, LMDB_MAP_BYTES
+from kvstore.base.limits import LMDB_MAP_BYTES
 from kvstore.base.private_files import DIRECTORY_MODE, FILE_MODE, create_private, make_private_directory
+from kvstore.base.versions import ClusterVersion, Feature
 from kvstore.storage import records
 from kvstore.storage.disk_watch import RESERVE, DiskWatch
 from kvstore.storage.errors import DirectoryLost
@@ -37,6 +38,11 @@ from kvstore.storage.lmdb_file import DATA_FILE
 from kvstore.storage.syscalls import sync_path
 
 __all__ = ["DataDirectory", "DiskWatch"]
+
+FORMAT_VERSION = 5  # the newest
+_FORMAT_FROM = {Feature.HISTORY: 4, Feature.FAIRNESS: FORMAT_VERSION}  # until the first of these, the next two apply
+FORMAT_VERSION_RUNNING = 3  # the journal or an interrupted flush may hold the only copy of some data
+FORMAT_VERSION_AT_REST = 1  # after a clean shutdown, when older releases can open the directory
 
 LOCK = "LOCK"
 FORMAT = "FORMAT"
@@ -113,15 +119,16 @@ class DataDirectory:
         if not self._in_use:
             self._set_format(FORMAT_VERSION_AT_REST)
 
-    def upgrade(self) -> None:
-        """Durably and permanently exclude older releases. Raises OSError."""
-        if self._version < FORMAT_VERSION:
-            self._set_format(FORMAT_VERSION)
+    def upgrade(self, cluster: ClusterVersion) -> None:
+        """Durably and permanently exclude the releases before that cluster version. Raises OSError."""
+        version = max((number for feature, number in _FORMAT_FROM.items() if cluster.allows(feature)), default=0)
+        if self._version < version:
+            self._set_format(version)
 
     def _set_format(self, version: int) -> None:
         """Writes even an unchanged format, so that a node detects an unwritable disk before it opens its stores."""
-        if self._version == FORMAT_VERSION:
-            version = FORMAT_VERSION
+        if self._version > FORMAT_VERSION_RUNNING:
+            version = max(version, self._version)
         _write_format(self.path, version, self.stamp)
         self._version = version
 

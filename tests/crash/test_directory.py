@@ -68,7 +68,7 @@ async def test_directories_that_are_refused(tmp_path: Path) -> None:
 
         format_file = tmp_path / "n1" / "FORMAT"
         sound = format_file.read_text()
-        format_file.write_text(sound.replace("format 4", "format 999"))
+        format_file.write_text(sound.replace("format 5", "format 999"))
         assert "format 999" in await _refusal(second)
         format_file.write_text("")
         assert "is damaged" in await _refusal(second)

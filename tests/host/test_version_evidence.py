@@ -8,7 +8,9 @@ from kvstore import __version__
 from kvstore.base.versions import ClusterVersion
 from kvstore.host.version_evidence import learn_from_entries, learn_from_snapshot
 from kvstore.operations import Put, encode
-from kvstore.state.command import BarMerge, FingerprintedWrite, Write, encode_payload
+from kvstore.state.command import BarMerge, FingerprintedWrite, Maintain, Write, encode_payload
+from kvstore.state.history import Settings
+from kvstore.state.maintenance import RULES_0_4, Activate, Configure
 from kvstore.storage.protocol import LogWrite
 from raft import Entry, EntryKind
 
@@ -26,7 +28,10 @@ def test_only_new_commands_raise_the_version() -> None:
         append(data)
     assert persisted == []
     append(encode_payload(1, [Write(*FIELDS), FingerprintedWrite(*FIELDS, b"x")]))
+    append(encode_payload(1, [Maintain.of(1, [Configure(Settings(1, 1, 1))])]))
     assert persisted == ["0.3.0"]
+    append(encode_payload(1, [Write(*FIELDS), Maintain.of(1, [Activate(Settings(1, 1, 1), RULES_0_4)])]))
+    assert persisted == ["0.3.0", "0.4.0"]
 
 
 def test_snapshot_raises_the_version_at_most_to_this_release() -> None:

@@ -19,6 +19,7 @@ from kvstore.base.limits import GIB, KIB, MIB
 from kvstore.cli.backup import NICENESS, RATE_MIB
 from kvstore.cli.settings import SETTINGS
 from kvstore.host.backup import OPEN_MAX
+from kvstore.storage.directory import FORMAT_VERSION, FORMAT_VERSION_AT_REST
 
 UNITS = {"KiB": KIB, "MiB": MIB, "GiB": GIB}
 DURATIONS_MS = {"ms": 1, "s": 1_000, "second": 1_000, "minute": 60_000, "hour": 3_600_000, "day": 86_400_000}
@@ -38,8 +39,8 @@ FIGURES = [
     ("README.md", "retry", limits.SESSION_WINDOW_MS),
     ("CHANGELOG.md", "kvctl backup", RATE_MIB * MIB),
     ("docs/faq.md", "keys", limits.KEY_BYTES_MAX),
-    ("docs/upgrades.md", "directory.*format", limits.FORMAT_VERSION),
-    ("docs/upgrades.md", "clean stop", limits.FORMAT_VERSION_AT_REST),
+    ("docs/upgrades.md", "directory.*format", FORMAT_VERSION),
+    ("docs/upgrades.md", "clean stop", FORMAT_VERSION_AT_REST),
     ("docs/operations.md", "--rate", RATE_MIB * MIB),
     ("docs/operations.md", "disk.*free", 100 * limits.DISK_FREE_FRACTION_MIN),
     ("docs/operations.md", "disk.*free", limits.DISK_FREE_BYTES_MIN),

@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from kvstore.base.errors import StartRefused
-from kvstore.base.limits import FORMAT_VERSION, FORMAT_VERSION_AT_REST, FORMAT_VERSION_RUNNING, MIB
-from kvstore.storage.directory import DataDirectory
+from kvstore.base.limits import MIB
+from kvstore.storage.directory import FORMAT_VERSION, FORMAT_VERSION_AT_REST, FORMAT_VERSION_RUNNING, DataDirectory
 from kvstore.storage.errors import DirectoryLost
 from kvstore.storage.log.store import LmdbLogStore
 from kvstore.storage.protocol import NodeIdentity
@@ -208,7 +208,7 @@ def test_set_aside_of_a_directory_in_use_is_refused(tmp_path: Path) -> None:
 
 async def test_format_rises_with_the_cluster_version_and_never_falls(tmp_path: Path) -> None:
     formats = []
-    for version in ("0.2.0", "0.3.0", ""):
+    for version in ("0.2.0", "0.3.0", "", "0.4.0", "0.3.0", ""):
         directory = open_directory(tmp_path)
         log = LmdbLogStore.open_in(directory, loop=asyncio.get_running_loop(), on_fatal=fail, map_bytes=MAP_BYTES)
         log.set_node_identity(NodeIdentity(FORMAT_VERSION, "ab" * 16, "n1", cluster_version=version))
@@ -216,4 +216,4 @@ async def test_format_rises_with_the_cluster_version_and_never_falls(tmp_path: P
         log.close()
         directory.close()
         formats.append((running, (tmp_path / "FORMAT").read_text().split()[2]))
-    assert formats == [("3", "1"), ("4", "4"), ("4", "4")]
+    assert formats == [("3", "1"), ("4", "4"), ("4", "4"), ("5", "5"), ("5", "5"), ("5", "5")]

@@ -23,7 +23,7 @@ import msgspec
 
 from kvstore.base.errors import DamagedRecord
 from kvstore.base.limits import JOURNAL_STORE_BYTES, LMDB_MAP_BYTES, LOG_CACHE_BYTES
-from kvstore.base.versions import ClusterVersion, Feature
+from kvstore.base.versions import ClusterVersion
 from kvstore.storage import records
 from kvstore.storage.defrag import DefragJob
 from kvstore.storage.directory import LOG, DataDirectory
@@ -304,10 +304,10 @@ class LmdbLogStore(EnvLogStore):
         return store
 
     def set_node_identity(self, identity: NodeIdentity) -> None:
-        """Raises StorageFault. The format rises first, since the cluster version enables data that 0.2 cannot read."""
-        if self._directory is not None and ClusterVersion(identity.cluster_version).allows(Feature.HISTORY):
+        """Raises StorageFault. The format rises first, since a cluster version enables new kinds of data."""
+        if self._directory is not None:
             try:
-                self._directory.upgrade()
+                self._directory.upgrade(ClusterVersion(identity.cluster_version))
             except OSError as error:
                 raise write_failure(self._directory.path, error) from error
         super().set_node_identity(identity)
