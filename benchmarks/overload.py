@@ -28,10 +28,10 @@ import re
 import tempfile
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import cast
+from typing import NamedTuple, cast
 
 import msgspec
 import uvloop
@@ -56,6 +56,18 @@ LAST_SECONDS = 1.0  # for what is still under way at an end
 TIMEOUT_MS = 5_000
 
 
+class Frame(NamedTuple):
+    """Encoded operations for the first shard, and how many keys they write."""
+
+    kind: str
+    operations: msgspec.Raw
+    keys: int
+
+    @classmethod
+    def of(cls, kind: str, operations: Sequence[ops.Mutation], keys: int) -> Frame:
+        return cls(kind, msgspec.Raw(ops.encode(operations)), keys)
+
+
 @dataclass(slots=True)
 class Tally:
     """What became of the arrivals of one interval."""
@@ -65,6 +77,8 @@ class Tally:
     hints: int = 0  # refusals that say when to come again
     other: Counter[str] = field(default_factory=Counter)
     unsent: int = 0
+    kinds: Counter[str] = field(default_factory=Counter)  # acknowledged frames
+    keys: int = 0  # that they wrote
 
     def count(self, code: str, times: int, nanoseconds: int, *, hint: bool = False) -> None:
         if code == "OK":
@@ -112,13 +126,13 @@ class Lane(asyncio.Protocol):
 class StreamLane(Lane):
     """A client stream: the least of a WebSocket that it takes (RFC 6455; masked with zeros, which changes nothing)."""
 
-    def __init__(self, tally: Callable[[], Tally], route: Route | None, operations: Iterator[ops.Put]) -> None:
+    def __init__(self, tally: Callable[[], Tally], route: Route | None, frames: Iterator[Frame]) -> None:
         super().__init__(tally)
         self._route = route
-        self._operations = operations
+        self._frames = frames
         self._buffer = b""
         self._id = 0
-        self._in_flight: dict[int, tuple[int, int]] = {}  # frame -> (count, arrival)
+        self._in_flight: dict[int, tuple[Frame, int, int]] = {}  # by id, with its count and arrival
         self.routes: Routes | None = None
         self._upgraded = False
 
@@ -176,10 +190,15 @@ class StreamLane(Lane):
         now, tally = time.perf_counter_ns(), self.tally()
         for reply in decode_replies(payload):
             if isinstance(reply, Results | Refused):
-                count, arrival = self._in_flight.pop(reply.id)
-                refused = isinstance(reply, Refused)
-                code = Code(reply.code).name if isinstance(reply, Refused) else "OK"
-                tally.count(code, count, now - arrival, hint=refused and reply.retry_after_ms > 0)  # type: ignore[union-attr]
+                frame, count, arrival = self._in_flight.pop(reply.id)
+                if isinstance(reply, Refused):
+                    tally.count(Code(reply.code).name, count, now - arrival, hint=reply.retry_after_ms > 0)
+                elif failures := [one for one in reply.results if isinstance(one, ops.Failure)]:
+                    tally.count(Code(failures[0].code).name, count, now - arrival)
+                else:
+                    tally.count("OK", count, now - arrival)
+                    tally.kinds[frame.kind] += 1
+                    tally.keys += frame.keys
             elif isinstance(reply, Routes):
                 self.routes = reply
                 self.opened.set_result(None)
@@ -195,10 +214,9 @@ class StreamLane(Lane):
         if transport.get_write_buffer_size() > UNSENT_BYTES:
             return False
         self._id += 1
-        self._in_flight[self._id] = (count, now)
-        batch = [next(self._operations) for _ in range(count)]
-        raw = msgspec.Raw(ops.encode(batch))
-        self._send([Mutate(self._id, route.id, route.version, TIMEOUT_MS, b"", 0, 0, raw)])
+        frame = next(self._frames)
+        self._in_flight[self._id] = (frame, count, now)
+        self._send([Mutate(self._id, route.id, route.version, TIMEOUT_MS, b"", 0, 0, frame.operations)])
         return True
 
 
@@ -247,6 +265,12 @@ def puts(seed: int) -> Iterator[ops.Put]:
         yield ops.Put(0, key_of(rng.randrange(KEYS)), VALUE)
 
 
+def frames_of_puts(count: int) -> Iterator[Frame]:
+    source = puts(0)
+    while True:
+        yield Frame.of("puts", [next(source) for _ in range(count)], count)
+
+
 def rest_puts(seed: int) -> Iterator[bytes]:
     rng = random.Random(seed)
     while True:
@@ -268,9 +292,15 @@ class Line:
     p50: float
     p99: float
     refused_p99: float
-    rss: float
+    rss_by_quarter: list[float]
     cpu: float
     own_cpu: float
+    kinds: dict[str, float]  # acknowledged frames
+    keys: float
+
+    @property
+    def rss(self) -> float:
+        return max(self.rss_by_quarter)
 
     def row(self, best: float) -> str:
         other = " ".join(f"{name}={count}" for name, count in sorted(self.other.items())) or "-"
@@ -288,9 +318,12 @@ HEAD = (
 
 
 class Overload:
-    """Connections of one kind to the leader of the only shard."""
+    """Connections of one kind to the leader of the first shard. Each of `frames` counts as `frame` arrivals."""
 
-    def __init__(self, cluster: ProcessCluster, kind: str, *, lanes: int, frame: int) -> None:
+    def __init__(
+        self, cluster: ProcessCluster, kind: str, *, lanes: int, frame: int, frames: Iterator[Frame] | None = None
+    ) -> None:
+        self._frames = frames or frames_of_puts(frame)
         self._cluster = cluster
         self._kind = kind
         self._frame = frame if kind == "stream" else 1
@@ -304,16 +337,16 @@ class Overload:
         host, port = leader.address.rsplit(":", 1)
         route: Route | None = None
         if self._kind == "stream":
-            scout = StreamLane(lambda: self._tally, None, puts(0))
+            scout = StreamLane(lambda: self._tally, None, self._frames)
             await loop.create_connection(lambda: scout, host, int(port))
             await scout.opened
             assert scout.routes is not None
-            (route,) = scout.routes.routes
+            route = min(scout.routes.routes, key=lambda one: one.start)
             scout.close()
         for number in range(self._count):
             lane: Lane
             if self._kind == "stream":
-                lane = StreamLane(lambda: self._tally, route, puts(number))
+                lane = StreamLane(lambda: self._tally, route, self._frames)
             else:
                 lane = RestLane(lambda: self._tally, rest_puts(number))
             await loop.create_connection(lambda lane=lane: lane, host, int(port))  # type: ignore[misc]
@@ -344,7 +377,7 @@ class Overload:
         free = deque(lane for lane in self.lanes if not lane.busy)
         for lane in self.lanes:
             lane.on_answer = (lambda lane=lane: free.append(lane)) if self._kind == "rest" else lambda: None  # type: ignore[misc]
-        began, issued, rss = time.perf_counter(), 0, 0
+        began, issued, rss = time.perf_counter(), 0, [0.0] * 4
         counted: tuple[float, float, float, int] | None = None
         look = 0.0
         while (elapsed := time.perf_counter() - began) < seconds + 1.0:
@@ -354,7 +387,8 @@ class Overload:
             issued += self._arrivals(int(rate * elapsed) - issued, free)
             if elapsed > look:
                 look = elapsed + 0.1
-                rss = max(rss, *(memory_of(pid).anonymous for pid in pids))
+                quarter = int(4 * elapsed / (seconds + 1.0))
+                rss[quarter] = max(rss[quarter], *(memory_of(pid).anonymous / MIB for pid in pids))
             await asyncio.sleep(TICK_SECONDS)
         assert counted is not None
         tally, self._tally = self._tally, Tally()
@@ -372,9 +406,11 @@ class Overload:
             milliseconds(tally.accepted, 50),
             milliseconds(tally.accepted, 99),
             milliseconds(tally.refused, 99),
-            rss / MIB,
+            rss,
             cpu / lasted,
             own / lasted,
+            {kind: count / lasted for kind, count in tally.kinds.items()},
+            tally.keys / lasted,
         )
 
     def _arrivals(self, due: int, free: deque[Lane]) -> int:

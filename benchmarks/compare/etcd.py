@@ -72,6 +72,7 @@ class Etcd:
                 "--log-level",
                 "error",
             ),
+            *("--quota-backend-bytes", str(QUOTA_BYTES)),
             *("--listen-client-urls", client, "--advertise-client-urls", client),
             *("--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer),
             *("--initial-cluster", ",".join(f"e{at}=http://127.0.0.1:{port}" for at, port in enumerate(peers))),

@@ -1,0 +1,1 @@
+"""What one caller's heavy work costs the others."""
