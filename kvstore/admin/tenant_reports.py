@@ -16,20 +16,21 @@ from typing import Any
 import msgspec
 
 from kvstore.admin.peer_api import PeerClient
-from kvstore.admin.tenant_usage import Ledger, Meters, Report, ShardSize, Usage
+from kvstore.admin.tenant_usage import LEASE_BYTES, Ledger, Meters, Report, ShardSize, Smoother, Usage
 from kvstore.base.errors import Invalid, KVError
 from kvstore.base.versions import Feature
 from kvstore.host.driver import HostDriver
 from kvstore.meta.member_status import Gossip
 from kvstore.meta.policy import Tenant
 from kvstore.meta.policy_cache import PolicyCache
+from kvstore.replica.replica import Replica
 from kvstore.router.router import ShardRouter
+from kvstore.state.shard import ShardState
 
 ROUND_SECONDS = 0.5
 FULL_ROUND_SECONDS = 2.0  # for keyspaces without limits, whose usage is only displayed
 REQUEST_SECONDS = 1.0
 COLLECTORS_TRIED = 3
-SMOOTHING_SECONDS = 1.0
 FLUSH_SECONDS = 5.0
 NEAR_QUOTA_FLUSH_SECONDS = 1.0
 
@@ -45,8 +46,8 @@ class TenantReports:
         self._gossip = gossip
         self._policy = policy
         self._ledger = Ledger()
-        self._counted: dict[int, tuple[int, int]] = {}  # the meters at the last report
-        self._rates: dict[int, tuple[float, float]] = {}
+        self._metrics = host.environment.metrics
+        self._operations, self._costs = Smoother(), Smoother()
         self._reported_at = self._full_at = self._summed_at = self._flushed_at = -math.inf
 
     def tenants(self) -> dict[int, Tenant]:
@@ -65,10 +66,7 @@ class TenantReports:
     async def run(self) -> None:
         loop = asyncio.get_running_loop()
         while True:
-            numbers = self._router.keyspaces.numbers().values()
-            current = {number: self.meters[number] for number in numbers}
-            self.meters.clear()
-            self.meters.update(current)
+            self._follow_keyspaces()
             full = loop.time() - self._full_at >= FULL_ROUND_SECONDS
             due = full or self.quotas() or self._rate_limits()
             if due and self._host.environment.cluster_version.allows(Feature.POLICY):
@@ -76,27 +74,30 @@ class TenantReports:
                 self._request_flush(loop.time())
             await asyncio.sleep(ROUND_SECONDS)
 
+    def _follow_keyspaces(self) -> None:
+        """Keep a meter for each keyspace, and drop the counters of deleted ones."""
+        current = {number: self.meters[number] for number in self._router.keyspaces.numbers().values()}
+        self.meters.clear()
+        self.meters.update(current)
+        for counters in self._metrics.keyspace_cost, self._metrics.keyspace_shed:
+            for number in sorted(counters.keys() - current.keys()):
+                del counters[number]
+
     def _report(self, now: float, *, full: bool) -> Report:
         if full:
             self._full_at = now
         quotas = self.quotas()
         sizes = [
-            ShardSize(replica.group, replica.is_leader, state.flushed_bytes, state.unflushed_bytes)
+            _size_of(replica, state)
             for replica in self._host.core.replicas.values()
             if (state := replica.state) is not None and (full or state.descriptor.keyspace in quotas)
         ]
         seconds, self._reported_at = now - self._reported_at, now
-        kept = math.exp(-seconds / SMOOTHING_SECONDS)
-        rates = {}
-        for number, meter in self.meters.items():
-            counted, old = self._counted.get(number, (0, 0)), self._rates.get(number, (0.0, 0.0))
-            admitted = kept * old[0] + (1 - kept) * (meter.admitted - counted[0]) / seconds
-            refused = kept * old[1] + (1 - kept) * (meter.refused - counted[1]) / seconds
-            if admitted + refused >= 0.01:
-                rates[number] = admitted, refused
-        self._rates = rates
-        self._counted = {number: (meter.admitted, meter.refused) for number, meter in self.meters.items()}
-        return Report(self._host.environment.node, sizes, rates)
+        cost, shed = self._metrics.keyspace_cost, self._metrics.keyspace_shed
+        operations = {number: (meter.admitted, meter.refused) for number, meter in self.meters.items()}
+        costs = {number: (cost.get(number, 0), shed.get(number, 0)) for number in self.meters}
+        node = self._host.environment.node
+        return Report(node, sizes, self._operations.rates(operations, seconds), self._costs.rates(costs, seconds))
 
     async def _send(self, report: Report) -> dict[int, Usage]:
         """Empty if no collector responds."""
@@ -115,6 +116,7 @@ class TenantReports:
             usage = totals.get(number) or Usage(complete=False)
             if not usage.complete:
                 usage.used_bytes = max(usage.used_bytes, meter.usage.used_bytes)
+                usage.leases = max(usage.leases, meter.usage.leases)
             meter.usage = usage
 
     def _request_flush(self, now: float) -> None:
@@ -146,3 +148,9 @@ class TenantReports:
             self._summed_at = now
             self._ledger.sum_sizes((route.id, route.keyspace) for route in self._router.routes()[2])
         return self._ledger.usage_for(report.node, self._rate_limits(), max(1, len(self._members())))
+
+
+def _size_of(replica: Replica, state: ShardState) -> ShardSize:
+    leases = len(replica.lease_clock.countdown.queue)
+    stored = state.flushed_bytes + leases * LEASE_BYTES  # added here, so that a collector of any version counts it
+    return ShardSize(replica.group, replica.is_leader, stored, state.unflushed_bytes, leases)

@@ -1,18 +1,28 @@
 """Adds up the nodes' reports into each keyspace's cluster-wide usage, and divides its rate limit. No I/O.
 
 Invariant: a shard counts once, however many replicas report it, and keeps its last size while none does.
+Invariant: older nodes ignore the fields that they do not know, and new fields have defaults.
 Invariant: for one set of reports, the members' shares of a rate limit are positive and add up to 1.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
 import msgspec
+from msgspec.structs import replace
 
 REPORT_SECONDS_MAX = 7.0  # after this, a node's load is forgotten and followers' sizes replace a leader's
 IDLE_PART = 0.05  # of a rate limit: added to the nodes' demand, so that an idle node can admit its first requests
+LEASE_BYTES = 256  # counted towards the quota for each lease: about what its timer takes in a replica's memory
+KEYSPACE_LEASES_MAX = 1_000_000  # bounds that memory for a keyspace without a quota, however many shards it has
+SMOOTHING_SECONDS = 1.0
+RATE_MIN = 0.01  # per second; a lower rate is left out of a report
+
+Rates = dict[int, tuple[float, float]]
+"""By keyspace: work accepted and work refused, per second."""
 
 
 class ShardSize(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -20,12 +30,14 @@ class ShardSize(msgspec.Struct, array_like=True, frozen=True, gc=False):
     leader: bool
     flushed_bytes: int  # may be negative after a split; the other half is then too large by as much
     unflushed_bytes: int  # includes overwrites
+    leases: int = 0
 
 
 class Report(msgspec.Struct, frozen=True):
     node: str
     sizes: list[ShardSize]
-    rates: dict[int, tuple[float, float]]  # by keyspace: operations admitted and refused per second
+    rates: Rates  # in operations, at the gate
+    costs: Rates = {}  # in the units of `traits.cost`
 
 
 class Usage(msgspec.Struct, omit_defaults=True):
@@ -37,6 +49,9 @@ class Usage(msgspec.Struct, omit_defaults=True):
     admitted_rate: float = 0.0
     refused_rate: float = 0.0
     share: float = 0.0  # the receiving node's part of the rate limit; 0 = not assigned
+    cost_rate: float = 0.0
+    shed_rate: float = 0.0
+    leases: int = 0  # their LEASE_BYTES are part of used_bytes
 
 
 @dataclass(slots=True)
@@ -57,17 +72,39 @@ class Meters(dict[int, Meter]):
         return self.setdefault(keyspace, Meter())
 
 
+class Smoother:
+    """Turns pairs of counters into moving averages of their rates."""
+
+    def __init__(self) -> None:
+        self._counts: Mapping[int, tuple[int, int]] = {}
+        self._rates: Rates = {}
+
+    def rates(self, counts: Mapping[int, tuple[int, int]], seconds: float) -> Rates:
+        """`seconds` have passed since the last call. Keyspaces that are not in `counts` are forgotten."""
+        kept = math.exp(-seconds / SMOOTHING_SECONDS)
+        rates = {}
+        for number, count in counts.items():
+            before, old = self._counts.get(number, (0, 0)), self._rates.get(number, (0.0, 0.0))
+            accepted, refused = (
+                kept * old[at] + (1 - kept) * max(0, count[at] - before[at]) / seconds for at in (0, 1)
+            )
+            if accepted + refused >= RATE_MIN:
+                rates[number] = accepted, refused
+        self._counts, self._rates = counts, rates
+        return rates
+
+
 class Ledger:
     """The collector's state. One round of reports rebuilds it on any node."""
 
     def __init__(self) -> None:
         self._sizes: dict[int, tuple[float, ShardSize]] = {}
-        self._rates: dict[str, tuple[float, dict[int, tuple[float, float]]]] = {}
+        self._reports: dict[str, tuple[float, Report]] = {}
         self._storage: dict[int, Usage] = {}
 
     def add(self, report: Report, now: float) -> None:
-        self._rates = {node: one for node, one in self._rates.items() if now - one[0] < REPORT_SECONDS_MAX}
-        self._rates[report.node] = now, report.rates
+        self._reports = {node: one for node, one in self._reports.items() if now - one[0] < REPORT_SECONDS_MAX}
+        self._reports[report.node] = now, report
         for size in report.sizes:
             known = self._sizes.get(size.shard)
             if size.leader or known is None or not known[1].leader or now - known[0] >= REPORT_SECONDS_MAX:
@@ -82,21 +119,22 @@ class Ledger:
                 _, size = self._sizes[shard] = known[shard]
                 total.used_bytes += size.flushed_bytes
                 total.unflushed_bytes += size.unflushed_bytes
+                total.leases += size.leases
             else:
                 total.complete = False
 
     def usage_for(self, node: str, limits: Mapping[int, int], members: int) -> dict[int, Usage]:
         """Shares are proportional to demand, so a request has the same chance on every node."""
-        totals = {
-            keyspace: Usage(max(0, one.used_bytes), one.unflushed_bytes, one.complete)
-            for keyspace, one in self._storage.items()
-        }
-        for _, rates in self._rates.values():
-            for keyspace in rates.keys() & totals.keys():
-                totals[keyspace].admitted_rate += rates[keyspace][0]
-                totals[keyspace].refused_rate += rates[keyspace][1]
+        totals = {keyspace: replace(one, used_bytes=max(0, one.used_bytes)) for keyspace, one in self._storage.items()}
+        for _, report in self._reports.values():
+            for keyspace in report.rates.keys() & totals.keys():
+                totals[keyspace].admitted_rate += report.rates[keyspace][0]
+                totals[keyspace].refused_rate += report.rates[keyspace][1]
+            for keyspace in report.costs.keys() & totals.keys():
+                totals[keyspace].cost_rate += report.costs[keyspace][0]
+                totals[keyspace].shed_rate += report.costs[keyspace][1]
         for keyspace in limits.keys() & totals.keys():
-            total, own = totals[keyspace], sum(self._rates[node][1].get(keyspace, ()))
+            total, own = totals[keyspace], sum(self._reports[node][1].rates.get(keyspace, ()))
             idle = IDLE_PART * limits[keyspace]
             total.share = (own + idle / members) / (total.admitted_rate + total.refused_rate + idle)
         return totals

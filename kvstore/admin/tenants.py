@@ -27,6 +27,7 @@ _METRICS: Mapping[str, Callable[[Tenant, Meter], float]] = {
     "kvstore_keyspace_rate_limit": lambda tenant, _: tenant.rate_limit,
     "kvstore_keyspace_admitted_operations": lambda _, meter: meter.admitted,
     "kvstore_keyspace_refused_operations": lambda _, meter: meter.refused,
+    "kvstore_keyspace_leases": lambda _, meter: meter.usage.leases,
 }
 
 
@@ -50,8 +51,11 @@ class TenantAdmin:
             "set_tenant": self._update_here,
             "tenant_usage": reports.on_report,
         }
+        metrics = environment.metrics
         for name, value in _METRICS.items():
-            environment.metrics.add_gauge(name, partial(self._by_keyspace, value))
+            metrics.add_gauge(name, partial(self._by_keyspace, value))
+        metrics.add_gauge("kvstore_keyspace_cost", partial(self._by_name, metrics.keyspace_cost))
+        metrics.add_gauge("kvstore_keyspace_shed_cost", partial(self._by_name, metrics.keyspace_shed))
 
     def describe(self, number: int) -> dict[str, Any]:
         tenant, meter = self._lookup(number)
@@ -60,6 +64,9 @@ class TenantAdmin:
             "used_bytes": meter.usage.used_bytes,
             "operations_per_second": round(meter.usage.admitted_rate, 1),
             "refused_per_second": round(meter.usage.refused_rate, 1),
+            "cost_per_second": round(meter.usage.cost_rate, 1),
+            "shed_per_second": round(meter.usage.shed_rate, 1),
+            "leases": meter.usage.leases,
         }
 
     async def update(self, name: str, changes: Mapping[str, int]) -> dict[str, Any]:
@@ -93,6 +100,9 @@ class TenantAdmin:
 
     def _lookup(self, number: int) -> tuple[Tenant, Meter]:
         return self.reports.tenants().get(number, Tenant()), self.reports.meters[number]
+
+    def _by_name(self, counters: Mapping[int, int]) -> dict[str, float]:
+        return {name: counters.get(number, 0) for name, number in self._numbers().items()}
 
     def _by_keyspace(self, value: Callable[[Tenant, Meter], float]) -> dict[str, float]:
         return {name: value(*self._lookup(number)) for name, number in self._numbers().items()}

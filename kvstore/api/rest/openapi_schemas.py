@@ -458,9 +458,14 @@ def _keyspace_schemas() -> Json:
     }
     limits: Json = {"quota_bytes": limit, "rate_limit": limit, "suspended": {"type": "boolean"}, **history}
     rate = {"type": "number", "minimum": 0}
-    usage = {"used_bytes": _COUNT, "operations_per_second": rate, "refused_per_second": rate}
+    usage: Json = {"used_bytes": _COUNT, "operations_per_second": rate, "refused_per_second": rate}
+    load: Json = {
+        "cost_per_second": {**rate, "description": "Work accepted. Writing one small key costs 1."},
+        "shed_per_second": {**rate, "description": "Cost of the work refused for overload or the rate limit."},
+        "leases": _COUNT,
+    }
     return {
-        "Keyspaces": {"type": "array", "items": _object({**row, **limits, **initial, **usage})},
+        "Keyspaces": {"type": "array", "items": _object({**row, **limits, **initial, **usage}, load)},
         "LimitsBody": _object({}, limits),
         "KeyspaceLimits": _object({"name": _TEXT, "number": _COUNT, **limits, **initial}),
         "KeyspaceBody": _object({}, {"replication_factor": {**factor, "type": ["integer", "null"]}, **initial}),
