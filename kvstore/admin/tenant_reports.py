@@ -96,8 +96,14 @@ class TenantReports:
         cost, shed = self._metrics.keyspace_cost, self._metrics.keyspace_shed
         operations = {number: (meter.admitted, meter.refused) for number, meter in self.meters.items()}
         costs = {number: (cost.get(number, 0), shed.get(number, 0)) for number in self.meters}
-        node = self._host.environment.node
-        return Report(node, sizes, self._operations.rates(operations, seconds), self._costs.rates(costs, seconds))
+        numbers, watches = self._router.keyspaces.numbers(), self._metrics.gauge("kvstore_keyspace_watches")
+        return Report(
+            self._host.environment.node,
+            sizes,
+            self._operations.rates(operations, seconds),
+            self._costs.rates(costs, seconds),
+            {numbers[name]: int(count) for name, count in watches.items() if count and name in numbers},
+        )
 
     async def _send(self, report: Report) -> dict[int, Usage]:
         """Empty if no collector responds."""

@@ -38,6 +38,7 @@ class Report(msgspec.Struct, frozen=True):
     sizes: list[ShardSize]
     rates: Rates  # in operations, at the gate
     costs: Rates = {}  # in the units of `traits.cost`
+    watches: dict[int, int] = {}  # by keyspace
 
 
 class Usage(msgspec.Struct, omit_defaults=True):
@@ -52,6 +53,7 @@ class Usage(msgspec.Struct, omit_defaults=True):
     cost_rate: float = 0.0
     shed_rate: float = 0.0
     leases: int = 0  # their LEASE_BYTES are part of used_bytes
+    watches: int = 0
 
 
 @dataclass(slots=True)
@@ -133,6 +135,8 @@ class Ledger:
             for keyspace in report.costs.keys() & totals.keys():
                 totals[keyspace].cost_rate += report.costs[keyspace][0]
                 totals[keyspace].shed_rate += report.costs[keyspace][1]
+            for keyspace in report.watches.keys() & totals.keys():
+                totals[keyspace].watches += report.watches[keyspace]
         for keyspace in limits.keys() & totals.keys():
             total, own = totals[keyspace], sum(self._reports[node][1].rates.get(keyspace, ()))
             idle = IDLE_PART * limits[keyspace]

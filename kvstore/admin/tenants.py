@@ -67,6 +67,7 @@ class TenantAdmin:
             "cost_per_second": round(meter.usage.cost_rate, 1),
             "shed_per_second": round(meter.usage.shed_rate, 1),
             "leases": meter.usage.leases,
+            "watches": meter.usage.watches,
         }
 
     async def update(self, name: str, changes: Mapping[str, int]) -> dict[str, Any]:

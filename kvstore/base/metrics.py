@@ -179,6 +179,7 @@ _GAUGES: Mapping[str, tuple[str, str]] = {
     "kvstore_keyspace_rate_limit": ("keyspace", "Cluster-wide limit in operations per second; 0 = none."),
     "kvstore_keyspace_refused_operations": ("keyspace", "Operations refused for a rate limit, quota or suspension."),
     "kvstore_keyspace_used_bytes": ("keyspace", "Cluster-wide size of keys, values and leases, without replication."),
+    "kvstore_keyspace_watches": ("keyspace", "Open watches on this node."),
     "kvstore_watches": ("", "Open watches."),
     "kvstore_prepared_transactions": ("", "Transactions and snapshots that hold locks, summed over local replicas."),
     "kvstore_commit_records": ("", "Commit records in local replicas that are not collected yet."),

@@ -463,6 +463,7 @@ def _keyspace_schemas() -> Json:
         "cost_per_second": {**rate, "description": "Work accepted. Writing one small key costs 1."},
         "shed_per_second": {**rate, "description": "Cost of the work refused for overload or the rate limit."},
         "leases": _COUNT,
+        "watches": _COUNT,
     }
     return {
         "Keyspaces": {"type": "array", "items": _object({**row, **limits, **initial, **usage}, load)},
