@@ -8,8 +8,20 @@ Invariant: a bug counts as found only if the same seed passes without it.
 
 from __future__ import annotations
 
-from jepsen.bugs import membership, merges, operations, raft, reads, sessions, splits, storage, transactions, watches
+from jepsen.bugs import (
+    membership,
+    merges,
+    operations,
+    raft,
+    reads,
+    routes,
+    sessions,
+    splits,
+    storage,
+    transactions,
+    watches,
+)
 from jepsen.bugs.bug import Bug
 
-FAMILIES = (raft, reads, storage, sessions, splits, merges, membership, operations, watches, transactions)
+FAMILIES = (raft, reads, storage, sessions, splits, merges, membership, operations, watches, transactions, routes)
 BUGS: dict[str, Bug] = {bug.name: bug for family in FAMILIES for bug in family.BUGS}

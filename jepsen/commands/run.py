@@ -22,7 +22,7 @@ from jepsen.real.nemeses import GROUPS, NEMESES
 from jepsen.real.outcome import VERDICT_FILE, Options, Outcome
 from jepsen.real.run import Run
 from jepsen.real.run_report import INDEX_FILE
-from jepsen.workloads import WORKLOADS
+from jepsen.workloads import RUNNABLE, WORKLOADS
 
 EXIT_INTERRUPTED = 128 + signal.SIGINT
 EXIT_TERMINATED = 128 + signal.SIGTERM
@@ -30,7 +30,7 @@ EXIT_TERMINATED = 128 + signal.SIGTERM
 
 @click.command(epilog=fault_help("real"))
 @click.option(
-    "--workload", "workloads", type=Names(tuple(WORKLOADS), {"all": tuple(WORKLOADS)}), default="register",
+    "--workload", "workloads", type=Names(tuple(WORKLOADS), {"all": RUNNABLE}), default="register",
     show_default=True, help=f"Workloads to run: {', '.join(WORKLOADS)}, or all.",
 )  # fmt: skip
 @click.option(

@@ -22,7 +22,7 @@ from jepsen.sim.plan import Plan
 from jepsen.sim.shrink import Shrinker
 from jepsen.sim.simulation import Result, run_plan
 from jepsen.sim.workloads import SIMULATED
-from jepsen.workloads import WORKLOADS
+from jepsen.workloads import RUNNABLE, WORKLOADS
 
 KEPT = Path("jepsen-runs") / "simulated"
 PROGRESS_SECONDS = 10.0
@@ -51,7 +51,7 @@ class Seeds(click.ParamType[range]):
 @click.option("--seeds", type=Seeds(), help="An inclusive range of seeds, or a single seed.")
 @click.option("--replay", type=click.Path(exists=True, dir_okay=False, path_type=Path), help="Replay a saved plan.")
 @click.option(
-    "--workload", "workloads", type=Names(tuple(WORKLOADS), {"all": tuple(WORKLOADS)}), default="all",
+    "--workload", "workloads", type=Names(tuple(WORKLOADS), {"all": RUNNABLE}), default="all",
     show_default=True, help=f"Each seed picks one of these workloads: {', '.join(WORKLOADS)}, or all.",
 )  # fmt: skip
 @click.option(

@@ -15,9 +15,9 @@ from contextvars import Context
 from functools import partial
 from typing import Any
 
-from jepsen.program.threads import Threads
 from jepsen.sim import network
 from jepsen.sim.loop import NumberedTask, Process, VirtualLoop, owner_of
+from jepsen.sim.threads import Threads
 from kvstore.client import dispatcher, link, renewer, route_keeper, subscription
 
 CANCEL_ROUNDS = 10

@@ -21,12 +21,12 @@ from jepsen.program.cluster import SimulatedCluster
 from jepsen.program.fast_forward import FastForward
 from jepsen.program.loop import ProgramLoop, ProgramProcess, is_program_task
 from jepsen.program.nemesis import Nemesis, fault_names
-from jepsen.program.threads import virtual_waits
 from jepsen.program.watchdog import Blocked, watchdog
 from jepsen.sim import swarm
 from jepsen.sim.cluster import SimCluster
 from jepsen.sim.loop import NumberedTask
 from jepsen.sim.simulation import deferred_collection
+from jepsen.sim.threads import virtual_waits
 
 T = TypeVar("T")
 

@@ -7,6 +7,7 @@ Invariant: an unexpected exit fails the run (`crashed`), even if the node is lat
 from __future__ import annotations
 
 import asyncio
+import random
 import re
 import signal
 import time
@@ -18,8 +19,9 @@ from typing import Any, Self
 import aiohttp
 
 from jepsen.checker import cover
-from jepsen.real.links import Network
-from kvstore.client import Client
+from jepsen.real.links import ETCD_PORT, Network
+from jepsen.workloads.base import EtcdAccess
+from kvstore.client import Client, SyncClient
 from kvstore.client.credentials import Credentials
 from kvstore.testing.secure import secure_flags
 from kvstore.testing.serve_process import ServeProcess
@@ -95,8 +97,20 @@ class Cluster:
     """A context manager for nodes n1, n2, ..., connected through the faulty network."""
 
     def __init__(
-        self, folder: Path, nodes: int, *, network: Network, flags: Sequence[str] = (), secure: bool = False
+        self,
+        folder: Path,
+        nodes: int,
+        *,
+        network: Network,
+        flags: Sequence[str] = (),
+        secure: bool = False,
+        keyspaces: Sequence[str] = (),
+        etcd_keyspaces: Sequence[str] = (),
     ) -> None:
+        """The workloads' token also covers `keyspaces`. Each node gets a listener for each of `etcd_keyspaces`."""
+        self._keyspaces = keyspaces
+        self._etcd_ports = {name: port for port, name in enumerate(etcd_keyspaces, ETCD_PORT)}
+        network.more_ports = tuple(self._etcd_ports.values())
         self.folder = folder
         self.network = network
         self._flags = [*flags, *self.network.flags]
@@ -105,7 +119,7 @@ class Cluster:
             hosts = [_parse(one)[0] for number in range(1, CERTIFIED_NODES + 1) for one in network.addresses(number)]
             self._flags += secure_flags(keys := folder / "credentials", hosts)
             self._access = {"ca_file": keys / "ca.crt", "token": (keys / "root-token").read_text()}
-        self._root = Credentials(**self._access)
+        self.root = Credentials(**self._access)
         self.nodes: dict[str, NodeProcess] = {}
         self._ever: dict[str, NodeProcess] = {}  # with those that were removed
         self._number = 0  # of the node that was added last
@@ -121,21 +135,23 @@ class Cluster:
     def _add(self, name: str, flags: Sequence[str]) -> NodeProcess:
         self._number += 1
         node = NodeProcess(name, self.folder, self._number, self.network, [*flags, *self._flags])
+        for keyspace, port in self._etcd_ports.items():
+            node.flags += ["--etcd-listen", f"{_parse(node.listen)[0]}:{port}={keyspace}"]
         self.nodes[name] = self._ever[name] = node
         return node
 
     # -- life ------------------------------------------------------------------------------------------------------
 
     async def __aenter__(self) -> Self:
-        operators = aiohttp.TCPConnector(local_addr=self.network.operators_from, ssl=self._root.ssl_context() or True)
-        self._http = aiohttp.ClientSession(connector=operators, headers=self._root.headers())
+        operators = aiohttp.TCPConnector(local_addr=self.network.operators_from, ssl=self.root.ssl_context() or True)
+        self._http = aiohttp.ClientSession(connector=operators, headers=self.root.headers())
         try:
             await self._start_network()
             for node in self.nodes.values():
                 await self._connect(node)
             await self.start(*self.nodes)
             await self.wait_ready()
-            if self._root.tls:
+            if self.root.tls:
                 await self._use_named_token()
         except BaseException:
             await self._end()
@@ -147,7 +163,8 @@ class Cluster:
 
     async def _use_named_token(self) -> None:
         """Unlike the root token, this one works only where the policy has survived the faults."""
-        body = {"name": "workloads", "grants": [{"keyspace": "default", "access": "write"}]}
+        grants = [{"keyspace": name, "access": "admin"} for name in self._keyspaces]  # etcd's Compact needs it
+        body = {"name": "workloads", "grants": [{"keyspace": "default", "access": "write"}, *grants]}
         status, answer = await self.ask("n1", "/v1/tokens", method="POST", body=body, seconds=START_SECONDS_MAX)
         if status not in (200, 201):
             raise ClusterError(f"cannot create a token: {status} {answer}")
@@ -265,6 +282,20 @@ class Cluster:
         """Return an unopened client."""
         return Client(self.endpoints, **self._access, **options)
 
+    def sync_client(self, **options: Any) -> SyncClient:
+        return SyncClient(self.endpoints, **self._access, **options)
+
+    def etcd_access(self, keyspace: str, rng: random.Random) -> EtcdAccess:
+        context = self.credentials.ssl_context()  # a new one
+        if context is not None:
+            context.set_alpn_protocols(["h2"])
+
+        async def dial(protocol: asyncio.Protocol) -> None:
+            host, port = _parse(rng.choice(self.endpoints))[0], self._etcd_ports[keyspace]
+            await asyncio.get_running_loop().create_connection(lambda: protocol, host, port, ssl=context)
+
+        return EtcdAccess(dial, self._access["token"].strip())
+
     def crashed(self) -> list[str]:
         """Describe the nodes that exited unexpectedly, with their last log lines."""
         return [*self._crashed, *(_last_words(node) for node in self.nodes.values() if node.crashed)]
@@ -284,7 +315,7 @@ class Cluster:
     ) -> tuple[int, Any]:
         """Query a node directly, unaffected by partitions. Return (status, JSON), or (0, None) without a response."""
         assert self._http is not None
-        url = self._root.url(self.nodes[name].listen) + path
+        url = self.root.url(self.nodes[name].listen) + path
         timeout = aiohttp.ClientTimeout(total=seconds)
         try:
             async with self._http.request(method, url, json=body, timeout=timeout) as response:
@@ -300,7 +331,7 @@ class Cluster:
 
     async def _is_zero(self, name: str, gauge: str) -> bool:
         assert self._http is not None
-        url = self._root.url(self.nodes[name].listen) + "/metrics"
+        url = self.root.url(self.nodes[name].listen) + "/metrics"
         try:
             async with self._http.get(url, timeout=aiohttp.ClientTimeout(total=ASK_SECONDS_MAX)) as response:
                 lines = (await response.text()).splitlines()

@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 PORT = 7_400
+ETCD_PORT = 7_410  # of the first etcd listener
 CLIENT = "client"
 """The name of the source that is none of the nodes."""
 
@@ -44,6 +45,8 @@ class Network(ABC):
     """True if the network forwards IP packets instead of proxying byte streams."""
     operators_from: tuple[str, int] | None = None
     """The local address from which the harness itself asks nodes; None: any."""
+    more_ports: Sequence[int] = ()
+    """TCP ports that every node serves besides PORT. Set them before the first node starts."""
 
     def __init__(self) -> None:
         self._links: dict[tuple[str, str], Link] = {}

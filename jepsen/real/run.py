@@ -15,6 +15,7 @@ import shutil
 import time
 from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -32,9 +33,10 @@ from jepsen.real.outcome import Options, Outcome
 from jepsen.real.router import Router
 from jepsen.real.switch import Switch
 from jepsen.workloads import WORKLOADS
-from jepsen.workloads.base import Workload, keyspace_settings
+from jepsen.workloads.base import Workload, etcd_keyspaces, keyspace_settings
 from jepsen.workloads.recorder import Recorder
 from jepsen.workloads.rest import OverRest
+from jepsen.workloads.sync import RegisterSync
 from kvstore.base.errors import KVError
 from kvstore.placement.replica_gc import LEADERLESS_SECONDS
 
@@ -58,10 +60,18 @@ class Run:
         self._say = say
         rng = random.Random(f"{options.seed} network")
         network = Switch(rng) if home is None else Router(rng, home, options.out)
-        self._cluster = Cluster(options.out, options.nodes, network=network, flags=options.flags, secure=options.secure)
+        self._workloads = {name: WORKLOADS[name](random.Random(f"{options.seed} {name}")) for name in options.workloads}
+        self._cluster = Cluster(
+            options.out,
+            options.nodes,
+            network=network,
+            flags=options.flags,
+            secure=options.secure,
+            keyspaces=[name for one in self._workloads.values() for name in one.keyspaces],
+            etcd_keyspaces=etcd_keyspaces(self._workloads.values()),
+        )
         self._machine = Machine(self._cluster)
         self._attack = Attack(self._cluster, self._machine, random.Random(f"{options.seed} attack"))
-        self._workloads = {name: WORKLOADS[name](random.Random(f"{options.seed} {name}")) for name in options.workloads}
         self._settings = keyspace_settings(self._workloads.values())
         self._recorders = {name: self._recorder(name, one) for name, one in self._workloads.items()}
         self._stopped = asyncio.Event()
@@ -123,12 +133,7 @@ class Run:
             await self._cluster.configure_keyspace(self._settings)
         async with AsyncExitStack() as stack:
             for name, workload in self._workloads.items():
-                workload.connect = lambda: self._cluster.client(timeout=CALL_SECONDS_MAX)
-                workload.clock, workload.exits = time.monotonic, stack
-                if isinstance(workload, OverRest):
-                    workload.endpoints = self._cluster.endpoints
-                    workload.credentials = self._cluster.credentials
-                    stack.push_async_callback(workload.close)
+                self._lend(workload, stack)
                 async with self._cluster.client(timeout=30.0) as client:
                     await workload.setup(client)
                 self._say(f"starting workload {name} with {self._options.clients} clients")
@@ -156,6 +161,20 @@ class Run:
             await self._cluster.wait_zero(LEFTOVER_GAUGES, seconds=LEFTOVER_SECONDS_MAX)
             await self._write_to_each_shard()
             self._check_crashes()
+
+    def _lend(self, workload: Workload, stack: AsyncExitStack) -> None:
+        """Give the workload access to the cluster."""
+        cluster = self._cluster
+        workload.connect = partial(cluster.client, timeout=CALL_SECONDS_MAX)
+        workload.clock, workload.exits = time.monotonic, stack
+        if isinstance(workload, OverRest):
+            workload.endpoints = cluster.endpoints
+            workload.credentials = cluster.root if workload.administers else cluster.credentials
+            stack.push_async_callback(workload.close)
+        if isinstance(workload, RegisterSync):
+            workload.connect_sync = partial(cluster.sync_client, timeout=CALL_SECONDS_MAX)
+        if keyspace := workload.etcd_keyspace:
+            workload.etcd = cluster.etcd_access(keyspace, random.Random(f"{self._options.seed} dial {keyspace}"))
 
     async def _client(self, workload: Workload, recorder: Recorder) -> None:
         """Run operations sequentially until the fault phase ends."""
@@ -264,8 +283,8 @@ class Run:
 
     async def _write_to_each_shard(self) -> None:
         """Overwrite each shard's first key. This is safe after the final reads."""
-        async with self._cluster.client(timeout=RECOVERY_SECONDS_MAX) as client:
-            for row in of_users(await self._cluster.shards()):
+        for row in of_users(await self._cluster.shards()):
+            async with self._cluster.client(timeout=RECOVERY_SECONDS_MAX, keyspace=row["keyspace"]) as client:
                 try:
                     await client.put(bound(row, "start") or b"\0", b"last")
                 except KVError as error:

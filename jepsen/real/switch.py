@@ -19,6 +19,7 @@ import socket
 import struct
 from collections import deque
 from dataclasses import dataclass, field
+from functools import partial
 from typing import cast
 
 from jepsen.real.links import CLIENT, PORT, Link, Network
@@ -40,7 +41,7 @@ class Port:
     listens: tuple[str, int]
     known_as: tuple[str, int]
     pid: int | None = None
-    server: asyncio.Server | None = None
+    servers: list[asyncio.Server] = field(default_factory=list)
     datagrams: asyncio.DatagramTransport | None = None
 
 
@@ -96,18 +97,18 @@ class Switch(Network):
     async def open(self, name: str, pid: int) -> None:
         """Called when the node's process has started."""
         port = self._ports[name]
-        assert port.server is None, f"{name} is open already"
+        assert not port.servers, f"{name} is open already"
         port.pid = pid
         host, number = port.known_as
-        port.server = await asyncio.start_server(lambda r, w: self._accept(port, r, w), host, number, backlog=1_024)
+        for near, far in ((number, port.listens[1]), *((one, one) for one in self.more_ports)):
+            port.servers.append(await asyncio.start_server(partial(self._accept, port, far), host, near, backlog=1_024))
 
     def shut(self, name: str) -> None:
         """The node's process has ended: connections to it are reset and refused."""
         port = self._ports[name]
         port.pid = None
-        if port.server is not None:
-            port.server.close()
-            port.server = None
+        while port.servers:
+            port.servers.pop().close()
 
     async def close(self) -> None:
         for name, port in self._ports.items():
@@ -121,13 +122,13 @@ class Switch(Network):
 
     # -- TCP
 
-    async def _accept(self, port: Port, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _accept(self, port: Port, far: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = cast("asyncio.Task[None]", asyncio.current_task())
         self._tasks.add(task)
         _prepare(writer)
         try:
-            source = self._owner(writer.get_extra_info("peername"), port.known_as)
-            far_reader, far_writer = await asyncio.open_connection(*port.listens)
+            source = self._owner(writer.get_extra_info("peername"), writer.get_extra_info("sockname"))
+            far_reader, far_writer = await asyncio.open_connection(port.listens[0], far)
             _prepare(far_writer)
             try:
                 await self._carry(

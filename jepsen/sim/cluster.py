@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from enum import Enum
 from pathlib import Path
 from typing import Any
@@ -22,13 +22,14 @@ from jepsen.sim.swarm import Swarm
 from jepsen.sim.wire import SimConnector
 from kvstore.base.config import NodeConfig, ReadMode
 from kvstore.base.errors import KVError
-from kvstore.base.ids import META_SHARD
+from kvstore.base.ids import DEFAULT_KEYSPACE_NAME, META_SHARD
 from kvstore.client import Client
 from kvstore.replica.replica import Replica
 from kvstore.transport.memory import LatencyModel
 from kvstore.transport.settings import TransportSettings
 
 PORT = 7_001
+ETCD_PORT = 2_379
 START_SECONDS_MAX = 120.0
 STOP_SECONDS_MAX = 30.0
 STOPPED_SECONDS = 0.1
@@ -68,7 +69,8 @@ async def until(missing: Callable[[], str | None], *, seconds: float) -> None:
 class SimCluster:
     """Nodes n1, n2, ..."""
 
-    def __init__(self, loop: VirtualLoop, swarm: Swarm, rng: random.Random) -> None:
+    def __init__(self, loop: VirtualLoop, swarm: Swarm, rng: random.Random, etcd_keyspaces: Sequence[str] = ()) -> None:
+        self._etcd_keyspaces = etcd_keyspaces
         self.loop = loop
         self.swarm = swarm
         self.rng = rng
@@ -123,6 +125,7 @@ class SimCluster:
 
     def _make_node(self, machine: Machine, process: Process) -> SimNode:
         swarm = self.swarm
+        etcd = enumerate(self._etcd_keyspaces, ETCD_PORT)
         config = NodeConfig(
             name=machine.name,
             data=Path("/nowhere") / machine.name,
@@ -136,6 +139,7 @@ class SimCluster:
             flush_interval_ms=swarm.flush_ms,
             consistency_check_seconds=self.consistency_check_seconds,
             reserve_bytes=0,
+            etcd_listen=tuple(f"127.0.0.1:{port}={keyspace}" for port, keyspace in etcd),
         )
         node = SimNode(
             config,
@@ -325,9 +329,9 @@ class SimCluster:
         """HOST:PORT of all nodes that are not retired, since the initial nodes may all be gone."""
         return [self.machines[name].address for name in self.names]
 
-    def client(self, rng: random.Random, *, timeout: float) -> Client:
+    def client(self, rng: random.Random, *, timeout: float, keyspace: str = DEFAULT_KEYSPACE_NAME) -> Client:
         """Return an unopened client."""
-        return Client(self.addresses, connector=SimConnector(self.network), rng=rng, timeout=timeout)
+        return Client(self.addresses, keyspace=keyspace, connector=SimConnector(self.network), rng=rng, timeout=timeout)
 
     def leader(self, shard: int) -> str | None:
         """Return the node that claims to lead the shard in the highest term."""

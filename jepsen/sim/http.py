@@ -1,4 +1,4 @@
-"""HTTP over simulated streams: aiohttp's server, and a client that sends one request per connection.
+"""HTTP over simulated streams: aiohttp's server, and clients with and without keep-alive.
 
 Invariant: writes arrive in order and intact, or not at all. A reset closes both ends and leaves the outcome of a
     pending request unknown.
@@ -7,13 +7,14 @@ Invariant: writes arrive in order and intact, or not at all. A reset closes both
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextvars import Context
 from typing import Any, cast
 
+import httptools
 from aiohttp import web
 
-from jepsen.sim.network import CLIENTS, CONTEXT_OF_NOBODY, Network, Stream
+from jepsen.sim.network import CLIENTS, CONTEXT_OF_NOBODY, Host, Network, Stream
 from kvstore.base.errors import Unavailable
 
 CLIENT_ADDRESS = ("10.1.0.1", 50_000)
@@ -89,6 +90,108 @@ def accept(runner: web.AppRunner, stream: Stream) -> None:
     Served(stream, server())
 
 
+class _Dialled(asyncio.Transport):
+    """The client's end of a connection, as its protocol sees it."""
+
+    def __init__(self, stream: Stream, protocol: asyncio.Protocol) -> None:
+        super().__init__()
+        self._stream = stream
+        stream.on_message_at_client = protocol.data_received
+        stream.on_end_at_client = lambda: protocol.connection_lost(None)
+        protocol.connection_made(self)
+
+    def write(self, data: bytes | bytearray | memoryview[Any]) -> None:
+        self._stream.send_up(bytes(data))
+
+    def abort(self) -> None:
+        self._stream.end_by_client()
+
+
+Accept = Callable[[Stream], Any]
+
+
+async def connect(
+    network: Network, address: str, port: Callable[[Host], Accept | None], protocol: asyncio.Protocol
+) -> None:
+    """Connect a client to the listener that `port` selects. Raises ConnectionRefusedError."""
+    try:
+        host = await network.reach(CLIENTS, address)
+    except Unavailable as error:
+        raise ConnectionRefusedError(error.message) from None
+    if (listener := port(host)) is None:
+        raise ConnectionRefusedError(f"{address} refuses connections")
+    stream = Stream(network, host)
+    host.process.run(listener, stream)
+    _Dialled(stream, protocol)
+
+
+class _KeptConnection(asyncio.Protocol):
+    """One request at a time."""
+
+    def __init__(self) -> None:
+        self.reusable = True
+        self._changed = asyncio.Event()
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast(asyncio.Transport, transport)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.reusable = False
+        self._changed.set()
+
+    def data_received(self, data: bytes) -> None:
+        self._parser.feed_data(data)
+
+    def on_header(self, name: bytes, value: bytes) -> None:
+        self._headers[name.decode().lower()] = value.decode("latin-1")
+
+    def on_body(self, data: bytes) -> None:
+        self._body.append(data)
+
+    def on_message_complete(self) -> None:
+        self.reusable &= self._parser.should_keep_alive()
+        self._complete = True
+        self._changed.set()
+
+    async def exchange(self, request: bytes) -> tuple[int, dict[str, str], bytes]:
+        self._parser = httptools.HttpResponseParser(self)
+        self._headers: dict[str, str] = {}
+        self._body: list[bytes] = []
+        self._complete = False
+        self._changed.clear()
+        self.transport.write(request)
+        await self._changed.wait()
+        if not self._complete:
+            raise ConnectionResetError("the connection closed before the response was complete")
+        return self._parser.get_status_code(), self._headers, b"".join(self._body)
+
+
+class KeepAliveClient:
+    """Reuses its connections, without which no request takes the server's fast path."""
+
+    def __init__(self, network: Network) -> None:
+        self._network = network
+        self._idle: dict[str, list[_KeptConnection]] = {}  # by address
+
+    async def exchange(
+        self, address: str, method: str, path: str, body: bytes, *, headers: Mapping[str, str], seconds: float
+    ) -> tuple[int, dict[str, str], bytes]:
+        """As the function `exchange`."""
+        idle = self._idle[address] = [one for one in self._idle.get(address, ()) if one.reusable]
+        async with asyncio.timeout(seconds):
+            if idle:
+                connection = idle.pop()
+            else:
+                await connect(self._network, address, lambda host: host.accept_http, connection := _KeptConnection())
+            try:
+                response = await connection.exchange(_head(address, method, path, body, headers) + body)
+            except BaseException:
+                connection.transport.abort()
+                raise
+        self._idle[address].append(connection)
+        return response
+
+
 class _Asked:
     """The client's end."""
 
@@ -130,7 +233,7 @@ async def exchange(
         asked = _Asked(stream)
         try:
             host.process.run(host.accept_http, stream)
-            stream.send_up(_head(address, method, path, body, headers) + body)
+            stream.send_up(_head(address, method, path, body, {"Connection": "close", **headers}) + body)
             await asked.ended
         finally:
             stream.end_by_client()
@@ -144,7 +247,7 @@ async def request(*arguments: Any, **options: Any) -> tuple[int, bytes]:
 
 
 def _head(address: str, method: str, path: str, body: bytes, headers: Mapping[str, str]) -> bytes:
-    lines = [f"{method} {path} HTTP/1.1", f"Host: {address}", "Connection: close", f"Content-Length: {len(body)}"]
+    lines = [f"{method} {path} HTTP/1.1", f"Host: {address}", f"Content-Length: {len(body)}"]
     lines += [f"{name}: {value}" for name, value in headers.items()]
     return "\r\n".join([*lines, "", ""]).encode()
 

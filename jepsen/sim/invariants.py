@@ -4,7 +4,7 @@ Violations are reported under these names:
 
     two-leaders  a shard has at most one leader per term
     state        replicas at the same applied index agree on position, revision, timestamp, floor, sessions,
-                 descriptor, members, settings, locks, history index and timer checkpoint; all records, planes,
+                 descriptor, members, settings, rules, locks, history index and timer checkpoint; all records, planes,
                  history blocks and stored results are compared periodically
     consistency  the store's own consistency check finds no hash mismatch
     ranges       the newest descriptors cover each keyspace without gaps or overlaps; ranges on a node do not
@@ -154,6 +154,7 @@ class InvariantChecker:
             state.descriptor,
             state.conf_state,
             state.settings,
+            state.rules,
             state.history,
             state.timers.meta,
             state.locks.meta,

@@ -45,6 +45,7 @@ class Host:
         self.process = process
         self.accept: Callable[[Stream], Any] | None = None  # for client streams; returns the server side
         self.accept_http: Callable[[Stream], Any] | None = None  # for byte streams
+        self.accept_etcd: dict[str, Callable[[Stream], Any]] = {}  # by keyspace
         self.answer: Answer | None = None  # for peer requests
         self.on_datagram: Callable[[bytes, str], None] | None = None
         self.streams: dict[Stream, None] = {}

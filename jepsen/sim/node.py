@@ -2,7 +2,7 @@
 
     LMDB                 MemoryLogStore and MemoryStateStore on a MemoryDisk
     peer WebSockets      MemoryTransport
-    HTTP                 http.py for connections, wire.py for the adapters
+    HTTP                 http.py for connections, wire.py for the adapters, etcd.py for the etcd listeners
     UDP, push-pull       Network.send_datagram, Network.ask
 
 Bootstrap, Raft, the state machine, routing, gossip, placement and administration run unchanged.
@@ -113,6 +113,12 @@ class SimNode(Node):
     def net(self) -> Host:
         assert self._host_on_network is not None
         return self._host_on_network
+
+    def _bind_etcd(self) -> None:
+        if self.config.etcd_listen:
+            from jepsen.sim.etcd import SimEtcd
+
+            self.etcd = SimEtcd(self.config, self.metrics, self.exits, lambda: self.net)
 
     def open_stores(self) -> NodeStores:
         loop = asyncio.get_running_loop()

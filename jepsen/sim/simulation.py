@@ -12,6 +12,7 @@ import contextlib
 import gc
 import io
 import logging
+import random
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -33,10 +34,10 @@ from jepsen.sim.loop import NothingToWaitFor, VirtualLoop
 from jepsen.sim.plan import LAST, Injection, Plan, Step
 from jepsen.sim.ranges import Broken
 from jepsen.sim.workloads import SIMULATED, lend
-from jepsen.workloads.base import Workload, keyspace_settings
+from jepsen.workloads.base import Workload, etcd_keyspaces, keyspace_settings
 from jepsen.workloads.recorder import Recorder
 from kvstore.base.errors import KVError
-from kvstore.base.ids import META_SHARD
+from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
 from kvstore.base.shards import user_bounds
 from kvstore.service.commit import resolver
 
@@ -72,8 +73,16 @@ class Result:
 
 def run_plan(plan: Plan) -> Result:
     """Run to completion. Failures of the store are returned, not raised."""
-    with deferred_collection(), small_buffers() if plan.swarm.small_buffers else contextlib.nullcontext():
+    buffers = small_buffers() if plan.swarm.small_buffers else contextlib.nullcontext()
+    with deferred_collection(), seeded_entropy(plan.rng("entropy")), buffers:
         return Simulation(plan).run()
+
+
+@contextlib.contextmanager
+def seeded_entropy(rng: random.Random) -> Iterator[None]:
+    """Session and lease ids that come from the operating system decide the order of stored records."""
+    with mock.patch("os.urandom", rng.randbytes), mock.patch("random._urandom", rng.randbytes):
+        yield
 
 
 @contextlib.contextmanager
@@ -152,7 +161,9 @@ class Simulation:
     # -- the phases ------------------------------------------------------------------------------------------------
 
     async def _phases(self) -> None:
-        cluster = SimCluster(self._loop, self._swarm, self._plan.rng("cluster"))
+        cluster = SimCluster(
+            self._loop, self._swarm, self._plan.rng("cluster"), etcd_keyspaces(self._workloads.values())
+        )
         invariants = self._invariants = InvariantChecker(cluster)
         await cluster.begin()
         if self._settings:
@@ -171,7 +182,7 @@ class Simulation:
         for name, workload in self._workloads.items():
             workload.connect = partial(cluster.client, self._plan.rng(f"connect {name}"), timeout=CALL_SECONDS_MAX)
             workload.clock, workload.exits = self._loop.time, exits
-            lend(workload, cluster.network, cluster.addresses)
+            lend(workload, cluster, self._plan.rng(f"dial {name}"))
             async with cluster.client(self._plan.rng(f"setup {name}"), timeout=SETUP_SECONDS_MAX) as client:
                 await workload.setup(client)
         await split_into(cluster, self._swarm.shards, self._plan.rng("shards"))
@@ -183,7 +194,7 @@ class Simulation:
         cluster.start(*cluster.names)
         await cluster.wait_started()
         for name, workload in self._workloads.items():
-            lend(workload, cluster.network, cluster.addresses)
+            lend(workload, cluster, self._plan.rng(f"dial {name} {LAST}"))
             await self._final(cluster, workload, self._recorders[name])
 
     async def _attack(self, cluster: SimCluster, invariants: InvariantChecker) -> None:
@@ -256,19 +267,20 @@ class Simulation:
 
     async def _inject(self, fault: Fault, injection: Injection) -> None:
         await fault.await_commit()
+        began = self._loop.time()
         what = await fault.inject()
         if what is not None:
             self._faults[fault.name] = self._faults.get(fault.name, 0) + fault.took_effect
-            self._tell(fault.name, begin=True, value=what)
+            self._tell(fault.name, begin=True, value=what, seconds_ago=self._loop.time() - began)
             low, high = fault.seconds
             await self._pause(low + (high - low) * injection.share)
         await fault.heal()
         if what is not None:
             self._tell(fault.name, begin=False)
 
-    def _tell(self, name: str, *, begin: bool, value: object = None) -> None:
+    def _tell(self, name: str, *, begin: bool, value: object = None, seconds_ago: float = 0.0) -> None:
         for recorder in self._recorders.values():
-            recorder.fault("nemesis", name, begin=begin, value=value)
+            recorder.fault("nemesis", name, begin=begin, value=value, ago_ns=round(seconds_ago * 1e9))
 
     async def _until(self, at: float) -> None:
         """Wait until this many seconds into the fault phase."""
@@ -301,16 +313,16 @@ class Simulation:
 
     async def _write_to_each_shard(self, cluster: SimCluster) -> None:
         """Overwrite each shard's first key. This is safe after the final reads."""
-        states = [replica.state for _, replica in cluster.replicas() if replica.group != META_SHARD]
-        starts = {user_bounds(state.descriptor)[0] for state in states if state is not None}
-        async with cluster.client(self._plan.rng("last writes"), timeout=PROGRESS_SECONDS_MAX) as client:
-            for start in sorted(starts):
-                try:
-                    await client.put(start or b"\0", b"last")
-                except KVError as error:
-                    raise SimulationError(
-                        f"the shard starting at {start!r} accepts no writes after recovery: {error}"
-                    ) from None
+        rng = self._plan.rng("last writes")
+        for keyspace in (DEFAULT_KEYSPACE_NAME, *(name for one in self._workloads.values() for name in one.keyspaces)):
+            async with cluster.client(rng, timeout=PROGRESS_SECONDS_MAX, keyspace=keyspace) as client:
+                for start in _shard_starts(cluster, keyspace):
+                    try:
+                        await client.put(start or b"\0", b"last")
+                    except KVError as error:
+                        raise SimulationError(
+                            f"the shard of {keyspace} starting at {start!r} accepts no writes after recovery: {error}"
+                        ) from None
 
     def _judge(self, histories: dict[str, bytes]) -> list[str]:
         """Check the histories, record violations, and return the checks that were inconclusive."""
@@ -323,6 +335,13 @@ class Simulation:
             elif not judgement.valid:
                 self._problems += [("history", line) for line in lines]
         return unknown
+
+
+def _shard_starts(cluster: SimCluster, keyspace: str) -> list[bytes]:
+    nodes = [cluster.machines[name].node for name in cluster.serving]
+    numbers = {node.admin.keyspaces._keyspaces.numbers().get(keyspace) for node in nodes if node is not None}
+    descriptors = [replica.state.descriptor for _, replica in cluster.replicas() if replica.state is not None]
+    return sorted({user_bounds(one)[0] for one in descriptors if one.keyspace in numbers})
 
 
 def _history(data: bytes) -> History:

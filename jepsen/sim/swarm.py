@@ -89,7 +89,10 @@ def draw(seed: int, workloads: Sequence[str], nemeses: Sequence[str]) -> Swarm:
         small_buffers=rng.random() < 0.5,
         eager_resolver=rng.random() < 0.25,
     )
-    if WORKLOADS[drawn.workloads[0]].split_keys():  # these cost more per second: run them briefly, with dense faults
+    workload = WORKLOADS[drawn.workloads[0]]
+    if workload.keyspaces:  # it leaves `default` empty
+        return replace(drawn, shards=1, fault_seconds=drawn.fault_seconds * 0.7)
+    if workload.split_keys():  # these cost more per second: run them briefly, with dense faults
         reshards = set(RESHARDING) <= set(nemeses) and rng.random() < 0.6
         return replace(drawn, fault_seconds=drawn.fault_seconds * 0.45, pause_seconds=(0.1, 1.0), reshards=reshards)
     return drawn

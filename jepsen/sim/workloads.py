@@ -1,19 +1,23 @@
-"""Adapts the workloads to the simulator by replacing their REST transport."""
+"""Adapts the workloads to the simulator by replacing their sockets and threads."""
 
 from __future__ import annotations
 
+import asyncio
 import random
 from collections.abc import Callable, Mapping
+from functools import partial
 
-from jepsen.sim.http import exchange
+from jepsen.sim import sync_client
+from jepsen.sim.cluster import SimCluster
+from jepsen.sim.http import KeepAliveClient, connect
 from jepsen.sim.network import Network
 from jepsen.workloads import WORKLOADS
-from jepsen.workloads.base import Workload
+from jepsen.workloads.base import EtcdAccess, Workload
 from jepsen.workloads.idempotence import Idempotence
 from jepsen.workloads.register import RegisterRest
 from jepsen.workloads.rest import SECONDS_MAX, Answered, OverRest, accepted
+from jepsen.workloads.sync import InThread, RegisterSync
 from kvstore.base.errors import Timeout, Unavailable
-from kvstore.client import Client
 
 
 class SimRest(OverRest):
@@ -21,14 +25,15 @@ class SimRest(OverRest):
 
     network: Network
 
-    async def setup(self, client: Client) -> None: ...
+    def open(self) -> None:
+        self._client_of_rest = KeepAliveClient(self.network)
 
     async def send_to(
         self, node: str, method: str, path: str, body: bytes | None, headers: Mapping[str, str] | None
     ) -> Answered:
         try:
-            status, received, data = await exchange(
-                self.network, node, method, path, body or b"", headers=headers or {}, seconds=SECONDS_MAX
+            status, received, data = await self._client_of_rest.exchange(
+                node, method, path, body or b"", headers=headers or {}, seconds=SECONDS_MAX
             )
         except ConnectionRefusedError as error:
             raise Unavailable(f"connection refused: {error}") from None
@@ -45,13 +50,30 @@ class SimRegisterRest(SimRest, RegisterRest):
     """Registers without the client library."""
 
 
-def lend(workload: Workload, network: Network, addresses: list[str]) -> None:
+class SimRegisterSync(RegisterSync):
+    network: Network
+
+    def start_threads(self) -> InThread:
+        return self.exits.enter_context(sync_client.blocking_clients(self.network)).submit
+
+
+def lend(workload: Workload, cluster: SimCluster, rng: random.Random) -> None:
     """Give the workload access to the simulated network."""
+    network = cluster.network
     if isinstance(workload, SimRest):
-        workload.network, workload.endpoints = network, addresses
+        workload.network, workload.endpoints = network, cluster.addresses
+    if isinstance(workload, SimRegisterSync):
+        workload.network = network
+        workload.connect_sync = partial(sync_client.connect, network, cluster.addresses, SECONDS_MAX)
+
+    async def dial(protocol: asyncio.Protocol) -> None:
+        address = rng.choice(cluster.addresses)
+        await connect(network, address, lambda host: host.accept_etcd.get(workload.etcd_keyspace), protocol)
+
+    workload.etcd = EtcdAccess(dial)
 
 
 SIMULATED: dict[str, Callable[[random.Random], Workload]] = {
     **WORKLOADS,
-    **{one.name: one for one in (SimIdempotence, SimRegisterRest)},
+    **{one.name: one for one in (SimIdempotence, SimRegisterRest, SimRegisterSync)},
 }

@@ -7,8 +7,11 @@ Invariant: an operation is recorded as failed only if it definitely had no effec
 
 from __future__ import annotations
 
+from importlib.util import find_spec
+
 from jepsen.workloads.bank import Bank
 from jepsen.workloads.base import Workload
+from jepsen.workloads.etcd import Etcd
 from jepsen.workloads.growing import Counter, Set
 from jepsen.workloads.idempotence import Idempotence
 from jepsen.workloads.lease import Leases
@@ -16,6 +19,7 @@ from jepsen.workloads.lock import FencedLock
 from jepsen.workloads.register import Register, RegisterRest
 from jepsen.workloads.scan import Scan
 from jepsen.workloads.stale import Stale
+from jepsen.workloads.sync import RegisterSync
 from jepsen.workloads.tickets import Phantom, WriteSkew
 from jepsen.workloads.transactions import Append
 from jepsen.workloads.ttl import Ttl
@@ -28,5 +32,9 @@ WORKLOADS: dict[str, type[Workload]] = {
     for one in (
         *(Register, RegisterRest, Append, Set, Counter, Scan, Bank, Idempotence, Stale, Watch, Ttl),
         *(TxnBank, TxnAppend, WriteSkew, Phantom, FencedLock, Leases),
+        *(RegisterSync, Etcd),
     )
 }
+_HAS_ETCD_EXTRA = find_spec("ngh2") is not None
+RUNNABLE = tuple(name for name, one in WORKLOADS.items() if _HAS_ETCD_EXTRA or not one.etcd_keyspace)
+"""What `--workload all` selects."""

@@ -7,11 +7,12 @@ Invariant: `apply` sends one operation. Its KVErrors state what is known of the 
 
 from __future__ import annotations
 
+import asyncio
 import random
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Protocol
 
 from jepsen.checker import linearizability
 from jepsen.checker.counterexample import Counterexample, explain_all
@@ -23,6 +24,7 @@ from jepsen.checker.search import Answer as Found
 from jepsen.checker.search import Result
 from jepsen.workloads.recorder import Answer, Op
 from kvstore.base.errors import KVError
+from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
 from kvstore.client import Client
 
 CHECK_SECONDS_MAX = 120.0
@@ -75,6 +77,17 @@ class Promise(Model):
         return None
 
 
+class Connect(Protocol):
+    def __call__(self, *, keyspace: str = DEFAULT_KEYSPACE_NAME) -> Client:
+        """Return an unopened client."""
+
+
+@dataclass(frozen=True, slots=True)
+class EtcdAccess:
+    dial: Callable[[asyncio.Protocol], Awaitable[None]]  # connects to a random node's listener; raises OSError
+    token: str = ""
+
+
 class Workload:
     name = "?"
     model: str | None = None
@@ -85,9 +98,14 @@ class Workload:
     """Applied before `setup`. A run's workloads share a keyspace, so every history's header lists all settings."""
     pace = 1.0
     """The share of the run's rate to use. It is lower if an operation takes many requests."""
+    keyspaces: Sequence[str] = ()
+    """The keyspaces that it uses instead of `default`. No other workload uses them."""
+    etcd_keyspace = ""
+    """The one of `keyspaces` for which the nodes get an etcd listener."""
 
     # Set by the runner before `setup`:
-    connect: Callable[[], Client]  # returns an unopened client
+    connect: Connect
+    etcd: EtcdAccess  # if it has an `etcd_keyspace`
     clock: Callable[[], float]  # the history's clock, in seconds
     exits: AsyncExitStack  # closed after the final operations
 
@@ -101,6 +119,19 @@ class Workload:
 
     async def setup(self, client: Client) -> None:
         """Prepare data before the clients start."""
+
+    def in_background(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Run until cancelled or until `exits` closes, which raises the task's exception."""
+        task = asyncio.create_task(work)
+
+        async def end() -> None:
+            task.cancel()
+            await asyncio.wait([task])
+            if not task.cancelled():
+                task.result()
+
+        self.exits.push_async_callback(end)
+        return task
 
     def next(self) -> Op:
         raise NotImplementedError
@@ -143,6 +174,10 @@ class Workload:
 def results(history: History, *functions: str) -> list[tuple[Operation, Any]]:
     """The successful operations of these kinds, with their outputs."""
     return [(one, one.output) for one in history.operations if one.f in functions and one.known]
+
+
+def etcd_keyspaces(workloads: Iterable[Workload]) -> list[str]:
+    return [one.etcd_keyspace for one in workloads if one.etcd_keyspace]
 
 
 def keyspace_settings(workloads: Iterable[Workload]) -> dict[str, int]:

@@ -22,13 +22,16 @@ def is_counter(key: int) -> bool:
     return key % GROUP_KEYS == 0
 
 
+def disk_was_full(history: History, operation: Operation) -> bool:
+    """A full disk drops history."""
+    return any(one.f == "disk-full" and (one.begin_ns or 0) <= (operation.ret_ns or 0) for one in history.annotations)
+
+
 def may_be_compacted(history: History, operation: Operation) -> bool:
     """Whether the store may have dropped history. Entry timestamps, which age it, may run at twice real time."""
     return (
         bool(history.meta.get("keyspace_settings"))
-        or any(
-            fault.f == "disk-full" and (fault.begin_ns or 0) <= (operation.ret_ns or 0) for fault in history.annotations
-        )
+        or disk_was_full(history, operation)
         or (operation.ret_ns or 0) > HISTORY_SECONDS_DEFAULT * 1e9 / 2
     )
 

@@ -28,12 +28,17 @@ class Call(NamedTuple):
     outcome: str
 
 
-def check_leases(history: History) -> Iterator[Complaint]:
-    permanent = {}
+def check_lives(history: History) -> Iterator[Complaint]:
     for one, (ttl, rows) in results(history, "lease"):
-        calls = [Call(*row) for row in rows]
-        if why := _violation(ttl, calls):
+        if why := violation(ttl, [Call(*row) for row in rows]):
             yield Complaint(f"the lease at line {one.line} {why}", [one])
+
+
+def check_leases(history: History) -> Iterator[Complaint]:
+    yield from check_lives(history)
+    permanent = {}
+    for one, (_, rows) in results(history, "lease"):
+        calls = [Call(*row) for row in rows]
         unsettled = {call.key for call in calls if call.outcome == UNKNOWN}  # it may be attached after the detach
         for call in calls:
             if (call.action, call.outcome) == ("detach", OK) and call.key not in unsettled:
@@ -50,7 +55,8 @@ def check_leases(history: History) -> Iterator[Complaint]:
                 yield Complaint(f"{key} was deleted although it had been detached", [one, drain])
 
 
-def _violation(ttl: float, calls: Sequence[Call]) -> str | None:
+def violation(ttl: float, calls: Sequence[Call]) -> str | None:
+    """Say if the lease ended early or came back."""
     safe_until, ended, revoked = 0.0, False, False
     attached = set()
     for call in calls:

@@ -32,9 +32,7 @@ class Observer:
     async def start(self) -> None:
         exits = self._workload.exits
         client = await exits.enter_async_context(self._workload.connect())
-        task = asyncio.create_task(self._observe(await exits.enter_async_context(client.watch(prefix=self._prefix))))
-        exits.push_async_callback(asyncio.wait, [task])
-        exits.callback(task.cancel)
+        self._workload.in_background(self._observe(await exits.enter_async_context(client.watch(prefix=self._prefix))))
 
     async def _observe(self, watch: Watch) -> None:
         try:

@@ -34,6 +34,9 @@ class Answered:
 class OverRest(Workload):
     """Its clients send to whichever node, at HOST:PORT, that `endpoints` has; whoever runs it sets them."""
 
+    administers = False
+    """Whether its `credentials` are root's."""
+
     def __init__(self, rng: random.Random) -> None:
         super().__init__(rng)
         self.endpoints: list[str] = []
@@ -41,6 +44,9 @@ class OverRest(Workload):
         self._http: aiohttp.ClientSession | None = None
 
     async def setup(self, client: Client) -> None:
+        self.open()
+
+    def open(self) -> None:
         self._http = aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(ssl=self.credentials.ssl_context() or True),
             headers=self.credentials.headers(),

@@ -47,6 +47,8 @@ RUNS: tuple[tuple[int, tuple[str, ...], tuple[str, ...]], ...] = (
     (195, ("scan",), ("merge", "scatter", "kill")),
     (1, ("txn-bank",), ("split", "kill")),
     (2, ("lock",), ("pause", "transfer")),
+    (2, ("etcd",), ("restart", "bit-flip")),
+    (2, ("register-sync",), ("kill", "pause")),
 )
 """seed, workload, nemeses"""
 ALL = ("kill", "kill-all", "pause", "partition-one", "partition-leader", "flapping", "split", "transfer", "restart")
@@ -81,7 +83,7 @@ def test_a_seed_is_one_history_in_any_process() -> None:
     assert all(one.faults for one in here)
 
 
-@pytest.mark.parametrize("workload", ["register", "txn-bank", "lock"])
+@pytest.mark.parametrize("workload", ["register", "txn-bank", "lock", "etcd"])
 def test_no_run_looks_at_the_clocks_of_the_machine(workload: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """A node that restarts applied as many entries a turn as this machine had time for."""
 
@@ -146,8 +148,10 @@ def test_founders_whose_clocks_are_far_apart_agree(seed: int) -> None:
     assert result.valid is True, result.problems
 
 
-@pytest.mark.parametrize("broken", [False, True])
-def test_a_run_leaves_nothing_of_its_world_behind(broken: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    ("workload", "broken"), [("register", False), ("register", True), ("etcd", False), ("register-sync", True)]
+)
+def test_a_run_leaves_nothing_of_its_world_behind(workload: str, broken: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """Thousands of seeds go through one process. All of a world knows its loop, so whatever is kept keeps that, too."""
     worlds: list[weakref.ref[VirtualLoop]] = []
 
@@ -159,7 +163,7 @@ def test_a_run_leaves_nothing_of_its_world_behind(broken: bool, monkeypatch: pyt
     monkeypatch.setattr(simulation, "VirtualLoop", loop)
     if broken:
         monkeypatch.setattr(simulation, "PROGRESS_SECONDS_MAX", -1.0)  # it breaks off in the middle of its work
-    result = run_briefly(3, ("register",), ("kill",), fault_seconds=2.0)
+    result = run_briefly(3, (workload,), ("kill",), fault_seconds=2.0)
     assert result.valid is not broken
     assert [world() for world in worlds] == [None]
     assert gc.isenabled()

@@ -181,7 +181,7 @@ async def split_at(cluster: Cluster, key: str) -> None:
     """Make `key` the start of a shard. Raises ClusterError."""
 
     async def done() -> bool:
-        rows = of_users(await cluster.shards())
+        rows = [row for row in await cluster.shards() if row["keyspace"] == "default"]
         for shard, _ in cuts(rows, [key]):
             await cluster.ask(cluster.running[0], f"/v1/shards/{shard}/split", method="POST", body={"at": key})
         return any(bound(row, "start") == key.encode() for row in rows)
@@ -195,6 +195,7 @@ def keys_to_cut_at(rng: random.Random) -> list[str]:
     return [
         f"register/{number:08x}",
         f"register-rest/{number:08x}",
+        f"register-sync/{number:08x}",
         f"scan/{number % 100_000:06d}",
         "counter/",
         "set/",

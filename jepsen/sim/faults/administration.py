@@ -91,6 +91,7 @@ def _split_point(cluster: SimCluster, rng: random.Random) -> tuple[int, str]:
     """A shard and a key, usually within the data of the running workloads. Some shard must have a leader."""
     keys = keys_of_clients(rng)
     used = cross_shard_keys(cluster) or [key for key in keys if key.lstrip("{").startswith(cluster.swarm.workloads)]
+    used += [keys[0].replace("register", name) for name in cluster.swarm.workloads if name.startswith("register-")]
     key = rng.choice(used if used and rng.random() < 0.8 else keys)
     return _shard_of(cluster, key, rng), key
 

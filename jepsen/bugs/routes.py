@@ -1,0 +1,46 @@
+"""Bugs in code that only the etcd API, `SyncClient` or keep-alive REST reaches."""
+
+from __future__ import annotations
+
+from jepsen.bugs.bug import Bug, Store
+from jepsen.bugs.patch import Edit
+from jepsen.bugs.sessions import RESETS
+
+_BRIEF = {"nodes": 3, "fault_seconds": 5.0}
+
+BUGS = (
+    Bug(
+        name="etcd-watch-starts-now",
+        says="An etcd watch that resumes at a past revision skips the events up to the current one.",
+        seen="classic",
+        patches=(Edit("kvstore.api.etcd.watch_sink:EtcdWatch.begin", "min(self.first - 1, revision)", "revision"),),
+        world=Store("etcd", (), _BRIEF),
+    ),
+    Bug(
+        name="etcd-range-from-a-replica",
+        says="An etcd read is serializable, so an isolated node answers it from its own replica.",
+        seen="etcd 0.4 (Jepsen 2014)",
+        patches=(Edit("kvstore.api.etcd.batcher:Batcher.read", "_Mode.LINEARIZABLE", "_Mode.SERIALIZABLE"),),
+        world=Store("etcd", ("partition-one", "partition-leader"), {"nodes": 3}),
+    ),
+    Bug(
+        name="direct-write-sent-anew",
+        says="When `SyncClient` loses the response to a direct write, it retries outside the write's session.",
+        seen="classic",
+        patches=(
+            Edit(
+                "kvstore.client.direct:DirectSubmitter._resume",
+                "MUTATION, frame.session,",
+                "MUTATION, frame.session[::-1],",
+            ),
+        ),
+        world=Store("register-sync", (), {**_BRIEF, "shards": 1}, RESETS),
+    ),
+    Bug(
+        name="fast-path-drops-the-key",
+        says="The REST fast path ignores the Idempotency-Key, so a repeated put is applied again.",
+        seen="classic",
+        patches=(Edit("kvstore.api.rest.fast_path:DataPath.begin", "session = session_of(message, keyspace)", "pass"),),
+        world=Store("idempotence", (), _BRIEF),
+    ),
+)
