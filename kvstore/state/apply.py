@@ -52,11 +52,13 @@ from kvstore.operations.clipping import fits
 from kvstore.operations.snapshots import ChangePin, Lifetime
 from kvstore.operations.traits import Access
 from kvstore.operations.two_phase import Prepare
+from kvstore.state import change_limits
 from kvstore.state.change_log import ChangeLog, EtcdChangeLog
 from kvstore.state.data import ShardData
 from kvstore.state.history import Settings
 from kvstore.state.leases import Leases
 from kvstore.state.locks import Locks
+from kvstore.state.maintenance import RULES_0_4
 from kvstore.state.reads import next_key
 from kvstore.state.shard_meta import StateLimits
 from kvstore.state.timers import Timers
@@ -69,6 +71,7 @@ ANSWERS_TOO_LARGE: Final = Failure(
 BATCH_TOO_LARGE: Final = Failure(
     int(Code.TOO_LARGE), "The values that this batch reads are too large for one response."
 )
+FEW_WRITES: Final = 8  # cannot exceed change_limits.REPLACED_BYTES_MAX, since no request exceeds 8 MiB
 _TIMED: Final = (TimedPut, TimedCas)
 _INTEGER: Final = re.compile(rb"-?[0-9]{1,19}")
 
@@ -173,6 +176,19 @@ class Executor:
         self.locks.roll_back()
         self.revision = self._revision_before
         self.fresh_bytes = self._fresh_bytes_before
+
+    def entry_is_full(self) -> bool:
+        """Whether the entry has replaced so much data that further changes must wait for another."""
+        return self.log is not None and self.log.previous_bytes > self.log.full_bytes
+
+    def oversize(self, writes: Sequence[Put | Delete | Cas]) -> Failure | None:
+        """Why history could not hold these writes as one revision."""
+        if self.rules < RULES_0_4 or self.settings is None or len(writes) <= (1 if self.settings.etcd else FEW_WRITES):
+            return None
+        sizes = [(one.key, len(getattr(one, "value", None) or b"")) for one in writes]
+        if refused := change_limits.oversize(self.store, self.prefix, sizes, etcd=self.settings.etcd):
+            self.budget = 0  # the entry has read enough
+        return refused
 
     def are_simple(self, operations: Sequence[Mutation | ReadOperation | Condition]) -> bool:
         """Whether each operation has one short key in the shard and no lifetime, or is a Txn of such steps in an
@@ -310,6 +326,8 @@ class Executor:
         bytes_left = self.limits.delete_range_bytes_max
         for key, serial in timers:
             assert self.start <= key < self.end
+            if self.rules >= RULES_0_4 and self.entry_is_full():
+                break
             if self.is_locked(key) or not self.timers.cancel(key, serial):
                 continue
             old = self.store.get(key)
@@ -324,7 +342,7 @@ class Executor:
 
     def delete_keys(self, keys: Sequence[bytes], bytes_max: int = 0) -> int:
         """Delete existing full keys in ascending order at one revision, and return it. Large values end this early."""
-        if not keys:
+        if not keys or (self.rules >= RULES_0_4 and self.entry_is_full()):
             return 0
         bytes_left = bytes_max or self.limits.delete_range_bytes_max
         for key in keys:
@@ -406,6 +424,8 @@ class Executor:
         reads = self._batch_reads(operation)
         if not isinstance(reads, list):
             return reads
+        if refused := self.oversize([one for one in operation.operations if not isinstance(one, Get)]):
+            return refused
         revision = self.revision + 1  # of the batch, if it changes anything
         results: list[int | Found | None] = []
         changed = False

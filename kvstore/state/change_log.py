@@ -1,13 +1,20 @@
 """Collects the changes of the entry being applied, and encodes them as history blocks.
 
+A revision that is too large for one block is *divided* by key into parts, which are encoded like blocks. Its own block
+is then an index with the first key of each part. The index lists them as changes of revision 0, so a reader that takes
+the changes after some revision from every stored record needs no special case.
+
 Invariant: changes are ordered by revision and key, with at most one per key and revision.
-Invariant: a block holds whole revisions, and fits in a response and in a snapshot chunk.
+Invariant: a block holds whole revisions. A block or part fits in a response and in a snapshot chunk.
 Invariant: changes that exceed a bound are never dropped silently: `complete` turns false, which compacts the history.
+           Under the rules of 0.4, apply refuses such changes instead (change_limits.py).
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import sys
+from bisect import bisect_right
+from collections.abc import Callable, Iterable
 from itertools import groupby
 from operator import attrgetter
 from typing import TypeVar
@@ -18,11 +25,17 @@ from kvstore.base.errors import DamagedRecord
 from kvstore.base.limits import KIB, MIB
 from kvstore.operations.keys import Change, EtcdFound, Found
 from kvstore.operations.snapshots import Lifetime
+from kvstore.storage.planes import block_key, part_key
+from kvstore.storage.protocol import Record
 
 BLOCK_BYTES = 512 * KIB  # an entry with more is divided
 BLOCK_OVERHEAD_BYTES = 64  # a stored block's key and headers
-REVISION_BYTES_MAX = 12 * MIB  # the old and new values of one revision
+REVISION_BYTES_MAX = 12 * MIB  # the old and new values of a revision that is not divided
 PREVIOUS_BYTES_MAX = 128 * MIB  # the old values of one entry; 1,024 deletes could otherwise hold a gigabyte
+CHANGE_BYTES = 104  # an encoded change without its key and values
+INDEX, PART = 1, 2  # the `version` of these records; that of an ordinary block is 0
+
+assert BLOCK_BYTES <= REVISION_BYTES_MAX  # only a single revision is ever divided
 
 T = TypeVar("T")
 
@@ -42,6 +55,9 @@ class ChangeLog(msgspec.Struct, eq=False, gc=False):
     after: int  # the shard's revision before the first change
     lifetimes: dict[tuple[bytes, int], Lifetime] | None
     """By user key and revision: the key's lifetime before that change. None unless the shard has pins."""
+    divides: bool = False  # the shard follows the rules of 0.4
+    full_bytes: int = sys.maxsize
+    """Apply refuses further writes once `previous_bytes` exceeds this."""
     changes: list[Change] = []
     complete: bool = True
     previous_bytes: int = 0
@@ -49,7 +65,7 @@ class ChangeLog(msgspec.Struct, eq=False, gc=False):
     def add(self, change: Change) -> None:
         if change.previous is not None:
             self.previous_bytes += len(change.previous.value)
-            if self.previous_bytes > PREVIOUS_BYTES_MAX:
+            if self.previous_bytes > PREVIOUS_BYTES_MAX and not (self.divides and self.full_bytes < sys.maxsize):
                 self.complete = False
                 return
         self.changes.append(change)
@@ -69,32 +85,35 @@ class ChangeLog(msgspec.Struct, eq=False, gc=False):
             net[change.key] = change if later is None else Change(change.key, revision, later.record, change.previous)
         changes += [net[key] for key in sorted(net) if net[key].record or net[key].previous]
 
-    def blocks(self) -> list[tuple[int, bytes]]:
-        """(last revision, data) of each block. Check `complete` afterwards."""
+    def blocks(self, origin: int) -> list[tuple[bytes, Record]]:
+        """The records to store. Check `complete` afterwards."""
         changes = self.changes
         if not changes or not self.complete:
             return []
         if self.previous_bytes <= BLOCK_BYTES:
             data = self._encode(changes) if self.lifetimes else _encode(changes)
             if len(data) <= BLOCK_BYTES:
-                return [(changes[-1].revision, data)]
-        return self._divided()
+                last = changes[-1].revision
+                return [(block_key(origin, last), Record(data, last, 0, 0))]
+        return self._several_blocks(origin)
 
-    def _divided(self) -> list[tuple[int, bytes]]:
-        parts: list[list[Change]] = []
-        room = 0
-        for _, group in groupby(self.changes, attrgetter("revision")):
-            changes = list(group)
-            size = sum(map(change_bytes, changes))
-            if size > REVISION_BYTES_MAX:
+    def _several_blocks(self, origin: int) -> list[tuple[bytes, Record]]:
+        revisions = [list(group) for _, group in groupby(self.changes, attrgetter("revision"))]
+        records: list[tuple[bytes, Record]] = []
+        for size, changes in _packed(revisions):
+            last = changes[-1].revision
+            if size <= REVISION_BYTES_MAX:
+                records.append((block_key(origin, last), Record(self._encode(changes), last, 0, 0)))
+            elif self.divides:
+                parts = [part for _, part in _packed([one] for one in changes)]
+                index = _encode([Change(part[0].key, 0, None, None) for part in parts])
+                records.append((block_key(origin, last), Record(index, last, 0, INDEX)))
+                for number, part in enumerate(parts):
+                    records.append((part_key(origin, last, number), Record(self._encode(part), last, 0, PART)))
+            else:
                 self.complete = False
                 return []
-            if size > room:
-                parts.append([])
-                room = BLOCK_BYTES
-            parts[-1] += changes
-            room -= size
-        return [(part[-1].revision, self._encode(part)) for part in parts]
+        return records
 
     def _encode(self, changes: list[Change]) -> bytes:
         if (lifetimes := self.lifetimes) and any(map(any, lifetimes.values())):
@@ -138,6 +157,36 @@ class EtcdChangeLog(ChangeLog, kw_only=True, gc=True):
                 changes[at] = _annotated(change, lease, change.previous_lease, order)
 
 
+class Divided:
+    """The index of a divided revision."""
+
+    def __init__(self, origin: int, index: Record) -> None:
+        """Raises DamagedRecord."""
+        self.origin, self.revision = origin, index.mod_revision
+        self.starts = [b"", *[one.key for one in decode_block(index.value)[1:]]]  # each part ends where the next starts
+
+    def part_of(self, key: bytes) -> int:
+        return bisect_right(self.starts, key) - 1
+
+    def reaches(self, number: int, end: bytes) -> bool:
+        """Whether there is such a part, and it starts before `end`."""
+        return number < len(self.starts) and (not end or self.starts[number] < end)
+
+
+def _packed(groups: Iterable[list[Change]]) -> list[tuple[int, list[Change]]]:
+    """Join consecutive groups up to BLOCK_BYTES, and return each result with its size."""
+    sizes: list[int] = []
+    packs: list[list[Change]] = []
+    for group in groups:
+        size = sum(map(change_bytes, group))
+        if not packs or sizes[-1] + size > BLOCK_BYTES:
+            sizes.append(0)
+            packs.append([])
+        sizes[-1] += size
+        packs[-1] += group
+    return list(zip(sizes, packs, strict=True))
+
+
 def _annotated(change: Change, lease: int, previous_lease: int, order: int) -> Change:
     previous = _found(change.previous, previous_lease, 0 if change.record else order)
     return Change(change.key, change.revision, _found(change.record, lease, order), previous)
@@ -159,7 +208,9 @@ def plain(found: Found | None) -> Found | None:
 def change_bytes(change: Change) -> int:
     """An upper bound on the encoded size, apart from up to 24 bytes for the fields of EtcdFound."""
     record, previous = change.record, change.previous
-    return 104 + len(change.key) + (len(record.value) if record else 0) + (len(previous.value) if previous else 0)
+    return (
+        CHANGE_BYTES + len(change.key) + (len(record.value) if record else 0) + (len(previous.value) if previous else 0)
+    )
 
 
 def decode_block(data: bytes) -> list[Change]:

@@ -160,12 +160,14 @@ class Evaluation:
         return failed
 
     def plan(self, branch: Sequence[TxnOperation]) -> Plan:
-        puts: list[Intent] = []  # plain puts are their own plan
+        puts: list[Put] = []  # plain puts are their own plan
         for one in branch:
             if type(one) is not Put:
                 return self._plan_steps(branch)
             puts.append(one)
-        return Plan([self._revision] * len(branch), puts)
+        if refused := self._executor.oversize(puts):
+            return Plan(refused, [])
+        return Plan([self._revision] * len(branch), [*puts])
 
     def _plan_steps(self, branch: Sequence[TxnOperation]) -> Plan:
         self._written, self._intents, self._result_bytes, self._left = {}, [], 0, self._room
@@ -176,6 +178,11 @@ class Evaluation:
             return Plan(refused.failure, [])
         if self._result_bytes > self._executor.limits.result_bytes_max:
             return Plan(RESULTS_TOO_LARGE, [])
+        settings = self._executor.settings
+        if blind or (settings is not None and settings.etcd):  # otherwise the limit on reads covers the old values
+            writes = [one for one in self._intents if not isinstance(one, AttachKey)]
+            if (oversize := self._executor.oversize(writes)) is not None:
+                return Plan(oversize, [])
         return Plan(results, self._intents, self._result_bytes)
 
     def charge(self, result_bytes: int) -> Failure | None:

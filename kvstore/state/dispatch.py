@@ -15,14 +15,15 @@ from kvstore.operations.etcd import EtcdMutation, NestedTxn
 from kvstore.operations.imports import Import
 from kvstore.operations.leases import LeaseMutation
 from kvstore.operations.snapshots import ChangePin
-from kvstore.operations.traits import footprint
+from kvstore.operations.traits import Priority, footprint, priority
 from kvstore.operations.two_phase import TWO_PHASE
 from kvstore.state.apply import ANSWERS_TOO_LARGE, STALE_ROUTE, Executor
 from kvstore.state.conditional import execute_txn
 from kvstore.state.etcd_import import execute_import
-from kvstore.state.etcd_refusals import WRONG_KEYSPACE, entry_is_full, unreadable
+from kvstore.state.etcd_refusals import WRONG_KEYSPACE, unreadable
 from kvstore.state.history_reads import compacted
 from kvstore.state.locks import LOCKED
+from kvstore.state.maintenance import RULES_0_4
 from kvstore.state.nested import execute_nested
 from kvstore.state.participant import Participant
 from kvstore.state.pins import PIN_IN_SESSION
@@ -38,7 +39,7 @@ def dispatch(executor: Executor, sessions: Sessions, recorder: Recorder, operati
         return STALE_ROUTE
     if executor.locks.parts and executor.locks.blocks(footprint(operation)):
         return LOCKED
-    if entry_is_full(executor) and footprint(operation):
+    if executor.entry_is_full() and _waits_for_room(executor, operation):
         return ANSWERS_TOO_LARGE
     if type(operation) in _COMMON:
         return executor.execute(operation)
@@ -55,6 +56,11 @@ def dispatch(executor: Executor, sessions: Sessions, recorder: Recorder, operati
     if isinstance(operation, ChangePin):
         return PIN_IN_SESSION  # ShardState handles the others
     return executor.execute(operation)
+
+
+def _waits_for_room(executor: Executor, operation: Mutation) -> bool:
+    """Renewals change no key, and the steps that finish a transaction were bounded by its Prepare."""
+    return bool(footprint(operation)) and (executor.rules < RULES_0_4 or priority([operation]) is Priority.ORDINARY)
 
 
 def _execute_etcd(executor: Executor, recorder: Recorder, operation: EtcdMutation) -> Result:

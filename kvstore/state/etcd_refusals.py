@@ -5,11 +5,8 @@ from __future__ import annotations
 from typing import Final
 
 from kvstore.base.errors import Code
-from kvstore.base.limits import MIB
 from kvstore.operations import Failure
 from kvstore.operations.etcd import FUTURE_REVISION, KEY_NOT_FOUND, NOT_ETCD
-from kvstore.state.apply import Executor
-from kvstore.state.change_log import PREVIOUS_BYTES_MAX, REVISION_BYTES_MAX
 from kvstore.state.history import History
 from kvstore.state.history_reads import compacted
 
@@ -21,10 +18,6 @@ WRONG_KEYSPACE: Final = Failure(
 MISSING_KEY: Final = Failure(
     int(Code.INVALID), "The key does not exist, so it has no value or lease to keep.", reason=KEY_NOT_FOUND
 )
-CHANGES_TOO_LARGE: Final = Failure(
-    int(Code.TOO_LARGE),
-    f"A transaction may write, replace or delete at most {REVISION_BYTES_MAX // MIB} MiB of keys and values.",
-)
 TOO_MANY_RANGES: Final = Failure(int(Code.TOO_LARGE), "This transaction has too many ranges after too many changes.")
 
 
@@ -34,11 +27,3 @@ def unreadable(revision: int, current: int, history: History) -> Failure | None:
         return Failure(int(Code.INVALID), message, reason=FUTURE_REVISION)
     oldest = history.compacted_revision
     return compacted(revision, oldest) if revision < oldest else None
-
-
-def entry_is_full(executor: Executor) -> bool:
-    """Whether one more revision could replace so much data that the entry would drop an etcd keyspace's history."""
-    log, settings = executor.log, executor.settings
-    if log is None or log.previous_bytes + REVISION_BYTES_MAX <= PREVIOUS_BYTES_MAX:
-        return False
-    return settings is not None and settings.etcd and settings.retains  # without retention, not all replicas have a log

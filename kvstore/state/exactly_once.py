@@ -25,7 +25,6 @@ from kvstore.state.command import (
     Write,
 )
 from kvstore.state.dispatch import dispatch
-from kvstore.state.etcd_refusals import entry_is_full
 from kvstore.state.recorder import Recorder
 from kvstore.state.session import Answer, Session
 from kvstore.state.sessions import Sessions
@@ -86,14 +85,15 @@ class ExactlyOnce:
         answers = session.answers
         low = session.low
         locked = executor.locks.parts
-        etcd = executor.settings is not None and executor.settings.etcd
+        log = executor.log
         results: list[Result] = []
         for operation in decoded.operations:
             seq = operation.seq
             result: Result
             if seq in answers or seq < low:
                 result = self._refuse(session, seq, SESSION_EXPIRED)
-            elif type(operation) is Put and not locked and not (etcd and entry_is_full(executor)):  # the hot path
+            elif type(operation) is Put and not locked and (log is None or log.previous_bytes <= log.full_bytes):
+                # The hot path.
                 key = executor.prefix + operation.key
                 if executor.start <= key < executor.end:
                     result = executor.revision = executor.revision + 1
@@ -104,6 +104,7 @@ class ExactlyOnce:
                     result = STALE_ROUTE
             else:
                 result = dispatch(executor, sessions, self._recorder, operation)
+                log = executor.log  # a compaction replaces it
                 if type(result) is not Failure:
                     answers[seq] = Answer(issued_at, result)
                     added.append(seq)

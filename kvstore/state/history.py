@@ -7,6 +7,8 @@ deletes the blocks that no shard lists. An etcd client's compaction also shorten
 Invariant: every change of a key above the key's floor is in a span.
 Invariant: spans are sorted by `after`. A key's revision only rises, so this is the order of each key's changes.
 Invariant: no pin is below the floor of its range. Compaction that has to pass a pin drops it.
+Invariant: with `grace`, a large entry counts towards the size limit only after GRACE_MS, so that it does not evict what
+           watchers have yet to read, including itself. Pins and grace together add at most PINNED_BYTES_MAX.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ from collections.abc import Sequence
 import msgspec
 from msgspec.structs import replace
 
-from kvstore.base.limits import MIB
+from kvstore.base.limits import KIB, MIB
 from kvstore.base.position import Piece, Position, overlap
 from kvstore.base.shards import ShardDescriptor, user_bounds
 from kvstore.state.pins import Pins, clipped
@@ -26,6 +28,8 @@ SPANS_PER_LIMIT = 16  # history is compacted in steps of this fraction of its ti
 SPANS_MAX = 256  # reached only by many splits and merges within the retention time
 FLOORS_MAX = 256
 PINNED_BYTES_MAX = 256 * MIB  # what pins may keep beyond the size limit
+GRACE_MS = 30_000  # lets other nodes' watchers read the largest revision, even across a leader change
+LARGE_BYTES = 512 * KIB, 3 * MIB  # an entry is large from half the size limit, but within these bounds
 GAP_MAX = 1 << 32  # recovery skips more revisions; a span must not cover blocks that lost entries left there
 
 
@@ -42,6 +46,10 @@ class Settings(msgspec.Struct, array_like=True, frozen=True, order=True, forbid_
     def retains(self) -> bool:
         return self.history_ms > 0 and self.history_bytes > 0
 
+    @property
+    def large_bytes(self) -> int:
+        return min(max(LARGE_BYTES[0], self.history_bytes // 2), LARGE_BYTES[1])
+
 
 class Span(msgspec.Struct, array_like=True, frozen=True, order=True, gc=False, forbid_unknown_fields=True):
     """All changes of [start, end) with a revision in (after, upto]."""
@@ -55,6 +63,10 @@ class Span(msgspec.Struct, array_like=True, frozen=True, order=True, gc=False, f
     first_stamp: int
     last_stamp: int
     size: int
+
+    def is_large(self, settings: Settings) -> bool:
+        """Whether it holds a large entry, or as much from one millisecond."""
+        return self.first_stamp == self.last_stamp and self.size >= settings.large_bytes
 
 
 class History(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
@@ -85,11 +97,18 @@ class History(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unk
         return tuple((span.origin, span.after, span.upto) for span in self.spans)
 
     def extended(
-        self, shard: ShardDescriptor, settings: Settings, *, after: int, upto: int, stamp: int, size: int
+        self, shard: ShardDescriptor, settings: Settings, *, after: int, upto: int, stamp: int, size: int, grace: bool
     ) -> History:
         """Add the blocks of one entry, and enforce the size limit."""
         spans = self.spans
         last = spans[-1] if spans else None
+        if (
+            grace
+            and last is not None
+            and 2 * len(spans) <= SPANS_MAX
+            and (size >= settings.large_bytes or last.is_large(settings))
+        ):
+            last = None  # a large entry has its own span
         if (
             last is not None
             and (last.origin, last.version) == (shard.id, shard.version)
@@ -101,7 +120,7 @@ class History(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unk
             spans = (*spans, Span(after, upto, shard.id, shard.version, *user_bounds(shard), stamp, stamp, size))
             history = replace(self, spans=spans, size=self.size + size)
         if history.size > settings.history_bytes or len(spans) > SPANS_MAX:
-            return history.compacted(settings, stamp)
+            return history.compacted(settings, stamp, grace=grace)
         return history
 
     def headroom(self, shard: ShardDescriptor, settings: Settings) -> tuple[int, int, int]:
@@ -113,6 +132,7 @@ class History(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unk
         if (last.origin, last.version) != (shard.id, shard.version):
             return 0, 0, 0
         size = min(settings.history_bytes // SPANS_PER_LIMIT - last.size, settings.history_bytes - self.size)
+        size = min(size, settings.large_bytes - (last.size if last.first_stamp == last.last_stamp else 0))
         return size, last.first_stamp + settings.history_ms // SPANS_PER_LIMIT, last.upto + GAP_MAX
 
     def grown(self, upto: int, stamp: int, size: int) -> History:
@@ -133,24 +153,31 @@ class History(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unk
         return any(pin.revision < span.upto and overlap(pin.start, pin.end, span.start, span.end) for pin in self.pins)
 
     def due_at(self, settings: Settings) -> int | None:
-        """The timestamp from which `compacted` drops a span or a pin for its age."""
+        """The timestamp from which `compacted` drops a span or a pin for its age, or as its grace has ended."""
         times = [pin.until for pin in self.pins]
         if self.spans and not self._is_pinned(oldest := min(self.spans, key=_age)):
             times.append(oldest.last_stamp + settings.history_ms)
+            if self.size > settings.history_bytes and (large := [one for one in self.spans if one.is_large(settings)]):
+                times.append(max(one.last_stamp for one in large) + GRACE_MS)
         return min(times, default=None)
 
-    def compacted(self, settings: Settings, stamp: int, *, disk_full: bool = False) -> History:
+    def compacted(self, settings: Settings, stamp: int, *, disk_full: bool = False, grace: bool = False) -> History:
         """Drop expired pins, and the oldest spans until the rest is within the limits."""
         live = replace(self, pins=tuple(pin for pin in self.pins if pin.until > stamp)).trimmed()
         size_max = settings.history_bytes + (0 if disk_full else PINNED_BYTES_MAX)
         floor, size = live.floor(), live.size
         spans = sorted(live.spans, key=_age, reverse=True)
+        spared: dict[Span, int] = {}
+        if grace and settings.retains and not disk_full:
+            spared = {one: one.size for one in spans if one.last_stamp + GRACE_MS > stamp and one.is_large(settings)}
+        counted = size - sum(spared.values())
         while spans:
             span = spans[-1]
-            due = size > settings.history_bytes or span.last_stamp + settings.history_ms <= stamp
+            due = counted > settings.history_bytes or span.last_stamp + settings.history_ms <= stamp
             if size <= size_max and len(spans) <= SPANS_MAX and (not due or live._is_pinned(span)):
                 break
             size -= spans.pop().size
+            counted -= span.size - spared.get(span, 0)
             floor.advance(span.start, span.end, span.upto)
         if len(spans) == len(live.spans):
             return live

@@ -5,13 +5,14 @@ which names the revision of the change before it.
 
 Invariant: a read that needs a change at or below a key's floor fails with COMPACTED. It never returns a gap.
 Invariant: one reader does a bounded amount of work. An unfinished read returns the point at which to continue.
+Invariant: a page of changes holds whole revisions, except those that are stored divided (change_log.py).
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
-from kvstore.base.errors import Code
+from kvstore.base.errors import Code, DamagedRecord
 from kvstore.base.limits import MIB
 from kvstore.base.position import Position, overlap
 from kvstore.operations import (
@@ -25,17 +26,21 @@ from kvstore.operations import (
     KeyHistory,
     ReadChanges,
 )
-from kvstore.state.change_log import decode_block, plain
+from kvstore.state.change_log import INDEX, PART, Divided, decode_block, plain
 from kvstore.state.data import ShardData
 from kvstore.state.history import History, Span
 from kvstore.state.overlay import Overlay
 from kvstore.state.pins import PIN_LOST, is_pinned
-from kvstore.storage.planes import block_bounds
+from kvstore.storage.planes import block_bounds, block_key, part_key
+from kvstore.storage.protocol import Record
 
 READ_BYTES_MAX = MIB
 BLOCK_COST_BYTES = 512  # charged per block, since small ones cost more to fetch than to decode
+CHANGE_COST_BYTES = 300  # charged per returned change, so that a page is about one frame of a watch
 SEARCH_DISCOUNT = 4  # searching a block is this much cheaper than decoding it
 BLOCKS_PER_SCAN_MAX = 128
+
+_Piece = tuple[bytes, bytes, int]  # start, end and revision
 
 
 def compacted(revision: int, floor: int) -> Failure:
@@ -74,27 +79,54 @@ class HistoryReader:
             if any(revision < span.after for _, _, revision in behind):
                 behind = _behind(position, *own, span.upto)
             if behind:
-                delta = self._read_span(span, behind, previous=read.previous)
-                position.advance(delta.start, delta.end, delta.upto, after=delta.after)
-                deltas.append(delta)
-                if delta.upto < span.upto:
+                found, finished = self._read_span(span, behind, previous=read.previous)
+                for delta in found:
+                    position.advance(delta.start, delta.end, delta.upto, after=delta.after)
+                deltas += found
+                if not finished:
                     return ChangePage(deltas, True, start, end, self._revision, self._oldest)
         deltas += _skip_to(position, start, end, self._revision)
         return ChangePage(deltas, False, start, end, self._revision, self._oldest)
 
-    def _read_span(self, span: Span, behind: list[tuple[bytes, bytes, int]], *, previous: bool) -> Delta:
+    def _read_span(self, span: Span, behind: list[_Piece], *, previous: bool) -> tuple[list[Delta], bool]:
+        """The next deltas of the pieces, and whether they reach the end of the span."""
         start, end, after = behind[0][0], behind[-1][1], min(revision for _, _, revision in behind)
         changes: list[Change] = []
         upto = after
-        for last, data in self._blocks(span, after):
-            self._budget -= len(data)
-            changes += [
-                change if previous else Change(change.key, change.revision, change.record, None)
-                for change in decode_block(data)
-                if change.revision > after and start <= change.key and (not end or change.key < end)
-            ]
-            upto = last
-        return Delta(start, end, after, span.upto if self._budget > 0 else upto, changes)
+        for block in self._blocks(span, after):
+            if block.version == INDEX:
+                revision = block.mod_revision
+                earlier = [Delta(start, end, after, revision - 1, changes)] if after < revision - 1 else []
+                return [*earlier, self._read_divided(Divided(span.origin, block), behind, previous=previous)], False
+            changes += self._select(block.value, start, end, after, previous=previous)
+            upto = block.mod_revision
+        if self._budget > 0:
+            upto = span.upto
+        return [Delta(start, end, after, upto, changes)], upto == span.upto
+
+    def _read_divided(self, divided: Divided, behind: list[_Piece], *, previous: bool) -> Delta:
+        """The revision's changes of the first keys that lack them: at least one part."""
+        after = divided.revision - 1
+        lacking = [piece for piece in behind if piece[2] <= after]
+        start, end = lacking[0][0], lacking[-1][1]
+        number = divided.part_of(start)
+        changes: list[Change] = []
+        while True:
+            changes += self._select(self._part(divided, number), start, end, after, previous=previous)
+            number += 1
+            if not divided.reaches(number, end):
+                return Delta(start, end, after, divided.revision, changes)
+            if self._budget <= 0:
+                return Delta(start, divided.starts[number], after, divided.revision, changes)
+
+    def _select(self, data: bytes, start: bytes, end: bytes, after: int, *, previous: bool) -> list[Change]:
+        changes = [
+            change if previous else Change(change.key, change.revision, change.record, None)
+            for change in decode_block(data)
+            if change.revision > after and start <= change.key and (not end or change.key < end)
+        ]
+        self._budget -= len(data) + CHANGE_COST_BYTES * len(changes)
+        return changes
 
     def get_at(self, read: GetAt) -> Found | int | Failure | None:
         """The key's first change after the revision holds the answer."""
@@ -105,7 +137,7 @@ class HistoryReader:
         if current is not None and current.mod_revision <= revision:
             return current
         for span in self._spans_of(key):
-            for last, data in self._blocks(span, revision):
+            for last, data in self._blocks_of(key, span, revision):
                 for change in self._search(data, key):
                     if change.revision > revision:
                         return plain(change.previous)
@@ -127,9 +159,17 @@ class HistoryReader:
     def extend(self, overlay: Overlay, focus: bytes, *, reverse: bool) -> bool:
         """Add the blocks that the overlay lacks, and return whether it is now up to date."""
         for span in self._spans:
-            for last, data in self._blocks(span, overlay.read_upto(span)):
-                self._budget -= len(data)
-                overlay.add(span, last, data, focus, reverse=reverse)
+            for block in self._blocks(span, overlay.read_upto(span)):
+                if block.version != INDEX:
+                    self._budget -= len(block.value)
+                    overlay.add(span, block.mod_revision, block.value, focus, reverse=reverse)
+                    continue
+                divided = Divided(span.origin, block)
+                for number in overlay.parts(span, divided):
+                    self._budget -= len(data := self._part(divided, number))
+                    overlay.add(span, divided.revision - 1, data, focus, reverse=reverse)
+                    if self._budget <= 0:
+                        return False
             if self._budget <= 0 and overlay.read_upto(span) < span.upto:
                 return False
         return True
@@ -163,9 +203,9 @@ class HistoryReader:
             low, high = block_bounds(span.origin, min(upto, span.upto) - 1, span.upto)
             holder, _ = self._store.scan(low, high, limit=1, bytes_max=1)
             top = min(upto, span.upto)
-            if holder and decode_block(holder[0][1].value)[0].revision <= upto:
+            if holder and holder[0][1].version != INDEX and decode_block(holder[0][1].value)[0].revision <= upto:
                 top = holder[0][1].mod_revision
-            for _, data in self._blocks(span, span.after, down_from=top):
+            for _, data in self._blocks_of(key, span, span.after, down_from=top):
                 if found := [change for change in reversed(self._search(data, key)) if change.revision <= upto]:
                     return found, upto
                 if self._budget <= 0:
@@ -182,22 +222,44 @@ class HistoryReader:
         self._budget -= len(data)
         return [change for change in decode_block(data) if change.key == key]
 
-    def _blocks(self, span: Span, after: int, *, down_from: int = 0) -> Iterator[tuple[int, bytes]]:
-        """(last revision, data) of the span's blocks that end after a revision, while the budget lasts."""
+    def _part(self, divided: Divided, number: int) -> bytes:
+        part = self._store.get(part_key(divided.origin, divided.revision, number))
+        if part is None:
+            raise DamagedRecord(f"part {number} of revision {divided.revision} is missing from the history")
+        return part.value
+
+    def _blocks_of(self, key: bytes, span: Span, after: int, *, down_from: int = 0) -> Iterator[tuple[int, bytes]]:
+        """(last revision, data) of `_blocks`. A divided revision is represented by the part that covers the key."""
+        for block in self._blocks(span, after, down_from=down_from):
+            if block.version == INDEX:
+                divided = Divided(span.origin, block)
+                yield block.mod_revision, self._part(divided, divided.part_of(key))
+            else:
+                yield block.mod_revision, block.value
+
+    def _blocks(self, span: Span, after: int, *, down_from: int = 0) -> Iterator[Record]:
+        """The span's blocks that end after a revision, while the budget lasts. This skips the parts."""
         after, upto, limit, more = max(after, span.after), down_from or span.upto, 1, True
         while more and after < upto and self._budget > 0:
             low, high = block_bounds(span.origin, after, upto)
             pairs, more = self._store.scan(low, high, limit=limit, bytes_max=self._budget, reverse=bool(down_from))
-            for _, block in pairs:
+            limit = min(4 * limit, BLOCKS_PER_SCAN_MAX)
+            for _, found in pairs:
                 if self._budget <= 0:
                     return
                 self._budget -= BLOCK_COST_BYTES
-                yield block.mod_revision, block.value
-                after, upto = (after, block.mod_revision - 1) if down_from else (block.mod_revision, upto)
-            limit = min(4 * limit, BLOCKS_PER_SCAN_MAX)
+                revision = found.mod_revision
+                block = self._store.get(block_key(span.origin, revision)) if found.version == PART else found
+                if block is None:
+                    raise DamagedRecord(f"the index of revision {revision} is missing from the history")
+                yield block
+                after, upto = (after, revision - 1) if down_from else (revision, upto)
+                if block.version == INDEX:
+                    limit, more = 1, True
+                    break
 
 
-def _behind(position: Position, start: bytes, end: bytes, revision: int) -> list[tuple[bytes, bytes, int]]:
+def _behind(position: Position, start: bytes, end: bytes, revision: int) -> list[_Piece]:
     """The listed pieces of a range that have not reached the revision."""
     return [piece for piece in position.within(start, end) if 0 <= piece[2] < revision]
 

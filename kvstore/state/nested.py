@@ -22,14 +22,14 @@ from kvstore.operations.etcd import (
 )
 from kvstore.operations.etcd_selection import select
 from kvstore.state.apply import ANSWERS_TOO_LARGE, Executor
-from kvstore.state.change_log import REVISION_BYTES_MAX
+from kvstore.state.change_limits import CHANGES_TOO_LARGE
+from kvstore.state.change_log import CHANGE_BYTES, REVISION_BYTES_MAX
 from kvstore.state.conditional import Evaluation, Rejected, apply_intents, satisfies
-from kvstore.state.etcd_refusals import CHANGES_TOO_LARGE, MISSING_KEY, TOO_MANY_RANGES, unreadable
+from kvstore.state.etcd_refusals import MISSING_KEY, TOO_MANY_RANGES, unreadable
 from kvstore.state.history import History
 from kvstore.state.locks import Intent
 
 # These numbers decide the results of apply, so they cannot change without a new log format.
-CHANGE_BYTES: Final = 104  # what `change_log.change_bytes` adds to a key and its values
 _RESULT_BYTES: Final = 48  # an encoded KeyValue without its key and value, or a step's result without its keys
 _REMOVAL_COST: Final = 300  # of the entry's budget per key, so that the largest Remove uses all of it
 _SEARCHED_MAX: Final = 128 * TXN_VISITED_KEYS_MAX  # every range searches the transaction's earlier changes

@@ -10,7 +10,7 @@ Invariant: an overlay has every changed key of its range, for the blocks added s
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Hashable
+from collections.abc import Hashable, Iterator
 from itertools import accumulate
 from typing import NamedTuple
 
@@ -19,7 +19,7 @@ from kvstore.base.position import overlap
 from kvstore.operations import Found
 from kvstore.operations.keys import EtcdFound
 from kvstore.operations.snapshots import Lifetime
-from kvstore.state.change_log import decode_pinned_block, plain
+from kvstore.state.change_log import Divided, decode_pinned_block, plain
 from kvstore.state.history import Span
 
 OVERLAY_BYTES_MAX = 8 * MIB
@@ -44,12 +44,21 @@ class Overlay:
         self._keys: list[bytes] = []
         self._sorted = True
         self._read: dict[tuple[int, int], int] = {}  # by span: the last revision added
+        self._parts: dict[tuple[int, int], int] = {}  # by origin and divided revision: the next part to add
 
     def read_upto(self, span: Span) -> int:
         """The revision after which the span's blocks still have to be added."""
         if overlap(self.start, self.end, span.start, span.end) is None:
             return span.upto
         return self._read.get((span.origin, span.after), max(span.after, self.revision))
+
+    def parts(self, span: Span, divided: Divided) -> Iterator[int]:
+        """The numbers of the parts that it still lacks. Add each as of the revision before; stopping early is safe."""
+        name = divided.origin, divided.revision
+        while divided.reaches(number := max(self._parts.get(name, 0), divided.part_of(self.start)), self.end):
+            self._parts[name] = number + 1
+            yield number
+        self._read[span.origin, span.after] = divided.revision
 
     def add(self, span: Span, last: int, block: bytes, focus: bytes, *, reverse: bool = False) -> None:
         """Add the next block, in the order of spans. The range keeps serving `focus`. Raises DamagedRecord."""

@@ -2,6 +2,8 @@
 
 Invariant: every action may be repeated or arrive late, because a pin's revision never changes.
 Invariant: a pin affects only how long history is kept. Whether a read is possible depends on the history itself.
+Invariant: under the rules of 0.4, the time between the last entry of one leader and the first of the next is not
+           charged to a pin, since its holder may have been unable to renew it.
 """
 
 from __future__ import annotations
@@ -41,6 +43,11 @@ def clipped(pins: Iterable[Pin], start: bytes, end: bytes) -> Pins:
     return tuple(
         replace(pin, start=part[0], end=part[1]) for pin in pins if (part := overlap(start, end, pin.start, pin.end))
     )
+
+
+def postponed(pins: Pins, stamp: int, pause_ms: int) -> Pins:
+    """Give the pins that were live at the timestamp as much time after the pause as they had before it."""
+    return tuple(replace(pin, until=pin.until + pause_ms) if pin.until > stamp else pin for pin in pins)
 
 
 def is_pinned(pins: Pins, start: bytes, end: bytes, revision: int) -> bool:

@@ -18,16 +18,14 @@ from kvstore.operations import (
     Delta,
     Failure,
 )
-from kvstore.operations.snapshots import UNSETTLED, ChangePin
+from kvstore.operations.snapshots import UNSETTLED, ChangePin, Lifetime
 from kvstore.operations.traits import Access
-from kvstore.state import pins
+from kvstore.state import change_limits, change_log, pins
 from kvstore.state.apply import STALE_ROUTE, Executor
 from kvstore.state.change_log import BLOCK_OVERHEAD_BYTES, ChangeLog, EtcdChangeLog
 from kvstore.state.history import History
-from kvstore.state.maintenance import Activate, Compact, Configure
+from kvstore.state.maintenance import RULES_0_4, Activate, Compact, Configure
 from kvstore.state.reader import NOT_ACTIVATED
-from kvstore.storage.planes import block_key
-from kvstore.storage.protocol import Record
 
 _NO_GROWTH = (0, 0, 0)
 
@@ -39,6 +37,7 @@ class Recorder:
         "_growth",
         "_history",
         "_observed",
+        "_replaced",
         "_revision_max",
         "_room",
         "_stamp_max",
@@ -52,6 +51,7 @@ class Recorder:
         self._growth = _NO_GROWTH  # the arguments of `History.grown` that `_history` still lacks
         self._before = history, self._growth  # at the start of the entry
         self._room = self._stamp_max = self._revision_max = 0  # what is left of `History.headroom`
+        self._replaced = 0  # bytes of old values that the entry has stored so far
         self._version = 0  # the shard version for which that holds
         self.observer: Callable[[Delta | None], None] | None = None
         """Local to this replica. Gets each entry's changes once it is applied, or None if they were not recorded."""
@@ -70,6 +70,7 @@ class Recorder:
 
     def begin_entry(self) -> None:
         self._before = self._history, self._growth
+        self._replaced = 0
         self.begin_changes()
 
     def begin_changes(self) -> None:
@@ -79,10 +80,19 @@ class Recorder:
         # Headroom implies retention, and is cheaper to check.
         if settings is None or not (self._room > 0 or self.observer is not None or settings.retains or pinned):
             executor.log = None
-        elif settings.etcd:
-            executor.log = EtcdChangeLog(executor.revision, {} if pinned else None, lease_of=executor.lease_of)
+            return
+        lifetimes: dict[tuple[bytes, int], Lifetime] | None = {} if pinned else None
+        if settings.etcd:
+            log: ChangeLog = EtcdChangeLog(executor.revision, lifetimes, lease_of=executor.lease_of)
         else:
-            executor.log = ChangeLog(executor.revision, {} if pinned else None)
+            log = ChangeLog(executor.revision, lifetimes)
+        executor.log = log
+        if executor.rules >= RULES_0_4:
+            log.divides = True
+            if self._room > 0 or settings.retains or pinned:
+                log.full_bytes = change_limits.ENTRY_REPLACED_BYTES_MAX - self._replaced
+        elif settings.etcd and settings.retains:
+            log.full_bytes = change_log.PREVIOUS_BYTES_MAX - change_log.REVISION_BYTES_MAX
 
     def end_changes(self) -> None:
         """Store the changes since `begin_changes`. The resulting state must not depend on `observer`."""
@@ -91,14 +101,16 @@ class Recorder:
         settings, revision = executor.settings, executor.revision
         if settings is None or history is None:
             return
-        blocks = [] if log is None else log.blocks()
-        if log is None or not log.complete or not (self._room > 0 or settings.retains or history.pins):
+        kept = self._room > 0 or settings.retains or history.pins
+        blocks = log.blocks(executor.descriptor.id) if log is not None and (kept or not log.divides) else []
+        if log is None or not log.complete or not kept:
             self.history = History.empty(executor.descriptor, revision)
         elif blocks:
             shard, stamp, size = executor.descriptor, executor.stamp, 0
-            for last, data in blocks:
-                executor.put_internal(block_key(shard.id, last), Record(data, last, 0, 0))
-                size += len(data) + BLOCK_OVERHEAD_BYTES
+            self._replaced += log.previous_bytes
+            for key, block in blocks:
+                executor.put_internal(key, block)
+                size += len(block.value) + BLOCK_OVERHEAD_BYTES
             if (
                 size < self._room
                 and stamp < self._stamp_max
@@ -110,7 +122,7 @@ class Recorder:
             else:
                 current = self.history_or_empty()
                 self.history = new = current.extended(
-                    shard, settings, after=log.after, upto=revision, stamp=stamp, size=size
+                    shard, settings, after=log.after, upto=revision, stamp=stamp, size=size, grace=log.divides
                 )
                 self._room, self._stamp_max, self._revision_max = new.headroom(shard, settings)
                 self._version = shard.version
@@ -133,7 +145,10 @@ class Recorder:
             settings = msgspec.structs.replace(settings, history_ms=step.keep_ms, history_bytes=size)
         if settings is not None:
             disk_full = isinstance(step, Compact) and step.keep_bytes > 0
-            self.history = self.history_or_empty().compacted(settings, self._executor.stamp, disk_full=disk_full)
+            grace = self._executor.rules >= RULES_0_4
+            self.history = self.history_or_empty().compacted(
+                settings, self._executor.stamp, disk_full=disk_full, grace=grace
+            )
         self.begin_changes()
         if settings is not None and settings.etcd:
             self._executor.raise_revision(1)  # that of an empty etcd
@@ -165,6 +180,10 @@ class Recorder:
             if self._executor.locks.blocks([Access(operation.start, operation.end, False)])
             else self._executor.revision
         )
+
+    def postpone_pins(self, stamp: int, pause_ms: int) -> None:
+        history = self.history_or_empty()
+        self.history = msgspec.structs.replace(history, pins=pins.postponed(history.pins, stamp, pause_ms))
 
     def history_or_empty(self) -> History:
         return self.history or History.empty(self._executor.descriptor, self._executor.revision)

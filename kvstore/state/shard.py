@@ -43,7 +43,7 @@ from kvstore.state.dispatch import dispatch
 from kvstore.state.exactly_once import ExactlyOnce
 from kvstore.state.history import History, Settings
 from kvstore.state.leases import Leases
-from kvstore.state.maintenance import Compact, Configure, Expire, ExpireLeases
+from kvstore.state.maintenance import RULES_0_4, Compact, Configure, Expire, ExpireLeases
 from kvstore.state.merge import BUSY, FROZEN, MOVED, NOT_FROZEN, joined, merged, refuses_freeze
 from kvstore.state.reader import read, scan_page
 from kvstore.state.recorder import Recorder
@@ -77,6 +77,7 @@ class ShardState:
         "_frozen_bytes",
         "_limits",
         "_once",
+        "_pins_paused",
         "_recorder",
         "_sessions",
         "_store",
@@ -108,6 +109,7 @@ class ShardState:
         self.conf_state = conf_from_tuple(image.conf_state)
         self.dirty = False  # anything applied since the last `change`
         self._limits = meta.limits
+        self._pins_paused = meta.pins_paused
         self._store = store
         self._flushed_bytes = meta.data_bytes if image.data_bytes is None else image.data_bytes
         self._frozen_bytes = 0  # the executor's `fresh_bytes` now being flushed
@@ -259,6 +261,8 @@ class ShardState:
         recorder.begin_entry()
         results = []
         try:
+            if self._pins_paused:
+                recorder.postpone_pins(self.stamp, stamp - self.stamp)
             for decoded in writes:
                 answers = once.apply(decoded) if decoded.write.session else self._apply_plainly(decoded)
                 results.append(answers)
@@ -270,7 +274,7 @@ class ShardState:
             recorder.roll_back()
             raise
         executor.end_entry()
-        self.stamp = stamp
+        self.stamp, self._pins_paused = stamp, False
         self._advance(index, term)  # before the irreversible step, so that data and index always agree
         self._sessions.end_entry(stamp)
         if recorder.observer is not None:
@@ -294,6 +298,8 @@ class ShardState:
     def apply_empty(self, index: int, term: int) -> None:
         """Apply a new leader's no-op entry."""
         self._check_next(index, term)
+        if self.rules >= RULES_0_4 and self.merging is None and self.history is not None and self.history.pins:
+            self._pins_paused = True
         self._advance(index, term)
 
     def apply_split(self, index: int, term: int, stamp: int, split: Split) -> ShardState | Failure:
@@ -408,7 +414,8 @@ class ShardState:
         executor.rules = max(self.rules, source.rules)
         if executor.settings is not None:
             history = self._recorder.history_or_empty().joined(source._recorder.history_or_empty())
-            self._recorder.history = history.compacted(executor.settings, max(self.stamp, source.stamp))
+            grace = executor.rules >= RULES_0_4
+            self._recorder.history = history.compacted(executor.settings, max(self.stamp, source.stamp), grace=grace)
         lower, higher = sorted((self, source), key=lambda half: half.revision)
         skipped = Delta(*user_bounds(lower.descriptor), lower.revision, higher.revision, [])
         executor.raise_revision(source.revision)
@@ -435,7 +442,9 @@ class ShardState:
         self._advance(index, term)
         if self.merging is not None:
             return False
-        self.stamp = max(self.stamp, stamp)
+        if self._pins_paused:
+            self._recorder.postpone_pins(self.stamp, max(0, stamp - self.stamp))
+        self.stamp, self._pins_paused = max(self.stamp, stamp), False
         self._sessions.end_entry(self.stamp)
         return True
 
@@ -539,6 +548,7 @@ class ShardState:
             leases=self.leases.meta,
             locks=self.locks.meta,
             rules=self.rules,
+            pins_paused=self._pins_paused,
         )
         conf_state = conf_to_tuple(self.conf_state)
         blocks = () if self.history is None else self.history.blocks()

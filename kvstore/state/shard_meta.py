@@ -93,6 +93,7 @@ class ShardMeta(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fie
     locks: LocksMeta | None = None  # None while no transaction is in progress
     leases: LeasesMeta | None = None  # None until the first
     rules: int = 0  # see maintenance.RULES_0_4
+    pins_paused: bool = False  # the leader has changed since `stamp`
 
 
 _FIELDS_ALWAYS = ShardMeta.__struct_fields__.index("merging")

@@ -5,6 +5,7 @@ followed by the full key. They follow their key range through flushes, snapshots
 
 A *history block* holds the changes of consecutive revisions of one shard. Blocks are immutable, and both halves of a
 split share them. A shard's image lists the blocks that it needs, and the store deletes those that no image lists.
+The *parts* of a divided revision are stored directly after its block, so they lie in the same ranges.
 
 Invariant: no keyspace number begins with one of these bytes. Data sorts before planes, and planes before blocks.
 """
@@ -33,6 +34,10 @@ _START = itemgetter(0)
 
 def block_key(origin: int, last_revision: int) -> bytes:
     return _BLOCK.pack(HISTORY, origin, last_revision)
+
+
+def part_key(origin: int, revision: int, number: int) -> bytes:
+    return block_key(origin, revision) + number.to_bytes(4)
 
 
 def block_bounds(origin: int, after: int, upto: int) -> tuple[bytes, bytes]:

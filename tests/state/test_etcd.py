@@ -30,11 +30,12 @@ from kvstore.operations.etcd_selection import select
 from kvstore.operations.leases import GrantLease
 from kvstore.operations.two_phase import Attempt, Prepare
 from kvstore.service.lease_owners import owned_operations, set_owner
-from kvstore.state import etcd_reads, etcd_refusals, history_reads, nested, overlay
+from kvstore.state import change_log, etcd_reads, history_reads, nested, overlay
+from kvstore.state.change_limits import CHANGES_TOO_LARGE
 from kvstore.state.change_log import change_bytes
 from kvstore.state.command import Maintain, Split
 from kvstore.state.conditional import READS_TOO_MUCH
-from kvstore.state.etcd_refusals import CHANGES_TOO_LARGE, TOO_MANY_RANGES
+from kvstore.state.etcd_refusals import TOO_MANY_RANGES
 from kvstore.state.history import Settings
 from kvstore.state.leases import NOT_OWNER
 from kvstore.state.locks import LOCKED
@@ -178,7 +179,7 @@ def test_large_values_are_refused_before_they_exceed_history_or_a_response(monke
     assert read(machine, txn(ALL)).code == Code.TOO_LARGE
     gets = [Range(0, key, key + b"\0") for key in keys]
     assert codes(machine.state.read(1, gets)) == [None] * 8 + [Code.OVERLOADED] * 4
-    monkeypatch.setattr(etcd_refusals, "PREVIOUS_BYTES_MAX", 13 * MIB)
+    monkeypatch.setattr(change_log, "PREVIOUS_BYTES_MAX", 13 * MIB)
     assert codes(machine.do(txn(Remove(b"01", b"")), txn(Remove(b"", b""), seq=1), Put(2, b"00", b""))) == [
         None,
         Code.OVERLOADED,

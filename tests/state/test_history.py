@@ -27,7 +27,7 @@ from kvstore.operations import (
 from kvstore.state import change_log, history_reads
 from kvstore.state.command import CommitMerge, DecodedWrite, Maintain, PrepareMerge, Split
 from kvstore.state.history import Settings
-from kvstore.state.maintenance import Compact, Configure
+from kvstore.state.maintenance import RULES_0_4, Activate, Compact, Configure
 from kvstore.state.shard import ShardState
 from tests.state.machine import PREFIX, STAMP, Machine, write
 
@@ -42,6 +42,11 @@ class Keyspace:
         machine = Machine()
         self.store, self.shards, self.stamp, self.changes = machine.store, [machine.state], STAMP, []
         self.maintain(machine.state, Configure(settings))
+
+    def activate(self):
+        for shard in self.shards:
+            self.maintain(shard, Activate(shard.settings, RULES_0_4))
+        return self
 
     def next_entry(self, shard):
         self.stamp += 1
@@ -112,13 +117,25 @@ class Keyspace:
         return page
 
 
+def divide_revisions(space, monkeypatch, rng):
+    """Store revisions in parts of one or two keys."""
+    size = rng.choice([130, 240])
+    monkeypatch.setattr(change_log, "BLOCK_BYTES", size)
+    monkeypatch.setattr(change_log, "REVISION_BYTES_MAX", size)
+    monkeypatch.setattr(change_log.ChangeLog, "blocks", change_log.ChangeLog._several_blocks)
+    space.activate()
+
+
+@pytest.mark.parametrize("divided", [False, True])
 @pytest.mark.parametrize("seed", range(30))
-def test_reads_match_the_changes(seed, monkeypatch):
+def test_reads_match_the_changes(seed, divided, monkeypatch):
     rng = random.Random(seed)
     monkeypatch.setattr(history_reads, "READ_BYTES_MAX", rng.choice([1, 2_000, 10**6]))
     monkeypatch.setattr(change_log, "BLOCK_BYTES", rng.choice([40, 10**6]))
     settings = rng.choice([AMPLE, Settings(1, 60, 10**9), Settings(1, 10**9, 4_000)])
     space, position, seen = Keyspace(settings), Position([(b"", 0)], b""), []
+    if divided:
+        divide_revisions(space, monkeypatch, rng)
     for _ in range(200):
         space.step(rng)
         assert all(shard.history.size <= settings.history_bytes for shard in space.shards)

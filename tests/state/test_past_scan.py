@@ -15,7 +15,7 @@ from kvstore.state.history import Settings
 from kvstore.state.maintenance import Compact, Expire
 from kvstore.storage.planes import TIMERS
 from tests.state.machine import PREFIX
-from tests.state.test_history import AMPLE, KEYS, Keyspace
+from tests.state.test_history import AMPLE, KEYS, Keyspace, divide_revisions
 
 OFF = Settings(1, 0, 0)
 
@@ -51,12 +51,15 @@ def scan_all(space, position, rng):
     return [(one.key, Found(one.value, one.mod_revision, one.create_revision, one.version)) for one in found]
 
 
+@pytest.mark.parametrize("divided", [False, True])
 @pytest.mark.parametrize("seed", range(12))
-def test_a_pinned_position_stays_readable_through_splits_merges_and_compaction(seed, monkeypatch):
+def test_a_pinned_position_stays_readable_through_splits_merges_and_compaction(seed, divided, monkeypatch):
     rng = random.Random(seed)
     monkeypatch.setattr(history_reads, "READ_BYTES_MAX", rng.choice([1, 10**6]))
     monkeypatch.setattr(overlay, "OVERLAY_BYTES_MAX", rng.choice([1, 800, 10**6]))
     space, taken = Keyspace(rng.choice([OFF, AMPLE, Settings(1, 5, 300)])), []
+    if divided:
+        divide_revisions(space, monkeypatch, rng)
     for step in range(150):
         space.step(rng)
         if step % 30 == 10:

@@ -1,0 +1,57 @@
+"""The limit on pins, and their lifetime across leader changes."""
+
+import pytest
+
+from kvstore.base.errors import Code
+from kvstore.operations import GetAt, Put
+from kvstore.state.maintenance import Compact
+from kvstore.state.pins import PIN_LOST, PINS_MAX, TOO_MANY_PINS
+from kvstore.state.shard import ShardState
+from tests.state.test_history import Keyspace
+from tests.state.test_past_scan import OFF, pin
+
+
+def change_leader(space, outage_ms):
+    (shard,) = space.shards
+    shard.apply_empty(shard.applied_index + 1, 1)
+    space.shards = [ShardState.load(shard.group, shard.image(), {}, space.store)]
+    space.stamp += outage_ms
+
+
+def test_a_flood_is_refused_and_open_snapshots_go_on():
+    space = Keyspace(OFF).activate()
+    (shard,) = space.shards
+    space.do(shard, Put(0, b"a", b"old"))
+    results = [pin(space, number=number)[0][1] for number in range(PINS_MAX + 2)]
+    assert (results, TOO_MANY_PINS.code) == ([1] * PINS_MAX + [TOO_MANY_PINS] * 2, Code.OVERLOADED)
+    space.do(shard, Put(0, b"a", b"new"))
+    assert pin(space, create=False, number=0) == [(b"", 2)]
+    assert space.read(GetAt(0, b"a", 1)).value == b"old"
+    pin(space, 0, create=False, number=1)
+    assert pin(space, number=PINS_MAX) == [(b"", 2)]
+
+
+@pytest.mark.parametrize("activated", [False, True])
+@pytest.mark.parametrize("split", [False, True])
+def test_a_pin_survives_an_outage_longer_than_its_ttl(activated, split):
+    space = Keyspace(OFF).activate() if activated else Keyspace(OFF)
+    pin(space, 10_000)
+    change_leader(space, 60_000)
+    if split:
+        space.split(b"c")
+    for shard in space.shards:
+        space.maintain(shard, Compact())
+    assert {result for _, result in pin(space, create=False)} == {0 if activated else PIN_LOST}
+
+
+def test_an_abandoned_pin_ends_under_repeated_leader_changes():
+    space = Keyspace(OFF).activate()
+    pin(space, 10_000)
+    alive = []
+    for _ in range(5):
+        change_leader(space, 1_000)
+        space.do(space.shards[0], Put(0, b"a", b""))
+        space.stamp += 3_000
+        space.maintain(space.shards[0], Compact())
+        alive.append(len(space.shards[0].history.pins))
+    assert alive == [1, 1, 1, 0, 0]
