@@ -9,12 +9,15 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from statistics import median_low
 from typing import Any
 
 import click
 
+from kvstore.admin.tenant_usage import KEYSPACE_LEASES_MAX
+from kvstore.api.dashboard.keyspace_load import demand, is_shedding
 from kvstore.api.dashboard.warn_levels import WARN
 from kvstore.cli import failure
 from kvstore.cli.failure import CommandFailed
@@ -27,6 +30,7 @@ from kvstore.cli.target import Target, kvctl_command
 
 CLOCK_MS_BAD = 5_000  # writes with a timestamp this far ahead are rejected
 LAG_ENTRIES = 1_000  # well above the normal lag of a busy follower
+LEASES_WARNED = KEYSPACE_LEASES_MAX * 9 // 10
 NAMED_MAX = 6
 GATHER_SECONDS = 5.0
 BAD, WARNING, REMARK = "bad", "warning", "remark"
@@ -50,6 +54,7 @@ class Evidence:
     statuses: dict[str, Mapping[str, Any]] = field(default_factory=dict)  # GET /v1/status of each node that answers
     led: dict[int, Mapping[str, Any]] = field(default_factory=dict)  # GET /v1/shards of each shard's leader
     settings: dict[str, Any] = field(default_factory=dict)  # by name; empty where the driver does not answer
+    keyspaces: list[Mapping[str, Any]] = field(default_factory=list)  # GET /v1/keyspaces
     silent: tuple[str, ...] = ()  # endpoints of the command line that did not answer
 
 
@@ -58,9 +63,9 @@ class Evidence:
 async def doctor(target: Target) -> None:
     """Diagnose problems and suggest next steps.
 
-    Checks quorums, leaders, disks, clocks and versions on every node, and looks for missing, lagging, failed or
-    inconsistent replicas. Exits with 0 if there are no problems, otherwise with 1. Missing authentication, TLS or
-    cluster secret is reported without affecting the exit code.
+    Checks quorums, leaders, disks, clocks and versions on every node, and looks for overload and for missing, lagging,
+    failed or inconsistent replicas. Exits with 0 if there are no problems, otherwise with 1. Missing authentication,
+    TLS or cluster secret is reported without affecting the exit code.
     """
     evidence = await _gather(target)
     findings = diagnose(evidence)
@@ -77,7 +82,8 @@ async def _gather(target: Target) -> Evidence:
     evidence = Evidence(observed)
     async with target.rest(seconds=GATHER_SECONDS) as rest:
         names = [node for node in observed.nodes.values() if node.is_up]
-        await asyncio.gather(_settings(rest, evidence), *(_ask_node(rest, node, evidence) for node in names))
+        asked = [_ask_node(rest, node, evidence) for node in names]
+        await asyncio.gather(_settings(rest, evidence), _keyspaces(rest, evidence), *asked)
         alive = await asyncio.gather(*(_answers(rest, endpoint) for endpoint in target.endpoints))
     evidence.silent = tuple(url for url, answers in zip(target.endpoints, alive, strict=True) if not answers)
     return evidence
@@ -89,6 +95,11 @@ async def _settings(rest: Rest, evidence: Evidence) -> None:
         evidence.settings = {row["name"]: row["value"] for row in rows}
     except (CommandFailed, NotReached):
         return
+
+
+async def _keyspaces(rest: Rest, evidence: Evidence) -> None:
+    with suppress(CommandFailed, NotReached):
+        evidence.keyspaces = await rest.get_from(evidence.observed.endpoint, "/v1/keyspaces")
 
 
 async def _ask_node(rest: Rest, node: NodeSeen, evidence: Evidence) -> None:
@@ -126,6 +137,8 @@ def diagnose(evidence: Evidence) -> list[Finding]:
         _lagging,
         _clocks,
         _slow,
+        _overload,
+        _leases,
         _driver,
         _groups,
         _shared_hosts,
@@ -383,6 +396,36 @@ def _slow(evidence: Evidence) -> Iterator[Finding]:
                 what=f"the disk of {node.name} takes {fsync:,.0f} ms to sync the log (p99)",
                 why="every write waits for an fsync on a majority of replicas",
                 next=[f"on {node.name}: iostat -x 1"],
+            )
+
+
+def _overload(evidence: Evidence) -> Iterator[Finding]:
+    """The keyspace whose work is refused need not be the cause."""
+    rows = evidence.observed.keyspaces
+    if shedding := [row for row in rows if is_shedding(row)]:
+        name, share = rows[0]["name"], demand(rows[0]) / sum(map(demand, rows))
+        refused = ", ".join(f"{row['shed_per_second']:,.0f} in {row['name']}" for row in shedding)
+        yield Finding(
+            check="overloaded",
+            level=WARNING,
+            what=f"work is being shed; the heaviest keyspace is {name}, with {share:.0%} of the demand",
+            why=f"callers must wait and retry; cost refused per second: {refused}",
+            next=[
+                "kvctl top  # cost and shed work by keyspace",
+                f"kvctl keyspaces set {name} --rate-limit N  # or add nodes",
+            ],
+        )
+
+
+def _leases(evidence: Evidence) -> Iterator[Finding]:
+    for row in evidence.keyspaces:
+        if row.get("leases", 0) >= LEASES_WARNED:
+            yield Finding(
+                check="many_leases",
+                level=WARNING,
+                what=f"keyspace {row['name']} has {row['leases']:,} leases",
+                why=f"new leases are refused from {KEYSPACE_LEASES_MAX:,}",
+                next=["revoke leases after use, shorten their TTLs, or attach many keys to one lease"],
             )
 
 

@@ -7,12 +7,14 @@ from __future__ import annotations
 
 import math
 import re
+from collections.abc import Mapping
 from fractions import Fraction
 from typing import Any
 from urllib.parse import quote
 
 import click
 
+from kvstore.api.dashboard.keyspace_load import is_shedding, is_throttled
 from kvstore.base.policy_document import HISTORY_UNLIMITED, KIND_DEFAULTS
 from kvstore.cli.durations import parse_seconds
 from kvstore.cli.failure import CommandFailed
@@ -51,6 +53,9 @@ async def _list_keyspaces(target: Target) -> None:
             ">QUOTA",
             ">OPS/S",
             ">LIMIT",
+            ">COST/S",
+            ">SHED/S",
+            ">LEASES",
             "STATE",
         ),
         [
@@ -75,22 +80,23 @@ def _parse_history(text: str) -> int:
 
 def _usage_cells(row: dict[str, Any]) -> tuple[str, ...]:
     if "used_bytes" not in row:  # a 0.2 node
-        return ("-",) * 5
+        return ("-",) * 8
     return (
         bytes_text(row["used_bytes"]),
         bytes_text(row["quota_bytes"] or None),
         f"{row['operations_per_second']:,.0f}",
         f"{row['rate_limit']:,}" if row["rate_limit"] else "-",
-        _state(row),
+        *(f"{row[name]:,.0f}" if name in row else "-" for name in ("cost_per_second", "shed_per_second", "leases")),
+        state_of(row),
     )
 
 
-def _state(row: dict[str, Any]) -> str:
+def state_of(row: Mapping[str, Any]) -> str:
     if row["suspended"]:
         return "suspended"
     if 0 < row["quota_bytes"] <= row["used_bytes"]:
         return "over quota"
-    return "throttled" if row["rate_limit"] and row["refused_per_second"] >= 1 else "active"
+    return "throttled" if is_throttled(row) else "shedding" if is_shedding(row) else "active"
 
 
 def parse_size(text: str) -> int:

@@ -96,6 +96,11 @@ class Observed:
     version: int = -1
     is_lost: bool = False  # disconnected: this is the last known state
 
+    @property
+    def keyspaces(self) -> list[Mapping[str, Any]]:
+        """The usage of the heaviest keyspaces, in that order. Nodes older than 0.4 send none."""
+        return list(self.beat.get("keyspaces", ()))
+
     def take(self, event: str, body: dict[str, Any]) -> bool:
         """Apply an event. Returns True for a status update ("beat")."""
         if event == "hello":

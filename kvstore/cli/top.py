@@ -15,6 +15,7 @@ import click
 
 from kvstore.api.dashboard.warn_levels import WARN
 from kvstore.cli.doctor import MARKS, REMARK, Evidence, Finding, diagnose
+from kvstore.cli.keyspaces import state_of
 from kvstore.cli.observed import TROUBLES, Observed, ShardSeen, Trouble, look, watch
 from kvstore.cli.render import WIDE, bytes_text, counted, duration_text, print_json
 from kvstore.cli.target import Target, kvctl_command
@@ -44,6 +45,14 @@ SPARKS = " ▁▂▃▄▅▆▇█"
 HEAT_STEPS = 5  # the highest fill must leave the leader's colour visible
 HOT_MIN = 20  # ops/s: the heat scale's minimum, so that an idle cluster does not look hot
 LOADS_COLUMNS = 34
+NAME_COLUMNS = 20  # of a keyspace, so that its figures fit beside it
+USAGE_COLUMNS = {
+    "COST/S": "cost_per_second",
+    "SHED/S": "shed_per_second",
+    "OPS/S": "operations_per_second",
+    "LEASES": "leases",
+    "WATCHES": "watches",
+}
 
 
 @click.command(
@@ -54,7 +63,7 @@ LOADS_COLUMNS = 34
 @click.option("--once", is_flag=True, help="Print the current status and exit.")
 @kvctl_command
 async def top(target: Target, once: bool) -> None:
-    """Monitor the cluster's health, load, shards, nodes, operators and events.
+    """Monitor the cluster's health, load, shards, nodes, heaviest keyspaces, operators and events.
 
     In each keyspace bar, a shard's colour shows its leader and the fill height shows its load.
     """
@@ -124,7 +133,7 @@ async def _watch(target: Target) -> None:
 
 
 def picture(observed: Observed, *, rows: int, columns: int) -> RenderableType:
-    """Fit the view into `rows` lines. Operators and events get the space that is left."""
+    """Fit the view into `rows` lines. Keyspaces, operators and events get the space that is left."""
     from rich.console import Group
     from rich.text import Text
 
@@ -140,11 +149,13 @@ def picture(observed: Observed, *, rows: int, columns: int) -> RenderableType:
     left = rows - len(head) - 3  # the table's heading, and an empty line
     nodes_shown = max(NODES_MIN, min(len(observed.nodes), left, rows // 2))
     left -= nodes_shown
+    keyspaces = observed.keyspaces[: max(0, min(left - 3, rows // 6))]
+    usage: list[RenderableType] = [_usage_table(keyspaces), Text()] if keyspaces else []
+    left -= len(keyspaces) + 3 if keyspaces else 0
     operators = _operators(observed, min(left // 2 - 1, OPERATORS_MAX), columns) if left > 1 else []
     events = _events(observed, left - len(operators) - 2, columns)
-    return Group(
-        *head, node_table(observed, nodes_shown, columns), Text(), *operators, *([Text()] if events else []), *events
-    )
+    nodes = node_table(observed, nodes_shown, columns)
+    return Group(*head, nodes, Text(), *usage, *operators, *([Text()] if events else []), *events)
 
 
 def verdict(observed: Observed, found: Sequence[Finding]) -> Text:
@@ -251,17 +262,36 @@ def _heat(load: int, hottest: int) -> str:
     return SPARKS[1 + round(HEAT_STEPS * (math.log1p(load) / math.log1p(hottest)) ** 3)] if load else " "
 
 
-def node_table(observed: Observed, shown: int, columns: int) -> Table:
+def _table(headings: Sequence[str]) -> Table:
+    """A heading that starts with > is aligned to the right."""
     from rich import box
     from rich.table import Table
-    from rich.text import Text
 
     table = Table(box=box.SIMPLE_HEAD, pad_edge=False, show_edge=False, header_style="dim", collapse_padding=True)
+    for heading in headings:
+        table.add_column(heading.lstrip(">"), justify="right" if heading[0] == ">" else "left", no_wrap=True)
+    return table
+
+
+def _usage_table(keyspaces: Sequence[Mapping[str, Any]]) -> Table:
+    from rich.text import Text
+
+    table = _table(["KEYSPACE", "STATE", *(f">{heading}" for heading in USAGE_COLUMNS)])
+    for row in keyspaces:
+        name, state = Text(row["name"], "bold"), state_of(row)
+        name.truncate(NAME_COLUMNS, overflow="ellipsis")
+        figures = [_rate(row.get(field)) for field in USAGE_COLUMNS.values()]
+        table.add_row(name, Text(state, LEVELS["good" if state == "active" else "warning"]), *figures)
+    return table
+
+
+def node_table(observed: Observed, shown: int, columns: int) -> Table:
+    from rich.text import Text
+
     wide = columns >= 100
     headings = ["NODE", "STATE", "ZONE", ">LEADS", ">REPLICAS", ">READS/S", ">WRITES/S", ">P99", ">FSYNC", ">DISK"]
     headings += [">ROUND TRIP", ">UP"] if wide else []
-    for heading in headings:
-        table.add_column(heading.lstrip(">"), justify="right" if heading[0] == ">" else "left", no_wrap=True)
+    table = _table(headings)
     worst_first = sorted(observed.nodes.values(), key=lambda node: node.level == "good")
     for node in worst_first[:shown]:
         row = node.row

@@ -188,6 +188,16 @@ async def test_it_loads_and_shows_the_cluster(look: Looker, serve: Sites) -> Non
     await says(page, "#tenants", "2.0 KiB")
 
 
+async def test_overload_names_the_heaviest_keyspace(look: Looker, serve: Sites) -> None:
+    site: Site = await serve(nodes=3, shards=2)
+    usage = {**site.admin.tenants.describe(1), "cost_per_second": 4_321, "shed_per_second": 765}
+    site.admin.tenants.describe = lambda number: usage
+    page = await look.open(site.url)
+    await says(page, "#verdict", "overloaded: the heaviest keyspace is default")
+    for text in "shedding", "4,321", "765":
+        await says(page, "#tenants", text)
+
+
 async def test_the_update_intervals_add_up_to_less_than_the_promised_delay() -> None:
     assert BEAT_SECONDS + GATHER_SECONDS_MAX + MAP_SECONDS <= SHOWN_SECONDS
 

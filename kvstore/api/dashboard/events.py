@@ -21,6 +21,7 @@ from typing import Any, Generic, TypeVar
 from aiohttp import web
 
 from kvstore import __version__
+from kvstore.api.dashboard.keyspace_load import heaviest
 from kvstore.api.dashboard.snapshot import Json, MapMaker, RateMeter, heat, node_rows, totals
 from kvstore.api.rest.arguments import query_of
 from kvstore.api.rest.sse import RETRY, event_stream, message
@@ -112,6 +113,7 @@ class EventFeed:
         self._last_event = 0  # the last event log entry sent
         self._version = -1  # routes version of the last map
         self._shard_ids: list[int] = []  # in that map's order
+        self._keyspaces: Mapping[str, int] = {}  # that map's numbers, by name
         self._last: list[bytes] = []  # the last map and beat, for new subscribers
 
     @property
@@ -197,6 +199,7 @@ class EventFeed:
         routing = self._service.routing()
         self._version = routing.version
         self._shard_ids = [route.id for route in routing.routes]
+        self._keyspaces = routing.keyspaces
         data = message("map", self._maps.make(routing))
         self._last = [data]
         self._send(data)
@@ -209,6 +212,7 @@ class EventFeed:
         events = self._admin.observation.events(self._last_event)
         if events:
             self._last_event = events[-1].number
+        usage = ({"name": name, **self._admin.tenants.describe(number)} for name, number in self._keyspaces.items())
         data = message(
             "beat",
             {
@@ -220,6 +224,7 @@ class EventFeed:
                 "members_error": self._members.error,
                 "nodes": node_rows(self._members.value, pulses, census, rates),
                 "heat": heat(self._shard_ids, census),
+                "keyspaces": heaviest(usage),
                 "operators": census.get("operators", []),
                 "events": events,
             },

@@ -21,6 +21,8 @@ function issues() {
     if (node.stall_p99_ms > WARN.stall_ms) add("warning", `${node.name}: event loop lag p99 ${millis(node.stall_p99_ms)}`, show);
     if (node.fsync_p99_ms > WARN.fsync_ms) add("warning", `${node.name}: fsync p99 ${millis(node.fsync_p99_ms)}`, show);
   }
+  const heaviest = cluster.beat.keyspaces ?? [];
+  if (heaviest.some(isShedding)) add("warning", `overloaded: the heaviest keyspace is ${heaviest[0].name}`, () => byId("tenants").scrollIntoView());
   if (missing.length) add("warning", `${plural(missing.length, "shard")} with a replica down`, open);
   const versions = new Set(cluster.nodes.filter((node) => node.state.up && node.version).map((node) => node.version));
   if (versions.size > 1) add("warning", `mixed versions: ${[...versions].sort().join(", ")}`);

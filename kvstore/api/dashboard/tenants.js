@@ -2,10 +2,15 @@
 const TENANTS_POLL_MS = 2_000;
 const tenantPoll = { due: 0 };
 
+// The rules of keyspace_load.py.
+function isThrottled(row) { return row.rate_limit > 0 && row.refused_per_second >= 1; }
+function isShedding(row) { return row.shed_per_second > WARN.shed_cost && !isThrottled(row); }
+
 function tenantState(row) {
   if (row.suspended) return ["bad", "suspended"];
   if (row.quota_bytes && row.used_bytes >= row.quota_bytes) return ["bad", "over quota"];
-  return row.rate_limit && row.refused_per_second >= 1 ? ["warning", "throttled"] : ["good", "active"];
+  if (isShedding(row)) return ["warning", "shedding"];
+  return isThrottled(row) ? ["warning", "throttled"] : ["good", "active"];
 }
 
 function tenantRow(row) {
@@ -17,7 +22,9 @@ function tenantRow(row) {
     el("td", { "data-label": "State" }, el("span", { class: `pill ${level}` }, state)),
     cell("Used", bytes(row.used_bytes)), cell("Quota", bytes(row.quota_bytes || null)),
     cell("Operations/s", count(row.operations_per_second)), cell("Rate limit", count(row.rate_limit || null)),
-    cell("Refused/s", count(row.refused_per_second)));
+    cell("Refused/s", count(row.refused_per_second)),
+    cell("Cost/s", count(row.cost_per_second)), cell("Shed/s", count(row.shed_per_second)),
+    cell("Leases", count(row.leases)), cell("Watches", count(row.watches)));
 }
 
 async function pollTenants() {

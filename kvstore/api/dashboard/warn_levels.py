@@ -16,6 +16,7 @@ class WarnLevels:
     disk_used: float = 0.85  # fraction used; writes are rejected from 0.95
     stall_ms: int = 250  # p99 event loop lag
     fsync_ms: int = 100  # p99 log commit duration
+    shed_cost: int = 1  # cost per second of one keyspace's work that is refused for overload
 
 
 WARN = WarnLevels()
