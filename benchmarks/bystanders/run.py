@@ -41,7 +41,7 @@ class Sizes(Rounds):
 
 SIZES = {
     "full": Sizes(),
-    "smoke": Sizes(rounds=1, seconds=0.3, keys=300, long_seconds=1, callers=(2, 16), leases=200, lease_seconds=3),
+    "smoke": Sizes(rounds=1, seconds=0.3, keys=200, long_seconds=1, callers=(2, 16), leases=200, lease_seconds=3),
 }
 
 
