@@ -2,11 +2,12 @@
 
 New single-key mutations and linearizable gets take a fast path with their own lists. They share one frame per node if
 their shard's leader is confirmed (see leaders.py), and otherwise one per shard. A node's frame has no route.
-A lone caller's operation skips the lists. Retries, scans, batches and stale reads go through `_sort`.
+A lone caller's operation skips the lists. Retries, scans, batches and stale reads go through `sort`.
 
 Invariant: a frame's operations share a mode, a session and `issued_at`. A resent mutation keeps its sequence number and
            timestamp (see pending.py for the exception).
-Invariant: frames respect the node's operation and byte limits.
+Invariant: frames respect the node's operation and byte limits. A frame of several operations costs at most
+           FRAME_COST_MAX, and at most ENTRY_OPERATIONS_MAX apart from its bytes, because a node applies it in one step.
 """
 
 from __future__ import annotations
@@ -18,22 +19,22 @@ from typing import Protocol
 import msgspec
 
 from kvstore.base.errors import Invalid, KVError, TooLarge
-from kvstore.base.limits import LONG_KEY_BYTES_MAX
+from kvstore.base.limits import COST_BYTES, ENTRY_OPERATIONS_MAX, FRAME_COST_MAX, LONG_KEY_BYTES_MAX
 from kvstore.base.shards import Route
 from kvstore.client.held import Key, key_of
 from kvstore.client.leaders import Leaders
 from kvstore.client.link import Flight, Link, timeout_ms
 from kvstore.client.nodes import needs_forwarding
-from kvstore.client.pending import MUTATION, UNSTAMPED, KeySet, Pending, is_extended
+from kvstore.client.pending import MUTATION, UNSTAMPED, KeySet, Lane, Pending, is_extended, weigh
 from kvstore.client.routes import RouteTable
 from kvstore.client.session import SeqBlock, Session
 from kvstore.operations import Mutation, ReadOperation, Txn, encode
-from kvstore.operations.leases import RenewLease
 from kvstore.operations.snapshots import OfRange
 from kvstore.operations.turns import TakeTurn
 from kvstore.wire.stream import FRAME_ENVELOPE_BYTES, LINEARIZABLE, Gets, Mutate, Read, Writes
 
 ONE_SHARD_ONLY = "the keys are in different shards, and must stay within one shard until every node runs version 0.3"
+SPANNING_COST = 80  # the steps of a two-phase commit take a node as long as this many puts
 
 
 class Placer(Protocol):
@@ -49,6 +50,9 @@ class Placer(Protocol):
 
     def hold(self, link: Link, key: Key, pendings: list[Pending], *, fresh: bool) -> bool:
         """Take over the operations if they must wait for the link or for a frame in flight."""
+
+    def drain_windows(self, now: float) -> None:
+        """Pass the waiting bulk writes that now have room to `sort`."""
 
     def on_sent(self, flight: Flight) -> None:
         """Track the deadline of a frame that was sent."""
@@ -71,6 +75,7 @@ class Batcher:
         self._released: dict[int, list[Pending]] = {MUTATION: [], LINEARIZABLE: []}
         self.lone = False  # at the last flush, no calls overlapped
         self.scheduled = False
+        self.drains = False  # a window may have room for the operations that wait in it
         self.before_flush: Callable[[], None] | None = None
         self._submitted: dict[Link, None] = {}  # links to push at the end of this flush
         self._loop = loop
@@ -142,7 +147,10 @@ class Batcher:
             self._by_node(gets, LINEARIZABLE, now)
         if self.others:
             others, self.others = self.others, []
-            self._sort(others, now)
+            self.sort(others, now)
+        if self.drains:
+            self.drains = False
+            self._placer.drain_windows(now)
         submitted, self._submitted = self._submitted, {}
         for link in submitted:
             link.push()
@@ -189,7 +197,7 @@ class Batcher:
         if unrouted:
             self._placer.on_unrouted(unrouted)
 
-    def _sort(self, pendings: list[Pending], now: float) -> None:
+    def sort(self, pendings: list[Pending], now: float) -> None:
         """The general path: group operations of any shape and mode, including retries."""
         groups: dict[tuple[int, int, int, object], tuple[Route, list[Pending]]] = {}
         unrouted: list[Pending] = []
@@ -202,6 +210,7 @@ class Batcher:
             if route is None:
                 unrouted.append(pending)
                 continue
+            weigh(pending)
             if shape is not None:
                 shape.fit(pending.operation, route, uncertain=pending.uncertain)
                 if type(shape) is KeySet and shape.spans:
@@ -213,8 +222,7 @@ class Batcher:
             # Retries stay apart: their frame may have to be smaller, and a stale read falls back to the leader.
             # During an upgrade, an extended operation may be the reason why its whole frame was refused.
             apart = (pending.crowd_max, is_extended(pending.operation)) if pending.attempts else None
-            # Renewals have their own frames, which locks, quotas and a full disk do not hold up.
-            group_key = (route.id, pending.mode, pending.issued_at, (apart, type(pending.operation) is RenewLease))
+            group_key = (route.id, pending.mode, pending.issued_at, (apart, pending.lane))
             if (group := groups.get(group_key)) is not None:
                 group[1].append(pending)
             else:
@@ -226,6 +234,9 @@ class Batcher:
 
     def _send_spanning(self, route: Route, pending: Pending, shape: KeySet, now: float) -> None:
         """An operation that spans shards travels alone, and the node coordinates its commit."""
+        pending.cost = max(pending.cost, SPANNING_COST)
+        if not pending.uncertain:
+            pending.lane = Lane.BULK
         if (link := self._placer.place(route, [pending], MUTATION, now, fresh=False)) is None:
             return
         assert link.welcome is not None
@@ -251,6 +262,8 @@ class Batcher:
                 size = min(size, (len(pendings) + 1) // 2)
             if pendings[0].crowd_max:
                 size = min(size, pendings[0].crowd_max)
+            if not fresh:
+                size = _fitting(pendings, size)
             if len(pendings) <= size:
                 self._frame(link, route, pendings, mode, issued_at, now, fresh=fresh)
                 return
@@ -295,7 +308,9 @@ class Batcher:
             else:
                 frame = Read(0, route.id, route.version, left, mode, operations, keyspace, forward)
         flight = Flight(pendings, route, mode, deadlines[0], block, fresh)
-        link.submit(flight, frame)
+        if first.lane is Lane.BULK:
+            flight.cost = sum([pending.cost for pending in pendings])
+        link.submit(flight, frame, urgent=first.lane is Lane.RENEWAL)
         self._submitted[link] = None
         self._placer.on_sent(flight)
 
@@ -332,7 +347,17 @@ class Batcher:
             return
         middle = len(pendings) // 2
         self._frame(link, route, pendings[:middle], mode, issued_at, now, fresh=fresh)
-        self._frame(link, route, pendings[middle:], mode, issued_at, now, fresh=fresh)
+        if link.has_room or not self._placer.hold(link, key_of(route, mode), pendings[middle:], fresh=False):
+            self._frame(link, route, pendings[middle:], mode, issued_at, now, fresh=fresh)
+
+
+def _fitting(pendings: list[Pending], most: int) -> int:
+    """How many of the first `most` operations fit into a log entry. One always does."""
+    room = ENTRY_OPERATIONS_MAX
+    for count, pending in enumerate(pendings[:most]):
+        if (room := room - pending.cost) < 0:
+            return max(1, count)
+    return most
 
 
 def _encoded(operations: list[Mutation | ReadOperation], link: Link) -> msgspec.Raw | KVError:
@@ -342,6 +367,8 @@ def _encoded(operations: list[Mutation | ReadOperation], link: Link) -> msgspec.
     except (TypeError, OverflowError) as reason:  # a caller's own Put or Cas may hold anything
         return Invalid(f"the operation can't be sent: {reason}")
     bytes_max = link.request_bytes_max - FRAME_ENVELOPE_BYTES
+    if len(operations) > 1:
+        bytes_max = min(bytes_max, (FRAME_COST_MAX - ENTRY_OPERATIONS_MAX) * COST_BYTES)
     if len(encoded) > bytes_max:
         return TooLarge(f"the request is over the limit of {bytes_max} bytes")
     return msgspec.Raw(encoded)

@@ -23,7 +23,7 @@ from kvstore.client.held import Key, key_of
 from kvstore.client.leaders import Leaders
 from kvstore.client.link import Flight, Link
 from kvstore.client.nodes import Nodes
-from kvstore.client.pending import MUTATION, UNSTAMPED, Pending, is_extended, yields_to_locks
+from kvstore.client.pending import MUTATION, UNSTAMPED, Lane, Pending, is_extended, yields_to_locks
 from kvstore.client.retry import (
     NodeTooOld,
     Pace,
@@ -43,6 +43,7 @@ from kvstore.wire.stream import HANDED_BACK, LINEARIZABLE, Refused, Results, Rou
 SWEEP_SECONDS_MIN = 0.005
 REDIAL_MISSES = 20  # about one second of looking for a leader
 UNKNOWN_OPERATION = "malformed operations: Invalid value"  # how version 0.2 refuses a tag that it does not know
+RENEWALS_MAX = 100_000  # pending operations beyond `waiting_max` that only renewals may use
 DIVISOR = 8  # isolates one bad operation out of 4,096 in four rounds
 
 _HANDED_BACK = Failure(Code.UNAVAILABLE, "handed back")
@@ -116,6 +117,8 @@ class Dispatcher:
         self.batcher = Batcher(loop=loop, routes=self.routes, leaders=self._leaders, session=session, placer=self)
         self._paces: dict[int, Pace] = {}  # by shard, during a leader search
         self._unrouted: list[Pending] = []
+        self._draining: Link | None = None  # its window has just released the operations that are being placed
+        self._pauses: dict[Link, asyncio.TimerHandle] = {}  # of windows
         self._parked: dict[Parked, None] = {}  # ordered, for deterministic simulation
         self._keeper = RouteKeeper(self.nodes, loop=loop, rng=rng, spawn=spawn, learn=self._on_routes)
         self._sweeper: asyncio.TimerHandle | None = None
@@ -128,6 +131,12 @@ class Dispatcher:
         if self.waiting >= self.waiting_max:
             raise Overloaded(f"this client already has {self.waiting} pending operations (waiting_max)", definite=True)
         self.waiting += 1
+
+    def admit_renewal(self) -> None:
+        if self.waiting < self.waiting_max + RENEWALS_MAX:
+            self.waiting += 1
+        else:
+            self.admit()
 
     def settle(self, pending: Pending) -> None:
         """Release the accounting of a finished operation."""
@@ -163,10 +172,12 @@ class Dispatcher:
         self._keeper.close()
         if self._sweeper is not None:
             self._sweeper.cancel()
+        for timer in self._pauses.values():
+            timer.cancel()
         doomed = self.batcher.take_all() + self._take_waiting()
         for link in self.nodes:
             link.close()
-            doomed += link.queued + link.held.take()
+            doomed += link.queued + link.held.take() + link.window.replace()
             link.queued = []
             for flight in list(link.flights.values()):
                 link.discard(flight)
@@ -206,7 +217,11 @@ class Dispatcher:
         return None if self.hold(link, key_of(route, mode), pendings, fresh=fresh) else link
 
     def hold(self, link: Link, key: Key, pendings: list[Pending], *, fresh: bool) -> bool:
-        if not link.is_open or not link.has_room:
+        lane, window = pendings[0].lane, link.window
+        bulk = lane is Lane.BULK and link.is_open and link is not self._draining
+        if bulk and (window.waiting or not window.is_open or not link.has_room):
+            window.add(pendings, self._loop.time())
+        elif not link.is_open or not (link.has_room_for_renewals if lane is Lane.RENEWAL else link.has_room):
             link.queued += pendings
             link.wake()
         elif fresh and link.held.must_wait(key, len(pendings)):
@@ -216,6 +231,32 @@ class Dispatcher:
             return False
         self._watch_deadlines(pendings)
         return True
+
+    def on_room(self) -> None:
+        self.batcher.drains = True
+        self.batcher.schedule()
+
+    def drain_windows(self, now: float) -> None:
+        for link in self.nodes:
+            window, self._draining = link.window, link
+            while window.waiting and window.is_open and link.has_room:
+                timely: list[Pending] = []
+                for pending in window.take_frame():
+                    if window.is_too_late(pending, now):
+                        self.fail(pending, window.error)
+                    else:
+                        timely.append(pending)
+                self.batcher.sort(timely, now)
+        self._draining = None
+
+    def _on_shed(self, link: Link, flight: Flight, error: KVError) -> None:
+        if pause := link.window.on_shed(error, flight.sent_at, self._loop.time()):
+            self._pauses[link] = self._loop.call_later(pause, self._end_pause, link)
+
+    def _end_pause(self, link: Link) -> None:
+        del self._pauses[link]
+        link.window.paused = False
+        self.on_room()
 
     def redial(self, link: Link) -> bool:
         """Drop the connection if it may go through a load balancer, which can pick a better node next time. Never with
@@ -352,6 +393,8 @@ class Dispatcher:
             elif not pending.future.done():
                 pending.future.set_result(result)
         if route is not None:
+            if flight.cost:
+                link.window.on_answered(flight.cost, flight.sent_at, now)
             self._session.heard(route.id, reply.stamp, now)
             if self._paces and len(failures) < len(results):
                 self._paces.pop(route.id, None)
@@ -403,6 +446,8 @@ class Dispatcher:
             reply.code, reply.message, definite=reply.definite, retry_after_ms=reply.retry_after_ms, reason=reply.reason
         )
         self._leaders.drop_shards_of(flight.pendings)
+        if flight.cost and isinstance(error, Overloaded) and not isinstance(error, Locked):
+            self._on_shed(link, flight, error)
         if before is None:
             if error.definite and not isinstance(error, Overloaded):
                 self._again(flight.pendings)  # per-shard frames find out which operations it concerns
@@ -615,6 +660,10 @@ class Dispatcher:
             next_at = min(next_at, self._sweep_flights(link, now))
             link.queued, at = self._sweep_list(link.queued, now)
             next_at = min(next_at, at)
+            if link.window.waiting:
+                kept, at = self._sweep_list(link.window.replace(), now, link.window.error)
+                link.window.replace(kept)
+                next_at = min(next_at, at)
             for pendings in link.held.waiting.values():
                 pendings[:], at = self._sweep_list(pendings, now)  # in place: `_lose_patience` checks identity
                 next_at = min(next_at, at)
@@ -630,7 +679,9 @@ class Dispatcher:
         if next_at < float("inf"):
             self._arm_sweep(max(next_at, now + SWEEP_SECONDS_MIN))
 
-    def _sweep_list(self, pendings: list[Pending], now: float) -> tuple[list[Pending], float]:
+    def _sweep_list(
+        self, pendings: list[Pending], now: float, error: KVError | None = None
+    ) -> tuple[list[Pending], float]:
         """Expire operations that are not in flight. Returns the rest and their earliest deadline."""
         kept: list[Pending] = []
         earliest = float("inf")
@@ -638,7 +689,7 @@ class Dispatcher:
             if pending.future.done():
                 self.settle(pending)
             elif pending.deadline <= now:
-                self.fail(pending, self._too_late(pending))
+                self.fail(pending, error or self._too_late(pending))
             else:
                 kept.append(pending)
                 earliest = min(earliest, pending.deadline)

@@ -4,7 +4,8 @@ There is one link per address, and it outlives its connections. Retry decisions 
 
 Invariant: each submitted frame ends exactly once: in on_results, on_refused, on_lost or `discard`. Parts of a Writes
            frame may end earlier, in on_results.
-Invariant: `submit` is called only while the link is open and has capacity; other operations wait in `queued`.
+Invariant: `submit` is called only while the link is open and has capacity; other operations wait in `queued` or in
+           `window`. Renewals have capacity of their own, and are sent before the frames that wait for the socket.
 Invariant: a connection with requests or watches is dropped if it is silent for `_silence_max` despite a ping, so that
            a paused or partitioned node cannot hold operations until their deadline.
 """
@@ -38,6 +39,7 @@ from kvstore.client.node_clock import NodeClock
 from kvstore.client.pending import MUTATION, Pending
 from kvstore.client.retry import error_of
 from kvstore.client.session import SeqBlock
+from kvstore.client.window import Window
 from kvstore.operations import Delta
 from kvstore.wire.stream import (
     HANDED_BACK,
@@ -75,6 +77,7 @@ RECONNECT_SECONDS_MIN = 0.02
 RECONNECT_SECONDS_MAX = 1.0
 CLOCKS_APART_MS_MAX = 1_000  # well below STAMP_AHEAD_MS_MAX
 FLIGHTS_MAX = 256  # frames in flight; well below the server's limit, since more would only be smaller
+RENEWAL_FLIGHTS_MAX = 1_024  # further frames that only renewals may use
 WATCH_OPENS_MAX = 128  # at a time; thousands would stall the node until they all time out
 FLIGHT_BYTES_MAX = 16 * MIB
 READ_REPLY_BYTES = MIB  # target response size for a read frame
@@ -101,6 +104,7 @@ class Flight(msgspec.Struct, eq=False):
     fresh: bool = False  # a fast path frame, which others wait for (see held.py)
     id: int = 0  # given by the link
     size: int = 0
+    cost: int = 0  # what it uses of the link's window
     sent_at: float = 0.0  # loop time
     unanswered: dict[int, Pending] | None = None  # by position in the frame, after a partial reply
 
@@ -123,6 +127,9 @@ class LinkOwner(Protocol):
 
     def on_open(self, link: Link) -> None:
         """There is room: `link.queued` can be sent. Raises ConnectionLost when this node is not to be used."""
+
+    def on_room(self) -> None:
+        """A frame has ended while operations wait in the link's window."""
 
     def on_slow(self, link: Link) -> None:
         """Connecting continues, but `link.queued` should not wait for it."""
@@ -171,6 +178,7 @@ class Link:
         self.dial_failed = False  # the last connection attempt failed; the owner may reset this
         self.queued: list[Pending] = []
         self.held = Held()
+        self.window = Window(rng)
         self.clock = NodeClock()
         self.watch_opens = asyncio.Semaphore(WATCH_OPENS_MAX)
         self.flights: dict[int, Flight] = {}
@@ -227,6 +235,10 @@ class Link:
         return len(self.flights) < FLIGHTS_MAX and self.flight_bytes < FLIGHT_BYTES_MAX
 
     @property
+    def has_room_for_renewals(self) -> bool:
+        return len(self.flights) < FLIGHTS_MAX + RENEWAL_FLIGHTS_MAX
+
+    @property
     def serves_watches(self) -> bool:
         return any(subscriber.active for subscriber in self._subscribers.values())
 
@@ -275,7 +287,9 @@ class Link:
         reply_bytes = SCAN_REPLY_BYTES if scans else READ_REPLY_BYTES
         return max(1, min(self.frame_operations_max, int(reply_bytes / self.answer_bytes)))
 
-    def submit(self, flight: Flight, frame: Mutate | Read | Gets | Writes, *, alone: bool = False) -> None:
+    def submit(
+        self, flight: Flight, frame: Mutate | Read | Gets | Writes, *, alone: bool = False, urgent: bool = False
+    ) -> None:
         """Assign the frame's id and track it as in flight. The next `push` sends it, unless it travels `alone`."""
         connection = self._connection
         assert connection is not None
@@ -289,7 +303,12 @@ class Link:
         if flight.fresh:
             flight.sent_at = self._loop.time()
             self.held.on_sent(flight.key)
-        if not alone:
+        elif flight.cost:
+            flight.sent_at = self._loop.time()
+            self.window.used += flight.cost
+        if urgent:
+            self._outbox.insert(0, (encoded, size))
+        elif not alone:
             self._outbox.append((encoded, size))
         elif self._outbox or self._writing or not connection.send_at_once(_ARRAY_OF_ONE + encoded):
             self._post(encoded)
@@ -317,6 +336,9 @@ class Link:
         self.flight_bytes -= flight.size
         if flight.fresh:
             self.stop_holding(flight)
+        self.window.used -= flight.cost
+        if self.window.waiting:
+            self._owner.on_room()
 
     def stop_holding(self, flight: Flight) -> None:
         """Newer operations no longer wait for this frame."""
@@ -437,19 +459,22 @@ class Link:
                 await self._wake_writer.wait()
                 self._wake_writer.clear()
                 self._writing = True
-                outbox, self._outbox = self._outbox, []
-                frames: list[bytes] = []
-                size = 0
-                for frame, frame_size in outbox:
-                    if frames and (size + frame_size + 8 > self.request_bytes_max or len(frames) == CLIENT_FRAMES_MAX):
-                        await connection.send(_message(frames))
-                        frames, size = [], 0
-                    frames.append(frame)
-                    size += frame_size
-                if frames:
-                    await connection.send(_message(frames))
+                while self._outbox and self._connection is connection:
+                    await connection.send(self._take_message())
         except ConnectionLost as error:
             self.drop(str(error))
+
+    def _take_message(self) -> bytes:
+        """The other frames stay in the outbox, where a renewal can still overtake them."""
+        frames: list[bytes] = []
+        size = 0
+        for frame, frame_size in self._outbox:
+            if frames and (size + frame_size + 8 > self.request_bytes_max or len(frames) == CLIENT_FRAMES_MAX):
+                break
+            frames.append(frame)
+            size += frame_size
+        del self._outbox[: len(frames)]
+        return _message(frames)
 
     def drop(self, reason: str) -> None:
         """Give the connection up; it is closed in the background."""
@@ -473,8 +498,8 @@ class Link:
         self._outbox.clear()
         flights = list(self.flights.values())
         self.flights.clear()
-        self.flight_bytes = 0
-        self.queued += self.held.reset()
+        self.flight_bytes = self.window.used = 0
+        self.queued += self.held.reset() + self.window.replace()
         self._release(error)
         subscribers, self._subscribers = self._subscribers, {}
         for subscriber in subscribers.values():

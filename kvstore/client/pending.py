@@ -1,7 +1,7 @@
 """Pending operations, and the shapes that fit multi-key operations to shards.
 
-Invariant: a pending operation is in exactly one place: the batcher, a link's queued or held list, a frame in flight, a
-           `Parked` group or the unrouted list. Code that removes it must move or settle it.
+Invariant: a pending operation is in exactly one place: the batcher, a link's queued or held list, its window, a frame
+           in flight, a `Parked` group or the unrouted list. Code that removes it must move or settle it.
 Invariant: a mutation's `operation.seq`, `issued_at` and `block` are fixed when it is first framed. It gets a new
            timestamp only if no attempt can have taken effect.
 """
@@ -9,7 +9,9 @@ Invariant: a mutation's `operation.seq`, `issued_at` and `block` are fixed when 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Sequence
+from enum import IntEnum
 from typing import Any, Protocol
 
 import msgspec
@@ -19,13 +21,25 @@ from kvstore.base.limits import KEY_BYTES_MAX
 from kvstore.base.shards import Route
 from kvstore.client.routes import RouteTable
 from kvstore.client.session import SeqBlock
-from kvstore.operations import Batch, Cas, Delete, DeleteRange, Get, Mutation, Put, ReadOperation, Scan
+from kvstore.operations import Batch, Cas, Delete, DeleteRange, Get, Mutation, Put, ReadOperation, Scan, encode, traits
+from kvstore.wire.stream import KEY_WRITES
 
 MUTATION = -2
 """`Pending.mode` of a mutation; a read has its `max_staleness_ms` there, stream.LINEARIZABLE (-1) included."""
 
 UNSTAMPED = -1
 """`Pending.issued_at` of a mutation that is unsent or needs a new timestamp."""
+
+BULK_COST_MIN = 16
+RENEWALS = traits.kinds_with(lambda row: row.priority is traits.Priority.RENEWAL)
+
+
+class Lane(IntEnum):
+    """Operations of different lanes never share a frame."""
+
+    PLAIN = 0
+    BULK = 1  # waits for its node's window (see window.py)
+    RENEWAL = 2  # passes the limits on frames in flight, and the frames that are not sent yet
 
 
 class Shape(Protocol):
@@ -52,11 +66,35 @@ class Pending(msgspec.Struct, eq=False):
     rechecked: bool = False  # routes were refreshed once because it did not fit its shard
     error: KVError | None = None  # the latest error
     session: bytes = b""  # set if it was numbered in another session, as that session's only pending mutation
+    cost: int = 0  # see `weigh`; stays 0 on the fast path
+    lane: Lane = Lane.PLAIN
+    queued_at: float = math.inf  # loop time at which it first waited for a window
+
+
+def weigh(pending: Pending) -> None:
+    """Set the cost and the lane, before each attempt on the general path."""
+    operation, writes = pending.operation, pending.mode == MUTATION
+    if not pending.cost:
+        try:
+            pending.cost = traits.cost((operation,), len(encode(operation)) if writes else 0)
+        except (TypeError, OverflowError):  # it fails when it is framed
+            pending.cost = 1
+    if type(operation) in RENEWALS:
+        pending.lane = Lane.RENEWAL
+    elif not writes or pending.uncertain or (type(operation) in KEY_WRITES and not pending.attempts):
+        pending.lane = Lane.PLAIN  # new single-key writes keep their order, and held.py paces them
+    else:
+        pending.lane = Lane.BULK if pending.cost >= BULK_COST_MIN else Lane.PLAIN
+
+
+def is_transact(pending: Pending) -> bool:
+    """Whether it commits a `transact` call."""
+    return type(pending.shape) is KeySet and pending.shape.began is not None
 
 
 def yields_to_locks(pending: Pending) -> bool:
     """Whether to report a lock instead of resending. Its holder usually invalidates the reads of a `transact` call."""
-    return type(pending.shape) is KeySet and pending.shape.began is not None and not pending.uncertain
+    return is_transact(pending) and not pending.uncertain
 
 
 def is_extended(operation: Any) -> bool:

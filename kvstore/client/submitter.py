@@ -15,8 +15,9 @@ from kvstore.base.limits import MIB
 from kvstore.client.answers import StaleRead, outcome_of, unexpected
 from kvstore.client.batch import check_size
 from kvstore.client.dispatcher import StaleAnswer
-from kvstore.client.pending import MUTATION, Pending, Shape
+from kvstore.client.pending import MUTATION, RENEWALS, Pending, Shape
 from kvstore.client.runtime import Runtime
+from kvstore.client.transact_starts import Starts
 from kvstore.operations import Found, Get, Mutation, Put, ReadOperation, check_key
 from kvstore.operations.turns import Turns
 from kvstore.wire.stream import LINEARIZABLE
@@ -32,6 +33,7 @@ class Submitter:
         self.dispatcher = runtime.dispatcher
         self.loop = runtime.loop
         self.turns = Turns(runtime.loop)
+        self.starts = Starts(runtime.loop, runtime.dispatcher.nodes)
         self.contended: set[bytes] = set()  # keys whose last shared turn had to wait
         self.turns_waiting = 0  # calls that wait for a shared turn
         self._timeout = timeout
@@ -82,7 +84,10 @@ class Submitter:
         """The general path, for any operation."""
         dispatcher = self.runtime.checked()
         deadline = self.deadline(timeout)
-        dispatcher.admit()
+        if type(operation) in RENEWALS:
+            dispatcher.admit_renewal()
+        else:
+            dispatcher.admit()
         future: asyncio.Future[Any] = self.loop.create_future()
         dispatcher.batcher.others.append(Pending(future, operation, key, deadline, mode, shape))
         dispatcher.batcher.schedule()

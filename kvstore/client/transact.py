@@ -11,7 +11,7 @@ import random
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from kvstore.base.errors import Conflict, KVError, Locked, Unavailable
+from kvstore.base.errors import Conflict, KVError, Locked, Overloaded, Unavailable
 from kvstore.client import ranges
 from kvstore.client.answers import unexpected
 from kvstore.client.conditional import send
@@ -28,6 +28,7 @@ PAUSE_SECONDS_MAX = 2.0
 PAUSE_GROWTH = 4.0
 WAIT_SECONDS_MAX = 3_600.0
 PATIENCE = 0.85  # the share of the time left that a call waits for its turn
+RESERVED_SECONDS = 2.5  # of the timeout, or half of it, remain for a call that has waited to start
 
 
 class Contention(Conflict):
@@ -59,6 +60,7 @@ class Call:
         self._began = self._attempt_began = submitter.loop.time()
         self._age = 0
         self._conflicts = 0
+        self._started = False
         self._obstacle = ""  # why the latest attempt did not commit
         self._turn: Turn | None = None
         self._shared = SharedTurn(submitter, self._began, self._began + PATIENCE * self._timeout)
@@ -67,6 +69,7 @@ class Call:
     async def fetch(self, keys: list[bytes]) -> list[Found | None]:
         submitter = self.submitter
         with self._reading():
+            await self._start()
             results = await submitter.many((submitter.get(key, self._time_left()), 64) for key in keys)
             for result in results:
                 if result is not None and type(result) is not Found:
@@ -75,8 +78,18 @@ class Call:
 
     async def fetch_page(self, scan: Scan) -> Page:
         with self._reading():
+            await self._start()
             page: Page = await ranges.step(self.submitter, scan, LINEARIZABLE, self._time_left())
         return page
+
+    async def _start(self) -> None:
+        """Before the first read, wait while earlier calls' commits do. Reads made now would be stale or wasted."""
+        if self._started:
+            return
+        self._started = True
+        until = self._began + self._timeout - min(self._timeout / 2, RESERVED_SECONDS)
+        if not await self.submitter.starts.wait(until):
+            raise Overloaded("not started: the commits of this client's earlier transactions are waiting for capacity")
 
     async def finish(self, workspace: Workspace, raised: Exception | None = None) -> bool:
         """Commit, or only validate the reads if the function raised. Returns False, after a pause, to try again."""
@@ -135,8 +148,12 @@ class Call:
         except Locked as error:  # definite: after a lost attempt, the dispatcher raises Timeout instead
             self._obstacle = error.message
             return False
+        except Overloaded:
+            self.submitter.starts.hold_back()
+            raise
         finally:
             self._age = txn.age
+        self.submitter.starts.on_commit_answered()
         if done.failed is None:
             return True
         if done.failed < len(self._fence):
