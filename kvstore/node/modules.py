@@ -5,6 +5,7 @@ from __future__ import annotations
 from kvstore.operations import Batch, Txn
 from kvstore.operations.snapshots import RenewSnapshot, TakeSnapshot
 from kvstore.operations.turns import TakeTurn
+from kvstore.service.commit.admission import CommitAdmission
 from kvstore.service.commit.coordinator import Coordinator
 from kvstore.service.commit.finisher import Finisher
 from kvstore.service.commit.resolver import Resolver
@@ -18,8 +19,10 @@ from kvstore.service.snapshots import Snapshots
 
 def start_modules(shards: Shards, gate: Gate, cluster: str) -> Handlers:
     handlers = Handlers(shards)
+    admission = CommitAdmission(shards.environment.metrics)
+
     # Transactions
-    coordinator = Coordinator(shards, Finisher(shards))
+    coordinator = Coordinator(shards, admission)
     for kind in (Txn, Batch):
         handlers.add(kind, coordinator.commit, when=coordinator.is_needed)
     handlers.complete = coordinator.complete
@@ -30,7 +33,7 @@ def start_modules(shards: Shards, gate: Gate, cluster: str) -> Handlers:
     shards.spawn(LeaseSweeper(shards).run())
 
     # Snapshots
-    snapshots = Snapshots(shards, cluster)
+    snapshots = Snapshots(shards, admission, cluster)
     handlers.add(TakeSnapshot, snapshots.take)
     handlers.add(RenewSnapshot, snapshots.renew)
 

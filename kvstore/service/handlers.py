@@ -2,6 +2,7 @@
 
 Invariant: a handler sees only admitted operations that are alone in their frame, and never a peer's. What it sends to
            a shard is therefore not intercepted again.
+Invariant: renewals are limited apart from other calls, and a commit that is already decided is never refused.
 """
 
 from __future__ import annotations
@@ -14,15 +15,17 @@ from kvstore.base.errors import Code, KVError, Overloaded, Retry, Timeout, Unava
 from kvstore.base.limits import DEADLINE_MS_MAX, MIB
 from kvstore.base.versions import Feature
 from kvstore.operations import Batch, Mutation, ReadOperation, Result, Txn, first_key
+from kvstore.operations.traits import Priority, cost, priority
 from kvstore.operations.two_phase import Committed
 from kvstore.replica.requests import ReplyTo
 from kvstore.service.authenticator import Caller
 from kvstore.service.shards import Shards
 from kvstore.wire.stream import Mutate, Read, Refused, Results
 
-CALLS_MAX = 1_024  # in progress on one node
+CALLS_MAX = 1_024  # in progress on one node, and as many renewals
 CALL_BYTES_MAX = 64 * MIB
 ATOMIC = frozenset({Txn, Batch})
+SHED = "this node is coordinating too many requests that span shards"
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +45,27 @@ Needed = Callable[[int, Any], bool]
 """Takes the keyspace and the operation. False sends the operation to its shard as usual."""
 
 
+class _Allowance:
+    """Counts calls in progress. A keyspace may use only as much as remains free, so it leaves room for others."""
+
+    def __init__(self) -> None:
+        self._calls = 0
+        self._bytes = 0
+        self.used: dict[int, tuple[int, int]] = {}  # calls and bytes, by keyspace
+
+    def has_room(self, keyspace: int) -> bool:
+        calls, size = self.used.get(keyspace, (0, 0))
+        return calls < CALLS_MAX - self._calls and size < CALL_BYTES_MAX - self._bytes
+
+    def count(self, call: Call, change: int) -> None:
+        added = change * len(call.frame.operations)
+        self._calls += change
+        self._bytes += added
+        calls, size = self.used.pop(call.keyspace, (0, 0))
+        if calls + change:
+            self.used[call.keyspace] = calls + change, size + added
+
+
 class Handlers:
     complete: Callable[[Call, Any, Committed], Awaitable[Result]]
     """Turns the stored decision of a two-phase commit into the result of its Txn or Batch."""
@@ -49,9 +73,8 @@ class Handlers:
     def __init__(self, shards: Shards) -> None:
         self._shards = shards
         self._by_type: dict[type, tuple[Handler, Needed | None]] = {}
-        self._calls = 0
-        self._bytes = 0
-        self._used: dict[int, tuple[int, int]] = {}  # calls and bytes, by keyspace
+        self._ordinary = _Allowance()
+        self._renewals = _Allowance()
 
     def add(self, kind: type, handler: Handler, *, when: Needed | None = None) -> None:
         self._by_type[kind] = handler, when
@@ -68,7 +91,13 @@ class Handlers:
             self._shards.router.require(Feature.HISTORY)
             return [await self._by_type[type(operation)][0](call, operation)]
 
-        self._start(call, work, reply)
+        allowance = self._renewals if priority((operation,)) is Priority.RENEWAL else self._ordinary
+        if allowance.has_room(call.keyspace):
+            self._start(call, work, reply, allowance)
+        else:
+            metrics = self._shards.environment.metrics
+            metrics.keyspace_shed[call.keyspace] += cost((operation,), len(call.frame.operations))
+            reply(_refused(call, Overloaded(SHED)))
 
     def pass_on(self, call: Call, operations: Sequence[Mutation], reply: ReplyTo, answer: Results | Refused) -> None:
         """Reply with a shard's response. A retry finds a Committed there if its shards have merged since."""
@@ -88,7 +117,7 @@ class Handlers:
                 final.definite = False  # the frame was applied
             reply(final)
 
-        return self._start(call, work, completed)
+        return self._start(call, work, completed, self._ordinary)
 
     def _explained(self, call: Call, operations: Sequence[Mutation], refused: Refused) -> Refused:
         """During an upgrade, no route will do for a batch or transaction that spans shards."""
@@ -101,13 +130,10 @@ class Handlers:
                 return _refused(call, router.spanning_error())
         return refused
 
-    def _start(self, call: Call, work: Callable[[], Awaitable[list[Result]]], reply: ReplyTo) -> None:
-        # A keyspace may use only as much as remains free, so a busy one always leaves room for others.
-        calls, size = self._used.get(call.keyspace, (0, 0))
-        if calls >= CALLS_MAX - self._calls or size >= CALL_BYTES_MAX - self._bytes:
-            reply(_refused(call, Overloaded("this node is coordinating too many requests that span shards")))
-            return
-        self._count(call, 1)
+    def _start(
+        self, call: Call, work: Callable[[], Awaitable[list[Result]]], reply: ReplyTo, allowance: _Allowance
+    ) -> None:
+        allowance.count(call, 1)
         answer: Results | Refused = _refused(call, Timeout("the node stopped; the outcome is unknown"))
 
         async def run() -> None:
@@ -118,19 +144,11 @@ class Handlers:
                 answer = _refused(call, error)
 
         def finish(_: object) -> None:
-            self._count(call, -1)
+            allowance.count(call, -1)
             answer.stamp = self._shards.stamp_ms(call.frame.shard)
             reply(answer)
 
         self._shards.spawn(run()).add_done_callback(finish)
-
-    def _count(self, call: Call, change: int) -> None:
-        added = change * len(call.frame.operations)
-        self._calls += change
-        self._bytes += added
-        calls, size = self._used.pop(call.keyspace, (0, 0))
-        if calls + change:
-            self._used[call.keyspace] = calls + change, size + added
 
 
 def _refused(call: Call, error: KVError) -> Refused:

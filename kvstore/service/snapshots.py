@@ -4,7 +4,8 @@ A snapshot first pins the history of every shard. It then takes a shared lock in
 unlocks them. If every shard confirms its lock, all were held at the moment between those two rounds, which is the
 snapshot's place in the serial order.
 
-Invariant: nothing is locked until every shard has responded, and an attempt stops locking after LOCK_SECONDS.
+Invariant: nothing is locked until the snapshot is admitted like a commit and every shard has responded. An attempt
+           stops locking after LOCK_SECONDS.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 
-from kvstore.base.errors import Invalid, KVError, Retry, TooLarge, Unavailable
+from kvstore.base.errors import Invalid, KVError, Retry, StaleRoute, TooLarge, Unavailable
 from kvstore.base.limits import POSITION_PIECES_MAX, SESSION_BYTES
 from kvstore.base.position import Position
 from kvstore.base.resume_token import origin_of
@@ -28,6 +29,7 @@ from kvstore.operations.snapshots import (
     TakeSnapshot,
 )
 from kvstore.operations.two_phase import Attempt, Prepare, Prepared, Resolve, Resolved
+from kvstore.service.commit.admission import SHARD_COST, CommitAdmission
 from kvstore.service.handlers import Call
 from kvstore.service.shards import Shards
 from kvstore.state.pins import TOO_MANY_PINS
@@ -43,21 +45,23 @@ _Step = Callable[[bytes, bytes], Mutation]
 
 
 class Snapshots:
-    def __init__(self, shards: Shards, cluster: str) -> None:
+    def __init__(self, shards: Shards, admission: CommitAdmission, cluster: str) -> None:
         self._shards = shards
+        self._admission = admission
         self._cluster = cluster
 
     async def take(self, call: Call, request: TakeSnapshot) -> SnapshotTaken:
         deadline = asyncio.get_running_loop().time() + call.timeout_ms / 1_000
         keys = _Range(self._shards, call.keyspace, request.start, request.end)
         pin = self._shards.environment.rng.randbytes(PIN_ID_BYTES)
-        try:
-            position = await keys.take(pin, request.ttl_ms, deadline)
-            if len(position) > POSITION_PIECES_MAX:
-                raise TooLarge(f"a snapshot can cover at most {POSITION_PIECES_MAX} shards")
-        except KVError:
-            keys.clean_up(lambda start, end: ChangePin(0, start, end, 0, pin))
-            raise
+        async with self._admission.admit(call, SHARD_COST * keys.count_shards()):
+            try:
+                position = await keys.take(pin, request.ttl_ms, deadline)
+                if len(position) > POSITION_PIECES_MAX:
+                    raise TooLarge(f"a snapshot can cover at most {POSITION_PIECES_MAX} shards")
+            except KVError:
+                keys.clean_up(lambda start, end: ChangePin(0, start, end, 0, pin))
+                raise
         self._shards.environment.metrics.read_snapshots += 1
         return SnapshotTaken(SnapshotToken(pin, origin_of(self._cluster, call.keyspace), position).encode())
 
@@ -79,6 +83,14 @@ class _Range:
         self._keyspace = keyspace
         self._start, self._end = start, end
         self._loop = asyncio.get_running_loop()
+
+    def count_shards(self) -> int:
+        """As far as this node knows, and at least 1."""
+        count = 0
+        with suppress(StaleRoute):
+            for _ in self._shards.routes(self._keyspace, self._start, self._end):
+                count += 1
+        return max(1, count)
 
     async def take(self, pin: bytes, ttl_ms: int, deadline: float) -> Position:
         while True:

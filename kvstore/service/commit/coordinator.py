@@ -7,6 +7,7 @@ Slow commits alone do not let the resolver abort an attempt: it counts from when
 behind a Decide that was sent earlier. Only the time between the first and the last vote matters. If that was too long,
 the next attempt prepares the slower shards first.
 
+Invariant: a commit takes no lock before it is admitted, and is never shed afterwards.
 Invariant: Decide runs under the caller's session at the caller's first key, like the same request in one shard. Of
            all attempts on all nodes, at most one therefore commits. A failed condition is decided in the same way.
 Invariant: once Decide was sent, only the anchor's response tells the outcome. Without one, the error is indefinite
@@ -18,11 +19,23 @@ from __future__ import annotations
 import asyncio
 import contextlib
 
-from kvstore.base.errors import DiskFull, KVError, Locked, NotFound, Retry, SessionExpired, Timeout, Unavailable
+from kvstore.base.errors import (
+    DiskFull,
+    KVError,
+    Locked,
+    NotFound,
+    Overloaded,
+    Retry,
+    SessionExpired,
+    Timeout,
+    Unavailable,
+)
 from kvstore.base.limits import SESSION_BYTES
 from kvstore.base.versions import Feature
 from kvstore.operations import Batch, Failure, Result, Txn, TxnDone, first_key
+from kvstore.operations.traits import cost
 from kvstore.operations.two_phase import Attempt, Committed, Decide, KeyRange, Prepare, Prepared, Recall
+from kvstore.service.commit.admission import SHARD_COST, CommitAdmission
 from kvstore.service.commit.batches import as_txn, batch_result
 from kvstore.service.commit.finisher import Finisher, after, left_ms
 from kvstore.service.commit.parts import Part, divide
@@ -36,15 +49,16 @@ from kvstore.wire.stream import Mutate
 
 PREPARE_MS = 2_000  # extended while the leader stays; includes waiting for the locks of younger transactions
 PREPARE_SHARE = 0.7  # of the timeout; the rest lets the decision, or a definite error, reach the caller in time
-CLEANUP_SECONDS = 1.0  # the resolver does what takes longer
+CLEANUP_SECONDS = 1.0  # then no step is repeated, and the resolver does what remains
 PAUSE_SECONDS_MIN = 0.002
 PAUSE_SECONDS_MAX = 0.1
 
 
 class Coordinator:
-    def __init__(self, shards: Shards, finisher: Finisher) -> None:
+    def __init__(self, shards: Shards, admission: CommitAdmission) -> None:
         self._shards = shards
-        self._finisher = finisher
+        self._admission = admission
+        self._finishers = Finisher(shards), Finisher(shards, background=True)
 
     def is_needed(self, keyspace: int, operation: Txn | Batch) -> bool:
         """During an upgrade the request goes to its shard, which may have its result from before a split."""
@@ -52,21 +66,26 @@ class Coordinator:
         return shards.router.spans(keyspace, operation) and shards.environment.cluster_version.allows(Feature.HISTORY)
 
     async def commit(self, call: Call, operation: Txn | Batch) -> Result:
-        commit = _Commit(self._shards, self._finisher, call, operation)
-        return await commit.complete(await commit.run())
+        commit = _Commit(self._shards, self._finishers, call, operation)
+        work = 2 * (SHARD_COST + cost((operation,), len(call.frame.operations)))  # prepared, and then resolved
+        async with self._admission.admit(call, work):
+            return await commit.complete(await commit.run())
 
     async def complete(self, call: Call, operation: Txn | Batch, stored: Committed) -> Result:
         """The result for a retry that went to one shard, and found the decision of a two-phase commit."""
-        return await _Commit(self._shards, self._finisher, call, operation).complete(stored)
+        return await _Commit(self._shards, self._finishers, call, operation).complete(stored)
 
 
 class _Commit:
     """One request, through all its attempts."""
 
-    def __init__(self, shards: Shards, finisher: Finisher, call: Call, operation: Txn | Batch) -> None:
+    def __init__(
+        self, shards: Shards, finishers: tuple[Finisher, Finisher], call: Call, operation: Txn | Batch
+    ) -> None:
         assert isinstance(call.frame, Mutate)
         self._shards = shards
-        self._finisher = finisher
+        # The cleaner waits for a slow shard. Giving up would leave the locks in place until a resolver finds them.
+        self._finisher, self._cleaner = finishers
         self._keyspace = call.keyspace
         self._frame = call.frame
         self._operation = operation
@@ -90,6 +109,8 @@ class _Commit:
                     raise
                 if error.info.retry == Retry.NEVER or isinstance(error, DiskFull):
                     return await self._recall(error)
+                if type(error) is Overloaded:  # each attempt also costs the other shards a lock and its release
+                    pause = PAUSE_SECONDS_MAX
                 if after(pause) >= self._prepare_by:
                     raise
             await asyncio.sleep(pause * self._shards.environment.rng.uniform(0.5, 1.0))
@@ -184,9 +205,10 @@ class _Commit:
         self._shards.environment.metrics.txn_aborts += 1
 
         async def release() -> None:
-            await self._finisher.resolve(self._keyspace, attempt, None, ranges, after(CLEANUP_SECONDS))
+            await self._cleaner.resolve(self._keyspace, attempt, None, ranges, after(CLEANUP_SECONDS))
 
-        await asyncio.wait([self._shards.spawn(release())], timeout=max(0, self._prepare_by - after(0)))
+        patience = min(CLEANUP_SECONDS, max(0, self._prepare_by - after(0)))
+        await asyncio.wait([self._shards.spawn(release())], timeout=patience)
 
     async def _recall(self, error: KVError) -> Result:
         """An earlier try may have committed before the cause of this error arose, such as the end of a lease."""
@@ -229,7 +251,7 @@ class _Commit:
             return Failure(SessionExpired.code, message, definite=False)
 
     async def _clean_up(self, stored: Committed) -> None:
-        await self._finisher.finish(self._keyspace, stored, after(CLEANUP_SECONDS))
+        await self._cleaner.finish(self._keyspace, stored, after(CLEANUP_SECONDS))
 
 
 def _delays(times: dict[int, tuple[float, float]]) -> dict[int, float]:

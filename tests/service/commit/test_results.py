@@ -10,6 +10,7 @@ import pytest
 from jepsen.sim.loop import simulated
 from kvstore import operations as ops
 from kvstore.base.errors import Code, Overloaded
+from kvstore.base.metrics import Metrics
 from kvstore.base.versions import ClusterVersion
 from kvstore.meta.policy import Grant
 from kvstore.operations import Batch, Compare, Get, Put, Txn, TxnDone
@@ -208,7 +209,10 @@ def test_a_commit_across_shards_is_refused_during_an_upgrade(operation):
 @simulated
 async def test_a_busy_keyspace_leaves_room_for_others(size, admitted):
     router = SimpleNamespace(require=lambda feature: None)
-    node = handlers.Handlers(SimpleNamespace(router=router, spawn=asyncio.create_task, stamp_ms=lambda shard: 0))
+    environment = SimpleNamespace(metrics=Metrics(node="n1"))
+    node = handlers.Handlers(
+        SimpleNamespace(router=router, environment=environment, spawn=asyncio.create_task, stamp_ms=lambda shard: 0)
+    )
     node.add(Get, lambda call, operation: asyncio.sleep(1, call.keyspace))
     frame, answers = Read(0, 0, 0, 5_000, -1, msgspec.Raw(bytes(size))), []
     for keyspace in range(3):
@@ -216,7 +220,7 @@ async def test_a_busy_keyspace_leaves_room_for_others(size, admitted):
             node.start(handlers.Call(keyspace, frame, ANONYMOUS), Get(0, b"k"), answers.append)
     await asyncio.sleep(2)
     served = [one.results[0] for one in answers if isinstance(one, Results)]
-    assert ([served.count(keyspace) for keyspace in range(3)], node._used) == (admitted, {})
+    assert ([served.count(keyspace) for keyspace in range(3)], node._ordinary.used) == (admitted, {})
 
 
 def test_a_commit_without_results_is_visible_to_the_next_read():
