@@ -95,6 +95,7 @@ def build_app(
     AssertionError or StorageFault from a handler and must stop the process. The error is then re-raised.
     """
     bodies = bodies or BodyReader()
+    bodies.count_shed = service.count_shed
     guard = guard or BrowserGuard()
     refusals = RefusalPace()
     streams = StreamEndpoint(
@@ -115,7 +116,14 @@ def build_app(
     )
     events = EventsEndpoint(service, admin, node_name=node_name, cluster_id=cluster_id, writes=dashboard_writes)
     backup = BackupEndpoint(
-        service, admin.backups, limits=limits, bodies=bodies, node_name=node_name, cluster_id=cluster_id, dialer=dialer
+        service,
+        admin.backups,
+        limits=limits,
+        metrics=metrics,
+        bodies=bodies,
+        node_name=node_name,
+        cluster_id=cluster_id,
+        dialer=dialer,
     )
     app.on_shutdown.extend((events.close, backup.close))
 

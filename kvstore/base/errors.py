@@ -109,6 +109,12 @@ REASONS: Mapping[str, CodeInfo] = {
         meaning="The keyspace has reached its rate limit.",
         hint="Retry after the indicated delay, or raise the limit with `kvctl keyspaces set NAME --rate-limit N`.",
     ),
+    "share_exceeded": replace(
+        CODES[Code.OVERLOADED],
+        retry_after_ms=1_000,
+        meaning="The keyspace already uses its share of this node's watches, backups or buffers.",
+        hint="Retry after the indicated delay, or use another node.",
+    ),
     "quota_exceeded": replace(
         CODES[Code.DISK_FULL],
         meaning="The keyspace has reached its storage quota. Only reads and deletes are allowed.",
@@ -260,6 +266,10 @@ class RateLimited(Overloaded):
     reason = "rate_limited"
 
 
+class ShareExceeded(Overloaded):
+    reason = "share_exceeded"
+
+
 class QuotaExceeded(DiskFull):
     reason = "quota_exceeded"
 
@@ -278,8 +288,11 @@ ERRORS: Mapping[Code, type[KVError]] = {
 assert set(ERRORS) == set(Code)
 _BY_REASON = {
     (kind.code, kind.reason): kind
-    for kind in (RateLimited, QuotaExceeded, KeyspaceSuspended, InvalidResumeToken, Locked, LeaseNotFound, FenceLost)
-}
+    for kind in (
+        RateLimited, ShareExceeded, QuotaExceeded, KeyspaceSuspended, InvalidResumeToken, Locked, LeaseNotFound,
+        FenceLost,
+    )
+}  # fmt: skip
 
 
 def error_type(code: Code, reason: str = "") -> type[KVError]:

@@ -9,10 +9,19 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Generator, Sequence
+from typing import TypeVar
 
 from kvstore.base.ids import SYSTEM_KEYSPACE
 from kvstore.base.limits import SLICE_SECONDS
+
+MAPPED_PER_STEP = 64
+
+_T = TypeVar("_T")
+_R = TypeVar("_R")
+
+Steps = Generator[bool | None, None, _T]
+"""A job without I/O, which yields wherever it may be paused. Yielding True ends the slice early."""
 
 
 class LongWork:
@@ -25,13 +34,17 @@ class LongWork:
 
     async def next_step(self, keyspace: int = SYSTEM_KEYSPACE) -> None:
         """Wait until the caller may run one step. The node's own jobs share the system keyspace's turn."""
+        await self.turn(keyspace)
+
+    def turn(self, keyspace: int) -> asyncio.Future[None]:
+        """Like `next_step`, for a job without a task. Cancelling the future gives up the turn."""
         loop = asyncio.get_running_loop()
         waiter = loop.create_future()
         self._waiting.setdefault(keyspace, deque()).append(waiter)
         if not self._runs:
             self._runs = True
             loop.call_soon(self._round)
-        await waiter
+        return waiter
 
     def slices(self, keyspace: int) -> Slices:
         return Slices(self, keyspace)
@@ -73,3 +86,31 @@ class Slices:
         """Wait for a new slice."""
         await self._work.next_step(self._keyspace)
         self._until = self._work.perf() + SLICE_SECONDS
+
+    async def run(self, steps: Steps[_T]) -> _T:
+        while True:
+            try:
+                ended = next(steps)
+            except StopIteration as stop:
+                result: _T = stop.value
+                return result
+            if ended or self.used_up:
+                await self.next()
+
+    async def map(self, convert: Callable[[_T], _R], items: Sequence[_T]) -> list[_R]:
+        """For conversions that take microseconds each."""
+        converted = list(map(convert, items[:MAPPED_PER_STEP]))
+        for first in range(MAPPED_PER_STEP, len(items), MAPPED_PER_STEP):
+            await self.pause()
+            converted += map(convert, items[first : first + MAPPED_PER_STEP])
+        return converted
+
+
+def finish(steps: Steps[_T]) -> _T:
+    """Run the rest of a job without pausing."""
+    try:
+        while True:
+            next(steps)
+    except StopIteration as stop:
+        result: _T = stop.value
+        return result

@@ -14,6 +14,7 @@ from kvstore.api.rest.fence import Fence, fenced, unfenced
 from kvstore.api.rest.txn_document import JSON_DOCUMENT, done_document, txn_of
 from kvstore.base.errors import Invalid, TooLarge
 from kvstore.base.limits import KIB, REQUEST_BYTES_MAX, Limits
+from kvstore.base.long_work import finish
 from kvstore.cli import failure
 from kvstore.cli.data import fence_option
 from kvstore.cli.failure import CommandFailed
@@ -45,7 +46,7 @@ async def txn(target: Target, file: BinaryIO, fence: Fence | None) -> None:
     async with target.client() as client:
         done = unfenced(await client.txn(wanted.conditions, wanted.then, wanted.otherwise), fence)
     if target.json:
-        print_json(done_document(done))
+        print_json(finish(done_document(done)))
     else:
         for operation, result in zip(
             wanted.then if done.failed is None else wanted.otherwise, done.results, strict=True
@@ -72,7 +73,8 @@ def parse_txn(data: bytes) -> ops.Txn:
         raise Invalid(f"expected plain JSON, without comments or trailing commas: {error}, at {found!r}") from None
     except (ValueError, msgspec.ValidationError, RecursionError) as error:
         raise Invalid(f"malformed transaction: {str(error)[:300]}") from None
-    return txn_of(document, Limits(value_bytes_max=REQUEST_BYTES_MAX - 64 * KIB))  # the cluster checks its own limit
+    limits = Limits(value_bytes_max=REQUEST_BYTES_MAX - 64 * KIB)  # the cluster checks its own
+    return finish(txn_of(document, limits))
 
 
 def _without_repeats(pairs: list[tuple[str, Any]]) -> dict[str, Any]:

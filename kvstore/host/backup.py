@@ -4,8 +4,8 @@ A ReadIndex barrier ensures that the backup includes every write acknowledged be
 that index, the data is read chunk by chunk from one LMDB read transaction.
 
 Invariant: range, revision, data and timers come from the same flushed image.
-Invariant: at most OPEN_MAX transactions are open, since each keeps LMDB from reusing pages. The caller must close its
-           backup within a bounded time.
+Invariant: at most OPEN_MAX transactions are open, since each keeps LMDB from reusing pages. Keyspaces share them.
+           The caller must close its backup within a bounded time.
 """
 
 from __future__ import annotations
@@ -15,9 +15,20 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 from kvstore.backup.frames import Attributes, LeaseGrant
-from kvstore.base.errors import ERRORS, Code, DamagedRecord, Forbidden, NotFound, Overloaded, StaleRoute, Unavailable
+from kvstore.base.errors import (
+    ERRORS,
+    Code,
+    DamagedRecord,
+    Forbidden,
+    NotFound,
+    Overloaded,
+    ShareExceeded,
+    StaleRoute,
+    Unavailable,
+)
 from kvstore.base.ids import SYSTEM_KEYSPACE
 from kvstore.base.shards import ShardDescriptor, keyspace_prefix, keyspace_range
+from kvstore.base.shares import Shares
 from kvstore.host.backup_source import PieceSource
 from kvstore.host.driver import HostDriver
 from kvstore.replica.replica import Replica
@@ -27,7 +38,7 @@ from kvstore.storage.errors import SnapshotLost
 from kvstore.storage.protocol import ShardImage
 from kvstore.wire.stream import LINEARIZABLE, Refused, Results
 
-OPEN_MAX = 4
+OPEN_MAX = 8  # so one keyspace can have four
 BARRIER_MS = 5_000
 FLUSH_SECONDS_MAX = 30.0
 
@@ -56,7 +67,8 @@ class ShardBackup:
     async def rewind(self, revision: int) -> None:
         try:
             with self._stopping_if_damaged():
-                await self._source.rewind(revision)
+                slices = self._owner.environment.long_work.slices(self.descriptor.keyspace)
+                await self._source.rewind(revision, slices)
         except (DamagedRecord, SnapshotLost) as error:
             raise Unavailable(f"this replica's history cannot be read: {error}") from None
         self.revision, self.end = self._source.revision, self._source.end
@@ -75,7 +87,7 @@ class ShardBackup:
 
     def close(self) -> None:
         self._source.reader.close()
-        self._owner.closed()
+        self._owner.closed(self.descriptor.keyspace)
 
 
 class ShardBackups:
@@ -83,25 +95,31 @@ class ShardBackups:
 
     def __init__(self, host: HostDriver) -> None:
         self._host = host
-        self.open_count = 0
+        self.environment = host.environment
+        self._open = Shares(OPEN_MAX)
+
+    @property
+    def open_count(self) -> int:
+        return self._open.used
 
     async def open(self, shard: int, start: bytes, end: bytes) -> ShardBackup:
         """Open the user keys from `start`, which must be in the shard, to `end` (b"" = unbounded) or the shard's end.
         Raises KVError."""
-        if self.open_count >= OPEN_MAX:
-            raise Overloaded(f"{OPEN_MAX} shard backups are already running on this node")
-        self.open_count += 1
+        replica, keyspace = self._replica(shard)
+        if not self._open.allows(keyspace):
+            self.environment.metrics.keyspace_shed[keyspace] += 1
+            raise ShareExceeded("this node is already running as many backups of the keyspace as it can")
+        self._open.add(keyspace, 1)
         try:
-            replica = self._replica(shard)
             barrier = await self._barrier(replica)
             opened = await self._flushed(replica, barrier, start, end)
         except BaseException:
-            self.open_count -= 1
+            self.closed(keyspace)
             raise
         return ShardBackup(self, replica, opened)
 
-    def closed(self) -> None:
-        self.open_count -= 1
+    def closed(self, keyspace: int) -> None:
+        self._open.add(keyspace, -1)
 
     def stop(self, replica: Replica, error: DamagedRecord) -> None:
         """Stop a corrupt replica so that it is rebuilt from a healthy one."""
@@ -109,13 +127,14 @@ class ShardBackups:
             replica.mark_corrupt(error)
             self._host.mark(replica)
 
-    def _replica(self, shard: int) -> Replica:
+    def _replica(self, shard: int) -> tuple[Replica, int]:
+        """The local replica and its keyspace."""
         replica = self._host.core.replicas.get(shard)
         if replica is None or replica.state is None:
             raise NotFound(f"this node has no replica of shard {shard}")
         if replica.state.descriptor.keyspace == SYSTEM_KEYSPACE:
             raise Forbidden("the system keyspace is reserved and cannot be backed up")
-        return replica
+        return replica, replica.state.descriptor.keyspace
 
     def _lives(self, replica: Replica) -> bool:
         return self._host.core.replicas.get(replica.group) is replica and not replica.failed

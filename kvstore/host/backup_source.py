@@ -5,14 +5,14 @@ Invariant: records, history, timers and leases all come from the same LMDB trans
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from heapq import merge
 from itertools import count
 
 from kvstore.backup.frames import Attributes, LeaseGrant
 from kvstore.base.errors import Compacted
-from kvstore.base.limits import KEYSPACE_PREFIX_BYTES, KIB, MIB, TTL_MS_MAX
+from kvstore.base.limits import KEYSPACE_PREFIX_BYTES, MIB, TTL_MS_MAX
+from kvstore.base.long_work import Slices
 from kvstore.state.lease_records import Lease, is_lease_key, key_lease
 from kvstore.state.overlay import Overlay, Replaced
 from kvstore.state.pins import PIN_LOST, is_pinned
@@ -21,10 +21,9 @@ from kvstore.storage.keys import DATA
 from kvstore.storage.planes import KEY_LEASES, LEASES, TIMERS, block_bounds
 from kvstore.storage.protocol import Record, SnapshotReader
 from kvstore.storage.records import encode_data
-from kvstore.storage.state.chunks import RECORDS_MAX, Cut, Pair, decode_chunk, encode_chunk
+from kvstore.storage.state.chunks import SLICE_RECORDS_MAX, Cut, Pair, decode_chunk, encode_chunk
 
 OVERLAY_BYTES_MAX = 32 * MIB
-STEP_BYTES = 64 * KIB  # of history, between turns of the event loop
 
 
 class PieceSource:
@@ -39,7 +38,7 @@ class PieceSource:
         self._replaced: dict[bytes, Replaced] = {}  # by stored key, in order
         self._rewound: Iterator[bytes] | None = None
 
-    async def rewind(self, revision: int) -> None:
+    async def rewind(self, revision: int, slices: Slices) -> None:
         """Go back to a pinned revision, or raise Compacted. If much has changed since, the range ends earlier."""
         history, prefix = self.meta.history, self.start[:KEYSPACE_PREFIX_BYTES]
         start, end = self.start[KEYSPACE_PREFIX_BYTES:], self.end[KEYSPACE_PREFIX_BYTES:]
@@ -50,16 +49,15 @@ class PieceSource:
         overlay = Overlay(start, end, revision, bytes_max=OVERLAY_BYTES_MAX)
         for span in history.spans:
             if (after := overlay.read_upto(span)) < span.upto:
-                unpaused = 0
                 for _, block in self.reader.records(*block_bounds(span.origin, after, span.upto)):
                     overlay.add(span, block.mod_revision, block.value, start)
-                    unpaused += len(block.value)
-                    if unpaused > STEP_BYTES:
-                        unpaused = 0
-                        await asyncio.sleep(0)
-                await asyncio.sleep(0)
+                    await slices.pause()
+                await slices.pause()
         self.revision, self.end = revision, prefix + overlay.end if overlay.end else self.end
-        self._replaced = {DATA + prefix + key: overlay.replaced[key] for key in overlay.keys(b"", b"")}
+        for copied, key in enumerate(overlay.keys(b"", b""), 1):
+            self._replaced[DATA + prefix + key] = overlay.replaced[key]
+            if copied % SLICE_RECORDS_MAX == 0:
+                await slices.pause()
         self._rewound = self._rewound_chunks()
 
     def chunk(self, number: int) -> bytes | None:
@@ -67,12 +65,12 @@ class PieceSource:
         return self.reader.chunk(number) if self._rewound is None else next(self._rewound, None)
 
     def _rewound_chunks(self) -> Iterator[bytes]:
-        group, numbers, cut = self.meta.descriptor.id, count(), Cut()
+        group, numbers, cut = self.meta.descriptor.id, count(), Cut(records_max=SLICE_RECORDS_MAX)
         earlier = ((key, encode_data(key, one.record)) for key, one in self._replaced.items() if one.record)
         for examined, (key, raw) in enumerate(merge(self._current(), earlier), 1):
-            if examined % (2 * RECORDS_MAX) == 0 or (raw and not cut.add(key, raw)):
+            if examined % (2 * SLICE_RECORDS_MAX) == 0 or (raw and not cut.add(key, raw)):
                 yield encode_chunk(group, next(numbers), cut.pairs, last=False)
-                cut = Cut()
+                cut = Cut(records_max=SLICE_RECORDS_MAX)
                 if raw:
                     cut.add(key, raw)
         yield encode_chunk(group, next(numbers), cut.pairs, last=True)
@@ -113,7 +111,7 @@ class PieceSource:
         for examined, (key, record) in enumerate(self.reader.records(LEASES + self.start, LEASES + self.end), 1):
             if is_lease_key(key) and not (lease := Lease.decode(record)).ended:
                 step.append(LeaseGrant(lease.id, lease.ttl_ms, lease.owner))
-            if examined % RECORDS_MAX == 0:
+            if examined % SLICE_RECORDS_MAX == 0:
                 yield step
                 step = []
         yield step

@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from kvstore.api.rest.batch import decode_batch
 from kvstore.base.errors import Invalid, TooLarge
 from kvstore.base.limits import Limits
+from kvstore.base.long_work import finish
 from kvstore.operations import Batch, Cas, Delete, Get, Put
 from tests.api.conftest import Served
 
@@ -130,7 +131,7 @@ async def test_limits_of_batches(api: Served) -> None:
     long_value = {**put, "value": "x" * (LIMITS.value_bytes_max + 1)}
     for operations in ([put] * 1_001, [long_value], [{**put, "key": "k" * 4_097}]):
         with pytest.raises(TooLarge):
-            decode_batch(json.dumps({"operations": operations}).encode(), "application/json", LIMITS)
+            finish(decode_batch(json.dumps({"operations": operations}).encode(), "application/json", LIMITS))
 
 
 async def test_other_kinds_of_body(api: Served) -> None:
@@ -147,7 +148,7 @@ MALFORMED_PACKED = [b"", b"\xc1", b"\xdd\xff\xff\xff\xff", b"\x81\xaaoperations\
 @pytest.mark.parametrize("body", MALFORMED_PACKED)
 def test_hostile_messagepack_is_refused(body: bytes) -> None:
     with pytest.raises(Invalid):
-        decode_batch(body, "application/msgpack", LIMITS)
+        finish(decode_batch(body, "application/msgpack", LIMITS))
 
 
 FIELDS = st.fixed_dictionaries(
@@ -170,7 +171,7 @@ def test_whatever_the_body_it_is_a_batch_or_refused(operations: list[Any], junk:
     for body in (packed, packed[:cut] + junk + packed[cut:], junk):
         for kind in ("application/msgpack", "application/json"):
             try:
-                batch = decode_batch(body, kind, LIMITS)
+                batch = finish(decode_batch(body, kind, LIMITS))
             except (Invalid, TooLarge):
                 continue
             assert all(0 < len(operation.key) <= 480 for operation in batch)

@@ -13,6 +13,7 @@ from kvstore.api.rest.fence import parse_fence
 from kvstore.api.rest.txn import decode_txn
 from kvstore.base.errors import Invalid, TooLarge
 from kvstore.base.limits import Limits
+from kvstore.base.long_work import finish
 from kvstore.cli.txn import parse_txn
 
 DOCUMENT = {
@@ -23,7 +24,7 @@ DOCUMENT = {
 
 
 def from_rest(data):
-    return decode_txn(data, "application/json", Limits())
+    return finish(decode_txn(data, "application/json", Limits()))
 
 
 def test_the_meaning_of_a_document():
@@ -79,7 +80,7 @@ def test_fuzzed_input_is_refused_or_valid():
                 assert msgspec.msgpack.decode(ops.encode(txn), type=ops.Txn) == txn
                 accepted += 1
         with contextlib.suppress(Invalid, TooLarge):
-            decode_txn(damaged(packed), "application/msgpack", Limits())
+            finish(decode_txn(damaged(packed), "application/msgpack", Limits()))
         with contextlib.suppress(Invalid):
             assert all(parse_fence(damaged(b"10:k")))
     assert accepted > 100

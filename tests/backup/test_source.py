@@ -91,7 +91,7 @@ async def test_what_can_not_be_given() -> None:
                 await backups.open(2, low, high)
         source = await backups.open(2, b"a\0", b"z")
         assert (source.start[4:], source.end[4:], keys_of(source)) == (b"a\0", b"m", [])
-        more = [await backups.open(2, b"", b"") for _ in range(OPEN_MAX - 1)]
+        more = [await backups.open(2, b"", b"") for _ in range(OPEN_MAX // 2 - 1)]
         with pytest.raises(Overloaded):
             await backups.open(2, b"", b"")
         for one in (source, *more):

@@ -3,7 +3,8 @@
 The format is defined in backup/frames. A truncated stream has no end frame. If the node aborts, a final frame gives the
 reason.
 
-Invariant: the event loop is blocked for one chunk at most, and a node's backups share BYTES_PER_SECOND_MAX.
+Invariant: the event loop is held for one chunk at a time, in turn by keyspace, and
+           a node's backups share BYTES_PER_SECOND_MAX.
 Invariant: a stream ends unless it makes progress, because it stops LMDB from reusing freed pages.
 """
 
@@ -41,14 +42,18 @@ from kvstore.backup.frames import (
 )
 from kvstore.base.errors import DamagedRecord, Invalid, NotFound, TooLarge
 from kvstore.base.limits import (
+    COST_BYTES,
     LONG_KEY_BYTES_MAX,
     MIB,
     RESTORE_RECORDS_MAX,
     SNAPSHOT_CHUNK_BYTES,
     Limits,
 )
-from kvstore.operations import Item, Restore, Restored, TimedRestore, check_restore
+from kvstore.base.long_work import Steps
+from kvstore.base.metrics import Metrics
+from kvstore.operations import Item, Mutation, Restore, Restored, TimedRestore, check_restore
 from kvstore.operations.imports import Import, ImportStep
+from kvstore.operations.traits import SCANNED_PER_COST
 from kvstore.service.protocol import Backups, BackupSource, DataService
 from kvstore.storage.errors import SnapshotLost
 from kvstore.storage.state.chunks import decode_chunk
@@ -59,15 +64,17 @@ logger = logging.getLogger(__name__)
 
 BYTES_PER_SECOND_MAX = 64 * MIB
 
+_Bounded = msgspec.Meta(max_length=2 * RESTORE_RECORDS_MAX)  # ends decoding early; check_restore has the exact limit
+
 
 class RestoreBody(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     """The fields of a Restore operation without `seq`, in MessagePack."""
 
     key: bytes
     revision: int
-    records: list[Item]
-    ttls_ms: list[int] | None = None  # one per record; 0 = no TTL
-    leases: list[int] | None = None  # one per record; 0 = none
+    records: Annotated[list[Item], _Bounded]
+    ttls_ms: Annotated[list[int], _Bounded] | None = None  # one per record; 0 = no TTL
+    leases: Annotated[list[int], _Bounded] | None = None  # one per record; 0 = none
     grants: Annotated[list[LeaseGrant], msgspec.Meta(max_length=RESTORE_RECORDS_MAX)] = []
     step: ImportStep | None = None  # of an import from etcd
 
@@ -82,6 +89,7 @@ class BackupEndpoint:
         backups: Backups,
         *,
         limits: Limits,
+        metrics: Metrics,
         bodies: BodyReader,
         node_name: str,
         cluster_id: str,
@@ -90,6 +98,7 @@ class BackupEndpoint:
         self._service = service
         self._backups = backups
         self._limits = limits
+        self._metrics = metrics
         self._bodies = bodies
         self._node_name = node_name
         self._cluster_id = cluster_id
@@ -113,7 +122,8 @@ class BackupEndpoint:
             addresses = [address for route in routes if route.id == shard for _, address, _ in route.replicas]
             if not addresses:
                 raise
-            return await self._relay.relay(request, addresses, shard, start, end, revision)
+            keyspace = next(route.keyspace for route in routes if route.id == shard)
+            return await self._relay.relay(request, addresses, shard, start, end, revision, keyspace=keyspace)
         try:
             if revision is not None:
                 await source.rewind(revision)
@@ -132,12 +142,14 @@ class BackupEndpoint:
         return response
 
     async def _stream(self, source: BackupSource, response: web.StreamResponse, sent: Callable[[int], None]) -> None:
-        await response.write(encode_header(self._header(source)))
+        header = self._header(source)
+        await response.write(encode_header(header))
+        slices = self._service.slices(header.keyspace_name)
         loop = asyncio.get_running_loop()
         for leases in source.leases():
             if leases:
                 await response.write(encode_leases(leases))
-            await asyncio.sleep(0)
+            await slices.next()
         blocks = records = size = 0
         while (chunk := source.chunk(blocks)) is not None:
             if self._stopping:
@@ -146,11 +158,15 @@ class BackupEndpoint:
             flat = decode_chunk(chunk).flat
             records += len(flat) // 2
             size += sum(map(len, flat))
+            cost = 1 + len(flat) // 2 // SCANNED_PER_COST + len(chunk) // COST_BYTES
+            self._metrics.keyspace_cost[header.keyspace] += cost
             if (attributes := source.attributes(flat[::2])) is not None:
                 await response.write(encode_attributes(attributes))
             await response.write(encode_frame(Kind.BLOCK, chunk))
             sent(len(chunk))
-            await asyncio.sleep(self._bucket.reserve(len(chunk), now=loop.time()))
+            if delay := self._bucket.reserve(len(chunk), now=loop.time()):
+                await asyncio.sleep(delay)
+            await slices.next()
         await response.write(encode_end(PieceEnd(blocks, records, size)))
 
     def _header(self, source: BackupSource) -> PieceHeader:
@@ -181,18 +197,26 @@ class BackupEndpoint:
         keyspace = decode_name(segment_of(request, 3), "keyspace")
         timeout_ms = timeout_of(request, query_of(request, frozenset({"timeout_ms"})), self._limits)
         body = await self._bodies.read(request, self._limits.request_bytes_max, "restore")
-        given = decode_body(_bodies.decode, body, "restore")
-        operation = Restore(0, given.key, given.revision, given.records)
-        if given.ttls_ms is not None:
-            operation = TimedRestore(0, given.key, given.revision, given.records, given.ttls_ms)
-        if given.step is not None:
-            if given.ttls_ms or given.leases or given.grants:
-                raise Invalid("an import step carries its own leases, and takes no TTLs")
-            operation = Import(0, given.key, given.revision, given.records, given.step)
-        check_restore(operation, self._limits.for_keyspace(etcd=self._service.is_etcd(keyspace)))
-        lease_steps = plan_leases(given.records, given.leases, given.grants)
+        steps = _decode_restore(body, self._limits.for_keyspace(etcd=self._service.is_etcd(keyspace)))
+        operation, lease_steps = await self._bodies.parse(request, len(body), steps, self._service.slices(keyspace))
         service = self._service.acting_for(caller_of(request))
         result = single(await service.execute(keyspace, [operation], timeout_ms=timeout_ms))
         assert type(result) is Restored, f"a restore was answered by {type(result).__name__}"
         await restore_leases(service, keyspace, lease_steps, timeout_ms)
         return document(request, {"revision": result.revision, **bytes_field("end", result.end)})
+
+
+def _decode_restore(body: bytes, limits: Limits) -> Steps[tuple[Restore, list[Mutation]]]:
+    """The restore, and the mutations that then restore its leases. Raises Invalid or TooLarge."""
+    given = decode_body(_bodies.decode, body, "restore")
+    yield None
+    operation = Restore(0, given.key, given.revision, given.records)
+    if given.ttls_ms is not None:
+        operation = TimedRestore(0, given.key, given.revision, given.records, given.ttls_ms)
+    if given.step is not None:
+        if given.ttls_ms or given.leases or given.grants:
+            raise Invalid("an import step carries its own leases, and takes no TTLs")
+        operation = Import(0, given.key, given.revision, given.records, given.step)
+    check_restore(operation, limits)
+    yield None
+    return operation, plan_leases(given.records, given.leases, given.grants)

@@ -18,12 +18,13 @@ from aiohttp import web
 from kvstore.api.identity import AUTHENTICATOR, PRINCIPAL_HEADER, caller_of
 from kvstore.api.rest.backup_deadline import progress_deadline
 from kvstore.api.rest.openapi_schemas import BACKUP
-from kvstore.base.errors import Compacted, Overloaded, Unavailable
+from kvstore.base.errors import Compacted, ShareExceeded, Unavailable
+from kvstore.base.shares import Shares
 from kvstore.router.forward import CONNECT_SECONDS, SIGNATURE_HEADER
 from kvstore.transport.peer_dialer import PLAINTEXT, PeerDialer
 
 FORWARD_HEADER = "Kvstore-Forward"  # not a query parameter, because 0.2 nodes refuse unknown ones
-STREAMS_MAX = 4
+STREAMS_MAX = 8  # so one keyspace can have four
 READ_SECONDS = 40.0  # a replica may wait for a flush before it answers
 
 
@@ -31,6 +32,7 @@ class BackupRelay:
     def __init__(self, *, dialer: PeerDialer = PLAINTEXT) -> None:
         self._dialer = dialer
         self._sessions: set[aiohttp.ClientSession] = set()
+        self._shares = Shares(STREAMS_MAX)
         self._turn = 0
 
     async def relay(
@@ -41,10 +43,12 @@ class BackupRelay:
         start: bytes,
         end: bytes,
         revision: int | None = None,
+        *,
+        keyspace: int = 0,
     ) -> web.StreamResponse:
         """From the first address that serves it. Raises Compacted, Overloaded or Unavailable."""
-        if len(self._sessions) >= STREAMS_MAX:
-            raise Overloaded(f"this node is already forwarding {STREAMS_MAX} backups")
+        if not self._shares.allows(keyspace):
+            raise ShareExceeded("this node is already forwarding as many backups of the keyspace as it can")
         path = f"/v1/shards/{shard}/backup?start={quote_from_bytes(start, '')}&end={quote_from_bytes(end, '')}"
         path += "" if revision is None else f"&revision={revision}"
         self._turn += 1  # a retry starts at another replica
@@ -54,6 +58,7 @@ class BackupRelay:
         connector = aiohttp.TCPConnector(socket_factory=self._dialer.make_socket)
         async with aiohttp.ClientSession(connector=connector, timeout=timeout) as session:
             self._sessions.add(session)
+            self._shares.add(keyspace, 1)
             try:
                 for address in (*addresses[first:], *addresses[:first]):
                     if session.closed:
@@ -74,6 +79,7 @@ class BackupRelay:
                         problems.append(f"{address}: HTTP {source.status}")
             finally:
                 self._sessions.discard(session)
+                self._shares.add(keyspace, -1)
         raise Unavailable(f"no replica served shard {shard}: {'; '.join(problems)}")
 
     async def close(self) -> None:

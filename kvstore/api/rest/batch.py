@@ -6,11 +6,13 @@ An unknown field is refused: a misspelt condition must not become an uncondition
 
 from __future__ import annotations
 
+from functools import partial
+
 import msgspec
 from aiohttp import web
 
 from kvstore.api.rest.arguments import decode_name, query_of, segment_of, session_of, timeout_of, ttl_ms_of
-from kvstore.api.rest.body import BodyReader, decode_document
+from kvstore.api.rest.body import BodyReader, CountedObject, decode_document
 from kvstore.api.rest.call import Call
 from kvstore.api.rest.conditions import refuse_conditions, with_ttl
 from kvstore.api.rest.encoding import Format, document, format_of
@@ -19,6 +21,7 @@ from kvstore.api.rest.kv import mismatch
 from kvstore.api.rest.txn_document import result_document
 from kvstore.base.errors import Invalid, TooLarge
 from kvstore.base.limits import Limits
+from kvstore.base.long_work import Steps
 from kvstore.operations import (
     Batch,
     BatchDone,
@@ -37,7 +40,7 @@ BATCH_PARAMETERS = frozenset({"fence", "timeout_ms"})
 _REVISION_MAX = (1 << 63) - 1
 
 
-class JsonOperation(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
+class JsonOperation(CountedObject, forbid_unknown_fields=True, omit_defaults=True):
     """One operation in JSON. `_operation` checks which fields each `op` allows."""
 
     op: str
@@ -52,7 +55,7 @@ class JsonOperation(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=Tr
     ttl: float | None = None
 
 
-class PackedOperation(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
+class PackedOperation(CountedObject, forbid_unknown_fields=True, omit_defaults=True):
     """One operation in MessagePack."""
 
     op: str
@@ -86,30 +89,31 @@ class BatchEndpoint:
         session, fence = session_of(request, keyspace), fence_in(query)
         body = await self._bodies.read(request, self._limits.request_bytes_max, "batch")
         limits = self._limits.for_keyspace(etcd=self._service.is_etcd(keyspace))
-        operations = decode_batch(body, request.content_type, limits)
+        steps = decode_batch(body, request.content_type, limits)
+        operations = await self._bodies.parse(request, len(body), steps, self._service.slices(keyspace))
         call, batch = Call(self._service, request, keyspace, timeout_ms), Batch(session.seq, operations)
         result = await (call.write(batch, session) if fence is None else call.write_as_txn(batch, session, fence))
         if type(result) is Mismatch:
             raise mismatch(result)
         assert type(result) is BatchDone, f"a batch was answered by {type(result).__name__}"
         assert len(result.results) == len(operations)
-        packed = format_of(request) is Format.MSGPACK
-        return document(
-            request,
-            {"revision": result.revision, "results": [result_document(one, packed=packed) for one in result.results]},
-            etag=result.revision,
-        )
+        convert = partial(result_document, packed=format_of(request) is Format.MSGPACK)
+        results = await self._service.slices(keyspace).map(convert, result.results)
+        return document(request, {"revision": result.revision, "results": results}, etag=result.revision)
 
 
-def decode_batch(body: bytes, content_type: str, limits: Limits) -> list[BatchOperation]:
+def decode_batch(body: bytes, content_type: str, limits: Limits) -> Steps[list[BatchOperation]]:
     """Decode and validate a batch. Raises only Invalid or TooLarge."""
-    given = decode_document(body, content_type, "batch", json=JsonBatch, packed=PackedBatch).operations
+    most = limits.batch_operations_max
+    given = decode_document(
+        body, content_type, "batch", json=JsonBatch, packed=PackedBatch, objects_max=most
+    ).operations
     if not given:
         raise Invalid("the batch is empty")
-    if len(given) > limits.batch_operations_max:
-        raise TooLarge(f"the batch has {len(given)} operations; at most {limits.batch_operations_max} are allowed")
     operations: list[BatchOperation] = []
     for index, one in enumerate(given):
+        if index % 32 == 31:
+            yield None
         try:
             operations.append(_operation(_packed(one), limits))
         except Invalid as error:

@@ -1,7 +1,7 @@
-"""Reads request bodies with size and time limits.
+"""Reads request bodies with size and time limits, and parses large ones in slices.
 
-Invariant: incomplete bodies reserve at most BODY_BYTES_TOTAL_MAX. Further requests get OVERLOADED before being read. A
-           body that has already arrived in full is not counted.
+Invariant: bodies that are incomplete or wait to be parsed reserve at most BODY_BYTES_TOTAL_MAX, shared by keyspace.
+           Further requests get OVERLOADED. Small bodies are not counted; the connection limit bounds them.
 Invariant: a body must arrive within BODY_SECONDS_MAX. If a response leaves part of it unread, the middleware closes the
            connection.
 """
@@ -10,7 +10,9 @@ from __future__ import annotations
 
 import asyncio
 import codecs
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Any, TypeVar
 
 import msgspec
@@ -18,13 +20,31 @@ from aiohttp import web
 
 from kvstore.api.identity import recheck
 from kvstore.api.rest.problems import problem
-from kvstore.base.errors import CODES, Code, Invalid, Overloaded, TooLarge
-from kvstore.base.limits import MIB
+from kvstore.base.errors import CODES, Code, Invalid, ShareExceeded, TooLarge
+from kvstore.base.limits import COST_BYTES, KIB, MIB
+from kvstore.base.long_work import Slices, Steps
+from kvstore.base.shares import Shares
 
 BODY_SECONDS_MAX = 30.0  # 4 MiB at 150 kB/s
 BODY_BYTES_TOTAL_MAX = 256 * MIB  # per node
+SMALL_BODY_BYTES = 8 * KIB  # is parsed within one slice
 
 _T = TypeVar("_T")
+_objects_left: ContextVar[list[int]] = ContextVar("objects_left")
+
+
+class _TooManyObjects(Exception):
+    pass
+
+
+class CountedObject(msgspec.Struct, gc=False):
+    """An element of a document's array. Decoding stops at too many: 4 MiB could hold four million."""
+
+    def __post_init__(self) -> None:
+        if (left := _objects_left.get(None)) is not None:
+            left[0] -= 1
+            if left[0] < 0:
+                raise _TooManyObjects
 
 
 def decode_body(decode: Callable[[bytes], _T], data: bytes, what: str) -> _T:
@@ -47,12 +67,21 @@ def decode_json(decode: Callable[[bytes], _T], data: bytes, what: str) -> _T:
     return decode_body(decode, data.removeprefix(codecs.BOM_UTF8), what)
 
 
-def decode_document(data: bytes, content_type: str, what: str, *, json: Any, packed: Any) -> Any:
-    """Decode a body as the type `json` or `packed`, according to its Content-Type."""
-    if content_type in ("application/msgpack", "application/x-msgpack", "application/vnd.msgpack"):
-        return decode_body(msgspec.msgpack.Decoder(packed).decode, data, what)
-    if content_type in ("application/json", "application/octet-stream"):  # the latter: no Content-Type
-        return decode_json(msgspec.json.Decoder(json).decode, data, what)
+def decode_document(data: bytes, content_type: str, what: str, *, json: Any, packed: Any, objects_max: int = 0) -> Any:
+    """Decode a body as the type `json` or `packed`, according to its Content-Type.
+
+    Raises Invalid, or TooLarge as soon as it has met more than `objects_max` CountedObjects.
+    """
+    token = _objects_left.set([objects_max])
+    try:
+        if content_type in ("application/msgpack", "application/x-msgpack", "application/vnd.msgpack"):
+            return decode_body(msgspec.msgpack.Decoder(packed).decode, data, what)
+        if content_type in ("application/json", "application/octet-stream"):  # the latter: no Content-Type
+            return decode_json(msgspec.json.Decoder(json).decode, data, what)
+    except _TooManyObjects:
+        raise TooLarge(f"the {what} has too many entries; at most {objects_max} are allowed") from None
+    finally:
+        _objects_left.reset(token)
     raise Invalid(f"Content-Type must be application/json or application/msgpack, not {content_type[:64]!r}")
 
 
@@ -95,12 +124,12 @@ class BodyReader:
 
     def __init__(self, *, seconds_max: float = BODY_SECONDS_MAX, bytes_total_max: int = BODY_BYTES_TOTAL_MAX) -> None:
         self._seconds_max = seconds_max
-        self._bytes_total_max = bytes_total_max
-        self._reserved = 0
+        self._reserved = Shares(bytes_total_max)  # by keyspace name; "" for routes without one
+        self.count_shed: Callable[[str, int], None] = lambda keyspace, cost: None
 
     @property
     def reserved_bytes(self) -> int:
-        return self._reserved
+        return self._reserved.used
 
     async def read(self, request: web.Request, bytes_max: int, what: str) -> bytes:
         """The whole body. Raises TooLarge, Overloaded, Invalid; ConnectionError when the client goes away."""
@@ -126,20 +155,38 @@ class BodyReader:
         except TooLarge:
             raise Invalid("this request takes no body; put its arguments in the query") from None
 
+    async def parse(self, request: web.Request, size: int, steps: Steps[_T], slices: Slices) -> _T:
+        """Run the steps that parse a body of `size` bytes. Raises Overloaded, or what they raise."""
+        with self._reserving(request, size):
+            if size > SMALL_BODY_BYTES:
+                await slices.next()  # many may arrive in one iteration
+            return await slices.run(steps)
+
+    @contextmanager
+    def _reserving(self, request: web.Request, size: int) -> Iterator[None]:
+        if size <= SMALL_BODY_BYTES:
+            yield
+            return
+        keyspace = request.match_info.get("keyspace", "")
+        if not self._reserved.allows(keyspace, size):
+            self.count_shed(keyspace, 1 + size // COST_BYTES)
+            raise ShareExceeded("too many large request bodies are being uploaded")
+        self._reserved.add(keyspace, size)
+        try:
+            yield
+        finally:
+            self._reserved.add(keyspace, -size)
+
     async def _read_slowly(self, request: web.Request, reserve: int, bytes_max: int, what: str) -> bytes:
-        if self._reserved + reserve > self._bytes_total_max:
-            raise Overloaded("too many large request bodies are being uploaded")
-        self._reserved += reserve
         body = bytearray()
         try:
-            async with asyncio.timeout(self._seconds_max):
-                while chunk := await request.content.readany():
-                    body += chunk
-                    if len(body) > bytes_max:
-                        raise TooLarge(f"the {what} has more than {bytes_max} bytes")
+            with self._reserving(request, reserve):
+                async with asyncio.timeout(self._seconds_max):
+                    while chunk := await request.content.readany():
+                        body += chunk
+                        if len(body) > bytes_max:
+                            raise TooLarge(f"the {what} has more than {bytes_max} bytes")
         except TimeoutError:
             raise Invalid(f"the {what} did not arrive within {self._seconds_max:g} s") from None
-        finally:
-            self._reserved -= reserve
         recheck(request)  # a slow upload must not outlast its credentials
         return bytes(body)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 from aiohttp import web
@@ -29,7 +30,7 @@ class HistoryEndpoint:
         call = Call(self._service, request, keyspace, timeout_of(request, query, self._limits))
         page = await call.read(KeyHistory(0, key, before, limit))
         assert type(page) is HistoryPage, f"a history read returned {type(page).__name__}"
-        changes = [_change(one, format_of(request)) for one in page.changes]
+        changes = await self._service.slices(keyspace).map(partial(_change, format_=format_of(request)), page.changes)
         return document(request, {"changes": changes, "cursor": page.cursor, "compacted": page.compacted})
 
 

@@ -32,6 +32,7 @@ from kvstore.api.rest.encoding import Format, document, format_of, item_json, it
 from kvstore.api.rest.snapshot_argument import snapshot_in
 from kvstore.base.errors import Invalid, Overloaded, StaleRoute, Timeout, TooLarge
 from kvstore.base.limits import LONG_KEY_BYTES_MAX, Limits
+from kvstore.base.long_work import Slices
 from kvstore.base.shards import Route
 from kvstore.operations import Count, Counted, DeleteRange, Page, RangeDeleted, Scan, ScanKeys
 from kvstore.operations.snapshots import ScanAt, SnapshotToken
@@ -86,14 +87,17 @@ class RangeEndpoint:
             deadline=_deadline(timeout_ms),
         )
         result: _Read = (Counted(0, None, 0) if count else Page([], None, 0), None, 0, 0)
-        if not span.empty:
-            result = await (_count(read, span, until=_deadline(timeout_ms // 2)) if count else read(span))
+        if not span.empty and count:
+            result = await _count(read, span, service.slices(keyspace), until=_deadline(timeout_ms // 2))
+        elif not span.empty:
+            result = await read(span)
         page, rest, applied, age_ms = result
         cursor = encode_cursor(rest, reverse=reverse)
         if isinstance(page, Counted):
             response = document(request, {"count": page.count, "cursor": cursor})
         else:
-            items = list(map(item_json if format_of(request) is Format.JSON else item_msgpack, page.items))
+            convert = item_json if format_of(request) is Format.JSON else item_msgpack
+            items = await service.slices(keyspace).map(convert, page.items)
             if keys_only:
                 for item in items:
                     del item["value"]
@@ -227,17 +231,17 @@ async def _scan(
             return page, applied, age_ms
         if left_ms == 1:
             raise Timeout("the read did not finish in time; raise timeout_ms", definite=True)
-        await asyncio.sleep(0)
+        await service.slices(keyspace).next()
 
 
-async def _count(read: Callable[[Span], Awaitable[_Read]], span: Span, *, until: float) -> _Read:
+async def _count(read: Callable[[Span], Awaitable[_Read]], span: Span, slices: Slices, *, until: float) -> _Read:
     """Add up pages. When time is up or the rate limit is reached, the caller continues from the cursor."""
     page, rest, applied, oldest_ms = await read(span)
     assert isinstance(page, Counted)
     total = page.count
     with contextlib.suppress(Overloaded):
         while rest is not None and _left_ms(until) > 1:
-            await asyncio.sleep(0)  # a local read may finish without yielding
+            await slices.next()  # a local read may finish without yielding
             page, rest, applied, age_ms = await read(rest)
             assert isinstance(page, Counted)
             total, oldest_ms = total + page.count, max(oldest_ms, age_ms)

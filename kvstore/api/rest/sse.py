@@ -22,7 +22,7 @@ from kvstore.wire.events import Event
 RETRY = b"retry: 1000\n\n"  # a browser's reconnect delay in ms
 KEEPALIVE = b":\n\n"
 SHORT_TOKEN_BYTES = 8 * KIB  # at least the longest header value that the server accepts
-CHUNK_BYTES = 64 * KIB
+CHUNK_BYTES = 16 * KIB  # of small events, this much takes about one slice to encode
 
 _encode = msgspec.json.Encoder().encode
 

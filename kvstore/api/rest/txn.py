@@ -10,8 +10,9 @@ from kvstore.api.rest.call import Call
 from kvstore.api.rest.conditions import refuse_conditions
 from kvstore.api.rest.encoding import Format, document, format_of
 from kvstore.api.rest.fence import fence_in, fenced, unfenced
-from kvstore.api.rest.txn_document import JSON_DOCUMENT, PACKED_DOCUMENT, done_document, txn_of
+from kvstore.api.rest.txn_document import JSON_DOCUMENT, OBJECTS_MAX, PACKED_DOCUMENT, done_document, txn_of
 from kvstore.base.limits import Limits
+from kvstore.base.long_work import Steps
 from kvstore.operations import Txn
 from kvstore.service.protocol import DataService
 
@@ -31,13 +32,18 @@ class TxnEndpoint:
         session, fence = session_of(request, keyspace), fence_in(query)
         call = Call(self._service, request, keyspace, timeout_of(request, query, self._limits))
         body = await self._bodies.read(request, self._limits.request_bytes_max, "transaction")
-        txn = decode_txn(body, request.content_type, self._limits.for_keyspace(etcd=self._service.is_etcd(keyspace)))
+        limits = self._limits.for_keyspace(etcd=self._service.is_etcd(keyspace))
+        steps = decode_txn(body, request.content_type, limits)
+        txn = await self._bodies.parse(request, len(body), steps, self._service.slices(keyspace))
         txn.seq = session.seq
         done = unfenced(await call.write(fenced(txn, fence), session), fence)
-        return document(request, done_document(done, packed=format_of(request) is Format.MSGPACK))
+        encoding = done_document(done, packed=format_of(request) is Format.MSGPACK)
+        return document(request, await self._service.slices(keyspace).run(encoding))
 
 
-def decode_txn(body: bytes, content_type: str, limits: Limits) -> Txn:
+def decode_txn(body: bytes, content_type: str, limits: Limits) -> Steps[Txn]:
     """Raises only Invalid or TooLarge."""
-    given = decode_document(body, content_type, "transaction", json=JSON_DOCUMENT, packed=PACKED_DOCUMENT)
-    return txn_of(given, limits)
+    given = decode_document(
+        body, content_type, "transaction", json=JSON_DOCUMENT, packed=PACKED_DOCUMENT, objects_max=OBJECTS_MAX
+    )
+    return (yield from txn_of(given, limits))

@@ -12,14 +12,17 @@ import msgspec
 
 from kvstore import operations as ops
 from kvstore.api.rest.arguments import INT64_MAX, ttl_ms_of
+from kvstore.api.rest.body import CountedObject
 from kvstore.api.rest.cursors import prefix_end
 from kvstore.api.rest.encoding import found_json, found_msgpack, item_json, item_msgpack
 from kvstore.base.errors import Invalid, TooLarge
 from kvstore.base.limits import TXN_OPERATIONS_MAX, TXN_READ_KEYS_MAX, Limits
+from kvstore.base.long_work import Steps
 
 Number = Literal["mod_revision", "create_revision", "version", "lease"]
 NUMBERS: tuple[Number, ...] = get_args(Number)
 OPERATORS = ("==", "!=", "<", ">")
+OBJECTS_MAX = 2 * TXN_READ_KEYS_MAX + 2 * TXN_OPERATIONS_MAX  # conditions, the keys that they list, and both branches
 _BOUNDS = ("prefix", "start", "end")
 
 _Fields = dict[str, Any]
@@ -39,7 +42,7 @@ def _document_type(*, packed: bool) -> Any:
         for name in binary:
             fields |= {name: bytes} if packed else {name: str, f"{name}_base64": bytes}
         optional = [(name, kind, None) for name, kind in fields.items()]
-        return msgspec.defstruct("Fields", optional, forbid_unknown_fields=True, gc=False)
+        return msgspec.defstruct("Fields", optional, bases=(CountedObject,), forbid_unknown_fields=True, gc=False)
 
     keys = list.__class_getitem__(shape("key", mod_revision=int))
     compare = shape("key", "value", *_BOUNDS, op=str, absent=bool, keys=keys, **dict.fromkeys(NUMBERS, int))
@@ -51,7 +54,7 @@ JSON_DOCUMENT = _document_type(packed=False)
 PACKED_DOCUMENT = _document_type(packed=True)
 
 
-def txn_of(document: Document[Any, Any], limits: Limits) -> ops.Txn:
+def txn_of(document: Document[Any, Any], limits: Limits) -> Steps[ops.Txn]:
     """Validate a decoded JSON_DOCUMENT or PACKED_DOCUMENT. Raises only Invalid or TooLarge."""
     if not (document.compare or document.then):
         raise Invalid("a transaction needs a condition in compare or an operation in then")
@@ -61,21 +64,26 @@ def txn_of(document: Document[Any, Any], limits: Limits) -> ops.Txn:
         raise TooLarge(f"compare lists more than {TXN_READ_KEYS_MAX} keys")
     txn = ops.Txn(
         0,
-        _each("compare", document.compare, _condition, TXN_READ_KEYS_MAX),
-        _each("then", document.then, _operation, TXN_OPERATIONS_MAX),
-        _each("else", document.otherwise, _operation, TXN_OPERATIONS_MAX),
+        (yield from _each("compare", document.compare, _condition, TXN_READ_KEYS_MAX)),
+        (yield from _each("then", document.then, _operation, TXN_OPERATIONS_MAX)),
+        (yield from _each("else", document.otherwise, _operation, TXN_OPERATIONS_MAX)),
     )
     ops.check_txn(txn, limits)
     return txn
 
 
-def _each(name: str, given: list[msgspec.Struct], convert: Callable[[_Fields], _T], most: int) -> list[_T]:
+def _each(name: str, given: list[msgspec.Struct], convert: Callable[[_Fields], _T], most: int) -> Steps[list[_T]]:
     if len(given) > most:
         raise TooLarge(f"{name} has {len(given)} entries; at most {most} are allowed")
     converted = []
     for index, one in enumerate(given):
+        if index % 16 == 15:
+            yield None
         try:
             fields = _fields(one)
+            if "keys" in fields:
+                fields["keys"] = yield from _each("keys", fields["keys"], _listed_key, TXN_READ_KEYS_MAX)
+                yield None
             converted.append(convert(fields))
             if fields:
                 raise Invalid(f"{', '.join(fields)} cannot be combined with the other fields")
@@ -122,10 +130,13 @@ def _range(fields: _Fields) -> tuple[bytes, bytes]:
     return fields.pop("start", b""), fields.pop("end", b"")
 
 
+def _listed_key(fields: _Fields) -> tuple[bytes, int]:
+    return _key(fields), _take(fields, "mod_revision")
+
+
 def _condition(fields: _Fields) -> ops.Condition:
     if "keys" in fields:
-        keys = _each("keys", fields.pop("keys"), lambda one: (_key(one), _take(one, "mod_revision")), TXN_READ_KEYS_MAX)
-        return ops.RangeIs(*_range(fields), sorted(keys))
+        return ops.RangeIs(*_range(fields), sorted(fields.pop("keys")))
     key = _key(fields)
     if "absent" in fields:
         return ops.Compare(key, "mod_revision", "==" if fields.pop("absent") else "!=", 0)
@@ -166,8 +177,12 @@ def _operation(fields: _Fields) -> ops.TxnOperation:
             raise Invalid(f"unknown op {other[:16]!r}: expected put, delete, get, scan or delete_range")
 
 
-def done_document(done: ops.TxnDone, *, packed: bool = False) -> dict[str, Any]:
-    results = [result_document(one, packed=packed) for one in done.results]
+def done_document(done: ops.TxnDone, *, packed: bool = False) -> Steps[dict[str, Any]]:
+    results: list[dict[str, Any] | None] = []
+    for one in done.results:
+        if results:
+            yield None
+        results.append(result_document(one, packed=packed))
     return {"succeeded": done.failed is None, "failed": done.failed, "results": results}
 
 

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import partial
 
 import msgspec
 from aiohttp import web
@@ -20,16 +21,19 @@ from kvstore.api.rest.arguments import decode_name, flag_in, query_of, segment_o
 from kvstore.api.rest.body import BodyReader, decode_json
 from kvstore.api.rest.cursors import Span
 from kvstore.api.rest.ranges import span_of
-from kvstore.api.rest.sse import CHUNK_BYTES, KEEPALIVE, WatchEncoder, event_stream
+from kvstore.api.rest.sse import KEEPALIVE, WatchEncoder, event_stream
 from kvstore.api.sockets import reset
-from kvstore.base.errors import Invalid, KVError, Overloaded, Unavailable
+from kvstore.base.errors import Invalid, KVError, ShareExceeded, Unavailable
 from kvstore.base.limits import Limits
+from kvstore.base.long_work import Slices
 from kvstore.base.position import key_after
+from kvstore.base.shares import Shares
 from kvstore.operations import check_key
 from kvstore.service.protocol import DataService, EventSource
 
 KEEPALIVE_SECONDS = 10.0  # only a write reveals that the client has left
 CONNECTIONS_SHARE = 0.8  # of the node's client connections; the rest stay free for requests
+KEYSPACE_RATIO = 9  # one keyspace may use 90% of those
 
 _FLAGS = ("initial", "previous", "progress", "all_ids")
 _RANGE = ("prefix", "start", "end")
@@ -49,7 +53,7 @@ class WatchEndpoint:
         self._service = service
         self._limits = limits
         self._bodies = bodies
-        self._streams_max = int(budget_for(open_files_limit()).clients * CONNECTIONS_SHARE)
+        self._shares = Shares(int(budget_for(open_files_limit()).clients * CONNECTIONS_SHARE), ratio=KEYSPACE_RATIO)
         self._streams: dict[asyncio.Timeout, None] = {}
         self._closed = False
 
@@ -71,12 +75,13 @@ class WatchEndpoint:
         with contextlib.closing(source):
             if self._closed:
                 raise Unavailable(_STOPPING)
-            if len(self._streams) >= self._streams_max:
-                raise Overloaded(f"this node serves at most {self._streams_max} REST watches", retry_after_ms=5_000)
+            if not self._shares.allows(keyspace):
+                self._service.count_shed(keyspace, 1)
+                raise ShareExceeded("this node serves no more REST watches of the keyspace", retry_after_ms=5_000)
             encoder = WatchEncoder(source.token, previous=previous, progress=progress, all_ids=all_ids)
             response = event_stream()
             with contextlib.suppress(ConnectionError):  # the usual end of a watch
-                await self._until_shutdown(request, response, source, encoder)
+                await self._until_shutdown(request, keyspace, response, source, encoder)
             return response
 
     async def close(self, _: web.Application) -> None:
@@ -96,14 +101,20 @@ class WatchEndpoint:
         return request.headers.get("Last-Event-ID") or token
 
     async def _until_shutdown(
-        self, request: web.Request, response: web.StreamResponse, source: EventSource, encoder: WatchEncoder
+        self,
+        request: web.Request,
+        keyspace: str,
+        response: web.StreamResponse,
+        source: EventSource,
+        encoder: WatchEncoder,
     ) -> None:
         scope = asyncio.timeout(None)
         self._streams[scope] = None
+        self._shares.add(keyspace, 1)
         try:
             async with scope:
                 await response.prepare(request)
-                await _relay(response, source, encoder)
+                await _relay(response, source, encoder, partial(self._service.slices, keyspace))
         except TimeoutError:
             transport = request.transport
             if transport is not None and not transport.is_closing() and not transport.get_write_buffer_size():
@@ -114,10 +125,13 @@ class WatchEndpoint:
                 reset(transport)
         finally:
             del self._streams[scope]
+            self._shares.add(keyspace, -1)
         return None
 
 
-async def _relay(response: web.StreamResponse, source: EventSource, encoder: WatchEncoder) -> None:
+async def _relay(
+    response: web.StreamResponse, source: EventSource, encoder: WatchEncoder, pace: Callable[[], Slices]
+) -> None:
     await response.write(encoder.opening())
     while True:
         try:
@@ -128,10 +142,10 @@ async def _relay(response: web.StreamResponse, source: EventSource, encoder: Wat
         except TimeoutError:
             await response.write(KEEPALIVE)
             continue
+        slices = pace()
         for chunk in encoder.chunks(events):
             await response.write(chunk)
-            if len(chunk) >= CHUNK_BYTES:
-                await asyncio.sleep(0)  # writes to a fast reader never yield
+            await slices.pause()  # writes to a fast reader never yield
 
 
 def _watched(query: Mapping[str, bytes]) -> Span:

@@ -21,6 +21,7 @@ from kvstore.storage.planes import BlockRange, block_ranges, in_ranges, plane_ra
 
 CRC_BYTES = 4
 RECORDS_MAX = 1_024
+SLICE_RECORDS_MAX = 256  # in a chunk that is read within one slice (base/long_work.py)
 Pair = tuple[bytes, bytes]
 
 
@@ -67,15 +68,16 @@ def stored_ranges(group: int, start: bytes, end: bytes, history: Iterable[BlockR
 class Cut:
     """Collects pairs for one chunk. The count is limited as well as the size, since reading blocks the loop."""
 
-    __slots__ = ("_room", "pairs")
+    __slots__ = ("_records_max", "_room", "pairs")
 
-    def __init__(self, scale: int = 1) -> None:
+    def __init__(self, scale: int = 1, records_max: int = RECORDS_MAX) -> None:
+        self._records_max = records_max
         self.pairs: list[Pair] = []
         self._room = scale * SNAPSHOT_CHUNK_BYTES
 
     def add(self, key: bytes, record: bytes) -> bool:
         """Add the pair, or return False if the chunk is full."""
-        if self._room <= 0 or len(self.pairs) >= RECORDS_MAX:
+        if self._room <= 0 or len(self.pairs) >= self._records_max:
             return False
         self.pairs.append((key, record))
         self._room -= len(key) + len(record)
