@@ -24,7 +24,7 @@ import msgspec
 
 from kvstore.base.config import NodeConfig
 from kvstore.base.errors import DamagedRecord
-from kvstore.base.limits import APPLIED_PER_ITERATION_MAX, APPLY_SECONDS_MAX
+from kvstore.base.limits import APPLIED_PER_ITERATION_MAX, APPLY_SECONDS_MAX, BULK_READ_SHARE, SLICE_SECONDS
 from kvstore.host.campaign_limiter import CampaignLimiter
 from kvstore.host.campaign_scheduler import Campaign, Reason
 from kvstore.host.commit_piggyback import CommitPiggyback
@@ -86,6 +86,8 @@ class HostCore:
     def __init__(self, environment: Environment) -> None:
         self.environment = environment
         self._turns = FairTurns()
+        self._read_turns = FairTurns()
+        self._bulk_paused_at: float | None = None  # set while bulk reads are waiting
         self.replicas: dict[int, Replica] = {}
         self.tombstones: dict[int, int] = {}  # group -> highest replica id that was removed here
         self.dirty: dict[int, Replica] = {}  # in the order in which they were marked
@@ -130,6 +132,7 @@ class HostCore:
         self.pacer.drop(group)
         self.environment.held.pop(group, None)
         self.environment.behind.pop(group, None)
+        self.environment.bulk_reading.pop(group, None)
         self.leadership_changed = True
         self.changed_routes[group] = None
         self.peer_set.drop(group, self.environment.clock.boot_ms())
@@ -331,7 +334,7 @@ class HostCore:
     @property
     def has_work(self) -> bool:
         """Whether another iteration is needed."""
-        return bool(self.dirty or self.environment.behind)
+        return bool(self.dirty or self.environment.behind or self.environment.bulk_reading)
 
     # -- output ----------------------------------------------------------------------------------------------------
 
@@ -423,6 +426,7 @@ class HostCore:
         if committed:
             metrics.commits += committed
             metrics.apply_seconds.observe(perf() - began)
+        self._serve_bulk_reads(effects)
         for replica in effects.touched:
             if replica.reads.waiting and wants_round(replica):
                 self.read_rounds.want(replica)
@@ -440,6 +444,26 @@ class HostCore:
                 break
             environment.behind.pop(group, None)
             self._resume_apply(effects, group)
+
+    def _serve_bulk_reads(self, effects: Effects) -> None:
+        """Give the next slice to the keyspaces whose bulk reads have had the least time."""
+        environment, perf = self.environment, self.environment.clock.perf
+        environment.bulk_seconds_left = SLICE_SECONDS
+        if not environment.bulk_reading:
+            self._bulk_paused_at = None
+            return
+        if self._bulk_paused_at is not None:  # under load, iterations are long, and one slice each would starve them
+            earned = BULK_READ_SHARE * (perf() - self._bulk_paused_at)
+            environment.bulk_seconds_left = min(max(SLICE_SECONDS, earned), APPLY_SECONDS_MAX)
+        waiting = [(group, self._keyspace_of(group)) for group in environment.bulk_reading]
+        for group in self._read_turns.order(waiting, lambda: int(environment.bulk_seconds_left * 1e6)):
+            if environment.bulk_seconds_left <= 0:
+                break
+            del environment.bulk_reading[group]
+            replica = self.replicas[group]
+            replica.serve_bulk()
+            effects.touched.append(replica)
+        self._bulk_paused_at = perf()
 
     def _keyspace_of(self, group: int) -> int:
         replica = self.replicas.get(group)

@@ -209,6 +209,7 @@ class GetQueue:
             if shard is not None and (shard in readable or shard in locked):
                 replica = shard.replica
                 replica.operations_read += count
+                self._environment.metrics.keyspace_cost[shard.descriptor.keyspace] += count
                 if replica.splits.key_sample.is_due(count):
                     replica.splits.key_sample.take([_gets_of(shard, round_.frames)])
         round_.counts.clear()

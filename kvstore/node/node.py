@@ -436,7 +436,9 @@ class Node:
         return router
 
     def _make_service(self, environment: Environment, host: HostDriver, router: ShardRouter, cluster: str) -> Service:
-        tenants = Tenants(self.admin.policy.cache, self.admin.tenants.reports.meters, self.clock.boot_ms)
+        tenants = Tenants(
+            self.admin.policy.cache, self.admin.tenants.reports.meters, self.clock.boot_ms, self.metrics.keyspace_shed
+        )
         gate = Gate(tenants, authorizer=self._make_authorizer(router))
         hub = WatchHub(host, environment, router, gate, cluster)
         self.exits.push_async_callback(hub.close)

@@ -6,59 +6,96 @@ Invariant: for any input, `decode_mutations` and `decode_reads` return operation
 
 from __future__ import annotations
 
+import math
+from collections.abc import Iterable
+
 import msgspec
 
-from kvstore.base.errors import Invalid
+from kvstore.base.errors import Invalid, TooLarge
 from kvstore.base.limits import (
+    FRAME_COST_MAX,
     FRAME_OPERATIONS_MAX,
+    KIB,
     LONG_KEY_BYTES_MAX,
     Limits,
 )
 from kvstore.operations.etcd import NestedTxn, has_writes
 from kvstore.operations.keys import (
+    COUNTED_FIRST,
     Get,
     Put,
 )
 from kvstore.operations.kinds import Mutation, ReadOperation
-from kvstore.operations.traits import TRAITS
+from kvstore.operations.traits import TRAITS, URGENT, Priority
 from kvstore.operations.validation import (
     check_key,
     check_value,
 )
 
 _mutations = msgspec.msgpack.Decoder(list[Mutation])
+_mutation: msgspec.msgpack.Decoder[Mutation] = msgspec.msgpack.Decoder(Mutation)
+_undecoded = msgspec.msgpack.Decoder(list[msgspec.Raw])
 _reads = msgspec.msgpack.Decoder(list[ReadOperation])
 encode = msgspec.msgpack.Encoder().encode
 
 
-def decode_mutations(data: bytes | msgspec.Raw, limits: Limits) -> list[Mutation]:
-    """Decode and validate a frame's mutations. Raises Invalid or TooLarge."""
+AT_ONCE_BYTES_MAX = 256 * KIB  # a larger frame is decoded one operation at a time, so that decoding can stop early
+_MALFORMED = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
+FRAME_TOO_COSTLY = f"the operations of one frame may touch at most {FRAME_COST_MAX} keys; send them in several"
+_PRIORITY_BY_TAG = {kind.__struct_config__.tag: TRAITS[kind].priority for kind in URGENT}  # type: ignore[attr-defined]
+
+
+def decode_mutations(data: bytes | msgspec.Raw, limits: Limits, *, cost_max: float = math.inf) -> list[Mutation]:
+    """Decode and validate a frame's mutations. Raises Invalid or TooLarge.
+
+    Validation stops once several operations exceed `cost_max`, not counting ranges. A log entry has no such limit.
+    """
+    operations: list[Mutation] = []
+    count = _checked_length(data)
+    value_bytes_max, cost = limits.value_bytes_max, count
     try:
-        operations = _mutations.decode(data)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise Invalid(f"malformed operations: {error}") from None
-    if not 0 < len(operations) <= FRAME_OPERATIONS_MAX:
-        raise Invalid(f"a frame must contain 1 to {FRAME_OPERATIONS_MAX} operations, not {len(operations)}")
-    value_bytes_max = limits.value_bytes_max
-    for operation in operations:
-        if type(operation) is Put:
-            if not 0 < len(operation.key) <= LONG_KEY_BYTES_MAX:
-                check_key(operation.key)
-            if len(operation.value) > value_bytes_max:
-                check_value(operation.value, limits)
+        if len(data) <= AT_ONCE_BYTES_MAX or count == 1:
+            decoded: Iterable[Mutation] = _mutations.decode(data)
         else:
-            TRAITS[type(operation)].check(operation, limits)
+            decoded = map(_mutation.decode, _undecoded.decode(data))
+        for operation in decoded:
+            operations.append(operation)
+            if type(operation) is Put:
+                if not 0 < len(operation.key) <= LONG_KEY_BYTES_MAX:
+                    check_key(operation.key)
+                if len(operation.value) > value_bytes_max:
+                    check_value(operation.value, limits)
+                continue
+            traits = TRAITS[type(operation)]
+            traits.check(operation, limits)
+            if traits.cost is not None and count > 1:
+                cost += traits.cost(operation, lambda start, end, limit: 0) - 1
+                if cost > cost_max:
+                    raise TooLarge(FRAME_TOO_COSTLY)
+    except _MALFORMED as error:
+        raise _refusal(error) from None
     return operations
+
+
+def _checked_length(data: bytes | msgspec.Raw) -> int:
+    if not 0 < (count := array_length(data)) <= FRAME_OPERATIONS_MAX:
+        raise Invalid(f"malformed operations: a frame must contain 1 to {FRAME_OPERATIONS_MAX} operations, not {count}")
+    return count
+
+
+def _refusal(error: Exception) -> Invalid | TooLarge:
+    if f"length <= {COUNTED_FIRST.max_length}" in str(error):
+        return TooLarge(f"an operation has too many parts: {error}")
+    return Invalid(f"malformed operations: {error}")
 
 
 def decode_reads(data: bytes | msgspec.Raw, limits: Limits) -> list[ReadOperation]:
     """Decode and validate a frame's reads. Raises Invalid or TooLarge."""
+    _checked_length(data)
     try:
         operations = _reads.decode(data)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise Invalid(f"malformed operations: {error}") from None
-    if not 0 < len(operations) <= FRAME_OPERATIONS_MAX:
-        raise Invalid(f"a frame must contain 1 to {FRAME_OPERATIONS_MAX} operations, not {len(operations)}")
+    except _MALFORMED as error:
+        raise _refusal(error) from None
     for operation in operations:
         if type(operation) is Get:
             if not 0 < len(operation.key) <= LONG_KEY_BYTES_MAX:
@@ -82,8 +119,8 @@ def gets_of(keys: list[bytes]) -> list[Get]:
 
 
 def array_length(data: bytes | msgspec.Raw) -> int:
-    """The length in a MessagePack array header. Returns 0 for other data, which decoding rejects later."""
-    head = bytes(memoryview(data)[:5])
+    """The length in a MessagePack array header. Returns 0 for other data."""
+    head = memoryview(data)
     first = head[0] if head else 0
     if 0x90 <= first <= 0x9F:
         return first & 0x0F
@@ -92,3 +129,10 @@ def array_length(data: bytes | msgspec.Raw) -> int:
     if first == 0xDD:
         return int.from_bytes(head[1:5], "big")
     return 0
+
+
+def first_priority(data: bytes | msgspec.Raw) -> Priority:
+    """The priority of a frame's first operation, without decoding it. Its tag follows two array headers."""
+    head = memoryview(data)[:5]
+    at = 4 if head and head[0] == 0xDC else 2
+    return _PRIORITY_BY_TAG.get(head[at], Priority.ORDINARY) if at < len(head) else Priority.ORDINARY

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Annotated, Literal
 
 import msgspec
 
@@ -12,6 +12,9 @@ from kvstore.base.limits import (
     SCAN_KEYS_MAX,
 )
 from kvstore.base.position import Piece
+
+COUNTED_FIRST = msgspec.Meta(max_length=16_384)
+"""Far above any legal length. It makes the decoder refuse a huge list by its header, before building the items."""
 
 
 class Put(msgspec.Struct, array_like=True, tag=1, gc=False):
@@ -68,7 +71,7 @@ class Batch(msgspec.Struct, array_like=True, tag=5, gc=False):
     """Applies operations atomically at one revision. If any Cas fails, nothing is applied."""
 
     seq: int
-    operations: list[BatchOperation]
+    operations: Annotated[list[BatchOperation], COUNTED_FIRST]
 
 
 class DeleteRange(msgspec.Struct, array_like=True, tag=6, gc=False):
@@ -119,7 +122,7 @@ class Restore(msgspec.Struct, array_like=True, tag=8, gc=False):
     seq: int
     key: bytes  # selects the shard, which must cover all records; b"" = the keyspace's first
     revision: int  # at least as high as every record's
-    records: list[Item]
+    records: Annotated[list[Item], COUNTED_FIRST]
 
 
 class TimedRestore(Restore, tag=11, gc=False):
@@ -218,7 +221,7 @@ class RangeIs(msgspec.Struct, array_like=True, tag=2, gc=False, frozen=True):
 
     start: bytes
     end: bytes  # b"" = unbounded
-    keys: list[tuple[bytes, int]]  # (key, mod revision), ascending
+    keys: Annotated[list[tuple[bytes, int]], COUNTED_FIRST]  # (key, mod revision), ascending
 
 
 Condition = Compare | RangeIs
@@ -233,9 +236,9 @@ class Txn(msgspec.Struct, array_like=True, tag=22, gc=False):
     """
 
     seq: int
-    conditions: list[Condition]
-    then: list[TxnOperation]
-    otherwise: list[TxnOperation] = []
+    conditions: Annotated[list[Condition], COUNTED_FIRST]
+    then: Annotated[list[TxnOperation], COUNTED_FIRST]
+    otherwise: Annotated[list[TxnOperation], COUNTED_FIRST] = []
     age: int = 0  # the store's time at the caller's first attempt, in ms; the older transaction wins a lock conflict
     results: bool = True  # False: a commit across shards responds once it is decided, without results
 

@@ -19,7 +19,7 @@ from types import NoneType
 from typing import Any, Literal, NamedTuple, get_args
 
 from kvstore.base.limits import COST_BYTES, SCAN_KEYS_MAX, TXN_VISITED_KEYS_MAX, Limits
-from kvstore.base.versions import Feature
+from kvstore.base.versions import ClusterVersion, Feature
 from kvstore.operations import etcd, keys, leases, snapshots, turns, two_phase
 from kvstore.operations.etcd_validation import check_etcd_range, check_nested
 from kvstore.operations.imports import Import
@@ -65,7 +65,7 @@ def _nothing(_: Any) -> list[Any]:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Traits:
-    """The functions take the operation. Its `steps` add their own locks, needs, keys, data and versions."""
+    """The functions take the operation. Its `steps` add their own locks, needs, data and versions."""
 
     results: tuple[type, ...]  # besides Failure
     access: Level | None  # a grant of this level on the whole keyspace always suffices; None = only nodes send it
@@ -199,7 +199,9 @@ _RESTORE = Traits(
     cost=lambda one, keys_in: max(1, len(one.records)),
 )
 _TRANSACTION = Traits(results=(), access="write", needs=_any_key("read"), longest_key=_no_key, cost=_txn_cost)
-_SNAPSHOT = replace(_RANGE, check=lambda one, limits: snapshots.check_snapshot_operation(one))
+_SNAPSHOT = replace(
+    _RANGE, check=lambda one, limits: snapshots.check_snapshot_operation(one), longest_key=lambda one: len(one.start)
+)
 _LEASE_WRITE = Traits(results=(int,), access="write", needs=_any_key("write"), check=_check_lease_write)
 _LEASE_READ = Traits(
     results=(int,), access="read", needs=_any_key("read"), check=lambda one, limits: leases.check_lease_operation(one)
@@ -253,7 +255,7 @@ TRAITS: dict[type, Traits] = {
         since=None,
         route=lambda one: one.operations[0].key if one.operations else b"",
         steps=attrgetter("operations"),
-        longest_key=_no_key,
+        longest_key=lambda one: max([len(step.key) for step in one.operations], default=0),
         count=lambda one: len(one.operations),
         cost=lambda one, keys_in: max(1, len(one.operations)),
     ),
@@ -264,6 +266,7 @@ TRAITS: dict[type, Traits] = {
         route=_txn_route,
         steps=lambda one: (*one.conditions, *one.then, *one.otherwise),
         locks=_txn_locks,
+        longest_key=lambda one: max(map(longest_key, (*one.conditions, *one.then, *one.otherwise)), default=0),
         count=lambda one: max(len(one.conditions), len(one.then), len(one.otherwise)),
     ),
     keys.Compare: replace(_KEY_READ, results=()),
@@ -307,7 +310,9 @@ TRAITS: dict[type, Traits] = {
     snapshots.ScanAt: replace(_SCAN, results=(snapshots.PageAt, NoneType), check=_SNAPSHOT.check, locks=_nothing),
     snapshots.TakeSnapshot: replace(_SNAPSHOT, results=(snapshots.SnapshotTaken,)),
     snapshots.RenewSnapshot: replace(_SNAPSHOT, results=(int,), priority=Priority.RENEWAL),
-    snapshots.ChangePin: replace(_SNAPSHOT, results=(int,), access=None, needs=_nothing, priority=Priority.RENEWAL),
+    snapshots.ChangePin: replace(
+        _SNAPSHOT, results=(int,), access=None, longest_key=_longest_bound, priority=Priority.RENEWAL
+    ),
     # -- leases, whose shard checks the owner
     leases.GrantLease: replace(_LEASE_WRITE, adds_data=_always),
     leases.RenewLease: replace(_LEASE_WRITE, priority=Priority.RENEWAL),
@@ -340,7 +345,6 @@ TRAITS: dict[type, Traits] = {
         access="write",
         needs=lambda one: [("write", one.start, one.end)],
         locks=lambda one: _etcd_locks(one.start, one.end, exclusive=True),
-        longest_key=_no_key,
         cost=lambda one, keys_in: max(1, _etcd_keys(one.start, one.end, keys_in)),
     ),
     etcd.CompareRange: Traits(
@@ -348,7 +352,6 @@ TRAITS: dict[type, Traits] = {
         access="read",
         needs=lambda one: [("read", one.key, one.end)],
         locks=lambda one: _etcd_locks(one.key, one.end),
-        longest_key=_no_key,
         cost=lambda one, keys_in: 1 + _etcd_keys(one.key, one.end, keys_in) // SCANNED_PER_COST,
     ),
     etcd.CompactTo: Traits(
@@ -375,6 +378,9 @@ def kinds_with(wanted: Callable[[Traits], object]) -> frozenset[type]:
 
 
 PUBLIC = kinds_with(lambda traits: traits.access)
+PLAIN = kinds_with(lambda traits: traits.cost is None and not traits.priority)
+URGENT = kinds_with(lambda traits: traits.priority)
+_FEATURES = [feature for feature in Feature if any(traits.since is feature for traits in TRAITS.values())]
 _COUNT_ONE = kinds_with(lambda traits: traits.count is None)
 _COST_ONE = kinds_with(lambda traits: traits.cost is None)
 
@@ -404,7 +410,7 @@ def needs(operation: Step) -> list[Need]:
 
 def longest_key(operation: Step) -> int:
     """The length of the longest key or bound that the keyspace's key limit applies to."""
-    return max([TRAITS[type(one)].longest_key(one) for one in _with_steps(operation)])
+    return TRAITS[type(operation)].longest_key(operation)
 
 
 def adds_data(operation: Step) -> bool:
@@ -412,10 +418,12 @@ def adds_data(operation: Step) -> bool:
     return any(TRAITS[type(one)].adds_data(one) for one in _with_steps(operation))
 
 
-def features(operations: Iterable[Step]) -> list[Feature]:
-    """What every member must support before the operations are proposed, newest first."""
-    found = {TRAITS[type(one)].since for operation in operations for one in _with_steps(operation)}
-    return [feature for feature in reversed(Feature) if feature in found]
+def missing_feature(operations: Iterable[Step], version: ClusterVersion) -> Feature | None:
+    """The newest feature that the operations need and some member may lack."""
+    if version.allows(_FEATURES[-1]):
+        return None
+    needed = {TRAITS[type(one)].since for operation in operations for one in _with_steps(operation)}
+    return next((one for one in reversed(_FEATURES) if one in needed and not version.allows(one)), None)
 
 
 def priority(operations: Iterable[Step]) -> Priority:

@@ -157,5 +157,3 @@ class CommitRecord(msgspec.Struct, array_like=True, gc=False, frozen=True):
 
 TwoPhaseOperation = Prepare | Decide | Abort | Resolve | Forget | Recall
 TWO_PHASE: Final = (Prepare, Decide, Abort, Resolve, Forget, Recall)
-FINISHING: Final = (Decide, Abort, Resolve, Forget, Recall)
-"""Never refused for lack of space or capacity, because locks are waiting for them."""

@@ -2,8 +2,9 @@
 
 Read replica.py first. Imports go from a line of this table to earlier lines, and never to kvstore/host:
 
-    requests, admission, proposals, read_queue   requests and the queues in which they wait
-    environment, routes, admin_command, ...      node-wide services and self-contained rules
+    admission, backlog, weighing                 what work costs, and how much of it may wait
+    requests, proposals, read_queue              requests and the queues in which they wait
+    environment, routes, bulk_reads, ...         node-wide services and self-contained rules
     replica                                      accepts requests, serves reads, produces Readys
     splits, merges, apply                        apply committed entries to a replica
 

@@ -1,4 +1,4 @@
-"""Admission control: a replica queues only as many operations as it completes in DELAY_MS.
+"""Admission control: a replica queues only as much work, by cost, as it completes in DELAY_MS.
 
 A queue bounded only by bytes holds seconds of work. Under overload every reply would arrive after its caller has timed
 out and retried, so the bound follows measured throughput instead. Overload is detected by the minimum wait in an
@@ -14,7 +14,7 @@ from __future__ import annotations
 
 DELAY_MS = 250  # a twentieth of the default deadline
 INTERVAL_MS = 500
-WINDOW_MIN = 1_024  # operations; this many are admitted however long they have to wait
+WINDOW_MIN = 1_024  # this much is admitted however long it has to wait
 WINDOW_MAX = 65_536
 WINDOW_FIRST = 16_384  # before any measurement
 GROWTH = 1.25  # per interval
@@ -28,22 +28,22 @@ class Admission:
     def __init__(self) -> None:
         self.window = WINDOW_FIRST
         self._began_ms = -1  # start of the current interval; -1 = none
-        self._done = 0  # operations completed in the interval
+        self._done = 0  # cost completed in the interval
         self._least_ms = 0  # shortest wait in the interval
         self._refused = False  # during the interval
 
     def admits(self, waiting: int) -> bool:
-        """Whether to admit a frame while `waiting` operations are queued. The frame may overshoot the window."""
+        """Whether to admit a frame while work that costs `waiting` is queued. The frame may overshoot the window."""
         if waiting < self.window:
             return True
         self._refused = True
         return False
 
-    def on_done(self, operations: int, *, waited_ms: int, now_ms: int) -> None:
-        """Record completed operations, the oldest of which waited `waited_ms`."""
+    def on_done(self, cost: int, *, waited_ms: int, now_ms: int) -> None:
+        """Record completed requests, the oldest of which waited `waited_ms`."""
         if self._began_ms < 0 or now_ms - self._began_ms > 4 * INTERVAL_MS:  # the queue was idle
             self._begin(now_ms)
-        self._done += operations
+        self._done += cost
         if waited_ms < self._least_ms:
             self._least_ms = waited_ms
         lasted = now_ms - self._began_ms

@@ -171,7 +171,7 @@ def _account(replica: Replica, state: ShardState, own: ProposedEntry) -> None:
     began_ms, now_ms = own.staged_ms or own.proposed_ms, slow.iteration_ms
     if now_ms - began_ms + 1_000 * seconds + 1 >= slow.threshold_ms:  # an upper bound, which saves reading the clock
         slow.on_write(replica.group, own)
-    replica.proposals.admission.on_done(own.operations, waited_ms=now_ms - began_ms, now_ms=now_ms)
+    replica.proposals.backlog.admission.on_done(own.cost, waited_ms=now_ms - began_ms, now_ms=now_ms)
     sample = replica.splits.key_sample
     if sample.is_due(own.operations):
         sample.take(request.write.operations for request in own.requests)

@@ -15,16 +15,18 @@ import msgspec
 from kvstore import __version__
 from kvstore.base.clock import Clock
 from kvstore.base.config import NodeConfig
-from kvstore.base.errors import Code
-from kvstore.base.limits import MEMTABLE_BYTES_MAX, MEMTABLE_COMMANDS_MAX
+from kvstore.base.limits import MEMTABLE_BYTES_MAX, MEMTABLE_COMMANDS_MAX, SLICE_SECONDS
 from kvstore.base.long_work import LongWork
 from kvstore.base.metrics import Metrics
 from kvstore.base.shards import Route
 from kvstore.base.versions import ClusterVersion
+from kvstore.replica.backlog import BULK, NodeBacklog
 from kvstore.replica.cluster_time import ClusterTime
 from kvstore.replica.slow_requests import SlowLog
 from kvstore.state.history import Settings
 from kvstore.storage.protocol import LogStore, StateStore
+
+BULK_MEMTABLE_PART = 0.875  # bulk writes stop here, which leaves the rest to small ones
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,6 +86,9 @@ class Environment:
     apply_left: int = 0  # operations or changed keys left in this iteration's budget
     apply_until: float = 0.0  # end of this iteration's time budget, by `clock.perf`
     behind: dict[int, None] = field(default_factory=dict)  # groups that ran out of budget, in resume order
+    backlog: NodeBacklog = field(default_factory=NodeBacklog)
+    bulk_reading: dict[int, None] = field(default_factory=dict)  # groups whose bulk reads wait for a turn
+    bulk_seconds_left: float = SLICE_SECONDS  # for bulk reads, until the next iteration
     find_routes: Callable[[int, Sequence[bytes]], tuple[Route, ...]] = _no_routes
     """(keyspace, user keys) -> the last known routes of the shards that hold them."""
     settings_of: Callable[[int], Settings | None] = lambda keyspace: None
@@ -109,14 +114,9 @@ class Environment:
         """Whether this iteration's budget allows another entry."""
         return self.apply_left > 0 and self.clock.perf() <= self.apply_until
 
-    def refuses_writes(self, *, only_deletes: bool) -> Code | None:
-        """Whether a write must be refused before it is staged, and why."""
-        if self.disk_full and not only_deletes:
-            return Code.DISK_FULL
-        store = self.state_store
-        if store.table_bytes > MEMTABLE_BYTES_MAX or store.table_commands > MEMTABLE_COMMANDS_MAX:
-            return Code.OVERLOADED
-        return None
+    def memtable_is_full(self, lane: int) -> bool:
+        store, part = self.state_store, BULK_MEMTABLE_PART if lane == BULK else 1
+        return store.table_bytes > part * MEMTABLE_BYTES_MAX or store.table_commands > part * MEMTABLE_COMMANDS_MAX
 
     def address_of(self, node: str | None) -> NodeAddress | None:
         return self.addresses.get(node) if node is not None else None

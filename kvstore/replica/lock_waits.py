@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from kvstore.base.limits import LOCK_WAIT_MIXED_MS, LOCK_WAIT_MS, LOCK_WAITERS_MAX, STAGED_BYTES_MAX
+from kvstore.base.limits import LOCK_WAIT_MIXED_MS, LOCK_WAIT_MS, LOCK_WAITERS_BYTES_MAX, LOCK_WAITERS_MAX
 from kvstore.operations import Failure, Mutation, ReadOperation, encode
 from kvstore.operations.traits import Access, footprint
 from kvstore.operations.two_phase import Attempt, Prepare
@@ -137,7 +137,7 @@ class LockWaits:
         self._keep(waiter)
 
     def _keep(self, waiter: _Waiter, *, may_wait: bool = True) -> None:
-        has_room = len(self.waiters) < LOCK_WAITERS_MAX and self._bytes + waiter.size <= STAGED_BYTES_MAX
+        has_room = len(self.waiters) < LOCK_WAITERS_MAX and self._bytes + waiter.size <= LOCK_WAITERS_BYTES_MAX
         if may_wait and has_room and self._environment.clock.boot_ms() < waiter.until_ms:
             self.waiters.append(waiter)
             self._bytes += waiter.size
@@ -175,6 +175,8 @@ class LockWaits:
                 operations=len(operations),
                 bytes=len(write.operations) + 64,
                 arrived_ms=self._environment.clock.boot_ms(),
+                cost=request.cost,
+                lane=request.lane,
                 resumed=True,
             )
         )

@@ -13,13 +13,14 @@ Invariant: a write is refused definitely only if it was never proposed, another 
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Iterable
 
 import msgspec
 
 from kvstore.base.errors import Code
-from kvstore.base.limits import ENTRY_BYTES_MAX, ENTRY_OPERATIONS_MAX, STAGED_BYTES_MAX
+from kvstore.base.limits import ENTRY_BYTES_MAX, ENTRY_OPERATIONS_MAX
 from kvstore.base.shards import Route
-from kvstore.replica.admission import Admission
+from kvstore.replica.backlog import Backlog, NodeBacklog
 from kvstore.replica.requests import AdminRequest, WriteRequest, refusal
 from kvstore.state.command import AdminCommand, Command, encode_payload
 from kvstore.wire.stream import Refused
@@ -38,6 +39,7 @@ class ProposedEntry(msgspec.Struct, gc=False, eq=False):
     proposed_ms: int = 0  # boot clock
     durable_ms: int = 0  # when it became durable locally; 0 = not yet
     operations: int = 0
+    cost: int = 0
 
     @property
     def admin(self) -> AdminCommand | None:
@@ -49,29 +51,30 @@ class ProposedEntry(msgspec.Struct, gc=False, eq=False):
 class Proposals:
     """The two queues of writes of one replica: staged (not in the log) and proposed (in it, not applied)."""
 
-    __slots__ = ("_term", "admission", "operations", "proposed", "shed", "staged", "staged_bytes")
+    __slots__ = ("_term", "backlog", "proposed", "shed", "staged", "staged_bytes")
 
-    def __init__(self) -> None:
-        self.admission = Admission()
-        self.operations = 0  # of both queues
+    def __init__(self, node: NodeBacklog | None = None) -> None:
+        self.backlog = Backlog(node or NodeBacklog())  # of both queues
         self.staged: list[WriteRequest] = []
         self.staged_bytes = 0
         self.proposed: deque[ProposedEntry] = deque()
         self._term = 0  # of the last entry passed to `take`; `proposed` holds no earlier term
         self.shed = 0  # total operations refused by the limit on uncommitted entries
 
-    def stage(self, request: WriteRequest) -> bool:
-        """Queue a request for the next entry. Return False if the queue is full."""
-        if self.staged_bytes + request.bytes > STAGED_BYTES_MAX:
-            return False
-        self.add(request)
-        return True
-
     def add(self, request: WriteRequest) -> None:
-        """Queue a request even if the queue is full."""
+        """Queue a request for the next entry. The caller has asked `backlog` whether to admit it."""
         self.staged.append(request)
         self.staged_bytes += request.bytes
-        self.operations += request.operations
+        self.backlog.add(request.lane, request.cost, request.bytes)
+
+    def _uncount(self, requests: Iterable[WriteRequest]) -> None:
+        for request in requests:
+            self.backlog.add(request.lane, -request.cost, -request.bytes)
+
+    @property
+    def operations(self) -> int:
+        """The number of operations in both queues."""
+        return sum([one.operations for one in self.staged]) + sum([one.operations for one in self.proposed])
 
     def has(self, request: WriteRequest) -> bool:
         """Whether the request is staged, or proposed but not yet applied."""
@@ -100,14 +103,15 @@ class Proposals:
         commands: list[Command] = []  # of the last entry
         room = 0  # bytes left in it
         for request in staged:
-            count, alone = request.operations, type(request) is AdminRequest
-            self.operations -= count
+            cost, alone = request.cost, type(request) is AdminRequest
             if request.reply is None:
+                self._uncount((request,))
                 continue
             if only_admin_commands and not alone:
-                self.add(request)
+                self.staged.append(request)
+                self.staged_bytes += request.bytes
                 continue
-            if not commands or alone or request.bytes > room or entries[-1].operations + count > ENTRY_OPERATIONS_MAX:
+            if not commands or alone or request.bytes > room or entries[-1].cost + cost > ENTRY_OPERATIONS_MAX:
                 if commands:
                     payloads.append(encode_payload(stamp, commands))
                 entry = ProposedEntry(0, 0, stamp, [], now, request.arrived_ms, now_ms)
@@ -115,7 +119,8 @@ class Proposals:
                 commands, room = [], 0 if alone else ENTRY_BYTES_MAX
             commands.append(request.command if alone else request.write.write)
             entry.requests.append(request)
-            entry.operations += count
+            entry.operations += request.operations
+            entry.cost += cost
             room -= request.bytes
         if not commands:
             return 0
@@ -132,7 +137,6 @@ class Proposals:
             index += 1
             for request in entry.requests:
                 request.proposed = True
-            self.operations += entry.operations
             proposed.append(entry)
         if overlaps:
             self.proposed = deque(sorted(proposed, key=lambda one: (one.index, one.term)))
@@ -140,6 +144,7 @@ class Proposals:
 
     def _refuse_dropped(self, entries: list[ProposedEntry], error: Exception) -> None:
         requests = [request for entry in entries for request in entry.requests]
+        self._uncount(requests)
         if isinstance(error, UncommittedLimit):
             self.shed += sum([len(request.write.operations) for request in requests])
             _refuse(requests, Code.OVERLOADED, "too many writes to this shard are waiting to be committed")
@@ -176,7 +181,7 @@ class Proposals:
             if entry.term >= term:
                 self.proposed.append(entry)
             else:
-                self.operations -= entry.operations
+                self._uncount(entry.requests)
                 _refuse(entry.requests, Code.NOT_LEADER, LOST)
 
     def skip_to(self, index: int) -> None:
@@ -187,12 +192,13 @@ class Proposals:
 
     def _pop(self) -> ProposedEntry:
         entry = self.proposed.popleft()
-        self.operations -= entry.operations
+        self._uncount(entry.requests)
         return entry
 
     def put_back(self, entry: ProposedEntry) -> None:
         """Undo the last `take`, because the entry was not applied."""
-        self.operations += entry.operations
+        for request in entry.requests:
+            self.backlog.add(request.lane, request.cost, request.bytes)
         self.proposed.appendleft(entry)
 
     def refuse_staged(self, code: Code, message: str) -> None:
@@ -201,7 +207,7 @@ class Proposals:
 
     def _take_staged(self) -> list[WriteRequest]:
         staged, self.staged, self.staged_bytes = self.staged, [], 0
-        self.operations -= sum([request.operations for request in staged])
+        self._uncount(staged)
         return staged
 
     def give_up_sessions(self) -> None:

@@ -17,13 +17,23 @@ from collections.abc import Callable, Collection, Sequence
 
 from kvstore.base.config import ReadMode
 from kvstore.base.errors import Code, DamagedRecord, TooLarge
-from kvstore.base.limits import DEADLINE_MS_MAX, OUTCOME_AHEAD_MS, OUTCOMES_AHEAD_MAX, SERVE_SECONDS_MAX
+from kvstore.base.limits import (
+    COST_BYTES,
+    DEADLINE_MS_MAX,
+    FRAME_COST_MAX,
+    OUTCOME_AHEAD_MS,
+    OUTCOMES_AHEAD_MAX,
+    SERVE_SECONDS_MAX,
+)
 from kvstore.base.shards import Route, ShardDescriptor
 from kvstore.base.versions import Feature
-from kvstore.operations import Mutation, ReadOperation, first_key
+from kvstore.operations import Mutation, ReadOperation, Result, first_key, traits
+from kvstore.operations.codec import FRAME_TOO_COSTLY
 from kvstore.operations.etcd import ANY_STALENESS
 from kvstore.operations.two_phase import Prepare
 from kvstore.replica import admin_command
+from kvstore.replica.backlog import RENEWAL, lane_of
+from kvstore.replica.bulk_reads import BulkRead, BulkReads, is_bulk
 from kvstore.replica.countdown import Countdown
 from kvstore.replica.environment import Environment, Instant
 from kvstore.replica.feature_gate import check_features
@@ -37,8 +47,8 @@ from kvstore.replica.read_queue import Reads, Round
 from kvstore.replica.requests import AdminRequest, Answer, ReadRequest, ReplyTo, WriteRequest, refusal
 from kvstore.replica.routes import route_of
 from kvstore.replica.split_hints import SplitHints
+from kvstore.replica.weighing import weigh
 from kvstore.replica.write_command import command_of
-from kvstore.replica.write_kinds import adds_no_data, is_essential
 from kvstore.state.command import AdminCommand, DecodedWrite, PrepareMerge
 from kvstore.state.locks import LOCKED
 from kvstore.state.shard import ShardState
@@ -50,6 +60,7 @@ from raft import Entry, RaftError, RawNode, ReadState, Role, Status
 logger = logging.getLogger(__name__)
 
 _LEADER = Role.LEADER  # looking up an enum member costs as much as a call
+_ORDINARY = traits.Priority.ORDINARY
 
 HELD_TIMEOUTS_MAX = 10
 """Election timeouts for which a CommitMerge waits for the local source replica. The source already has the entries it
@@ -78,12 +89,13 @@ class Replica:
         self.log = log
         self.state = state
         self.environment = environment
-        self.proposals = Proposals()
+        self.proposals = Proposals(environment.backlog)
         self.maintainer = Maintainer(self.proposals, environment)
         self.lock_waits = LockWaits(self.proposals, environment)
         self.splits = SplitHints()
         self._freezing: AdminRequest | None = None  # a staged or proposed PrepareMerge
         self.reads = Reads(prefix=f"{replica_id}.{environment.boot}.".encode())
+        self.bulk_reads = BulkReads(environment)
         self.healing = Healing(log.identity)
         self.stamps = StampClock(0 if state is None else state.stamp, environment.clock.boot_ms())
         self.node_of: dict[int, str] = {}  # replica id -> node id, from the descriptor and from message senders
@@ -259,14 +271,24 @@ class Replica:
             reply(self._refuse_as_follower(frame, operations))
             return None
         refused = None if state.are_simple(frame.version, operations) else self._check_frame(state, frame, operations)
-        if refused is None:
-            only_deletes = environment.disk_full and all(map(adds_no_data, operations))
-            code = environment.refuses_writes(only_deletes=only_deletes)
-            if code is not None and not is_essential(operations):
-                refused = refusal(frame.id, code)
         if refused is not None:
             environment.metrics.proposals_dropped += count if refused.code == Code.OVERLOADED else 0
             reply(self._known_answer(frame, operations) or refused)
+            return None
+        keyspace, size = state.descriptor.keyspace, len(frame.operations)
+        if traits.PLAIN.issuperset(map(type, operations)):
+            work, priority = count, _ORDINARY
+        else:
+            work, priority = weigh(operations, environment.state_store, state.descriptor), traits.priority(operations)
+        cost = work + size // COST_BYTES
+        lane = lane_of(priority, cost, size)
+        if self.proposals.backlog.keyspace != keyspace:
+            self.proposals.backlog.count_towards(keyspace)
+        if (refused := self._check_capacity(frame.id, operations, work, lane)) is not None:
+            if (known := self._known_answer(frame, operations)) is None and refused.code == Code.OVERLOADED:
+                environment.metrics.proposals_dropped += count
+                environment.metrics.keyspace_shed[keyspace] += cost
+            reply(known or refused)
             return None
         if self.lock_waits.waiters and self.lock_waits.overtakes(operations):
             environment.metrics.lock_refusals += count
@@ -280,18 +302,31 @@ class Replica:
             deadline_ms=now_ms + bounded(frame.timeout_ms),
             write=DecodedWrite(command_of(frame, environment), operations),
             operations=count,
-            bytes=len(frame.operations) + 64,
+            bytes=size + 64,
             arrived_ms=now_ms,
+            cost=cost,
+            lane=lane,
         )
-        if not self.proposals.stage(request):
-            if not is_essential(operations):
-                environment.metrics.proposals_dropped += count
-                reply(refusal(frame.id, Code.OVERLOADED, "too many writes are queued for this shard"))
-                return None
-            self.proposals.add(request)
+        self.proposals.add(request)
+        environment.metrics.keyspace_cost[keyspace] += cost
         if environment.disk_full and state.settings is not None:
             self.maintainer.stage(state, FULL_DISK)  # or a flush would store the deleted values as history
         return request
+
+    def _check_capacity(self, frame_id: int, operations: Sequence[Mutation], work: int, lane: int) -> Refused | None:
+        """Clients put unrelated calls into one frame. All versions divide it on TOO_LARGE, which lets deletes pass."""
+        environment = self.environment
+        if work > FRAME_COST_MAX and len(operations) > 1:
+            return refusal(frame_id, Code.TOO_LARGE, FRAME_TOO_COSTLY)
+        if environment.disk_full and (adding := sum(map(traits.adds_data, operations))):
+            if adding < len(operations):
+                return refusal(frame_id, Code.TOO_LARGE, "the disk is full; send deletes in a frame of their own")
+            return refusal(frame_id, Code.DISK_FULL)
+        if lane < RENEWAL and environment.memtable_is_full(lane):
+            return refusal(frame_id, Code.OVERLOADED, "too many writes are waiting to be flushed")
+        if not self.proposals.backlog.admits(lane):
+            return refusal(frame_id, Code.OVERLOADED, "too many writes are queued")
+        return None
 
     def stage_admin(self, admin: AdminCommand, *, timeout_ms: int, reply: ReplyTo) -> AdminRequest | None:
         """Queue a split or merge step, or refuse it definitely."""
@@ -310,9 +345,7 @@ class Replica:
         request = AdminRequest(
             frame_id=0, reply=reply, deadline_ms=deadline_ms, admin=admin, child_may_inherit=version.at_least("0.2.0")
         )
-        if not self.proposals.stage(request):
-            reply(refusal(0, Code.OVERLOADED, "too many writes are queued for this shard"))
-            return None
+        self.proposals.add(request)
         if isinstance(admin, PrepareMerge):
             self._freezing = request
         return request
@@ -364,6 +397,7 @@ class Replica:
             max_staleness_ms=frame.max_staleness_ms,
             operations=operations,
             arrived_ms=now_ms,
+            cost=traits.cost(operations),
         )
         try:
             if frame.max_staleness_ms == LINEARIZABLE:
@@ -373,18 +407,23 @@ class Replica:
                 if self.environment.config.read_mode == ReadMode.LEASE:
                     self.reads.need_timers += 1  # periodic heartbeats renew the leader lease
                     if self._answer_by_lease(request):
-                        return None
+                        return None if request.reply is None else request  # it waits for its turn
             elif self._answer_stale(request):
-                return None if request.reply is None else request  # it waits for a lock
+                return None if request.reply is None else request  # it waits for a lock or its turn
         except DamagedRecord as error:
             self.mark_corrupt(error)
         if self.failed:
             request.answer(self._refuse_here(frame.id))
             return None
         if not self.reads.add(request):
-            reply(refusal(frame.id, Code.OVERLOADED, "too many reads are queued for this shard"))
+            self._shed_read(request)
             return None
         return request
+
+    def _shed_read(self, request: ReadRequest) -> None:
+        if self.state is not None:
+            self.environment.metrics.keyspace_shed[self.state.descriptor.keyspace] += request.cost
+        request.answer(refusal(request.frame_id, Code.OVERLOADED, "too many reads are queued for this shard"))
 
     def _answer_by_lease(self, request: ReadRequest) -> bool:
         """Answer under the leader lease. Return False if the read needs a ReadIndex round instead."""
@@ -394,6 +433,9 @@ class Replica:
             return False
         if state.applied_index < raw.commit or not raw.lease_valid(clock.boot_ms()):
             return False
+        if is_bulk(request):  # the lease held after it arrived, so the commit index above is a valid read index
+            self._serve(request)
+            return True
         try:
             results = state.read(request.version, request.operations)
         except TooLarge as error:
@@ -404,6 +446,7 @@ class Replica:
         if not raw.lease_valid(clock.boot_ms()):
             return False
         environment.metrics.reads_linearizable += len(results)
+        environment.metrics.keyspace_cost[state.descriptor.keyspace] += request.cost
         self.operations_read += len(results)
         if self.splits.key_sample.is_due(len(results)):
             self.splits.key_sample.take([request.operations])
@@ -423,7 +466,7 @@ class Replica:
             return False
         if self.splits.key_sample.is_due(len(request.operations)):
             self.splits.key_sample.take([request.operations])
-        self._serve(request, applied=state.applied_index, age_ms=age_ms)
+        self._serve(request, age_ms)
         return True
 
     def on_read_states(self, states: Sequence[ReadState], now_ms: int) -> None:
@@ -440,7 +483,7 @@ class Replica:
 
     def serve_confirmed(self) -> None:
         """Answer reads whose index is applied. After SERVE_SECONDS_MAX the rest wait for the next iteration, so that
-        many scans neither block the event loop nor delay the replies that are ready."""
+        many frames neither block the event loop nor delay the replies that are ready."""
         state, reads = self.state, self.reads
         if state is None or state.merging is not None or not reads.may_serve(state.applied_index):
             return
@@ -457,7 +500,7 @@ class Replica:
                     self._serve(request)
                 else:
                     age_ms = max(0, environment.clock.boot_ms() - reads.fresh_at_ms)
-                    self._serve(request, applied=state.applied_index, age_ms=age_ms)
+                    self._serve(request, age_ms)
             except DamagedRecord as error:
                 self.mark_corrupt(error)  # also refuses all other waiting requests
                 request.answer(self._refuse_here(request.frame_id))
@@ -467,27 +510,68 @@ class Replica:
                 environment.behind[self.group] = None
                 return
 
-    def _serve(self, request: ReadRequest, *, applied: int = 0, age_ms: int = 0) -> None:
-        """Check range and shard epoch, and read, in one synchronous step. Raises DamagedRecord."""
-        state = self.state
+    def _serve(self, request: ReadRequest, age_ms: int = 0) -> None:
+        """Serve a read for which the applied state is recent enough. Raises DamagedRecord."""
+        state, environment = self.state, self.environment
         if request.reply is None:
             return
+        if state is None or not is_bulk(request):
+            if (results := self._read(request, request.operations)) is not None:
+                assert state is not None
+                environment.metrics.keyspace_cost[state.descriptor.keyspace] += request.cost
+                self._answer_read(request, results, age_ms, may_wait=True)
+        elif not self.bulk_reads.has_room:
+            self._shed_read(request)
+        else:
+            self.bulk_reads.add(request, age_ms)
+            if environment.bulk_reading:
+                environment.bulk_reading[self.group] = None
+            else:
+                self.serve_bulk()
+
+    def serve_bulk(self) -> None:
+        """Serve bulk reads while the node has time left for them. The rest wait for this shard's next turn."""
+        environment, bulk = self.environment, self.bulk_reads
+        while bulk.queue and self.state is not None and environment.bulk_seconds_left > 0:
+            began = environment.clock.perf()
+            try:
+                bulk.step(self.state.descriptor.keyspace, self._read, self._finish_bulk)
+            except DamagedRecord as error:
+                self.mark_corrupt(error)  # also refuses the waiting requests
+            environment.bulk_seconds_left -= environment.clock.perf() - began
+        if bulk.queue:
+            environment.bulk_reading[self.group] = None
+
+    def _finish_bulk(self, read: BulkRead) -> None:
+        """After a lock wait, a frame is read again in one step. So one of several steps returns LOCKED instead."""
+        self._answer_read(read.request, read.results, read.age_ms, may_wait=read.steps == 1)
+
+    def _read(self, request: ReadRequest, operations: Sequence[ReadOperation]) -> list[Result] | None:
+        """Check range and shard epoch, and read, in one synchronous step. Returns None if it refused the request."""
+        state = self.state
+        if state is not None and state.merging is not None:
+            request.answer(refusal(request.frame_id, Code.UNAVAILABLE, "the shard is being merged"))
+            return None
         try:
-            results = None if state is None else state.read(request.version, request.operations)
+            results = None if state is None else state.read(request.version, operations)
         except TooLarge as error:
             request.answer(refusal(request.frame_id, error.code, error.message))
-            return
-        if state is None or results is None:
+            return None
+        if results is None:
             request.answer(self.refuse_route(request.frame_id, request.operations))
-            return
-        metrics = self.environment.metrics
-        self.operations_read += len(request.operations)
+        return results
+
+    def _answer_read(self, request: ReadRequest, results: list[Result], age_ms: int, *, may_wait: bool) -> None:
+        state, metrics = self.state, self.environment.metrics
+        assert state is not None
+        self.operations_read += len(results)
         if request.max_staleness_ms == LINEARIZABLE:
-            metrics.reads_linearizable += len(request.operations)
+            metrics.reads_linearizable += len(results)
+            answer = Results(request.frame_id, self.stamp_now(), results)
         else:
-            metrics.reads_stale += len(request.operations)
-        answer = Results(request.frame_id, self.stamp_now(), results, applied, age_ms)
-        if state.locks.parts:
+            metrics.reads_stale += len(results)
+            answer = Results(request.frame_id, self.stamp_now(), results, state.applied_index, age_ms)
+        if state.locks.parts and may_wait:
             self.lock_waits.answer(request, answer)
         else:
             request.answer(answer)
@@ -607,6 +691,7 @@ class Replica:
         if raw.role == Role.LEADER:
             self._deposed_at_ms = -1
         else:
+            self.proposals.backlog.count_towards(-1)
             self.lock_waits.end_all()
             self.proposals.refuse_staged(Code.NOT_LEADER, "the leader has changed")
             if self.proposals.proposed and self._deposed_at_ms < 0:
@@ -659,6 +744,7 @@ class Replica:
         self.lock_waits.end_all()
         self.proposals.abandon()
         self.reads.refuse_all(Code.UNAVAILABLE, message)
+        self.bulk_reads.refuse_all(Code.UNAVAILABLE, message)
 
     def transfer_away(self, *, but: Collection[int] = ()) -> int:
         """Transfer leadership to the most up-to-date active voter not in `but`. Return its id, or 0 if there is

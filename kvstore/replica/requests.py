@@ -16,6 +16,7 @@ import msgspec
 from kvstore.base.errors import CODES, Code
 from kvstore.base.shards import Route
 from kvstore.operations import ReadOperation
+from kvstore.replica.backlog import BULK
 from kvstore.state.command import AdminCommand, Command, DecodedWrite, Write
 from kvstore.wire.stream import Refused, Results
 
@@ -69,6 +70,7 @@ class Request(msgspec.Struct, gc=False, eq=False, kw_only=True):
     reply: ReplyTo | None  # None once answered
     deadline_ms: int  # boot clock
     arrived_ms: int = 0  # boot clock; 0 = not known
+    cost: int = 0  # see operations/traits.py
 
     def answer(self, answer: Answer) -> None:
         """Reply, unless the request was already answered or has expired."""
@@ -91,6 +93,7 @@ class WriteRequest(Request, gc=False, eq=False, kw_only=True):
     write: DecodedWrite
     operations: int  # count
     bytes: int
+    lane: int = BULK
     proposed: bool = False  # appended to the leader's log
     resumed: bool = False  # repeats the operations of another request that waited for a lock
 

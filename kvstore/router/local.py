@@ -6,17 +6,17 @@ from kvstore import operations as ops
 from kvstore.base.errors import (
     Code,
 )
+from kvstore.base.limits import COST_BYTES, FRAME_OPERATIONS_MAX
 from kvstore.host.driver import HostDriver
 from kvstore.operations import (
     Mutation,
     ReadOperation,
 )
-from kvstore.operations.two_phase import FINISHING
+from kvstore.operations.codec import first_priority
+from kvstore.replica.backlog import BULK, lane_of
 from kvstore.replica.replica import Replica
 from kvstore.replica.requests import ReplyTo, refusal
 from kvstore.wire.stream import LINEARIZABLE, Mutate, Read, Refused
-
-_FINISHING_TAGS = frozenset({kind.__struct_config__.tag for kind in FINISHING})
 
 
 def stage_write(host: HostDriver, replica: Replica, frame: Mutate, operations: list[Mutation], reply: ReplyTo) -> None:
@@ -34,27 +34,29 @@ def queue_read(
     if request is not None:
         host.track(request)
         host.mark_reading(replica)
+        if replica.bulk_reads.queue:
+            host.schedule_iteration()
 
 
 def overloaded(replica: Replica, frame: Mutate | Read) -> Refused | None:
     """The refusal if the replica's queue is full.
 
     Shedding must cost less than serving, so the frame is not decoded, and a retry with a stored result is shed too.
+    A frame that seems to fit its lane is checked again when it is staged.
     """
-    writes = isinstance(frame, Mutate)
-    queue = replica.proposals if writes else replica.reads
-    if queue.admission.admits(queue.operations):
-        return None
-    if not replica.is_leader or (isinstance(frame, Read) and frame.max_staleness_ms != LINEARIZABLE):
-        return None  # a redirect is more useful, and a stale read may not need the queue
-    if writes:
-        if _is_finishing(frame):
+    size = len(frame.operations)
+    if isinstance(frame, Mutate):
+        backlog = replica.proposals.backlog
+        if backlog.admits(BULK) or backlog.admits(lane_of(first_priority(frame.operations), 1, size)):
             return None
-        replica.environment.metrics.proposals_dropped += ops.array_length(frame.operations)
+    elif replica.reads.admission.admits(replica.reads.operations) or frame.max_staleness_ms != LINEARIZABLE:
+        return None  # a stale read may not need the queue
+    elif first_priority(frame.operations):
+        return None  # the service carries out a snapshot's renewal itself
+    if not replica.is_leader or replica.state is None:
+        return None  # a redirect is more useful
+    count, metrics, writes = ops.array_length(frame.operations), replica.environment.metrics, isinstance(frame, Mutate)
+    count = min(count, FRAME_OPERATIONS_MAX)  # the header has not been validated
+    metrics.proposals_dropped += count if writes else 0
+    metrics.keyspace_shed[replica.state.descriptor.keyspace] += count + size // COST_BYTES
     return refusal(frame.id, Code.OVERLOADED, f"too many {'writes' if writes else 'reads'} are queued")
-
-
-def _is_finishing(frame: Mutate | Read) -> bool:
-    """Whether the frame holds one step that ends a transaction: two short array headers precede its tag."""
-    head = memoryview(frame.operations)[:3]
-    return len(head) == 3 and head[0] == 0x91 and head[2] in _FINISHING_TAGS

@@ -32,15 +32,13 @@ from kvstore.base.versions import Feature
 from kvstore.host.driver import HostDriver
 from kvstore.operations import (
     Batch,
-    DeleteRange,
     Mutation,
     ReadOperation,
-    Restore,
     Result,
-    Scan,
     Txn,
 )
 from kvstore.operations.clipping import fits
+from kvstore.operations.traits import TRAITS, missing_feature
 from kvstore.operations.two_phase import Prepare
 from kvstore.replica.environment import Environment
 from kvstore.replica.replica import Replica
@@ -64,7 +62,7 @@ class ShardRouter:
 
     def __init__(self, host: HostDriver, environment: Environment, shard_map: ShardMap, forwarder: Forwarder) -> None:
         self._host = host
-        self._environment = environment
+        self.environment = environment
         self._limits = environment.config.limits.for_keyspace(etcd=True)  # the front ends check each keyspace's own
         self._map = shard_map
         self._forwarder = forwarder
@@ -72,8 +70,6 @@ class ShardRouter:
         environment.find_routes = self._find_routes
         self._stamps_ms, self._stamped_at_ms = (0, 0), -STAMP_AGE_MS  # cached, and when (boot clock)
         self.node_frames = NodeFrames(host, self.stamp_ms)
-        self.long_work = environment.long_work
-        self.metrics = environment.metrics
         self.keyspaces = shard_map.keyspaces
         self.find_keyspace: Callable[[str], Awaitable[int]] = _unknown
         """Asks the meta group for a keyspace that this node does not know. Raises NotFound."""
@@ -114,7 +110,7 @@ class ShardRouter:
             address = self._next_hop(route, usable=self._has_replica(route.id))
         except Unavailable:
             return False
-        self._environment.metrics.stream_forwarded += 1
+        self.environment.metrics.stream_forwarded += 1
         self._relay.send(address, frame, reply)
         return True
 
@@ -164,7 +160,6 @@ class ShardRouter:
         *,
         timeout_ms: int,
         max_staleness_ms: int = -1,
-        principal: str = "",
     ) -> tuple[list[Result], int, int]:
         """Read from one shard: at its leader, or here if stale data is allowed. Raises KVError."""
         frame = Read(
@@ -174,7 +169,6 @@ class ShardRouter:
             timeout_ms=timeout_ms,
             max_staleness_ms=max_staleness_ms,
             operations=msgspec.Raw(ops.encode(list(operations))),
-            principal=principal,
         )
         answer = await self.send(await self.keyspace_number(keyspace), operations[0], frame)
         return answer.results, answer.applied, answer.age_ms
@@ -204,7 +198,7 @@ class ShardRouter:
         A write without a timestamp gets this node's, and then the shard's if the shard rejects that.
         """
         key = ops.first_key(first)
-        is_range = isinstance(first, Scan | DeleteRange | Restore) or isinstance(frame, Poll) or planned is not None
+        is_range = TRAITS[type(first)].one_shard or isinstance(frame, Poll) or planned is not None
         if is_range and (route := planned or self._map.find(number, key)) is not None:
             frame.version = route.version
         undated = False
@@ -247,7 +241,7 @@ class ShardRouter:
                 waits = isinstance(error, Locked) and not isinstance(first, Prepare)  # that could deadlock
                 if not waits and not may_retry(error.code, definite=error.definite, repeatable=repeatable):
                     break
-            await asyncio.sleep(min(pause * self._environment.rng.uniform(0.5, 1.0), max(0.0, deadline - loop.time())))
+            await asyncio.sleep(min(pause * self.environment.rng.uniform(0.5, 1.0), max(0.0, deadline - loop.time())))
             pause = min(2 * pause, RETRY_SECONDS_MAX)
         if unknown and last.definite:
             raise Timeout("an earlier attempt may have taken effect") from last
@@ -267,7 +261,7 @@ class ShardRouter:
 
     def spanning_error(self) -> KVError:
         """The error for an operation that `spans`, once its shard has found no result from before a split."""
-        version = self._environment.cluster_version
+        version = self.environment.cluster_version
         if not version.allows(Feature.HISTORY):
             kind = Invalid if version.at_least("0.2.0") else Unavailable  # a new node assumes the oldest version
             return kind(f"the keys are in different shards: {version.refusal(Feature.HISTORY)}")
@@ -297,13 +291,13 @@ class ShardRouter:
 
     def _next_hop(self, route: Route, *, usable: bool) -> str:
         """The leader's address or, if no local replica can learn it, that of any replica, which will name it."""
-        own = self._environment.config.advertise_address
+        own = self.environment.config.advertise_address
         if route.address is not None and route.address != own:
             return route.address
         others = [] if usable else [address for _, address, _ in route.replicas if address != own]
         if not others:
             raise Unavailable("no leader is known")
-        return self._environment.rng.choice(others)
+        return self.environment.rng.choice(others)
 
     async def ask_here(self, frame: Mutate | Read) -> Results | Refused:
         """Send the frame to the replica on this node only. Raises Invalid or TooLarge."""
@@ -332,9 +326,15 @@ class ShardRouter:
     def find(self, keyspace: int, key: bytes) -> Route | None:
         return self._map.find(keyspace, key)
 
+    def require_support(self, operations: Sequence[Mutation | ReadOperation]) -> None:
+        """Raises Unavailable unless every member can decode the operations."""
+        version = self.environment.cluster_version
+        if (feature := missing_feature(operations, version)) is not None:
+            raise Unavailable(version.refusal(feature))
+
     def require(self, feature: Feature) -> None:
         """Raises Unavailable unless every member supports the feature."""
-        version = self._environment.cluster_version
+        version = self.environment.cluster_version
         if not version.allows(feature):
             raise Unavailable(version.refusal(feature))
 
@@ -367,7 +367,7 @@ class ShardRouter:
 
     def _stamps(self) -> tuple[int, int]:
         """(the stamp for clients, that of the local shard furthest ahead). Cached: a thousand shards take 1 ms."""
-        environment = self._environment
+        environment = self.environment
         now_ms = environment.clock.boot_ms()
         if not 0 <= now_ms - self._stamped_at_ms < STAMP_AGE_MS:
             replicas = self._host.core.replicas.values()

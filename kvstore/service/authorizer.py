@@ -34,7 +34,7 @@ class Authorizer:
             if keyspace == SYSTEM_KEYSPACE:
                 raise Forbidden("the system keyspace is reserved for the store")
             principal = self._authenticator.principal(caller)
-            if principal.role != "admin" and not principal.allows(self._known(keyspace), operations, write=write):
+            if principal.role != "admin" and not principal.allows(self._known(keyspace), operations):
                 raise Forbidden(NO_GRANT)
         except KVError as error:
             action = f"{'write' if write else 'read'} {self._name(keyspace) or keyspace}"

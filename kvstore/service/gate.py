@@ -2,7 +2,7 @@
 
 Invariant: the gate runs before a write is proposed, never in apply, so its refusals are definite.
 Invariant: no caller reads or writes the system keyspace, which holds the credentials.
-Invariant: only peers send operations that are not in PUBLIC_OPERATIONS. A node never forwards a client's, because it
+Invariant: only peers send operations that are not in `traits.PUBLIC`. A node never forwards a client's, because it
            admits a frame before forwarding it.
 """
 
@@ -10,25 +10,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvstore import operations as ops
 from kvstore.base.errors import Forbidden, KeyspaceSuspended
 from kvstore.base.ids import SYSTEM_KEYSPACE
-from kvstore.operations import Mutation, ReadOperation, etcd, leases
-from kvstore.operations.imports import Import
-from kvstore.operations.snapshots import RenewSnapshot, ScanAt, TakeSnapshot
-from kvstore.operations.turns import TakeTurn
+from kvstore.operations import Mutation, ReadOperation
+from kvstore.operations.snapshots import RenewSnapshot, TakeSnapshot
+from kvstore.operations.traits import PUBLIC
 from kvstore.service.authenticator import ANONYMOUS, Caller
 from kvstore.service.authorizer import Authorizer
 from kvstore.service.tenants import Tenants
-
-PUBLIC_OPERATIONS: frozenset[type] = frozenset({
-    ops.Put, ops.TimedPut, ops.Delete, ops.Cas, ops.TimedCas, ops.Incr, ops.SetTtl, ops.DeleteRange,
-    ops.Batch, ops.Txn, ops.Restore, ops.TimedRestore, Import, TakeTurn,
-    ops.Get, ops.GetTtl, ops.Scan, ops.ScanKeys, ops.ScanTtls, ops.Count,
-    ops.GetAt, ops.KeyHistory, ops.ReadChanges, ScanAt, TakeSnapshot, RenewSnapshot,
-    leases.GrantLease, leases.RenewLease, leases.RevokeLease, leases.InspectLease, leases.LeaseTtl, leases.ListLeases,
-    etcd.Range, etcd.NestedTxn, etcd.CompactTo, etcd.Describe,
-})  # fmt: skip
 
 
 class Gate:
@@ -41,7 +30,7 @@ class Gate:
     ) -> None:
         """Raises KVError if the batch is not allowed."""
         forwarded = caller.peer  # a verified peer has already admitted this batch
-        if not PUBLIC_OPERATIONS.issuperset(map(type, operations)):
+        if not PUBLIC.issuperset(map(type, operations)):
             if not forwarded:
                 raise Forbidden("only the nodes of the cluster may send this operation")
         elif self.authorizer is not None:

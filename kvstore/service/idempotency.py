@@ -13,20 +13,12 @@ from hashlib import blake2b
 from kvstore.operations import (
     Batch,
     BatchDone,
-    Cas,
-    DeleteRange,
     Failure,
-    Found,
-    Incr,
-    Mismatch,
     Mutation,
-    RangeDeleted,
     Result,
-    Txn,
-    TxnDone,
     encode,
 )
-from kvstore.operations.etcd import NestedDone, NestedTxn
+from kvstore.operations.traits import TRAITS
 from kvstore.state.exactly_once import KEY_REUSED
 
 
@@ -39,23 +31,7 @@ def checked_result(operation: Mutation, result: Result) -> Result:
 
     Results stored before the cluster reached version 0.3 have no fingerprint, so the shard returns them unchecked.
     """
-    match result:
-        case Failure():
-            fits = True
-        case Mismatch():
-            fits = isinstance(operation, Cas | Batch | Incr)
-        case Found():
-            fits = isinstance(operation, Incr)
-        case BatchDone():
-            fits = isinstance(operation, Batch) and len(result.results) == len(operation.operations)
-        case RangeDeleted():
-            fits = isinstance(operation, DeleteRange)
-        case TxnDone():
-            fits = isinstance(operation, Txn)
-        case NestedDone():
-            fits = isinstance(operation, NestedTxn)
-        case int():
-            fits = not isinstance(operation, Batch | DeleteRange | Incr | Txn | NestedTxn)
-        case _:
-            fits = True  # no earlier version stores such a result
+    fits = type(result) is Failure or type(result) in TRAITS[type(operation)].results
+    if isinstance(result, BatchDone) and isinstance(operation, Batch):
+        fits = len(result.results) == len(operation.operations)
     return result if fits else KEY_REUSED

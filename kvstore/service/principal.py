@@ -7,49 +7,18 @@ from typing import get_args
 
 from kvstore.meta.policy import Access, Grant, Role
 from kvstore.operations import (
-    Batch,
-    Cas,
-    Compare,
-    Condition,
-    Delete,
-    DeleteRange,
-    Get,
-    GetAt,
-    GetTtl,
-    Incr,
-    KeyHistory,
     Mutation,
-    Put,
-    RangeIs,
-    ReadChanges,
     ReadOperation,
-    Restore,
-    Scan,
-    SetTtl,
-    TimedRestore,
-    Txn,
 )
-from kvstore.operations.etcd import (
-    CompactTo,
-    CompareRange,
-    Describe,
-    NestedTxn,
-    Range,
-    Remove,
-    Step,
-    Update,
-    steps_of,
-)
-from kvstore.operations.imports import Import
-from kvstore.operations.leases import GrantLease, LeaseRead, RenewLease, RevokeLease
-from kvstore.operations.snapshots import RenewSnapshot, TakeSnapshot
-from kvstore.operations.turns import TakeTurn
+from kvstore.operations.traits import PUBLIC, kinds_with, needs
 
 _LEVELS: tuple[Access, ...] = get_args(Access)
-_RESTORES = frozenset({Restore, TimedRestore, Import})
-_KEY_READS = (Get, GetTtl, GetAt, KeyHistory, Compare)
-_KEY_WRITES = (Put, Delete, Cas, Incr, SetTtl, Update)
-_ETCD_RANGES = (Range, CompareRange)
+_RESTORES = kinds_with(lambda traits: traits.access == "admin")
+_SUFFICES = {
+    level: kinds_with(lambda traits, level=level: traits.access in _LEVELS[: _LEVELS.index(level) + 1])  # type: ignore[misc]
+    for level in _LEVELS
+}
+"""The operations that a grant of each level on a whole keyspace always allows."""
 
 
 def has_restore(operations: Sequence[Mutation | ReadOperation]) -> bool:
@@ -86,48 +55,26 @@ class Principal:
                     return True
         return False
 
-    def allows(self, keyspace: str, operations: Sequence[Mutation | ReadOperation], *, write: bool) -> bool:
+    def allows(self, keyspace: str, operations: Sequence[Mutation | ReadOperation]) -> bool:
         """With a grant on the whole keyspace, no key is examined."""
-        if write and has_restore(operations):  # it sets the revision of a whole shard
-            return self.covers(keyspace, "admin")
-        if len(operations) == 1 and isinstance(turn := operations[0], TakeTurn):  # a read that can delay writers
-            return self.has_grant(keyspace, "write") and self.allows(
-                keyspace, [Delete(0, key) for key in turn.keys], write=True
-            )
-        return self.covers(keyspace, "write" if write else "read") or self._allows_each(keyspace, operations)
-
-    def _allows_each(self, keyspace: str, operations: Sequence[Mutation | ReadOperation | Condition | Step]) -> bool:
-        readable = self._prefixes.get((keyspace, "read"), ())
-        writable = self._prefixes.get((keyspace, "write"), ())
+        kinds = set(map(type, operations))
+        for level in _LEVELS:
+            if kinds <= _SUFFICES[level]:
+                if self.covers(keyspace, level):
+                    return True
+                break
+        if not kinds <= PUBLIC:
+            return False
         for operation in operations:
-            if isinstance(operation, _ETCD_RANGES):  # first, because a CompareRange is also a Compare
-                allowed = self.covers(keyspace, "read", operation.key, operation.end)
-            elif isinstance(operation, _KEY_READS):
-                allowed = operation.key.startswith(readable)
-            elif isinstance(operation, _KEY_WRITES):
-                allowed = operation.key.startswith(writable)
-            elif type(operation) is ReadChanges:  # its key only selects a shard
-                allowed = self.covers(keyspace, "read", min(operation.pieces, default=(b"", 0))[0], operation.end)
-            elif isinstance(operation, Scan | RangeIs | TakeSnapshot | RenewSnapshot):
-                allowed = self.covers(keyspace, "read", operation.start, operation.end)
-            elif isinstance(operation, DeleteRange | Remove):
-                allowed = self.covers(keyspace, "write", operation.start, operation.end)
-            elif isinstance(operation, GrantLease | RenewLease | RevokeLease):  # the shard checks the owner
-                allowed = bool(writable)
-            elif isinstance(operation, LeaseRead | Describe):
-                allowed = bool(readable)
-            elif type(operation) is NestedTxn:
-                allowed = bool(readable) and self._allows_each(keyspace, steps_of(operation))
-            elif type(operation) is CompactTo:  # it drops the history of every key
-                allowed = self.covers(keyspace, "write")
-            elif type(operation) is Txn:
-                parts: list[Mutation | ReadOperation | Condition]
-                parts = [*operation.conditions, *operation.then, *operation.otherwise]
-                allowed = bool(readable) and self._allows_each(keyspace, parts)
-            else:
-                allowed = type(operation) is Batch and self._allows_each(keyspace, operation.operations)
-            if not allowed:
-                return False
+            for level, start, end in needs(operation):
+                if start is None:
+                    allowed = self.has_grant(keyspace, level)
+                elif end is None:
+                    allowed = start.startswith(self._prefixes.get((keyspace, level), ()))
+                else:
+                    allowed = self.covers(keyspace, level, start, end)
+                if not allowed:
+                    return False
         return True
 
 

@@ -1,6 +1,6 @@
 """The one entry for reads and writes, whichever front end they come from.
 
-Invariant: every batch of operations passes `Gate.admit` on this node before the router sees it.
+Invariant: every batch of operations passes `Service._admit` on this node before the router sees it.
 Invariant: a frame's `principal` is set here. Only a verified peer's claim is kept.
 """
 
@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Sequence
 from functools import partial
+from typing import Any
 
 import msgspec
 
@@ -20,10 +21,9 @@ from kvstore.base.errors import (
     Timeout,
     Unavailable,
 )
-from kvstore.base.limits import DEADLINE_MS_DEFAULT, Limits
+from kvstore.base.limits import DEADLINE_MS_DEFAULT, FRAME_COST_MAX, Limits
 from kvstore.base.long_work import Slices
 from kvstore.base.shards import Route
-from kvstore.base.versions import Feature
 from kvstore.meta.policy import Access
 from kvstore.operations import (
     Delete,
@@ -65,7 +65,7 @@ from kvstore.wire.stream import (
 )
 
 NO_OPERATIONS = msgspec.Raw(b"\x90")  # for a read whose operations are passed beside its frame
-_ORIGINAL_OPERATIONS = frozenset({Put, Delete, ops.Cas, Get, ops.DeleteRange, ops.Scan, ops.Restore})
+_NAMING_A_PRINCIPAL = (Mutate, Read)
 
 
 class Service:
@@ -110,28 +110,34 @@ class Service:
         return self._gate.tenants.is_etcd(self._router.keyspaces.numbers().get(keyspace, 0))
 
     def slices(self, keyspace: str) -> Slices:
-        return self._router.long_work.slices(self._router.keyspaces.numbers().get(keyspace, 0))
+        return self._router.environment.long_work.slices(self._router.keyspaces.numbers().get(keyspace, 0))
 
     def count_shed(self, keyspace: str, cost: int) -> None:
         if (number := self._router.keyspaces.numbers().get(keyspace)) is not None:
-            self._router.metrics.keyspace_shed[number] += cost
+            self._router.environment.metrics.keyspace_shed[number] += cost
 
     def _limits_of(self, keyspace: int) -> Limits:
         return self._limits.for_keyspace(etcd=self._gate.tenants.is_etcd(keyspace))
 
-    def _bind_caller(self, frame: Mutate | Read) -> Caller:
-        """Set the frame's principal, and return the caller that it is authorized as."""
-        caller = self._caller
-        if caller.peer:
-            caller = Caller(caller.address, "" if self._gate.authorizer is None else frame.principal, peer=True)
-        frame.principal = caller.name
-        return caller
+    # -- admission -------------------------------------------------------------------------------------------------
 
-    def _admit(self, keyspace: int, operations: Sequence[Mutation | ReadOperation], frame: Mutate | Read) -> None:
-        gate, caller = self._gate, self._bind_caller(frame)
-        gate.admit(keyspace, operations, write=isinstance(frame, Mutate), caller=caller)
+    def _admit(
+        self, keyspace: int, operations: Sequence[Mutation | ReadOperation], frame: Mutate | Read | Gets | Writes
+    ) -> None:
+        """Raises a definite KVError unless the caller may send these operations now. Binds the frame to the caller."""
+        gate, caller, kind = self._gate, self._caller, type(frame)
+        if kind is Gets or kind is Writes:  # single keys, which name no principal and no lease
+            return gate.admit(keyspace, operations, write=kind is Writes, caller=caller)
+        assert isinstance(frame, _NAMING_A_PRINCIPAL)
+        if caller.peer:
+            caller = Caller(caller.address, "" if gate.authorizer is None else frame.principal, peer=True)
+        frame.principal = caller.name
+        gate.admit(keyspace, operations, write=kind is Mutate, caller=caller)
         if gate.authorizer is not None and gate.authorizer.bind_leases(caller, keyspace, operations):
             frame.operations = msgspec.Raw(ops.encode(operations))
+        if not frame.shard:  # routed by key, perhaps to an older leader, which would only report a malformed request
+            self._router.require_support(operations)
+        return None
 
     # -- frames that name their shard ------------------------------------------------------------------------------
 
@@ -141,7 +147,8 @@ class Service:
             keyspace = self._keyspace_of(frame)
             if isinstance(keyspace, Refused):
                 return reply(keyspace)
-            operations = operations or ops.decode_mutations(frame.operations, self._limits_of(keyspace))
+            if not operations:
+                operations = ops.decode_mutations(frame.operations, self._limits_of(keyspace), cost_max=FRAME_COST_MAX)
             self._admit(keyspace, operations, frame)
         except KVError as error:
             return reply(_refusal(frame, error))
@@ -193,7 +200,7 @@ class Service:
 
     def get_keys(self, frame: Gets, reply: ReplyTo) -> None:
         try:
-            self._gate.admit(frame.keyspace, ops.gets_of(frame.keys), write=False, caller=self._caller)
+            self._admit(frame.keyspace, ops.gets_of(frame.keys), frame)
         except KVError as error:
             return reply(_refusal(frame, error))
         if (bucket := self._gate.tenants.buckets.get(frame.keyspace)) is not None:
@@ -205,7 +212,7 @@ class Service:
             operations = ops.decode_mutations(frame.operations, self._limits_of(frame.keyspace))
             if not KEY_WRITES.issuperset(map(type, operations)):
                 raise Invalid("a Writes frame may contain only single-key mutations")
-            self._gate.admit(frame.keyspace, operations, write=True, caller=self._caller)
+            self._admit(frame.keyspace, operations, frame)
         except KVError as error:
             return reply(_refusal(frame, error), True)
         if (bucket := self._gate.tenants.buckets.get(frame.keyspace)) is not None:
@@ -228,7 +235,6 @@ class Service:
         number = await self._router.keyspace_number(keyspace)
         frame = _write_frame(operations, timeout_ms, session, low, issued_at, request)
         self._admit(number, operations, frame)
-        self._check_version(operations)
         answer = await self._send(number, operations, frame)
         return list(map(checked_result, operations, answer.results)) if session else answer.results
 
@@ -236,22 +242,16 @@ class Service:
         self, keyspace: str, operations: Sequence[ReadOperation], *, timeout_ms: int, max_staleness_ms: int = -1
     ) -> tuple[list[Result], int, int]:
         number = await self._router.keyspace_number(keyspace)
-        self._gate.admit(number, operations, write=False, caller=self._caller)
-        if self._gate.authorizer is not None:
-            self._gate.authorizer.bind_leases(self._caller, number, operations)
-        self._check_version(operations)
-        if self._handlers is not None and self._handlers.takes(number, operations):
-            frame = Read(0, 0, 0, timeout_ms, max_staleness_ms, NO_OPERATIONS, principal=self._caller.name)
-            return (await self._handle(number, operations[0], frame)).results, 0, 0
-        return await self._router.query(
-            keyspace, operations, timeout_ms=timeout_ms, max_staleness_ms=max_staleness_ms, principal=self._caller.name
-        )
+        frame = Read(0, 0, 0, timeout_ms, max_staleness_ms, msgspec.Raw(ops.encode(operations)))
+        self._admit(number, operations, frame)
+        answer = await self._send(number, operations, frame)
+        return answer.results, answer.applied, answer.age_ms
 
-    async def _send(self, keyspace: int, operations: Sequence[Mutation], frame: Mutate) -> Results:
+    async def _send(self, keyspace: int, operations: Sequence[Any], frame: Mutate | Read) -> Results:
         handlers, first = self._handlers, operations[0]
         if handlers is not None and handlers.takes(keyspace, operations):
             return await self._handle(keyspace, first, frame)
-        if handlers is None or ATOMIC.isdisjoint(map(type, operations)):
+        if handlers is None or isinstance(frame, Read) or ATOMIC.isdisjoint(map(type, operations)):
             return await self._router.send(keyspace, first, frame)
         deadline = after(frame.timeout_ms / 1_000)
         try:
@@ -280,14 +280,6 @@ class Service:
         decode = ops.decode_mutations if isinstance(frame, Mutate) else ops.decode_reads
         (checked,) = decode(ops.encode([operation]), self._limits_of(keyspace))  # no shard validates it as a whole
         return _results(await answered(partial(self._handlers.start, Call(keyspace, frame, self._caller), checked)))
-
-    def _check_version(self, operations: Sequence[Mutation | ReadOperation]) -> None:
-        """The leader checks this too, but an older one would only report a malformed request."""
-        for operation in operations:
-            if isinstance(operation, ops.Batch):
-                self._check_version(operation.operations)
-            elif type(operation) not in _ORIGINAL_OPERATIONS:
-                self._router.require(Feature.HISTORY)
 
     def throttled(self, keyspace: str) -> Refused | None:
         try:
@@ -319,7 +311,7 @@ class Service:
             frame = _write_frame((operation,), timeout_ms, session, low, issued_at)
         try:
             number = await self._router.keyspace_number(keyspace)
-            self._gate.admit(number, (operation,), write=isinstance(frame, Mutate), caller=self._bind_caller(frame))
+            self._admit(number, (operation,), frame)
         except KVError as error:
             if isinstance(answer, Refused) and not answer.definite:
                 raise Timeout("an earlier attempt may have taken effect") from error
@@ -356,7 +348,7 @@ class Service:
             operation, *others = ops.decode_reads(frame.operations, self._limits)
             if others or frame.forward or not isinstance(operation, ops.ReadChanges):
                 raise Invalid("a Poll takes exactly one ReadChanges, and cannot be forwarded")
-            self._gate.admit(keyspace, [operation], write=False, caller=self._bind_caller(frame))
+            self._admit(keyspace, [operation], frame)
         except KVError as error:
             return reply(_refusal(frame, error))
         return hub.poll(frame, operation, reply)

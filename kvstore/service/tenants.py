@@ -2,25 +2,27 @@
 
 Invariant: the router retries none of the codes raised here, so a refused request never reaches a shard.
 Invariant: only admitted operations use up the rate limit.
+Invariant: renewals have a bucket of their own, so no debt of other operations delays them.
 """
 
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 
-from kvstore.admin.tenant_usage import Meter, Meters
+from kvstore.admin.tenant_usage import KEYSPACE_LEASES_MAX, Meter, Meters
 from kvstore.base.errors import KeyspaceSuspended, KVError, NotFound, QuotaExceeded, RateLimited, TooLarge
 from kvstore.meta.policy import Tenant
 from kvstore.meta.policy_cache import PolicyCache
-from kvstore.operations import Batch, Cas, Incr, Mutation, Put, ReadOperation, Restore, TimedRestore, Txn
-from kvstore.operations.etcd import NestedTxn, Remove, Update, has_updates
-from kvstore.operations.imports import Import
+from kvstore.operations import traits
 from kvstore.operations.leases import GrantLease
+from kvstore.operations.traits import Operation
 
 BURST_SECONDS = 1.0
 RETRY_STEP_MS = 50  # few distinct delays, so that REST can reuse rendered refusals
-_COMPOUND = frozenset({Batch, Restore, TimedRestore, Import, Txn, NestedTxn})
+RENEWALS_PER_SECOND_MIN = 1_000  # what a node admits for a keyspace beside its rate limit, however low that is
+RENEWALS_PER_LEASE = 2  # added per second: clients renew at a third of the TTL, which is at least 2 s in etcd
 
 
 class Bucket:
@@ -48,36 +50,45 @@ class Bucket:
 
 
 class Tenants:
-    def __init__(self, policy: PolicyCache, meters: Meters, now_ms: Callable[[], int]) -> None:
+    def __init__(
+        self,
+        policy: PolicyCache,
+        meters: Meters,
+        now_ms: Callable[[], int],
+        shed_cost: defaultdict[int, int] | None = None,
+    ) -> None:
         self._policy = policy
         self._meters = meters
         self._now_ms = now_ms
         self.buckets: dict[int, Bucket] = {}  # of the keyspaces that have had a rate limit
+        self._renewals: dict[int, Bucket] = {}  # likewise
+        self._shed_cost = defaultdict(int) if shed_cost is None else shed_cost  # by keyspace
 
     @classmethod
     def unlimited(cls) -> Tenants:
         return cls(PolicyCache(), Meters(), lambda: 0)
 
-    def admit(self, keyspace: int, operations: Sequence[Mutation | ReadOperation], *, write: bool) -> None:
+    def admit(self, keyspace: int, operations: Sequence[Operation], *, write: bool) -> None:
         """Charge the operations to the keyspace, or raise KVError."""
         policy = self._policy.current
         tenant = None if policy is None else policy.tenants.get(keyspace)
         if tenant is not None and tenant.deleted:
             self.buckets.pop(keyspace, None)
+            self._renewals.pop(keyspace, None)
             raise NotFound("the keyspace was deleted")
-        cost = _cost(operations)
-        if tenant is None:
-            if (known := self._meters.get(keyspace)) is not None:  # a frame may name any number: create nothing
-                known.admitted += cost
+        cost = traits.count(operations)
+        meter = self._meters.get(keyspace) if tenant is None else self._meters[keyspace]
+        if meter is None:  # a frame may name any number: create nothing
             return
-        meter = self._meters[keyspace]
         try:
-            if tenant.suspended:
+            if tenant is not None and tenant.suspended:
                 raise KeyspaceSuspended("the keyspace is suspended")
-            if write and 0 < tenant.quota_bytes <= meter.usage.used_bytes:
-                _require_deletes(operations, tenant)
-            if tenant.rate_limit:
-                self._charge(keyspace, cost, tenant.rate_limit, meter)
+            if write and meter.usage.leases >= KEYSPACE_LEASES_MAX:
+                _refuse(operations, _grants_lease, f"its limit of {KEYSPACE_LEASES_MAX:,} leases")
+            if tenant is not None and write and 0 < tenant.quota_bytes <= meter.usage.used_bytes:
+                _refuse(operations, traits.adds_data, f"its quota of {tenant.quota_bytes:,} bytes")
+            if tenant is not None and tenant.rate_limit:
+                self._limit_rate(keyspace, operations, cost, tenant.rate_limit, meter)
         except KVError as error:
             meter.refused += cost if error.reason else 0  # a mixed frame comes back in parts
             raise
@@ -107,7 +118,29 @@ class Tenants:
                 self._charge(keyspace, 0, tenant.rate_limit, meter)
             except RateLimited:
                 meter.refused += 1
+                self._shed_cost[keyspace] += 1
                 raise
+
+    def _limit_rate(self, keyspace: int, operations: Sequence[Operation], count: int, limit: int, meter: Meter) -> None:
+        try:
+            if traits.URGENT.issuperset(map(type, operations)):
+                self._charge_renewals(keyspace, count, limit, meter)
+            else:
+                self._charge(keyspace, count, limit, meter)
+        except RateLimited:
+            self._shed_cost[keyspace] += traits.cost(operations)
+            raise
+
+    def _charge_renewals(self, keyspace: int, count: int, limit: int, meter: Meter) -> None:
+        now_ms, allowance = (
+            self._now_ms(),
+            max(limit, RENEWALS_PER_SECOND_MIN) + RENEWALS_PER_LEASE * meter.usage.leases,
+        )
+        if (bucket := self._renewals.get(keyspace)) is None:
+            bucket = self._renewals[keyspace] = Bucket(allowance, now_ms)
+        bucket.limit = allowance
+        if wait_ms := bucket.take(count, share=1.0, now_ms=now_ms):
+            raise RateLimited(f"the keyspace is limited to {allowance:,} renewals per second", retry_after_ms=wait_ms)
 
     def _charge(self, keyspace: int, cost: int, limit: int, meter: Meter) -> None:
         now_ms = self._now_ms()
@@ -118,43 +151,15 @@ class Tenants:
             raise RateLimited(f"the keyspace is limited to {limit:,} operations per second", retry_after_ms=wait_ms)
 
 
-def _cost(operations: Sequence[Mutation | ReadOperation]) -> int:
-    if _COMPOUND.isdisjoint(map(type, operations)):
-        return len(operations)
-    return sum(max(1, _size(one)) for one in operations)
+def _grants_lease(operation: Operation) -> bool:
+    return type(operation) is GrantLease
 
 
-def _size(operation: Mutation | ReadOperation | Update | Remove) -> int:
-    match operation:
-        case Batch():
-            return len(operation.operations)
-        case Restore():
-            return len(operation.records)
-        case Txn():
-            return max(len(operation.conditions), len(operation.then), len(operation.otherwise))
-        case NestedTxn():
-            then, otherwise = sum(map(_size, operation.then)), sum(map(_size, operation.otherwise))
-            return max(1, len(operation.conditions), then, otherwise)
-        case _:
-            return 1
-
-
-def _stores_data(operation: Mutation | ReadOperation) -> bool:
-    if isinstance(operation, Batch):
-        return any(map(_stores_data, operation.operations))
-    if isinstance(operation, NestedTxn):
-        return has_updates(operation)
-    if isinstance(operation, Txn):
-        return any(map(_stores_data, operation.then + operation.otherwise))
-    return isinstance(operation, Put | Restore | Incr | GrantLease) or (
-        isinstance(operation, Cas) and operation.value is not None
-    )
-
-
-def _require_deletes(operations: Sequence[Mutation | ReadOperation], tenant: Tenant) -> None:
-    storing = sum(map(_stores_data, operations))
-    if storing == len(operations):
-        raise QuotaExceeded(f"the keyspace has reached its quota of {tenant.quota_bytes:,} bytes")
-    if storing:
-        # Clients put unrelated calls into one frame. All versions divide it on TOO_LARGE, which lets the deletes pass.
-        raise TooLarge("the keyspace has reached its quota; send deletes in a frame of their own")
+def _refuse(operations: Sequence[Operation], adds: Callable[[Operation], bool], limit: str) -> None:
+    """Raise if any of the operations adds to what has reached its limit."""
+    adding = sum(map(adds, operations))
+    if adding == len(operations):
+        raise QuotaExceeded(f"the keyspace has reached {limit}")
+    if adding:
+        # Clients put unrelated calls into one frame. All versions divide it on TOO_LARGE, which lets the others pass.
+        raise TooLarge(f"the keyspace has reached {limit}; send other operations in a frame of their own")

@@ -24,7 +24,7 @@ from kvstore.base.errors import CODES
 from kvstore.base.limits import STREAM_PROTOCOL, Limits
 from kvstore.base.shards import ReplicaRole, Route
 from kvstore.operations import two_phase
-from kvstore.service.gate import PUBLIC_OPERATIONS
+from kvstore.operations.traits import PUBLIC
 from kvstore.testing import LocalCluster
 from tests.client.fake_cluster import Act, Cluster
 from tests.client.fake_transport import serve
@@ -47,7 +47,7 @@ def rows(title: str) -> list[list[str]]:
 
 # -- the document against the code
 
-INTERNAL = {*ops.Mutation.__args__, *ops.ReadOperation.__args__} - PUBLIC_OPERATIONS
+INTERNAL = {*ops.Mutation.__args__, *ops.ReadOperation.__args__} - PUBLIC
 KINDS = {"int": int, "bytes": bytes, "str": str, "bool": bool, "nil": type(None), "map": dict}
 DEFAULTS: dict[str, Any] = {"empty": b"", '""': "", "0": 0, "[]": (), "nil": None, "true": True, "false": False}
 DEFAULTS['"key"'] = "key"
@@ -69,6 +69,8 @@ def check_fields(text: str, struct: type[msgspec.Struct]) -> None:
 
 
 def check_kind(told: str, real: Any, where: str) -> None:
+    if hasattr(real, "__metadata__"):
+        real = real.__origin__
     names = {getattr(kind, "__name__", str(kind)) for kind in getattr(real, "__args__", (real,))}
     if get_origin(real) is Literal:
         names = {type(value).__name__ for value in real.__args__}

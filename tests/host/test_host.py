@@ -13,7 +13,6 @@ from kvstore.host import flush as flush_module
 from kvstore.operations import Found, Put
 from kvstore.placement.execution.replica_change import ReplicaChange
 from kvstore.replica import environment as environment_module
-from kvstore.replica import proposals as proposals_module
 from kvstore.replica import read_queue as reads_module
 from kvstore.replica.replica import Replica
 from kvstore.state.shard import ShardState
@@ -179,8 +178,8 @@ async def test_overloaded_at_each_bound(monkeypatch: pytest.MonkeyPatch) -> None
             return answer.code
 
         with monkeypatch.context() as patch:
-            patch.setattr(proposals_module, "STAGED_BYTES_MAX", 100)
-            assert await code_of(leader.put(b"k", b"v" * 200)) == Code.OVERLOADED
+            patch.setattr("kvstore.replica.backlog.STAGED_BYTES_MAX", 0)
+            assert await code_of(leader.put(b"k", b"v" * 20_000)) == Code.OVERLOADED
         with monkeypatch.context() as patch:
             patch.setattr(reads_module, "PENDING_READS_MAX", 0)
             assert await code_of(leader.get(b"k")) == Code.OVERLOADED

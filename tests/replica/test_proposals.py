@@ -13,7 +13,7 @@ from typing import cast
 import pytest
 
 from kvstore.base.errors import Code
-from kvstore.base.limits import ENTRY_BYTES_MAX, STAGED_BYTES_MAX
+from kvstore.base.limits import ENTRY_BYTES_MAX
 from kvstore.replica import proposals as proposals_module
 from kvstore.replica.proposals import Proposals
 from kvstore.replica.requests import Answer
@@ -54,7 +54,8 @@ def the(answers: list[Answer]) -> Refused:
 def test_staged_writes_become_one_entry_in_order() -> None:
     proposals, log = Proposals(), Log()
     requests = [write_request([], frame_id=number) for number in range(3)]
-    assert all(map(proposals.stage, requests))
+    for request in requests:
+        proposals.add(request)
     assert propose(proposals, log) == 1
     assert len(decode_payload(log.payloads[0]).commands) == 3
     own = proposals.take(index=1, term=1)
@@ -67,7 +68,7 @@ def test_staged_writes_become_one_entry_in_order() -> None:
 def test_large_frames_are_cut_into_entries() -> None:
     proposals, log = Proposals(), Log()
     for _ in range(5):
-        proposals.stage(write_request([], size=ENTRY_BYTES_MAX // 2))
+        proposals.add(write_request([], size=ENTRY_BYTES_MAX // 2))
     assert propose(proposals, log) == 3
     assert [len(one.requests) for one in proposals.proposed] == [2, 2, 1]
 
@@ -77,8 +78,8 @@ def test_frames_of_many_operations_are_cut_into_entries(monkeypatch: pytest.Monk
     proposals, log = Proposals(), Log()
     for operations in (1, 2, 3, 1, 5, 1):
         request = write_request([])
-        request.operations = operations
-        proposals.stage(request)
+        request.operations = request.cost = operations
+        proposals.add(request)
     assert propose(proposals, log) == 5
     assert [[request.operations for request in one.requests] for one in proposals.proposed] == [
         [1, 2],
@@ -87,12 +88,6 @@ def test_frames_of_many_operations_are_cut_into_entries(monkeypatch: pytest.Monk
         [5],
         [1],
     ]
-
-
-def test_staging_is_bounded() -> None:
-    proposals = Proposals()
-    assert proposals.stage(write_request([], size=STAGED_BYTES_MAX))
-    assert not proposals.stage(write_request([], size=1))
 
 
 @pytest.mark.parametrize(
@@ -107,7 +102,7 @@ def test_what_the_core_refuses_is_refused_definitely(refusal: ProposalDropped, c
     proposals, log = Proposals(), Log()
     log.refuses = refusal
     answers: list[Answer] = []
-    proposals.stage(write_request(answers))
+    proposals.add(write_request(answers))
     assert propose(proposals, log) == 0
     assert (the(answers).code, the(answers).definite) == (code, True)
     assert not proposals.proposed
@@ -118,7 +113,7 @@ def test_expired_before_its_proposal_is_never_proposed() -> None:
     proposals, log = Proposals(), Log()
     answers: list[Answer] = []
     request = write_request(answers)
-    proposals.stage(request)
+    proposals.add(request)
     request.expire()
     assert the(answers).definite
     assert propose(proposals, log) == 0
@@ -128,7 +123,7 @@ def test_expired_before_its_proposal_is_never_proposed() -> None:
 def test_another_terms_entry_at_the_index_is_a_definite_refusal() -> None:
     proposals, log = Proposals(), Log()
     answers: list[Answer] = []
-    proposals.stage(write_request(answers))
+    proposals.add(write_request(answers))
     propose(proposals, log)
     assert proposals.take(index=1, term=2) is None
     assert (the(answers).code, the(answers).definite) == (Code.NOT_LEADER, True)
@@ -139,7 +134,7 @@ def test_an_entry_is_as_old_as_its_first_write_whatever_was_refused_before() -> 
     for arrived_ms in (1_000, 9_000, 9_005):
         request = write_request([])
         request.arrived_ms = arrived_ms
-        proposals.stage(request)
+        proposals.add(request)
         if arrived_ms == 1_000:
             proposals.refuse_staged(Code.NOT_LEADER, "moved")
     propose(proposals, log)
@@ -150,9 +145,9 @@ def test_role_change_refuses_only_what_is_staged() -> None:
     proposals, log = Proposals(), Log()
     staged: list[Answer] = []
     proposed: list[Answer] = []
-    proposals.stage(write_request(proposed))
+    proposals.add(write_request(proposed))
     propose(proposals, log)
-    proposals.stage(write_request(staged))
+    proposals.add(write_request(staged))
     proposals.refuse_staged(Code.NOT_LEADER, "moved")
     assert the(staged).definite
     assert not proposed
@@ -164,12 +159,12 @@ def test_snapshot_or_end_leaves_proposed_writes_unknown() -> None:
     ended: list[Answer] = []
     staged: list[Answer] = []
     for answers in (passed, ended):
-        proposals.stage(write_request(answers))
+        proposals.add(write_request(answers))
         propose(proposals, log)
     proposals.skip_to(1)
     assert (the(passed).code, the(passed).definite) == (Code.TIMEOUT, False)
     assert not ended
-    proposals.stage(write_request(staged))
+    proposals.add(write_request(staged))
     proposals.abandon()
     assert (the(ended).code, the(ended).definite) == (Code.TIMEOUT, False)
     assert the(staged).definite
@@ -181,11 +176,11 @@ def test_entry_of_a_later_term_refuses_all_that_was_proposed_before_it() -> None
     proposals, log = Proposals(), Log(term=1)
     lost: list[list[Answer]] = [[], [], []]
     for answers in lost:
-        proposals.stage(write_request(answers))
+        proposals.add(write_request(answers))
         propose(proposals, log)
     log.term, log.last_index = 3, 2  # behind the other leader's no-op and its own
     kept: list[Answer] = []
-    proposals.stage(write_request(kept))
+    proposals.add(write_request(kept))
     propose(proposals, log)
     assert proposals.take(index=1, term=2) is None
     assert [(the(answers).code, the(answers).definite) for answers in lost] == [(Code.NOT_LEADER, True)] * 3
@@ -199,11 +194,11 @@ def test_leader_that_lost_its_log_and_leads_again_uses_indexes_twice() -> None:
     proposals, log = Proposals(), Log(term=1)
     first: list[list[Answer]] = [[], [], []]
     for answers in first:
-        proposals.stage(write_request(answers))
+        proposals.add(write_request(answers))
         propose(proposals, log)  # 1, 2, 3 in term 1
     log.term, log.last_index = 3, 1  # another leader's entry stands at 1, not committed; term 3 begins behind it
     again: list[Answer] = []
-    proposals.stage(write_request(again))
+    proposals.add(write_request(again))
     propose(proposals, log)  # 2 in term 3
     assert [(one.index, one.term) for one in proposals.proposed] == [(1, 1), (2, 1), (2, 3), (3, 1)]
     for index in (1, 2):  # the old ones win from another log
@@ -227,7 +222,7 @@ def test_every_write_is_answered_once_and_by_its_own_entry_only(seed: int) -> No
         action = rng.random()
         if action < 0.5:
             mine: list[Answer] = []
-            proposals.stage(write_request(mine))
+            proposals.add(write_request(mine))
             propose(proposals, log)
             answers[log.last_index, log.term] = mine
         elif action < 0.6:  # deposed, the end of the log lost, and elected again: a no-op begins the term
@@ -242,8 +237,9 @@ def test_every_write_is_answered_once_and_by_its_own_entry_only(seed: int) -> No
             if own is not None:
                 for request in own.requests:
                     request.answer(Results(1, 0, [applied]))
-    assert proposals.operations == sum(not mine for mine in answers.values())
+    assert proposals.backlog.cost == sum(not mine for mine in answers.values())
     proposals.skip_to(log.last_index + 1_000)
+    assert (proposals.backlog.cost, proposals.backlog.bytes) == (0, 0)
     for (index, term), mine in answers.items():
         assert len(mine) == 1, index
         assert isinstance(mine[0], Results) or mine[0].definite == (index <= applied or term < applied_term)

@@ -26,6 +26,7 @@ def write_request(
         deadline_ms=deadline_ms,
         write=DecodedWrite(write, list(operations)),
         operations=len(operations),
+        cost=len(operations),
         bytes=size,
     )
 

@@ -15,6 +15,7 @@ import msgspec
 import pytest
 
 from jepsen.sim.loop import simulated
+from kvstore import __version__
 from kvstore.base.config import NodeConfig
 from kvstore.base.errors import (
     Code,
@@ -31,6 +32,7 @@ from kvstore.base.errors import (
 )
 from kvstore.base.limits import Limits
 from kvstore.base.shards import Route
+from kvstore.base.versions import ClusterVersion
 from kvstore.host.core import HostCore
 from kvstore.host.driver import HostDriver
 from kvstore.operations import DeleteRange, Failure, Get, Put, Scan
@@ -96,6 +98,7 @@ class Place:
         self.environment = SimpleNamespace(
             config=config,
             node="n9",
+            cluster_version=ClusterVersion(__version__),
             rng=random.Random(1),
             addresses=addresses,
             address_of=addresses.get,

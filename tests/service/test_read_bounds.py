@@ -36,12 +36,13 @@ def test_every_kind_of_read_is_refused_once_it_has_loaded_a_full_reply():
 
         revision = await world.execute(ops.Put(0, b"a", bytes(MIB)))
         reads = [kind(0, b"a") for kind in (ops.Get, ops.GetTtl, ops.KeyHistory)]
-        reads += [kind(0, b"a", b"b") for kind in (ops.Scan, ops.ScanKeys, ops.ScanTtls, ops.Count)]
-        reads += [ScanAt(0, b"a", b"b", revision=revision, keys_only=only) for only in (False, True)]
-        for read in (*reads, ops.GetAt(0, b"a", revision)):
+        reads += [kind(0, b"a", b"b") for kind in (ops.Scan, ops.ScanTtls)]
+        for read in (*reads, ScanAt(0, b"a", b"b", revision=revision), ops.GetAt(0, b"a", revision)):
             assert ops.Failure not in map(type, (await world.spawn("n1", ask([read] * 15))).results), read
             refused = await world.spawn("n1", ask([read] * 1_024))
             assert (refused.code, refused.definite) == (Code.TOO_LARGE, True), read
+        for read in (ops.Count(0, b"a", b"b"), ops.ScanKeys(0, b"a", b"b")):  # each is a step, and keeps no value
+            assert len((await world.spawn("n1", ask([read] * 100))).results) == 100
 
     run(scenario, nodes=1)
 

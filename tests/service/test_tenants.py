@@ -5,15 +5,16 @@ import contextlib
 import pytest
 from msgspec.structs import replace
 
-from kvstore.admin.tenant_usage import Ledger, Meters, Report, ShardSize
+from kvstore.admin.tenant_usage import KEYSPACE_LEASES_MAX, Ledger, Meters, Report, ShardSize
 from kvstore.base.errors import KeyspaceSuspended, NotFound, QuotaExceeded, RateLimited, TooLarge
 from kvstore.meta.policy import Policy, Tenant
 from kvstore.meta.policy_cache import PolicyCache
 from kvstore.operations import Batch, Cas, Delete, DeleteRange, Get, Put, Restore
 from kvstore.operations.etcd import CompactTo, NestedTxn, Range, Remove, Update
-from kvstore.replica.write_kinds import adds_no_data
+from kvstore.operations.leases import GrantLease, RenewLease, RevokeLease
+from kvstore.operations.snapshots import RenewSnapshot
 from kvstore.router.attempts import may_retry
-from kvstore.service.tenants import Tenants
+from kvstore.service.tenants import RENEWALS_PER_SECOND_MIN, Tenants
 
 PUT, DELETE = Put(0, b"k", b"v"), Delete(0, b"k")
 
@@ -100,4 +101,43 @@ def test_nested_transactions_are_charged_and_classified_at_every_depth():
     assert edge.meter.admitted == 12
     with pytest.raises(QuotaExceeded):
         edge.write(update)
-    assert list(map(adds_no_data, (remove, compact, update))) == [True, True, False]
+
+
+def test_renewals_pass_a_rate_limit_in_debt_up_to_an_allowance_of_their_own():
+    edge, renewal = Edge(Tenant(rate_limit=10)), RenewLease(0, 7)
+    edge.write(Batch(0, [PUT] * 1_000))
+    edge.tenants.admit(1, [RenewSnapshot(0, b"", b"", 1_000, "token")], write=False)
+    with pytest.raises(RateLimited):
+        edge.write(renewal, PUT)
+    for _ in range(RENEWALS_PER_SECOND_MIN - 1):
+        edge.write(renewal)
+    with pytest.raises(RateLimited, match="renewals"):
+        edge.write(renewal)
+    edge.now_ms = 10
+    edge.write(renewal)
+
+
+def test_renewals_do_not_use_up_the_rate_limit():
+    edge = Edge(Tenant(rate_limit=10))
+    edge.write(*[RenewLease(0, 7)] * 500)
+    for _ in range(10):
+        edge.write(PUT)
+    assert edge.meter.refused == 0
+
+
+def test_the_allowance_for_renewals_grows_with_the_leases():
+    edge = Edge(Tenant(rate_limit=10))
+    edge.meter.usage.leases = 40_000
+    for _ in range(80):
+        edge.write(*[RenewLease(0, 7)] * 1_000)
+    assert edge.meter.admitted == 80_000
+
+
+def test_at_the_limit_of_leases_only_grants_are_refused():
+    edge, grant = Edge(Tenant()), GrantLease(0, 8, 1_000)
+    edge.meter.usage.leases = KEYSPACE_LEASES_MAX
+    edge.write(PUT, RenewLease(0, 7), RevokeLease(0, 7))
+    with pytest.raises(QuotaExceeded, match="leases"):
+        edge.write(grant)
+    with pytest.raises(TooLarge):
+        edge.write(grant, PUT)

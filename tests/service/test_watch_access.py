@@ -33,11 +33,11 @@ def operations_on(key):
 def test_operations_stay_within_the_grant(access):
     principal = Principal("p", grants=[Grant("shop", access, b"a/")])
     for operation, write in operations_on(b"a/k"):
-        assert principal.allows("shop", [operation], write=write) == (access == "write" or not write)
-    for operation, write in operations_on(b"b/k"):
-        assert not principal.allows("shop", [operation], write=write)
+        assert principal.allows("shop", [operation]) == (access == "write" or not write)
+    for operation, _ in operations_on(b"b/k"):
+        assert not principal.allows("shop", [operation])
     whole = Principal("p", grants=[Grant("shop", access)])
-    assert not whole.allows("shop", [ops.TimedRestore(0, b"", 1, [], [])], write=True)
+    assert not whole.allows("shop", [ops.TimedRestore(0, b"", 1, [], [])])
 
 
 async def refusal_from(socket):

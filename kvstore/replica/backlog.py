@@ -1,0 +1,82 @@
+"""The cost of a shard's queued writes, and the rule that admits another frame.
+
+A frame is admitted while the shard's window (admission.py) and its keyspace's part of the node's window have room.
+Otherwise it may use the allowance of its lane. The log is first in, first out, so nothing overtakes: these bounds are
+what keeps a renewal's wait short.
+
+Invariant: the totals are exactly the sums over staged and proposed requests. A leak would refuse writes forever.
+Invariant: only a leader's backlog counts towards the node's, so a shard without a quorum takes no room from others.
+Invariant: a frame may overshoot a bound, so a maximal operation is admitted whenever a small one would be.
+"""
+
+from __future__ import annotations
+
+import math
+
+from kvstore.base.limits import KIB, STAGED_BYTES_MAX
+from kvstore.operations.traits import Priority
+from kvstore.replica.admission import WINDOW_MAX, Admission
+
+SMALL_COST = 16
+SMALL_BYTES = 8 * KIB
+NODE_WINDOW = WINDOW_MAX
+
+# Lanes. They are plain numbers because looking up an enum member costs as much as a call.
+BULK, SMALL, RENEWAL, FINISHING = range(4)
+ALLOWANCES = (0, 64, 16_384, math.inf)
+"""The cost that each lane may queue when the windows are full. Locks and their limits bound the finishing steps."""
+
+
+def lane_of(priority: Priority, cost: int, size: int) -> int:
+    if priority:
+        return RENEWAL if priority is Priority.RENEWAL else FINISHING
+    return SMALL if cost <= SMALL_COST and size <= SMALL_BYTES else BULK
+
+
+class NodeBacklog:
+    """A keyspace may queue only as much as remains free, so a busy one always leaves room for others."""
+
+    __slots__ = ("by_keyspace", "cost")
+
+    def __init__(self) -> None:
+        self.cost = 0
+        self.by_keyspace: dict[int, int] = {}  # no value is 0
+
+    def add(self, keyspace: int, cost: int) -> None:
+        self.cost += cost
+        if own := self.by_keyspace.pop(keyspace, 0) + cost:
+            self.by_keyspace[keyspace] = own
+
+
+class Backlog:
+    __slots__ = ("_lanes", "_node", "admission", "bytes", "cost", "keyspace")
+
+    def __init__(self, node: NodeBacklog) -> None:
+        self._node = node
+        self._lanes = [0] * len(ALLOWANCES)
+        self.admission = Admission()
+        self.cost = 0
+        self.bytes = 0
+        self.keyspace = -1  # the keyspace that it counts towards; -1 = none
+
+    def count_towards(self, keyspace: int) -> None:
+        if self.keyspace >= 0:
+            self._node.add(self.keyspace, -self.cost)
+        self.keyspace = keyspace
+        if keyspace >= 0:
+            self._node.add(keyspace, self.cost)
+
+    def admits(self, lane: int) -> bool:
+        if self.admission.admits(self.cost) and self.bytes < STAGED_BYTES_MAX:
+            own = self._node.by_keyspace.get(self.keyspace, 0)
+            if not own or own < NODE_WINDOW - self._node.cost:
+                return True
+        return self._lanes[lane] < ALLOWANCES[lane]
+
+    def add(self, lane: int, cost: int, size: int) -> None:
+        """Negative amounts remove a request."""
+        self._lanes[lane] += cost
+        self.cost += cost
+        self.bytes += size
+        if self.keyspace >= 0:
+            self._node.add(self.keyspace, cost)

@@ -1,0 +1,114 @@
+"""Serves a shard's scans and other heavy reads one operation at a time, so that small requests run in between.
+
+A read enters this queue once it may be served. Any later state of the shard is at least as recent, so waiting here
+weakens neither a linearizable read nor a stale one. host/core.py gives the keyspaces their turns.
+
+Invariant: `cost` is exactly the sum over the queued reads.
+Invariant: frames take turns only while they hold less than HELD_BYTES_MAX of results. Then the first runs to its end,
+           or until its reply is full.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+
+import msgspec
+
+from kvstore.base.errors import Code
+from kvstore.base.limits import COST_BYTES, FRAME_COST_MAX, STREAM_REPLY_BYTES_MAX
+from kvstore.operations import ReadOperation, Result, encode, traits
+from kvstore.replica.admission import Admission
+from kvstore.replica.environment import Environment
+from kvstore.replica.requests import ReadRequest, refusal
+from kvstore.state.reader import REPLY_TOO_LARGE, STEP_KEYS
+
+HELD_BYTES_MAX = STREAM_REPLY_BYTES_MAX
+RANGE_COST_MAX = 4  # what the ranges of a frame may add to its cost if it is served in one step
+
+
+def is_bulk(request: ReadRequest) -> bool:
+    return request.cost > len(request.operations) + RANGE_COST_MAX
+
+
+class BulkRead(msgspec.Struct, gc=False, eq=False):
+    request: ReadRequest
+    age_ms: int  # of a stale read's data when it entered the queue
+    results: list[Result] = []
+    size: int = 0  # of the results, encoded
+    steps: int = 0
+
+
+class BulkReads:
+    __slots__ = ("_environment", "_held", "admission", "cost", "queue")
+
+    def __init__(self, environment: Environment) -> None:
+        self._environment = environment
+        self.admission = Admission()
+        self.cost = 0
+        self._held = 0  # bytes
+        self.queue: deque[BulkRead] = deque()
+
+    @property
+    def has_room(self) -> bool:
+        return self.admission.admits(self.cost)
+
+    def add(self, request: ReadRequest, age_ms: int) -> None:
+        self.queue.append(BulkRead(request, age_ms))
+        request.cost = min(request.cost, FRAME_COST_MAX)  # frames take turns, so a long one must not fill the window
+        self.cost += request.cost
+
+    def step(
+        self,
+        keyspace: int,
+        read: Callable[[ReadRequest, Sequence[ReadOperation]], list[Result] | None],
+        finish: Callable[[BulkRead], None],
+    ) -> None:
+        """Execute the next part of the first frame. `read` returns None once it has refused the request."""
+        head = self.queue[0]
+        request = head.request
+        part = _next_part(request.operations, len(head.results))
+        if request.reply is not None and (results := read(request, part)) is not None:
+            size = len(encode(results))
+            self._environment.metrics.keyspace_cost[keyspace] += _work_of(results, size)
+            head.results += results
+            head.size += size
+            self._held += size
+            head.steps += 1
+            if len(head.results) == len(request.operations):
+                self._pop()
+                return finish(head)
+            if head.size <= STREAM_REPLY_BYTES_MAX:
+                if self._held < HELD_BYTES_MAX:
+                    self.queue.rotate(-1)
+                return None
+            request.answer(refusal(request.frame_id, Code.TOO_LARGE, REPLY_TOO_LARGE))
+        if self.queue and self.queue[0] is head:  # otherwise the replica has stopped
+            self._pop()
+        return None
+
+    def _pop(self) -> None:
+        self._held -= self.queue[0].size
+        request, now_ms = self.queue.popleft().request, self._environment.clock.boot_ms()
+        self.cost -= request.cost
+        self.admission.on_done(request.cost, waited_ms=now_ms - request.arrived_ms, now_ms=now_ms)
+
+    def refuse_all(self, code: Code, message: str) -> None:
+        queue, self.queue, self.cost, self._held = self.queue, deque(), 0, 0
+        for one in queue:
+            one.request.answer(refusal(one.request.frame_id, code, message))
+
+
+def _next_part(operations: Sequence[ReadOperation], first: int) -> Sequence[ReadOperation]:
+    """One heavy operation, or a run of light ones."""
+    part = operations[first : first + STEP_KEYS]
+    for count, operation in enumerate(part):
+        if traits.cost((operation,)) > 1:
+            return part[: count or 1]
+    return part
+
+
+def _work_of(results: list[Result], size: int) -> int:
+    """What the reads turned out to cost. Before that, a range is assumed to fill its page."""
+    scanned = sum([getattr(one, "count", 0) or len(getattr(one, "items", ())) for one in results])
+    return len(results) + scanned // traits.SCANNED_PER_COST + size // COST_BYTES

@@ -1,0 +1,157 @@
+"""Writes are admitted and packed by their cost, and bulk work leaves room for small writes and renewals."""
+
+import asyncio
+
+import msgspec
+import pytest
+
+from kvstore.base.errors import Code
+from kvstore.base.limits import ENTRY_OPERATIONS_MAX, MIB
+from kvstore.operations import Batch, Cas, Delete, DeleteRange, Put, encode
+from kvstore.operations.leases import GrantLease, RenewLease
+from kvstore.operations.two_phase import Forget
+from kvstore.replica import backlog as backlog_module
+from kvstore.replica.admission import WINDOW_FIRST
+from kvstore.replica.backlog import ALLOWANCES, BULK, NODE_WINDOW, RENEWAL, SMALL, Backlog, NodeBacklog
+from kvstore.state.history import Settings
+from kvstore.wire.stream import Mutate, Refused, Results
+from tests.replica.world import SHARD, World, simulated
+
+
+def batch(name=b"k", count=1_000):
+    return Batch(0, [Put(0, b"%s%04d" % (name, number), b"v") for number in range(count)])
+
+
+def is_shed(future):
+    answer = future.result() if future.done() else None
+    return isinstance(answer, Refused) and answer.code == Code.OVERLOADED and answer.definite
+
+
+async def leader_with_lease(world):
+    leader = await world.leader()
+    leader.environment.settings_of = lambda keyspace: Settings(1, 60_000, MIB)
+    assert (await leader.mutate(GrantLease(0, 7, 60_000))).results == [60_000]
+    return leader
+
+
+@simulated
+async def test_concurrent_batches_get_an_entry_each_and_the_excess_is_shed():
+    async with World(nodes=1) as world:
+        leader = await world.leader()
+        first, one = leader.replica.raw.last_index, batch()
+        writes = [leader.mutate(one) for _ in range(30)]
+        shed = sum(map(is_shed, writes))
+        assert 30 - shed == WINDOW_FIRST // 1_000 + 1
+        await asyncio.gather(*writes)
+        assert leader.replica.raw.last_index - first == 30 - shed
+        metrics, keyspace = leader.environment.metrics, leader.replica.state.descriptor.keyspace
+        assert metrics.keyspace_cost[keyspace] >= 1_000 * (30 - shed)
+        assert metrics.keyspace_shed[keyspace] >= shed
+        assert (leader.environment.backlog.cost, leader.environment.backlog.by_keyspace) == (0, {})
+
+
+@simulated
+async def test_a_frame_of_several_batches_must_be_divided():
+    async with World(nodes=1) as world:
+        leader = await world.leader()
+        refused = await leader.mutate(batch(), batch(), batch())
+        assert (refused.code, refused.definite) == (Code.TOO_LARGE, True)
+        assert leader.replica.state.get(b"k0000") is None
+
+
+@simulated
+async def test_a_range_is_weighed_by_the_keys_that_it_holds():
+    async with World(nodes=1) as world:
+        leader = await world.leader()
+        for name in (b"a", b"b", b"c"):
+            await leader.mutate(batch(name))
+        assert isinstance(await leader.mutate(*[DeleteRange(0, b"x", b"y")] * 100), Results)
+        deletes = [DeleteRange(0, name, name + b"~") for name in (b"a", b"b", b"c")]
+        assert (await leader.mutate(*deletes)).code == Code.TOO_LARGE
+        first = leader.replica.raw.last_index
+        await asyncio.gather(*map(leader.mutate, deletes))
+        assert leader.replica.raw.last_index - first == 3 * 1_000 // ENTRY_OPERATIONS_MAX + 1
+
+
+@simulated
+async def test_each_lane_has_its_allowance_beside_a_full_window(monkeypatch):
+    monkeypatch.setattr(backlog_module, "ALLOWANCES", (0, ALLOWANCES[SMALL], 300, ALLOWANCES[-1]))
+    async with World(nodes=1) as world:
+        leader = await leader_with_lease(world)
+        leader.replica.proposals.backlog.admission.window = 1_000
+        bulk = [leader.mutate(batch()) for _ in range(2)]
+        assert list(map(is_shed, bulk)) == [False, True]
+        small = [leader.put(b"small", b"v") for _ in range(100)]
+        assert sum(map(is_shed, small)) == 100 - ALLOWANCES[SMALL]
+        assert is_shed(leader.mutate(RenewLease(0, 7), *[Put(0, b"smuggled", b"v")] * 20))
+        renewals = [leader.mutate(*[RenewLease(0, 7)] * 100) for _ in range(4)]
+        assert list(map(is_shed, renewals)) == [False, False, False, True]
+        finishing = asyncio.get_running_loop().create_future()
+        forget = Forget(0, b"k", bytes(16))
+        frame = Mutate(1, SHARD, 1, 1_000, b"", 0, 0, msgspec.Raw(encode([forget])))
+        leader.router.mutate(frame, [forget], finishing.set_result)
+        assert isinstance(await finishing, Results)
+        assert (await renewals[0]).results == [60_000] * 100
+
+
+@simulated
+async def test_bulk_writes_stop_before_the_memory_table_is_full_and_renewals_never_do(monkeypatch):
+    async with World(nodes=1) as world:
+        leader = await leader_with_lease(world)
+        await leader.put(b"large", bytes(MIB))
+        used = leader.environment.state_store.table_bytes
+        monkeypatch.setattr("kvstore.replica.environment.MEMTABLE_BYTES_MAX", used + 10_000)
+        assert is_shed(leader.mutate(batch()))
+        assert isinstance(await leader.put(b"k", b"v"), Results)
+        monkeypatch.setattr("kvstore.replica.environment.MEMTABLE_BYTES_MAX", used // 2)
+        assert is_shed(leader.put(b"k", b"v"))
+        assert (await leader.mutate(RenewLease(0, 7))).results == [60_000]
+
+
+@simulated
+async def test_a_shard_without_a_quorum_takes_no_room_from_others():
+    async with World() as world:
+        leader = await world.leader()
+        world.isolate(leader)
+        write = leader.mutate(batch())
+        assert leader.environment.backlog.cost >= 1_000
+        await world.until(lambda: not leader.replica.is_leader)
+        await asyncio.sleep(0.1)
+        assert leader.replica.proposals.backlog.cost >= 1_000
+        assert leader.environment.backlog.cost == 0
+        await write
+
+
+def test_a_keyspace_of_many_shards_leaves_room_on_the_node():
+    node = NodeBacklog()
+
+    def fill(keyspace):
+        for _ in range(200):
+            backlog = Backlog(node)
+            backlog.count_towards(keyspace)
+            if backlog.admits(BULK):
+                backlog.add(BULK, 1_024, 0)
+        assert backlog.admits(SMALL)
+        assert backlog.admits(RENEWAL)
+        return node.by_keyspace[keyspace]
+
+    assert [fill(keyspace) for keyspace in (1, 2, 3)] == [NODE_WINDOW // 2, NODE_WINDOW // 4, NODE_WINDOW // 8]
+
+
+@pytest.mark.parametrize(
+    ("operations", "code"),
+    [
+        ([Cas(0, b"k", None, 1)], None),
+        ([Batch(0, [Delete(0, b"k"), Cas(0, b"other", None, 0)])], None),
+        ([Batch(0, [Delete(0, b"k"), Put(0, b"other", b"v")])], Code.DISK_FULL),
+        ([Delete(0, b"k"), Put(0, b"other", b"v")], Code.TOO_LARGE),
+    ],
+)
+@simulated
+async def test_a_full_disk_refuses_only_what_adds_data(operations, code):
+    async with World(nodes=1) as world:
+        leader = await world.leader()
+        await leader.put(b"k", b"v")
+        leader.environment.disk_full = True
+        assert getattr(await leader.mutate(*operations), "code", None) == code
+        assert (leader.replica.state.get(b"k") is None) == (code is None)
