@@ -90,6 +90,8 @@ def draw(seed: int, workloads: Sequence[str], nemeses: Sequence[str]) -> Swarm:
         eager_resolver=rng.random() < 0.25,
     )
     workload = WORKLOADS[drawn.workloads[0]]
+    if workload.harmless_faults and rng.random() < 0.5:
+        drawn = replace(drawn, nemeses=tuple(name for name in nemeses if name in workload.harmless_faults))
     if workload.keyspaces:  # it leaves `default` empty
         return replace(drawn, shards=1, fault_seconds=drawn.fault_seconds * 0.7)
     if workload.split_keys():  # these cost more per second: run them briefly, with dense faults

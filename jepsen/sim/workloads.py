@@ -13,6 +13,7 @@ from jepsen.sim.http import KeepAliveClient, connect
 from jepsen.sim.network import Network
 from jepsen.workloads import WORKLOADS
 from jepsen.workloads.base import EtcdAccess, Workload
+from jepsen.workloads.bystanders import Bystanders
 from jepsen.workloads.idempotence import Idempotence
 from jepsen.workloads.register import RegisterRest
 from jepsen.workloads.rest import SECONDS_MAX, Answered, OverRest, accepted
@@ -50,6 +51,10 @@ class SimRegisterRest(SimRest, RegisterRest):
     """Registers without the client library."""
 
 
+class SimBystanders(SimRest, Bystanders):
+    """Creates its keyspaces and takes backups over REST."""
+
+
 class SimRegisterSync(RegisterSync):
     network: Network
 
@@ -75,5 +80,5 @@ def lend(workload: Workload, cluster: SimCluster, rng: random.Random) -> None:
 
 SIMULATED: dict[str, Callable[[random.Random], Workload]] = {
     **WORKLOADS,
-    **{one.name: one for one in (SimIdempotence, SimRegisterRest, SimRegisterSync)},
+    **{one.name: one for one in (SimIdempotence, SimRegisterRest, SimRegisterSync, SimBystanders)},
 }

@@ -11,6 +11,7 @@ from importlib.util import find_spec
 
 from jepsen.workloads.bank import Bank
 from jepsen.workloads.base import Workload
+from jepsen.workloads.bystanders import Bystanders
 from jepsen.workloads.etcd import Etcd
 from jepsen.workloads.growing import Counter, Set
 from jepsen.workloads.idempotence import Idempotence
@@ -32,7 +33,7 @@ WORKLOADS: dict[str, type[Workload]] = {
     for one in (
         *(Register, RegisterRest, Append, Set, Counter, Scan, Bank, Idempotence, Stale, Watch, Ttl),
         *(TxnBank, TxnAppend, WriteSkew, Phantom, FencedLock, Leases),
-        *(RegisterSync, Etcd),
+        *(RegisterSync, Etcd, Bystanders),
     )
 }
 _HAS_ETCD_EXTRA = find_spec("ngh2") is not None

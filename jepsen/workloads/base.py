@@ -102,6 +102,8 @@ class Workload:
     """The keyspaces that it uses instead of `default`. No other workload uses them."""
     etcd_keyspace = ""
     """The one of `keyspaces` for which the nodes get an etcd listener."""
+    harmless_faults: frozenset[str] = frozenset()
+    """Set if all other faults excuse some failures. Half of the simulations then inject only these."""
 
     # Set by the runner before `setup`:
     connect: Connect

@@ -1,4 +1,4 @@
-"""A watch beside a transactional workload, whose keys hold JSON and are never deleted.
+"""A watch beside a workload whose watched keys hold JSON and are never deleted.
 
 The final `drain` operation returns [events, records, error]. Events and records are [key, version, value].
 """
@@ -6,7 +6,7 @@ The final `drain` operation returns [events, records, error]. Events and records
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import orjson
@@ -16,6 +16,7 @@ from jepsen.workloads.base import Complaint, Workload, results
 from jepsen.workloads.change_log import COMPACTED
 from jepsen.workloads.recorder import Answer
 from kvstore.base.errors import KVError
+from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
 from kvstore.client import Client, Watch
 
 DRAIN_SECONDS_MAX = 30.0
@@ -23,7 +24,8 @@ DRAIN_PAUSE_SECONDS = 0.25
 
 
 class Observer:
-    def __init__(self, workload: Workload) -> None:
+    def __init__(self, workload: Workload, keyspace: str = DEFAULT_KEYSPACE_NAME) -> None:
+        self._keyspace = keyspace
         self._workload = workload
         self._prefix = f"{workload.name}/"
         self._events: list[tuple[str, int, Any]] = []
@@ -31,7 +33,7 @@ class Observer:
 
     async def start(self) -> None:
         exits = self._workload.exits
-        client = await exits.enter_async_context(self._workload.connect())
+        client = await exits.enter_async_context(self._workload.connect(keyspace=self._keyspace))
         self._workload.in_background(self._observe(await exits.enter_async_context(client.watch(prefix=self._prefix))))
 
     async def _observe(self, watch: Watch) -> None:
@@ -55,15 +57,22 @@ class Observer:
 
 
 def check_events(history: History) -> Iterator[Complaint]:
-    """The watch delivered each version once, in order. The `watch` workload checks when COMPACTED is legal."""
+    """The `watch` workload checks when COMPACTED is legal."""
     for drain, (events, records, error) in results(history, "drain"):
-        reached: dict[str, int] = {}
-        for key, version, _ in events:
-            if version != reached.get(key, 0) + 1:
-                yield Complaint(f"the watch delivered version {version} of {key} after {reached.get(key, 0)}", [drain])
-            reached[key] = version
-        if error is None:
-            for key, version, _ in sorted(set(records) - set(events)):
-                yield Complaint(f"the watch did not deliver version {version} of {key} as it is stored", [drain])
-        elif error != COMPACTED:
-            yield Complaint(f"the watch ended with {error}", [drain])
+        yield from (Complaint(why, [drain]) for why in check_watch(events, records, error, may_compact=True))
+
+
+def check_watch(
+    events: Sequence[Any], records: Sequence[Any], error: str | None, *, may_compact: bool
+) -> Iterator[str]:
+    """The watch delivered each version once, in order."""
+    reached: dict[str, int] = {}
+    for key, version, _ in events:
+        if version != reached.get(key, 0) + 1:
+            yield f"the watch delivered version {version} of {key} after {reached.get(key, 0)}"
+        reached[key] = version
+    if error is None:
+        for key, version, _ in sorted(set(records) - set(events)):
+            yield f"the watch did not deliver version {version} of {key} as it is stored"
+    elif error != COMPACTED or not may_compact:
+        yield f"the watch ended with {error}"

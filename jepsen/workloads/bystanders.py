@@ -1,0 +1,251 @@
+"""Lease holders, watchers and snapshot readers in three keyspaces, beside bulk work in all of them.
+
+The bystanders run in the background on connections of their own. The clients send the bulk work (bulk.py), and the
+`tick` increments that the watchers must see. bystanders_check.py describes the result.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections import Counter
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import orjson
+
+from jepsen.checker.history import History
+from jepsen.workloads.base import Judgement, results
+from jepsen.workloads.bulk import PARTS, RATE_LIMIT, Bulk
+from jepsen.workloads.bystanders_check import HARMLESS_FAULTS, SHED, check_bystanders
+from jepsen.workloads.change_log import COMPACTED
+from jepsen.workloads.lease_check import FAILED, GONE, OK, UNKNOWN, Call
+from jepsen.workloads.observer import Observer
+from jepsen.workloads.recorder import Answer, Op
+from jepsen.workloads.rest import OverRest
+from kvstore.base.errors import Compacted, KVError, LeaseNotFound, Overloaded
+from kvstore.client import Client, Snapshot
+
+if TYPE_CHECKING:
+    from jepsen.workloads.etcd_client import EtcdClient, EtcdWatcher
+
+T = TypeVar("T")
+
+SHARED, LIMITED, ETCD = "bystanders", "bystanders-limited", "bystanders-etcd"
+PREFIX = "bystanders/"
+TICKED = f"{PREFIX}ticks"
+SHARES = {
+    "tick": 100, "batches": 12, "clear": 6, "scan": 8, "transactions": 8, "replay": 4, "over_limit": 5,
+    "etcd_list": 6, "etcd_clear": 2, "backup": 3, "flood": 1, "purge": 1,
+}  # fmt: skip
+RUN_MAX = {"flood": 5, "purge": 2}
+"""Each of these costs as much CPU as a whole simulated run, and purges would soon fill a shard's history."""
+TTL_SECONDS = 5
+RENEW_SECONDS = 1.0
+ATTEMPT_SECONDS = 2.0  # within half the TTL, so that a holder whose renewal times out is not late
+SNAPSHOT_READS = 8
+PATIENCE_SECONDS = 30.0
+PAUSE_SECONDS = 0.25
+_JSON = {"Content-Type": "application/json"}
+
+
+class Holder:
+    """Renews a lease, and takes a new one when it is lost."""
+
+    def __init__(
+        self,
+        keyspace: str,
+        grant: Callable[[int], Awaitable[int]],
+        renew: Callable[[int], Awaitable[object]],
+        clock: Callable[[], float],
+    ) -> None:
+        self.keyspace = keyspace
+        self.leases: list[list[Call]] = []
+        self.answered = 0.0  # when the last call that found the lease alive or gone was sent
+        self._grant = grant
+        self._renew = renew
+        self._clock = clock
+
+    async def run(self) -> None:
+        while True:
+            sent = self._clock()
+            try:
+                lease = await self._grant(TTL_SECONDS)
+            except KVError:
+                await asyncio.sleep(RENEW_SECONDS)
+                continue
+            self.leases.append(calls := [Call("grant", None, sent, self._clock(), OK)])
+            while calls[-1].outcome != GONE:
+                await asyncio.sleep(calls[-1].sent + RENEW_SECONDS - self._clock())
+                sent, outcome = self._clock(), await self._attempt(lease)
+                calls.append(Call("renew", None, sent, self._clock(), outcome))
+                self.answered = sent if outcome in (OK, GONE) else self.answered
+
+    async def _attempt(self, lease: int) -> str:
+        try:
+            await self._renew(lease)
+        except LeaseNotFound:
+            return GONE
+        except Overloaded:
+            return SHED
+        except KVError as error:
+            return FAILED if error.definite else UNKNOWN
+        return OK
+
+    def report(self, origin: float) -> list[Any]:
+        return [
+            [
+                self.keyspace,
+                TTL_SECONDS,
+                [[one.action, None, one.sent - origin, one.received - origin, one.outcome] for one in calls],
+            ]
+            for calls in self.leases
+        ]
+
+
+class Bystanders(OverRest):
+    name = "bystanders"
+    promise = "free of harm to lease holders, watchers and snapshots"
+    keyspaces = (SHARED, LIMITED, ETCD)
+    etcd_keyspace = ETCD
+    administers = True
+    harmless_faults = HARMLESS_FAULTS
+    pace = 0.12
+
+    def __init__(self, rng: random.Random) -> None:
+        super().__init__(rng)
+        self._drawn: Counter[str] = Counter()
+        self._holders: list[Holder] = []
+        self._snapshots: list[tuple[str, list[str]]] = []
+        self._tasks: list[asyncio.Task[None]] = []  # that the drain ends
+
+    async def setup(self, client: Client) -> None:
+        from jepsen.workloads.etcd_client import EtcdClient, EtcdWatcher
+
+        await super().setup(client)
+        etcd, quiet_etcd = EtcdClient(self.etcd), EtcdClient(self.etcd, ATTEMPT_SECONDS)
+        self.exits.callback(etcd.close)
+        self.exits.callback(quiet_etcd.close)
+        await etcd.wait_ready(PATIENCE_SECONDS)
+        for keyspace in (SHARED, LIMITED):
+            await self._administer("PUT", f"/v1/keyspaces/{keyspace}", {})
+        self._clients = {name: await self._insist(partial(self._open, name)) for name in self.keyspaces}
+        shared = self._clients[SHARED]
+        for part in PARTS[1:]:
+            await self._insist(partial(self._split, shared, part))
+        self._bulk = Bulk(shared, self._clients[LIMITED], etcd, self, await self._insist(partial(_token, shared)))
+        self._observers = {name: Observer(self, name) for name in (SHARED, LIMITED)}
+        for name, observer in self._observers.items():
+            await self._insist(observer.start)
+            await self._start_holders(name, len(PARTS) if name == SHARED else 1)
+        self._etcd, self._etcd_watcher = quiet_etcd, EtcdWatcher(quiet_etcd, PREFIX, 1, self.rng)
+        self._holders.append(Holder(ETCD, quiet_etcd.grant, quiet_etcd.renew, self.clock))
+        self._tasks += [self.in_background(one.run()) for one in (self._etcd_watcher, *self._holders)]
+        await self._administer("PATCH", f"/v1/keyspaces/{LIMITED}", {"rate_limit": RATE_LIMIT})
+
+    async def _insist(self, call: Callable[[], Awaitable[T]]) -> T:
+        deadline = self.clock() + PATIENCE_SECONDS
+        while self.clock() < deadline:
+            with suppress(KVError):
+                return await call()
+            await asyncio.sleep(PAUSE_SECONDS)
+        return await call()
+
+    async def _administer(self, method: str, path: str, body: object) -> None:
+        await self._insist(lambda: self.send(method, path, body=orjson.dumps(body), headers=_JSON))
+
+    async def _open(self, keyspace: str) -> Client:
+        client = await self.exits.enter_async_context(self.connect(keyspace=keyspace))
+        await client.get(TICKED)
+        return client
+
+    async def _split(self, client: Client, key: str) -> None:
+        shard = max((one for one in await client.routes() if one.start <= key.encode()), key=lambda one: one.start)
+        await self.send("POST", f"/v1/shards/{shard.id}/split", body=orjson.dumps({"at": key}), headers=_JSON)
+
+    async def _start_holders(self, keyspace: str, count: int) -> None:
+        client = await self._insist(partial(self._open, keyspace))
+        grant, renew = (partial(call, timeout=ATTEMPT_SECONDS) for call in (client.grant_lease, client.renew_lease))
+        self._holders += [Holder(keyspace, grant, renew, self.clock) for _ in range(count)]
+        self._tasks.append(self.in_background(self._read_snapshots(keyspace, client)))
+
+    async def _read_snapshots(self, keyspace: str, client: Client) -> None:
+        while True:
+            with suppress(KVError):
+                async with client.snapshot(prefix=PREFIX) as view:
+                    reads: list[str] = []
+                    self._snapshots.append((keyspace, reads))
+                    for _ in range(SNAPSHOT_READS):
+                        with suppress(KVError):
+                            reads.append(await _read(view))
+                        await asyncio.sleep(RENEW_SECONDS)
+            await asyncio.sleep(PAUSE_SECONDS)
+
+    def next(self) -> Op:
+        kind = self.rng.choices(list(SHARES), list(SHARES.values()))[0]
+        self._drawn[kind] += 1
+        if kind == "tick" or self._drawn[kind] > RUN_MAX.get(kind, self._drawn[kind]):
+            return Op("tick", self.rng.choice(self.keyspaces))
+        return Op(kind, self.rng.choice(PARTS))
+
+    def final(self) -> Sequence[Op]:
+        return [Op("drain")]
+
+    async def apply(self, client: Client, op: Op) -> Answer:
+        if op.f == "tick":
+            return await self._clients[op.key].incr(TICKED)
+        return await (self._drain() if op.f == "drain" else getattr(self._bulk, op.f)(op.key))
+
+    async def _drain(self) -> Answer:
+        """Wait until each holder knows whether it still has its lease, and each watcher is up to date."""
+        began = self.clock()
+        await self._until(lambda: all(one.answered > began for one in self._holders))
+        watches = [
+            [name, *await self._insist(partial(observer.drain, self._clients[name]))]
+            for name, observer in self._observers.items()
+        ]
+        watches.append([ETCD, *await self._drain_etcd(self._etcd, self._etcd_watcher)])
+        for task in self._tasks:
+            task.cancel()
+        return [[row for one in self._holders for row in one.report(began)], watches, self._snapshots]
+
+    async def _drain_etcd(self, client: EtcdClient, watcher: EtcdWatcher) -> list[Any]:
+        revision, stored = await client.scan(PREFIX)
+        await self._until(lambda: watcher.reached >= revision)
+        events, records = [], [(one.key, one.version, one.value) for one in stored]
+        for segment in watcher.segments:
+            events += [(new.key, new.version, new.value) for new, _ in segment.events]
+            if segment.compacted:
+                return [events, records, COMPACTED]
+        return [events, records, None]
+
+    async def _until(self, done: Callable[[], bool]) -> None:
+        deadline = self.clock() + PATIENCE_SECONDS
+        while not done() and self.clock() < deadline:  # noqa: ASYNC110 (it depends on several tasks)
+            await asyncio.sleep(PAUSE_SECONDS)
+
+    def judge(self, history: History) -> Judgement:
+        drains = [output for _, output in results(history, "drain")]
+        outcomes = Counter(call[-1] for leases, _, _ in drains for _, _, calls in leases for call in calls[1:])
+        numbers: dict[str, object] = {
+            "bulk": len(results(history, *SHARES.keys() - {"tick"})),
+            "renewals": outcomes[OK],
+            "lost_leases": outcomes[GONE],
+            "events": sum(len(watch[1]) for _, watches, _ in drains for watch in watches),
+            "snapshot_reads": sum(len(reads) for _, _, snapshots in drains for _, reads in snapshots),
+        }
+        return self.told(history, list(check_bystanders(history)), numbers)
+
+
+async def _read(view: Snapshot) -> str:
+    try:
+        return (await view.get(TICKED) or b"").decode()
+    except Compacted:
+        return COMPACTED
+
+
+async def _token(client: Client) -> str:
+    async with client.watch(prefix="bulk/") as watch:
+        return watch.token

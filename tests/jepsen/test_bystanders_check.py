@@ -1,0 +1,83 @@
+"""The `bystanders` checker reports each kind of harm, and excuses only what a fault or a late holder explains."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.jepsen.test_workloads import judge
+
+DRAIN_SECONDS = 100
+EVENTS = [["k", 1, 1], ["k", 2, 2]]
+
+
+def check(*, leases=(), watches=(), snapshots=(), fault=None):
+    steps = []
+    if fault is not None:
+        name, begin, end = fault
+        steps += [
+            ("nemesis", "invoke", name, None, None, begin * 1_000),
+            ("nemesis", "info", name, None, None, end * 1_000),
+        ]
+    steps += [
+        (0, "invoke", "drain", None, None, DRAIN_SECONDS * 1_000),
+        (0, "ok", "drain", None, [list(leases), list(watches), list(snapshots)], DRAIN_SECONDS * 1_000),
+    ]
+    return judge("bystanders", *steps)[1]
+
+
+def lease(*outcomes, period=1):
+    """Granted at second 50, then renewed once a period."""
+    calls = [("grant", "ok"), *(("renew", one) for one in outcomes)]
+    times = [50 - DRAIN_SECONDS + period * at for at in range(len(calls))]
+    return [
+        "shop",
+        5,
+        [[action, None, at, at + 0.1, outcome] for (action, outcome), at in zip(calls, times, strict=True)],
+    ]
+
+
+UNANSWERED = lease(*["unknown"] * 5, "gone")
+
+
+@pytest.mark.parametrize(
+    ("held", "fault", "complaint"),
+    [
+        (lease("ok", "shed", "unknown", "ok"), None, None),
+        (lease("ok", "gone"), ("kill-all", 40, 60), "early"),
+        (UNANSWERED, None, "no fault was in the way"),
+        (UNANSWERED, ("split", 50, 55), "no fault was in the way"),
+        (UNANSWERED, ("kill-all", 30, 40), "no fault was in the way"),
+        (UNANSWERED, ("kill-all", 57, 60), "no fault was in the way"),
+        (UNANSWERED, ("kill-all", 52, 53), None),
+        (UNANSWERED, ("kill-all", 40, 48), None),
+        (lease("unknown", "gone", period=3), None, None),
+        (lease(*["shed"] * 5, "gone"), ("kill", 40, 60), "refused as overloaded"),
+        (lease("shed", *["unknown"] * 4, "gone"), ("kill", 40, 60), None),
+    ],
+)
+def test_leases(held, fault, complaint):
+    lines = check(leases=[held], fault=fault)
+    assert [complaint in line for line in lines] == ([] if complaint is None else [True])
+
+
+@pytest.mark.parametrize(
+    ("events", "error", "fault", "complaint"),
+    [
+        (EVENTS, None, None, None),
+        (EVENTS[1:], None, None, "delivered version 2 of k after 0"),
+        (EVENTS[:1], None, None, "did not deliver version 2"),
+        (EVENTS[:1], "COMPACTED", ("kill", 1, 2), "ended with COMPACTED"),
+        (EVENTS[:1], "COMPACTED", ("disk-full", 1, 2), None),
+        (EVENTS[:1], "OVERLOADED", ("disk-full", 1, 2), "ended with OVERLOADED"),
+    ],
+)
+def test_watches(events, error, fault, complaint):
+    lines = check(watches=[["shop", events, EVENTS[1:], error]], fault=fault)
+    assert [complaint in line for line in lines] == ([] if complaint is None else [True])
+
+
+def test_snapshots():
+    assert check(snapshots=[["shop", ["1", "1"]]]) == []
+    assert check(snapshots=[["shop", ["1", "COMPACTED"]]], fault=("disk-full", 1, 2)) == []
+    assert check(snapshots=[["shop", ["1", "COMPACTED"]]]) == ["an open snapshot of shop was compacted"]
+    assert check(snapshots=[["shop", ["1", "2"]]]) == ["an open snapshot of shop changed: ['1', '2']"]

@@ -1,0 +1,67 @@
+"""The `etcd` checker accepts a correct history, and reports it once any one observation is falsified."""
+
+from __future__ import annotations
+
+import pytest
+
+from jepsen.workloads.etcd_check import OBJECTS, ROOT
+from tests.jepsen.test_workloads import judge
+
+KEY = f"{OBJECTS}0"
+A, B, DELETED = [KEY, 2, "a", 2, 1, 0], [KEY, 3, "b", 2, 2, 0], [KEY, 4, None, 0, 0, 0]
+EVENTS = [[A, None], [B, A], [DELETED, B]]
+
+
+def drain(*segments, records=(), leases=0, compacted=0):
+    return "ok", "drain", None, None, [4, list(records), leases, compacted, [list(segments)]]
+
+
+CORRECT = {
+    "create": ("ok", "put", KEY, "a", [2, True, [], 0]),
+    "update": ("info", "put", KEY, "b", None),
+    "refused": ("ok", "put", KEY, "c", [3, False, [B], 2]),
+    "read": ("ok", "read", KEY, None, [3, [B]]),
+    "past": ("ok", "scan", None, True, [2, [A]]),
+    "delete": ("ok", "delete", KEY, None, [4, True, [], 3]),
+    "drain": drain([ROOT, 2, 4, EVENTS, 0]),
+}
+
+
+def check(**changed):
+    steps = []
+    for process, (kind, f, key, argument, result) in enumerate((CORRECT | changed).values()):
+        steps += [(process, "invoke", f, key, argument), (process, kind, f, key, result)]
+    return judge("etcd", *steps)[1]
+
+
+def test_correct_histories_are_valid():
+    assert check() == []
+    assert check(drain=drain([ROOT, 2, 1, [], 3], [ROOT, 4, 4, EVENTS[2:], 0], compacted=3)) == []
+
+
+@pytest.mark.parametrize(
+    ("changed", "complaint"),
+    [
+        ({"update": ("fail", "put", KEY, "b", None)}, "reported as not done"),
+        ({"update": ("ok", "put", KEY, "b", [3, False, [B], 2])}, "reported as not done"),
+        ({"update": ("info", "put", KEY, "other", None)}, "nobody wrote"),
+        ({"refused": ("ok", "put", KEY, "c", [3, False, [B], 3])}, "although its comparison held"),
+        ({"refused": ("ok", "put", KEY, "c", [3, True, [], 2])}, "was seen as"),
+        ({"delete": ("ok", "delete", KEY, None, [4, True, [], 2])}, "had mod_revision 2 at revision 3"),
+        ({"read": ("ok", "read", KEY, None, [2, [A]])}, "after revision 3 was returned"),
+        ({"read": ("ok", "read", KEY, None, [3, [A]])}, "had mod_revision 2 at revision 3"),
+        ({"past": ("ok", "scan", None, True, [2, []])}, "had mod_revision 0 at revision 2"),
+        ({"past": ("ok", "scan", None, True, [2, [B]])}, "had mod_revision 3 at revision 2"),
+        ({"past": ("ok", "scan", None, True, [2, [A, A]])}, "twice or out of order"),
+        ({"drain": drain([ROOT, 2, 4, EVENTS[1:], 0])}, "missed the change"),
+        ({"drain": drain([ROOT, 3, 4, EVENTS, 0])}, "delivered the change"),
+        ({"drain": drain([ROOT, 2, 4, [*EVENTS, EVENTS[-1]], 0])}, "repeated or reordered"),
+        ({"drain": drain([ROOT, 2, 4, [*EVENTS[:2], [DELETED, A]], 0])}, "a prev_kv"),
+        ({"drain": drain([ROOT, 2, 3, EVENTS[:2], 0])}, "stopped at revision 3 of 4"),
+        ({"drain": drain([ROOT, 2, 1, [], 4], compacted=3)}, "as compacted to 4"),
+        ({"drain": drain([ROOT, 2, 4, EVENTS, 0], leases=1)}, "never ended"),
+    ],
+)
+def test_a_falsified_history_is_reported(changed, complaint):
+    lines = check(**changed)
+    assert any(complaint in line for line in lines), lines
