@@ -159,4 +159,5 @@ class TenantReports:
 def _size_of(replica: Replica, state: ShardState) -> ShardSize:
     leases = len(replica.lease_clock.countdown.queue)
     stored = state.flushed_bytes + leases * LEASE_BYTES  # added here, so that a collector of any version counts it
-    return ShardSize(replica.group, replica.is_leader, stored, state.unflushed_bytes, leases)
+    pins = 0 if state.history is None else len(state.history.pins)
+    return ShardSize(replica.group, replica.is_leader, stored, state.unflushed_bytes, leases, state.session_count, pins)

@@ -31,6 +31,8 @@ class ShardSize(msgspec.Struct, array_like=True, frozen=True, gc=False):
     flushed_bytes: int  # may be negative after a split; the other half is then too large by as much
     unflushed_bytes: int  # includes overwrites
     leases: int = 0
+    sessions: int = 0
+    pins: int = 0
 
 
 class Report(msgspec.Struct, frozen=True):
@@ -54,6 +56,8 @@ class Usage(msgspec.Struct, omit_defaults=True):
     shed_rate: float = 0.0
     leases: int = 0  # their LEASE_BYTES are part of used_bytes
     watches: int = 0
+    sessions: int = 0  # a client has one in each shard that it writes to
+    pins: int = 0  # a snapshot or backup has one in each shard
 
 
 @dataclass(slots=True)
@@ -122,6 +126,8 @@ class Ledger:
                 total.used_bytes += size.flushed_bytes
                 total.unflushed_bytes += size.unflushed_bytes
                 total.leases += size.leases
+                total.sessions += size.sessions
+                total.pins += size.pins
             else:
                 total.complete = False
 

@@ -28,6 +28,8 @@ _METRICS: Mapping[str, Callable[[Tenant, Meter], float]] = {
     "kvstore_keyspace_admitted_operations": lambda _, meter: meter.admitted,
     "kvstore_keyspace_refused_operations": lambda _, meter: meter.refused,
     "kvstore_keyspace_leases": lambda _, meter: meter.usage.leases,
+    "kvstore_keyspace_sessions": lambda _, meter: meter.usage.sessions,
+    "kvstore_keyspace_pins": lambda _, meter: meter.usage.pins,
 }
 
 
@@ -68,6 +70,8 @@ class TenantAdmin:
             "shed_per_second": round(meter.usage.shed_rate, 1),
             "leases": meter.usage.leases,
             "watches": meter.usage.watches,
+            "sessions": meter.usage.sessions,
+            "pins": meter.usage.pins,
         }
 
     async def update(self, name: str, changes: Mapping[str, int]) -> dict[str, Any]:

@@ -53,6 +53,7 @@ USAGE_COLUMNS = {
     "LEASES": "leases",
     "WATCHES": "watches",
 }
+WIDE_USAGE_COLUMNS = {**USAGE_COLUMNS, "SESSIONS": "sessions", "PINS": "pins"}
 
 
 @click.command(
@@ -150,7 +151,7 @@ def picture(observed: Observed, *, rows: int, columns: int) -> RenderableType:
     nodes_shown = max(NODES_MIN, min(len(observed.nodes), left, rows // 2))
     left -= nodes_shown
     keyspaces = observed.keyspaces[: max(0, min(left - 3, rows // 6))]
-    usage: list[RenderableType] = [_usage_table(keyspaces), Text()] if keyspaces else []
+    usage: list[RenderableType] = [_usage_table(keyspaces, columns), Text()] if keyspaces else []
     left -= len(keyspaces) + 3 if keyspaces else 0
     operators = _operators(observed, min(left // 2 - 1, OPERATORS_MAX), columns) if left > 1 else []
     events = _events(observed, left - len(operators) - 2, columns)
@@ -273,14 +274,15 @@ def _table(headings: Sequence[str]) -> Table:
     return table
 
 
-def _usage_table(keyspaces: Sequence[Mapping[str, Any]]) -> Table:
+def _usage_table(keyspaces: Sequence[Mapping[str, Any]], columns: int) -> Table:
     from rich.text import Text
 
-    table = _table(["KEYSPACE", "STATE", *(f">{heading}" for heading in USAGE_COLUMNS)])
+    fields = WIDE_USAGE_COLUMNS if columns >= 100 else USAGE_COLUMNS
+    table = _table(["KEYSPACE", "STATE", *(f">{heading}" for heading in fields)])
     for row in keyspaces:
         name, state = Text(row["name"], "bold"), state_of(row)
         name.truncate(NAME_COLUMNS, overflow="ellipsis")
-        figures = [_rate(row.get(field)) for field in USAGE_COLUMNS.values()]
+        figures = [_rate(row.get(field)) for field in fields.values()]
         table.add_row(name, Text(state, LEVELS["good" if state == "active" else "warning"]), *figures)
     return table
 

@@ -52,6 +52,13 @@ async def test_load_is_seen_on_every_node_until_its_keyspace_is_deleted():
             number = (await response.json())["number"]
         async with cluster.client(keyspace="bulk") as kv:
             await kv.grant_lease(600)
+            async with kv.snapshot():
+
+                async def held():
+                    row = cluster.nodes["n3"].admin.tenants.describe(number)
+                    return row["pins"] == 1 and row["sessions"] >= 1
+
+                await cluster.until(held)
         metrics = cluster.nodes["n2"].metrics
 
         async def seen():
@@ -61,8 +68,8 @@ async def test_load_is_seen_on_every_node_until_its_keyspace_is_deleted():
                 rows = {row["name"]: row for row in await response.json()}
             bulk = rows["bulk"]
             assert rows["default"]["shed_per_second"] == 0
-            held = bulk["leases"] == 1 and bulk["used_bytes"] >= LEASE_BYTES
-            return held and bulk["cost_per_second"] > bulk["shed_per_second"] > 0
+            leased = bulk["leases"] == 1 and bulk["used_bytes"] >= LEASE_BYTES
+            return leased and bulk["cost_per_second"] > bulk["shed_per_second"] > 0
 
         await cluster.until(seen)
         async with http.get(url(cluster, "n2", "/metrics")) as response:

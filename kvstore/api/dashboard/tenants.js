@@ -24,7 +24,8 @@ function tenantRow(row) {
     cell("Operations/s", count(row.operations_per_second)), cell("Rate limit", count(row.rate_limit || null)),
     cell("Refused/s", count(row.refused_per_second)),
     cell("Cost/s", count(row.cost_per_second)), cell("Shed/s", count(row.shed_per_second)),
-    cell("Leases", count(row.leases)), cell("Watches", count(row.watches)));
+    cell("Leases", count(row.leases)), cell("Watches", count(row.watches)),
+    cell("Sessions", count(row.sessions)), cell("Pins", count(row.pins)));
 }
 
 async function pollTenants() {

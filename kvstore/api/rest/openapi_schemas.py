@@ -464,6 +464,8 @@ def _keyspace_schemas() -> Json:
         "shed_per_second": {**rate, "description": "Cost of the work refused for overload or the rate limit."},
         "leases": _COUNT,
         "watches": _COUNT,
+        "sessions": {**_COUNT, "description": "Client sessions, summed over the shards."},
+        "pins": {**_COUNT, "description": "Pins of open snapshots and backups, summed over the shards."},
     }
     return {
         "Keyspaces": {"type": "array", "items": _object({**row, **limits, **initial, **usage}, load)},
