@@ -154,6 +154,20 @@ groups:
           description: "The write rate exceeds the capacity of its disk, peers or event loop."
           runbook: docs/operations.md#kvstoreoverloaded
 
+      - alert: KvstoreHeavyKeyspace
+        expr: >-
+          topk by (job) (1, sum by (job, keyspace) (rate(kvstore_keyspace_cost_total[5m])))
+          and on (job) (
+            sum by (job, keyspace) (rate(kvstore_keyspace_shed_cost_total[5m])) > 1
+            unless sum by (job, keyspace) (rate(kvstore_keyspace_refused_operations_total[5m]) and kvstore_keyspace_rate_limit > 0) > 0
+          )
+        for: 5m
+        labels: {severity: warn}
+        annotations:
+          summary: "Work is being shed, and the heaviest keyspace is {{ $labels.keyspace }}, at a cost of {{ $value | humanize }} per second"
+          description: "Callers must wait and retry. Work that a keyspace's own rate limit refuses does not raise this alert."
+          runbook: docs/operations.md#kvstoreheavykeyspace
+
       - alert: KvstoreKeyGroupLarge
         expr: max by (job) (kvstore_key_group_bytes{kind="largest"}) > 0
         for: 10m

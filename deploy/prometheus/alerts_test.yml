@@ -262,6 +262,24 @@ tests:
         exp_samples:
           - {labels: '{alertname="KvstoreCertificateExpiring"}', value: 1}
 
+  - name: shed work names the heaviest keyspace, unless a rate limit refused it
+    interval: 10s
+    input_series:
+      - {series: 'kvstore_keyspace_cost_total{job="kvstore",instance="n1",keyspace="bulk"}', values: "0+9000x180"}
+      - {series: 'kvstore_keyspace_cost_total{job="kvstore",instance="n1",keyspace="shop"}', values: "0+100x180"}
+      - {series: 'kvstore_keyspace_shed_cost_total{job="kvstore",instance="n1",keyspace="shop"}', values: "0x90 0+50x90"}
+      - {series: 'kvstore_keyspace_shed_cost_total{job="kvstore",instance="n1",keyspace="trial"}', values: "0+500x180"}
+      - {series: 'kvstore_keyspace_refused_operations_total{job="kvstore",instance="n1",keyspace="trial"}', values: "0+500x180"}
+      - {series: 'kvstore_keyspace_rate_limit{job="kvstore",instance="n1",keyspace="trial"}', values: "10x180"}
+    promql_expr_test:
+      - expr: count by (keyspace) (ALERTS{alertname="KvstoreHeavyKeyspace",alertstate="firing"})
+        eval_time: 18m
+        exp_samples: []
+      - expr: count by (keyspace) (ALERTS{alertname="KvstoreHeavyKeyspace",alertstate="firing"})
+        eval_time: 25m
+        exp_samples:
+          - {labels: '{keyspace="bulk"}', value: 1}
+
   - name: overload
     interval: 10s
     input_series:
