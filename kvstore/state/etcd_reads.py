@@ -2,6 +2,7 @@
 
 Invariant: a Ranged accounts for exactly the keys before its cursor, so the parts of one revision add up.
 Invariant: a frame's work and results are bounded. Reads beyond its budget get OVERLOADED, but never the first.
+Invariant: one Range takes about one slice.
 """
 
 from __future__ import annotations
@@ -9,9 +10,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Protocol
 
-from kvstore.base.limits import KEYSPACE_PREFIX_BYTES, SCAN_BYTES_MAX
+from msgspec.structs import replace
+
+from kvstore.base.limits import KEYSPACE_PREFIX_BYTES, KIB, SCAN_BYTES_MAX
 from kvstore.base.position import overlap
-from kvstore.operations import Failure, Item, Page, Result, Scan
+from kvstore.operations import Failure, Result
 from kvstore.operations.etcd import Described, EtcdRead, KeyValue, NestedTxn, Range, Ranged
 from kvstore.operations.etcd_selection import in_key_order, select
 from kvstore.operations.snapshots import ScanAt
@@ -23,11 +26,12 @@ from kvstore.state.lease_records import key_lease
 from kvstore.state.nested import NestedEvaluation
 from kvstore.state.overlay import Overlay, Replaced
 from kvstore.state.past_scan import overlay_at, page_at
-from kvstore.state.reads import read_page
+from kvstore.state.reads import next_key
 from kvstore.storage.planes import KEY_LEASES
 
-PAGE_KEYS = 2_000  # records that one Range decodes
-COUNT_KEYS = 16_384  # further keys that it counts
+PAGE_KEYS = 192  # records that one Range decodes
+PAGE_BYTES = 384 * KIB
+COUNT_KEYS = 2_048  # further keys that it counts
 _RECORD_COST = 512  # of the frame's budget, besides the key and the value
 _COUNT_COST = 128
 _PAGE_COST = 256 * _RECORD_COST  # the least for a step that ends early, since it may have skipped many deleted keys
@@ -107,29 +111,32 @@ class EtcdReader:
             count, cursor = self._count(read.start, read.end, overlay)
             return Ranged(revision, [], count, False, cursor)
         stops = read.limit > 0 and in_key_order(read)
-        page = self._page(read, min(read.limit + 1, PAGE_KEYS) if stops else PAGE_KEYS, overlay)
-        self._executor.budget -= sum([_RECORD_COST + len(one.key) + len(one.value) for one in page.items])
-        items, more = select(read, page.items)
-        rest, cursor = 0, _within(page.cursor, read.end)
+        items, cursor = self._page(read, min(read.limit + 1, PAGE_KEYS) if stops else PAGE_KEYS, overlay)
+        count, size = len(items), sum([len(one.key) + len(one.value) for one in items])
+        self._executor.budget -= _RECORD_COST * count + size
+        items, more = select(read, items)
+        rest, cursor = 0, _within(cursor, read.end)
         if stops and more and cursor is not None:
             rest, cursor = self._count(cursor, read.end, overlay) if read.counted else (0, None)
         selected = self._with_leases(items, {} if overlay is None else overlay.replaced)
-        return Ranged(revision, selected, len(page.items) + rest, more, cursor)
+        return Ranged(revision, selected, count + rest, more, cursor)
 
-    def _page(self, read: Range, limit: int, overlay: Overlay | None) -> Page:
+    def _page(self, read: Range, limit: int, overlay: Overlay | None) -> tuple[list[KeyValue], bytes | None]:
+        """The first records of the range, without their leases, and a cursor."""
         executor = self._executor
         if overlay is not None:
-            scan = ScanAt(0, read.start, read.end, limit, revision=read.revision)
-            return page_at(scan, (read.start, read.end), executor, overlay)
-        start, end = executor.bounds(read.start, read.end)
-        return read_page(
-            executor.store,
-            Scan(0, read.start, read.end, limit),
-            start=start,
-            end=end,
-            revision=executor.revision,
-            key_bytes_max=executor.key_bytes_max,
-        )
+            scan = ScanAt(0, read.start, read.end, limit, bytes_max=PAGE_BYTES, revision=read.revision)
+            page = page_at(scan, (read.start, read.end), executor, overlay)
+            items = [
+                KeyValue(one.key, one.value, one.mod_revision, one.create_revision, one.version) for one in page.items
+            ]
+            return items, page.cursor
+        pairs, last = executor.store.page(*executor.bounds(read.start, read.end), limit=limit, bytes_max=PAGE_BYTES)
+        items = [
+            KeyValue(key[KEYSPACE_PREFIX_BYTES:], one.value, one.mod_revision, one.create_revision, one.version)
+            for key, one in pairs
+        ]
+        return items, None if last is None else next_key(last[KEYSPACE_PREFIX_BYTES:], executor.key_bytes_max)
 
     def _count(self, start: bytes, end: bytes, overlay: Overlay | None) -> tuple[int, bytes | None]:
         """The number of keys from `start` up to a cursor, and that cursor."""
@@ -147,14 +154,13 @@ class EtcdReader:
         executor.budget -= _COUNT_COST * examined
         return count, _within(upto or None, end)
 
-    def _with_leases(self, items: list[Item], replaced: Mapping[bytes, Replaced]) -> list[KeyValue]:
+    def _with_leases(self, items: list[KeyValue], replaced: Mapping[bytes, Replaced]) -> list[KeyValue]:
         leases = self._leases([one.key for one in items]) if items and self._executor.leases.has_keys else {}
         if replaced:
             leases.update({one.key: replaced[one.key].lease for one in items if one.key in replaced})
-        return [
-            KeyValue(one.key, one.value, one.mod_revision, one.create_revision, one.version, leases.get(one.key, 0))
-            for one in items
-        ]
+        if not leases:
+            return items
+        return [replace(one, lease=lease) if (lease := leases.get(one.key)) else one for one in items]
 
     def _leases(self, keys: list[bytes]) -> dict[bytes, int]:
         """The current leases of neighbouring keys. One scan usually replaces a lookup per key."""

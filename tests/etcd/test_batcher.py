@@ -11,7 +11,7 @@ from kvstore.api.etcd.batcher import Batcher
 from kvstore.api.etcd.rpc import Call, RpcError
 from kvstore.base.errors import DiskFull, Forbidden, Invalid, RateLimited, Timeout, TooLarge, Unavailable
 from kvstore.operations import Get, Put
-from kvstore.operations.etcd import NestedTxn, Update
+from kvstore.operations.etcd import NestedTxn, Range, Update
 from kvstore.operations.leases import RenewLease
 from kvstore.service.authenticator import ANONYMOUS, Caller
 from kvstore.state.apply import ANSWERS_TOO_LARGE
@@ -196,3 +196,12 @@ async def test_calls_are_sized_by_cost():
     updates = [Update(b"%d" % number, b"") for number in range(100)]
     await outcomes([batcher.write(service.call(), NestedTxn(0, [], updates)) for _ in range(25)])
     assert [len(one["keys"]) for one in service.calls] == [10, 10, 5]
+
+
+@simulated
+async def test_gets_do_not_share_a_call_with_ranges():
+    service, batcher = Service(), Batcher()
+    await outcomes(
+        [batcher.read(service.call(), Range(0, key, end)) for key, end in [(b"a", b"z"), (b"k", b"k\0")] * 2]
+    )
+    assert [one["keys"] for one in service.calls] == [[b"a"] * 2, [b"k"] * 2]

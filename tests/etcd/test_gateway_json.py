@@ -7,16 +7,21 @@ import random
 import pytest
 from google.protobuf import descriptor_pool, json_format
 
-from kvstore.api.etcd import errors
+from kvstore.api.etcd import errors, gateway_json
 from kvstore.api.etcd import messages as pb
-from kvstore.api.etcd.gateway_json import VALUES_MAX, Splitter, decode, encode
+from kvstore.api.etcd.gateway_json import VALUES_MAX, Splitter, encode
 from kvstore.api.etcd.rpc import RpcError, Status
 from kvstore.base.errors import ERRORS, REASONS, NotFound
+from kvstore.base.long_work import finish
 from kvstore.operations import Failure
 from tests.etcd.clients import to_json
 
 KINDS = [getattr(pb, name) for name in pb.Empty.DESCRIPTOR.file.message_types_by_name]
 ODD_VALUES = [None, True, -1, 2**31, 2**64, 1.5, float("nan"), "", "\ud800", "٣", "=", [], [None], [256], [[]], {}]
+
+
+def decode(kind, data):
+    return finish(gateway_json.decode(kind, data))
 
 
 def random_message(rng, kind):
@@ -37,11 +42,11 @@ def random_message(rng, kind):
     return kind(**{one.name: [value(one), value(one)] if one.default_value == [] else value(one) for one in fields})
 
 
-async def test_codec_agrees_with_protobuf():
+def test_codec_agrees_with_protobuf():
     rng = random.Random(1)
     for kind in KINDS * 15:
         message = random_message(rng, kind)
-        encoded = await encode(message)
+        encoded = b"".join(encode(message))
         assert json.loads(encoded) == to_json(message)
         assert decode(kind, encoded) == message
         assert decode(kind, json_format.MessageToJson(message, use_integers_for_enums=True).encode()) == message

@@ -16,6 +16,7 @@ from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.grpc_server import GrpcServer
 from kvstore.api.etcd.rpc import Method, RpcError, Status
 from kvstore.base.limits import KIB, MIB
+from kvstore.base.long_work import LongWork
 from kvstore.base.metrics import Metrics
 from kvstore.testing.process_cluster import until
 
@@ -41,7 +42,9 @@ class Server:
         streaming = {"/chat": self.chat, "/deaf": self.wait, "/flood": self.flood}
         methods = {path: Method(path, (), pb.PutRequest, unary=one) for path, one in unary.items()}
         methods |= {path: Method(path, (), pb.PutRequest, streaming=one) for path, one in streaming.items()}
-        endpoint = SimpleNamespace(methods=methods, call=lambda *_, **__: None)
+        work, self.shed = LongWork(), []
+        call = SimpleNamespace(slices=lambda: work.slices(1), shed=lambda: self.shed.append(1))
+        endpoint = SimpleNamespace(methods=methods, call=lambda *_, **__: call)
         self.grpc = GrpcServer(endpoint, self.metrics, self.fatal.append)
 
     async def echo(self, _, request):
@@ -117,7 +120,8 @@ class Client(asyncio.Transport):
         quiet = 0
         while quiet < 6:
             await asyncio.sleep(0)
-            quiet = 0 if self.paused and not self.closed else quiet + 1
+            busy = self.paused or self.protocol.decoding.locked() or self.protocol._writer
+            quiet = 0 if busy and not self.closed else quiet + 1
 
     async def settle(self):
         await self.push()

@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+from types import SimpleNamespace
 
 import pytest
 
@@ -10,10 +11,14 @@ from kvstore.api.etcd import errors, ranges
 from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.kv_requests import SORT_TARGETS
 from kvstore.api.etcd.rpc import Call, RpcError
+from kvstore.base.long_work import LongWork
 from kvstore.operations.etcd import KeyValue, Range, Ranged
 from kvstore.operations.etcd_selection import select
 
-CALL = Call(None, None, "etcd", lambda revision: pb.ResponseHeader(), None, 1_000)
+
+def call_in(keyspace):
+    service = SimpleNamespace(slices=LongWork().slices, count_shed=lambda *_: None)
+    return Call(service, None, keyspace, lambda revision: pb.ResponseHeader(), None, 1_000)
 
 
 class Shard:
@@ -41,9 +46,15 @@ class Shard:
         self.after_read()
         return result
 
+    read_nearby = read
+
     async def whole(self, operation):
-        async with self.reader.budget(CALL, serializable=False) as budget:
-            return await self.reader.read(CALL, operation, budget, serializable=False)
+        call = call_in("etcd")
+        async with self.reader.budget(call, serializable=False) as budget:
+            listed = await self.reader.read(call, operation, budget, serializable=False)
+        kvs = pb.RangeResponse.FromString(b"".join(listed.kvs)).kvs
+        items = [KeyValue(one.key, one.value, one.mod_revision, one.create_revision, one.version) for one in kvs]
+        return Ranged(listed.revision, items, listed.total, listed.more)
 
 
 @simulated
@@ -104,17 +115,34 @@ async def test_a_read_without_progress_times_out():
 async def test_large_responses_are_bounded_in_size_and_number():
     shard = Shard()
 
-    async def build(size, seconds):
-        async with shard.reader.budget(CALL, serializable=False) as budget:
-            await budget.charge(size)
+    async def build(size, seconds, keyspace="etcd"):
+        async with shard.reader.budget(call_in(keyspace), serializable=False) as budget:
+            await budget.resize(size)
             await asyncio.sleep(seconds)
 
     with pytest.raises(RpcError, match="read in pages"):
         await build(ranges.RESPONSE_BYTES_MAX + 1, 0)
-    large = ranges.LARGE_BYTES + 1
-    holders = asyncio.gather(*[build(large, 1.5 * ranges.WAIT_SECONDS_MAX) for _ in range(ranges.LARGE_RESPONSES_MAX)])
+    large, long = ranges.LARGE_BYTES + 1, 2.9 * ranges.WAIT_SECONDS_MAX
+    holders = asyncio.gather(*[build(large, long) for _ in range(ranges.KEYSPACE_LARGE_RESPONSES_MAX)])
     assert (await shard.whole(Range(0, b"", b""))).count == 100
+    await build(large, 0, "other")
     with pytest.raises(RpcError, match="too many requests"):
         await build(large, 0)
+    others = ranges.LARGE_RESPONSES_MAX - ranges.KEYSPACE_LARGE_RESPONSES_MAX
+    holders = asyncio.gather(holders, *[build(large, long, f"other{number}") for number in range(others)])
+    await asyncio.sleep(0)
+    with pytest.raises(RpcError, match="too many requests"):
+        await build(large, 0, "last")
     await build(large, 0)
     await holders
+
+
+@simulated
+async def test_a_listing_that_has_begun_waits_out_a_rate_limit():
+    def refuse_every_other_part():
+        if shard.reads % 2 == 0:
+            raise errors.TOO_MANY_REQUESTS()
+
+    shard = Shard()
+    shard.after_read = refuse_every_other_part
+    assert (await shard.whole(Range(0, b"", b""))).items == shard.versions[0]

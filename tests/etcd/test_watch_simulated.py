@@ -8,6 +8,7 @@ import pytest
 from kvstore.api.etcd import errors, watch
 from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.batcher import Batcher
+from kvstore.api.etcd.composed import Composed
 from kvstore.api.etcd.rpc import Call
 from kvstore.node.node import Node
 from kvstore.operations import Put
@@ -30,11 +31,15 @@ class Client:
         self.node = world.cluster.machines[name].node
         self.leader, self.responses, self.batcher = True, [], Batcher()
         self.requests, self.room = asyncio.Queue(), asyncio.Event()
-        self.receive, self.send = self.requests.get, self.responses.append
+        self.receive = self.requests.get
         self.has_room, self.drain = self.room.is_set, self.room.wait
         self.room.set()
         self.call = Call(self.node.service, ANONYMOUS, "etcd", header, lambda: self.leader, 7_000, **options)
         self.task = asyncio.ensure_future(watch.methods(self.batcher)[0].streaming(self.call, self))
+
+    def send(self, response):
+        composed = isinstance(response, Composed)
+        self.responses.append(pb.WatchResponse.FromString(b"".join(response.pieces())) if composed else response)
 
     async def request(self, **fields):
         self.requests.put_nowait(pb.WatchRequest(**fields))

@@ -4,8 +4,8 @@ Invariant: only requests with the same keyspace and credentials share a call. A 
            divided until the refusal reaches only the requests that caused it.
 Invariant: a session serves one call at a time, and the router repeats that call across leader changes. A write is sent
            in another call only after a definite failure, so it is applied at most once.
-Invariant: a keyspace may hold only as many pending bytes as remain free, so a busy one leaves room for others.
 Invariant: renewals share neither a call nor an allowance with other requests, so they keep their priority.
+Invariant: reads of single keys share no call with reads of ranges, which wait for their turn in the shard.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import asyncio
 import os
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from enum import IntEnum
 from typing import Any
 
@@ -24,8 +25,9 @@ from kvstore.api.etcd.rpc import Call, RpcError
 from kvstore.base import errors
 from kvstore.base.errors import KVError, Overloaded, Timeout, Unavailable
 from kvstore.base.limits import ENTRY_OPERATIONS_MAX, FRAME_OPERATIONS_MAX, KIB, MIB, SESSION_BYTES
+from kvstore.base.shares import Shares
 from kvstore.operations import Delete, Failure, Mutation, ReadOperation, Result, encode, traits
-from kvstore.operations.etcd import ANY_STALENESS
+from kvstore.operations.etcd import ANY_STALENESS, Range, Ranged
 from kvstore.router.attempts import error_of_failure
 
 REQUEST_OVERHEAD_BYTES = 4 * KIB  # charged per request, so that the byte limits also bound their number
@@ -72,30 +74,10 @@ class _Request(msgspec.Struct, gc=False):
             self.future.set_exception(error)
 
 
-class _Allowance:
-    """The bytes of pending requests."""
-
-    def __init__(self, size: int) -> None:
-        self._used: dict[str, int] = {}  # by keyspace
-        self._free = size
-
-    def take(self, keyspace: str, size: int) -> bool:
-        if (used := self._used.get(keyspace, 0)) >= self._free:
-            return False
-        self._used[keyspace] = used + size
-        self._free -= size
-        return True
-
-    def release(self, keyspace: str, size: int) -> None:
-        self._free += size
-        if used := self._used.pop(keyspace) - size:
-            self._used[keyspace] = used
-
-
 class _Batch(msgspec.Struct):
     keyspace: str
     mode: _Mode
-    allowance: _Allowance
+    allowance: Shares
     requests: list[_Request] = []
     size: int = 0
     cost: int = 0
@@ -107,8 +89,8 @@ class Batcher:
     def __init__(self) -> None:
         self._open: dict[tuple[object, ...], _Batch] = {}
         self._tasks: dict[asyncio.Task[None], _Batch] = {}
-        self._ordinary = _Allowance(PENDING_BYTES_MAX)
-        self._renewals = _Allowance(PENDING_RENEWALS_MAX * REQUEST_OVERHEAD_BYTES)
+        self._ordinary = Shares(PENDING_BYTES_MAX)
+        self._renewals = Shares(PENDING_RENEWALS_MAX * REQUEST_OVERHEAD_BYTES)
         self._sessions: deque[bytes] = deque(maxlen=IDLE_SESSIONS_MAX)
         self._next_seq = 1
 
@@ -120,6 +102,18 @@ class Batcher:
         self, call: Call, operation: ReadOperation, finish: Finish | None = None, *, serializable: bool = False
     ) -> asyncio.Future[Any]:
         return self._add(call, operation, finish, _Mode.SERIALIZABLE if serializable else _Mode.LINEARIZABLE)
+
+    async def read_nearby(self, call: Call, operation: Range, *, serializable: bool) -> Ranged:
+        """Read at a revision that is known to exist. Any replica that has applied it gives the same result."""
+        assert operation.revision
+        with suppress(KVError):
+            (result,), _, _ = await call.service.query(
+                call.keyspace, [operation], timeout_ms=LEADER_WAIT_MS, max_staleness_ms=ANY_STALENESS
+            )
+            if type(result) is Ranged:
+                return result
+        ranged: Ranged = await self.read(call, operation, serializable=serializable)
+        return ranged
 
     async def close(self) -> None:
         for task in self._tasks:
@@ -135,11 +129,13 @@ class Batcher:
         cost = traits.cost((operation,), size)
         size += REQUEST_OVERHEAD_BYTES
         allowance = self._renewals if type(operation) in _RENEWALS else self._ordinary
-        if not allowance.take(keyspace, size):
-            call.service.count_shed(keyspace, cost)
+        if not allowance.allows(keyspace, size):
+            call.shed(cost)
             future.set_exception(rpc_error(Overloaded()))
             return future
-        key = (keyspace, mode, allowance, caller.name, caller.proof, caller.expires_ms, call.timeout_ms)
+        allowance.add(keyspace, size)
+        heavy = cost > 1 and mode is not _Mode.WRITE
+        key = (keyspace, mode, allowance, heavy, caller.name, caller.proof, caller.expires_ms, call.timeout_ms)
         batch = self._open.get(key)
         if batch is None or batch.size + size > BATCH_BYTES_MAX or batch.cost + cost > BATCH_COST_MAX:
             batch = self._open[key] = _Batch(keyspace, mode, allowance)
@@ -162,7 +158,7 @@ class Batcher:
 
     def _release(self, task: asyncio.Task[None]) -> None:
         batch = self._tasks.pop(task)
-        batch.allowance.release(batch.keyspace, batch.size)
+        batch.allowance.add(batch.keyspace, -batch.size)
         if task.cancelled():
             self._open.clear()  # the task may not have started
             for request in batch.requests:

@@ -10,10 +10,11 @@ from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.batcher import Batcher
 from kvstore.api.etcd.convert import key_value
 from kvstore.api.etcd.lease import grant_new
-from kvstore.api.etcd.lock_queue import DEFAULT_TTL_SECONDS, LockQueue, Ticket, pause_or_raise, unary
+from kvstore.api.etcd.lock_queue import DEFAULT_TTL_SECONDS, LockQueue, Ticket, pause_or_raise, unary, undo
 from kvstore.api.etcd.rpc import Call, Message, Method, RpcError, Status, Stream
-from kvstore.base.errors import KVError
+from kvstore.base.errors import KVError, ShareExceeded
 from kvstore.operations.etcd import KeyValue, NestedTxn, Update
+from kvstore.operations.leases import RevokeLease
 
 NO_LEADER = errors.EtcdError(Status.UNKNOWN, "election: no leader")
 NOT_LEADER = errors.EtcdError(Status.UNKNOWN, "election: not leader")
@@ -48,9 +49,15 @@ def _ticket(request: Message) -> Ticket:
 async def _proclaim(batcher: Batcher, call: Call, request: Message) -> Message:
     ticket = _ticket(request)
     lease = ticket.lease or await grant_new(batcher, call, DEFAULT_TTL_SECONDS)
-    done = await batcher.write(call, NestedTxn(0, [ticket.exists()], [Update(ticket.key, request.value, lease)]))
-    if not done.succeeded:
-        raise NOT_LEADER()
+    try:
+        done = await batcher.write(call, NestedTxn(0, [ticket.exists()], [Update(ticket.key, request.value, lease)]))
+        if not done.succeeded:
+            raise NOT_LEADER()
+    except RpcError as error:
+        unused = not ticket.lease and error.message != errors.TIMED_OUT.message  # or else the key may depend on it
+        if unused and not await undo(batcher, call, RevokeLease(0, lease)):
+            raise errors.TIMED_OUT() from error
+        raise
     return pb.ProclaimResponse(header=call.header(done.revision))
 
 
@@ -81,9 +88,11 @@ async def _observe(batcher: Batcher, call: Call, stream: Stream) -> None:
             await stream.drain()
         return revision
 
+    opened = False
     while True:
         try:
             with closing(await queue.watch()) as watch:
+                opened = True
                 seen = await report(0)
                 while True:
                     for event in await watch.next():
@@ -91,4 +100,6 @@ async def _observe(batcher: Batcher, call: Call, stream: Stream) -> None:
                         if concerns_leader and event.mod_revision > seen:
                             seen = await report(event.mod_revision)
         except (RpcError, KVError) as error:
+            if isinstance(error, ShareExceeded) and not opened:  # the keyspace's limit on watches
+                raise
             await pause_or_raise(call, error)

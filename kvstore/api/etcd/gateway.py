@@ -3,6 +3,7 @@
 Serve it with aiohttp's `handler_cancellation`, so that a watch or a wait for a lock ends when its client leaves.
 
 Invariant: credentials are checked before a body is read, and a public method takes only a small one.
+Invariant: a keyspace decodes one costly request at a time. Large requests and responses count towards BUFFER_BYTES_MAX.
 """
 
 from __future__ import annotations
@@ -12,9 +13,10 @@ import contextlib
 import logging
 import re
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from functools import partial
 from http import HTTPStatus
+from weakref import WeakValueDictionary
 
 import orjson
 from aiohttp import web
@@ -22,23 +24,29 @@ from aiohttp.typedefs import Handler
 
 from kvstore.api.browser_guard import BrowserGuard
 from kvstore.api.etcd import errors, gateway_json
+from kvstore.api.etcd.composed import Composed
 from kvstore.api.etcd.endpoint import Endpoint
 from kvstore.api.etcd.gateway_stream import SMALL_REQUEST_BYTES_MAX, JsonStream, encode_response
 from kvstore.api.etcd.maintenance import CLUSTER_VERSION, SERVER_VERSION
-from kvstore.api.etcd.rpc import Call, Method, RpcError, Status
+from kvstore.api.etcd.rpc import Call, Message, Method, RpcError, Status
 from kvstore.api.in_flight import IN_FLIGHT, InFlight
 from kvstore.api.middleware import Fatal
 from kvstore.api.rest.body import BodyReader
 from kvstore.base.errors import Forbidden, KVError, StorageFault
-from kvstore.base.limits import MIB
+from kvstore.base.limits import KIB, MIB
 from kvstore.base.metrics import Metrics
+from kvstore.base.shares import Shares
 
 logger = logging.getLogger(__name__)
 
 PREFIXES = ("/v3", "/v3beta", "/v3alpha")
 BODY_BYTES_MAX = 3 * MIB  # the largest request takes 2 MiB as base64
+BUFFER_BYTES_MAX = 384 * MIB  # per listener; a keyspace gets half
+PARSED_BYTES_MAX = 1 * MIB  # the objects of the largest transaction, apart from its keys and values
+WHOLE_BYTES = 256 * KIB  # a longer response is written while it is encoded
 STOP_SECONDS = 1.0  # for unary calls in flight to finish
 
+_UNREAD = errors.EtcdError(Status.UNAVAILABLE, "kvstore: response dropped: this keyspace has too much unread data")
 _JSON = {"Content-Type": "application/json"}
 _TIMEOUT = re.compile(r"([0-9]{1,8})([HMSmun])")
 _UNIT_SECONDS = {"H": 3_600, "M": 60, "S": 1, "m": 1e-3, "u": 1e-6, "n": 1e-9}
@@ -106,6 +114,8 @@ class _Gateway:
         self._fatal = fatal
         self._running: dict[asyncio.Timeout, Method] = {}
         self._stopping = False
+        self._buffers = Shares(BUFFER_BYTES_MAX)
+        self._decoding: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     async def stop(self, _: web.Application) -> None:
         self._stopping = True
@@ -114,23 +124,51 @@ class _Gateway:
             if not deadline.expired():
                 deadline.reschedule(now if method.streaming else now + STOP_SECONDS)
 
-    async def unary(self, method: Method, request: web.Request) -> web.Response:
-        assert method.unary is not None
-        bytes_max = SMALL_REQUEST_BYTES_MAX if method.public else BODY_BYTES_MAX
+    async def unary(self, method: Method, request: web.Request) -> web.StreamResponse:
+        streamed = web.StreamResponse(headers=_JSON)
         try:
             async with self._calling(method, request) as call:
-                message = gateway_json.decode(method.request, await self._bodies.read(request, bytes_max, "request"))
-                body = await encode_response(method, await method.unary(call, message))
+                result = await self._handle(method, call, request)
+                size = result.size() if isinstance(result, Composed) else 0
+                with self._holding(call, size, _UNREAD) if size > WHOLE_BYTES else contextlib.nullcontext():
+                    return await _respond(call, encode_response(method, result), request, streamed)
         except RpcError as error:
-            return _error_response(error)
-        return web.Response(body=body, headers=_JSON)
+            if not streamed.prepared:
+                return _error_response(error)
+        if request.transport is not None:
+            request.transport.abort()  # so that the client cannot take the truncated body for a whole one
+        return streamed
+
+    async def _handle(self, method: Method, call: Call, request: web.Request) -> Message:
+        assert method.unary is not None
+        body = await self._bodies.read(request, SMALL_REQUEST_BYTES_MAX if method.public else BODY_BYTES_MAX, "request")
+        slices, decoding = call.slices(), gateway_json.decode(method.request, body)
+        if gateway_json.is_cheap(body):
+            return await method.unary(call, await slices.run(decoding))
+        size = 2 * len(body) + min(PARSED_BYTES_MAX, 32 * len(body))  # the body, its values and their objects
+        with self._holding(call, size, errors.TOO_MANY_REQUESTS):
+            async with self._decoding.setdefault("" if method.public else call.keyspace, asyncio.Lock()):
+                await slices.next()
+                message = await slices.run(decoding)
+            return await method.unary(call, message)
+
+    @contextlib.contextmanager
+    def _holding(self, call: Call, size: int, refusal: errors.EtcdError) -> Iterator[None]:
+        if not self._buffers.allows(call.keyspace, size):
+            call.shed()
+            raise refusal()
+        self._buffers.add(call.keyspace, size)
+        try:
+            yield
+        finally:
+            self._buffers.add(call.keyspace, -size)
 
     async def streaming(self, method: Method, request: web.Request) -> web.StreamResponse:
         assert method.streaming is not None
         response = web.StreamResponse(headers=_JSON)
-        stream = JsonStream(method, request, response)
         try:
             async with self._calling(method, request) as call:
+                stream = JsonStream(method, call, request, response)
                 await stream.serve(method.streaming(call, stream))
         except RpcError as error:
             code = HTTPStatus(_HTTP_STATUS.get(error.status, 500))
@@ -182,6 +220,24 @@ class _Gateway:
         if isinstance(error, AssertionError | StorageFault):
             self._fatal(error)
         return RpcError(Status.INTERNAL, "kvstore: internal error; the request may have been applied")
+
+
+async def _respond(
+    call: Call, pieces: Iterator[bytes], request: web.Request, streamed: web.StreamResponse
+) -> web.StreamResponse:
+    slices, body = call.slices(), bytearray()
+    for piece in pieces:
+        if len(body) > WHOLE_BYTES:
+            await streamed.prepare(request)
+            await streamed.write(bytes(body))
+            body.clear()
+        if body:
+            await slices.pause()
+        body += piece
+    if not streamed.prepared:
+        return web.Response(body=bytes(body), headers=_JSON)
+    await streamed.write_eof(bytes(body))
+    return streamed
 
 
 def _timeout_seconds(request: web.Request) -> float | None:

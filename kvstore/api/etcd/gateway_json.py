@@ -8,22 +8,25 @@ Invariant: any input gives a message or an RpcError, after a bounded amount of w
 
 from __future__ import annotations
 
-import asyncio
 import binascii
 import json
 import re
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from functools import cache
 from typing import Any
 
 import orjson
 
 from kvstore.api.etcd import errors
+from kvstore.api.etcd.composed import Composed
+from kvstore.api.etcd.request_fields import FIELDS_PER_STEP, check_counts, is_repeated
 from kvstore.api.etcd.rpc import Message, RpcError, Status
+from kvstore.base.limits import KIB
 
 DEPTH_MAX = 100  # the limit of protobuf's binary parser
 VALUES_MAX = 50_000  # in one request
-MESSAGES_PER_STEP = 500  # encoded between two turns of the event loop
+CHEAP_BYTES = 16 * KIB
+PIECE_BYTES = 16 * KIB  # of output, encoded in one step
 
 _INTEGER = re.compile(r"-?[0-9]{1,20}")
 _STRUCTURE = re.compile(rb'["{}\\]')
@@ -34,16 +37,29 @@ def _malformed(problem: str) -> RpcError:
     return RpcError(Status.INVALID_ARGUMENT, f"kvstore: malformed JSON request: {problem}")
 
 
-def decode(kind: Message, data: bytes) -> Message:
-    """Like etcd, accept an empty body, and ignore nulls, unknown fields and anything after the first value."""
-    if sum(map(data.count, (b",", b"{", b"["))) > VALUES_MAX:
+def _values(data: bytes) -> int:
+    return sum(map(data.count, (b",", b"{", b"[")))
+
+
+def is_cheap(data: bytes) -> bool:
+    """Whether the request may be decoded without waiting for a turn."""
+    return len(data) <= CHEAP_BYTES and _values(data) <= FIELDS_PER_STEP
+
+
+def decode(kind: Message, data: bytes) -> Generator[None, None, Message]:
+    """Yields between steps. Like etcd, it accepts an empty body, and ignores nulls, unknown fields and anything after
+    the first value."""
+    if _values(data) > VALUES_MAX:
         raise errors.TOO_LARGE()
+    yield
     try:
         document, _ = _DECODER.raw_decode(data.decode("utf-8-sig", "replace").strip() or "{}")
     except (ValueError, RecursionError) as error:
         raise _malformed(str(error)) from None
     message = kind()
-    _fill(message, document, 0)
+    for nested, _ in enumerate(_fill(message, document, 0)):
+        check_counts(nested)
+        yield
     return message
 
 
@@ -52,13 +68,9 @@ def _fields(descriptor: Any) -> dict[str, Any]:
     return {name: field for field in descriptor.fields for name in (field.name, field.json_name)}
 
 
-@cache
-def _is_repeated(field: Any) -> bool:
-    """Old versions of protobuf lack `is_repeated`, and new ones lack `label`."""
-    return isinstance(field.default_value, list)
-
-
-def _fill(message: Message, document: object, depth: int) -> None:
+def _fill(message: Message, document: object, depth: int) -> Iterator[None]:
+    """Yields before each message, and for each element of an array of scalars."""
+    yield
     if document is None:
         return
     if not isinstance(document, dict):
@@ -70,24 +82,26 @@ def _fill(message: Message, document: object, depth: int) -> None:
     for name, value in document.items():
         if value is not None and name in fields:
             try:
-                _set(message, fields[name], value, depth + 1)
+                yield from _set(message, fields[name], value, depth + 1)
             except (TypeError, ValueError, OverflowError) as error:
                 raise _malformed(f"{name}: {str(error)[:100]}") from None
 
 
-def _set(message: Message, field: Any, value: object, depth: int) -> None:
-    if not _is_repeated(field):
+def _set(message: Message, field: Any, value: object, depth: int) -> Iterator[None]:
+    if not is_repeated(field):
         if field.message_type:
-            _fill(getattr(message, field.name), value, depth)
+            yield from _fill(getattr(message, field.name), value, depth)
         else:
             setattr(message, field.name, _parse_scalar(field, value))
     elif not isinstance(value, list):
         raise TypeError("expected an array")
     elif field.message_type:
         for item in value:
-            _fill(getattr(message, field.name).add(), item, depth)
+            yield from _fill(getattr(message, field.name).add(), item, depth)
     else:
-        getattr(message, field.name).extend([_parse_scalar(field, item) for item in value])
+        for item in value:
+            getattr(message, field.name).append(_parse_scalar(field, item))
+            yield
 
 
 def _parse_scalar(field: Any, value: object) -> object:
@@ -113,21 +127,22 @@ def _parse_scalar(field: Any, value: object) -> object:
     raise TypeError("the value has the wrong type")
 
 
-async def encode(message: Message) -> bytes:
-    """Zeros are omitted, 64-bit integers are strings and bytes are base64."""
+def encode(message: Message | Composed) -> Iterator[bytes]:
+    """The JSON in pieces. Zeros are omitted, 64-bit integers are strings and bytes are base64."""
     output = bytearray()
-    for count, _ in enumerate(_write(message, output), 1):
-        if count % MESSAGES_PER_STEP == 0:
-            await asyncio.sleep(0)
-    return bytes(output)
+    for _ in _write(message, output):
+        if len(output) >= PIECE_BYTES:
+            yield bytes(output)
+            output.clear()
+    yield bytes(output)
 
 
-def _write(message: Message, output: bytearray) -> Iterator[None]:
+def _write(message: Message | Composed, output: bytearray) -> Iterator[None]:
     """Yields after each element of an array."""
     output += b"{"
-    for number, (field, value) in enumerate(message.ListFields()):
+    for number, (field, value) in enumerate(_list_fields(message)):
         output += b'%b"%b":' % (b"," if number else b"", field.name.encode())
-        if _is_repeated(field):
+        if is_repeated(field):
             for index, item in enumerate(value):
                 output += b"," if index else b"["
                 if field.message_type:
@@ -141,6 +156,17 @@ def _write(message: Message, output: bytearray) -> Iterator[None]:
         else:
             output += _format_scalar(field, value)
     output += b"}"
+
+
+def _list_fields(message: Message | Composed) -> list[tuple[Any, Any]]:
+    if not isinstance(message, Composed):
+        fields: list[tuple[Any, Any]] = message.ListFields()
+        return fields
+    fields = message.head.ListFields()
+    if message.parts:
+        field = message.head.DESCRIPTOR.fields_by_name[message.field]
+        fields.append((field, message.values() if is_repeated(field) else next(message.values())))
+    return sorted(fields, key=lambda one: one[0].number)
 
 
 def _format_scalar(field: Any, value: object) -> bytes:

@@ -2,6 +2,7 @@
 
 Invariant: a handler is cancelled when its stream closes or its deadline passes.
 Invariant: a streaming call returns flow-control credit only while its handler waits for a message.
+Invariant: a connection decodes one costly request at a time, in slices, and is charged for what it becomes.
 """
 
 from __future__ import annotations
@@ -14,6 +15,8 @@ from typing import Any
 
 from kvstore.api.etcd import errors
 from kvstore.api.etcd import grpc_wire as wire
+from kvstore.api.etcd import messages as pb
+from kvstore.api.etcd.composed import Composed
 from kvstore.api.etcd.endpoint import Endpoint
 from kvstore.api.etcd.http2 import STREAM_BYTES, Exchange, Headers, Http2Connection
 from kvstore.api.etcd.rpc import Call, Message, Method, RpcError, Status
@@ -24,6 +27,8 @@ from kvstore.base.metrics import Metrics
 logger = logging.getLogger(__name__)
 
 MESSAGES_PER_TURN = 64
+RENEWALS_PER_TURN = 512  # of a keep-alive stream, whose messages are cheap and must not fall behind other work
+_RENEWAL_BYTES = 32
 _LARGE_BYTES = 32 * KIB  # half of the initial flow-control window
 _DEADLINE = errors.EtcdError(Status.DEADLINE_EXCEEDED, "context deadline exceeded")
 _TRUNCATED = errors.EtcdError(Status.INTERNAL, "grpc: the request ended before a complete message")
@@ -35,6 +40,11 @@ def refuse(connection: Http2Connection, stream_id: int, error: RpcError) -> Exch
     exchange = Exchange(connection, stream_id)
     connection.send(exchange, wire.RESPONSE_HEADERS, b"", wire.error_trailers(error))
     return exchange
+
+
+def _shed(call: Call) -> RpcError:
+    call.shed()
+    return errors.TOO_MANY_REQUESTS()
 
 
 class GrpcServer:
@@ -51,8 +61,6 @@ class GrpcServer:
         try:
             if method is None or headers[b":method"] != b"POST":
                 raise RpcError(Status.UNIMPLEMENTED, f"unknown method {path[:200].decode('latin-1')!a}")
-            if connection.is_full():
-                raise errors.TOO_MANY_REQUESTS()
             timeout = headers.get(b"grpc-timeout")
             seconds = None if timeout is None else wire.timeout_seconds(timeout)
             if seconds == 0:
@@ -60,12 +68,15 @@ class GrpcServer:
             token = (headers.get(b"token") or headers.get(b"authorization", b"")).decode(errors="replace")
             require_leader = headers.get(b"hasleader") == b"true"
             call = self._endpoint.call(method, token, connection.transport, require_leader=require_leader)
+            if connection.is_full():
+                raise _shed(call)
         except Exception as error:
             refusal = self.translate(error)
             self.metrics.count_etcd(name, refusal.status.name, None)
             return refuse(connection, stream_id, refusal)
         rpc = (_Unary if method.streaming is None else _Streaming)(connection, stream_id)
         rpc.server, rpc.method, rpc.name, rpc.call = self, method, name, call
+        connection.turns = call
         if b"grpc-encoding" in headers:
             rpc.encoding = headers[b"grpc-encoding"][:32]
         if seconds is not None:
@@ -111,14 +122,39 @@ class _Rpc(Exchange):
             self._fail(errors.TIMED_OUT())  # the outcome is unknown
         elif (error := work.exception()) is not None:
             self._fail(self.server.translate(error))
+            error.__traceback__ = None  # its frames hold the request, and may be in a reference cycle
         elif not self.finished:
             result = work.result()
-            data = b"" if result is None else wire.encode(result)
-            if len(data) > STREAM_BYTES and self.connection.is_full():
-                self._fail(_UNREAD())
+            if type(result) is Composed:
+                *leading, data = wire.encode_pieces(result.pieces())
             else:
-                self.connection.send(self, self._headers, data, wire.OK_TRAILERS)
-                self._conclude("OK")
+                leading, data = [], b"" if result is None else wire.encode(result)
+            if (leading or len(data) > STREAM_BYTES) and self.connection.is_full():
+                self._fail(_UNREAD())
+                return
+            for piece in leading:
+                self.connection.send(self, self._headers, piece, None)
+                self._headers = None
+            self.connection.send(self, self._headers, data, wire.OK_TRAILERS)
+            self._conclude("OK")
+
+    async def _decode_in_slices(self, frame: bytes) -> tuple[Message, int]:
+        async with self.connection.decoding:
+            slices = self.call.slices()
+            await slices.next()
+            reserved = wire.MESSAGE_BYTES_MAX if frame[0] else len(frame)
+            self.hold(reserved)
+            try:
+                return await slices.run(wire.decode(self.method.request, frame, self.encoding))
+            finally:
+                self.hold(-reserved)
+
+    def _charge(self, size: int) -> None:
+        """Hold the memory of a decoded request. Raises RpcError."""
+        self.hold(size)
+        if size > STREAM_BYTES and self.connection.is_full():
+            self.hold(-size)
+            raise _shed(self.call)
 
     def _fail(self, error: RpcError) -> None:
         if not self.finished:
@@ -147,16 +183,22 @@ class _Unary(_Rpc):
                 frame = data
             elif not (frame := self._collect(data)):
                 return
-            request, size = wire.decode(self.method.request, frame, self.encoding)
-            self.hold(size)
-            if size > STREAM_BYTES and self.connection.is_full():
-                self.hold(-size)
-                raise errors.TOO_MANY_REQUESTS()
-            assert self.method.unary is not None
             self.incomplete, self._started = False, perf_counter()
-            self._run(self.method.unary(self.call, request))
+            if (decoded := wire.decode_cheap(self.method.request, frame, self.encoding)) is None:
+                self._charge(len(frame))
+                self._run(self._handle_costly(frame))
+            else:
+                self._run(self._handle(*decoded))
         except Exception as error:
             self._fail(self.server.translate(error))
+
+    def _handle(self, request: Message, size: int) -> Awaitable[Message]:
+        self._charge(size)
+        assert self.method.unary is not None
+        return self.method.unary(self.call, request)
+
+    async def _handle_costly(self, frame: bytes) -> Message:
+        return await self._handle(*await self._decode_in_slices(frame))
 
     def _collect(self, data: bytes) -> bytes:
         """Returns the frame once the request has ended."""
@@ -168,7 +210,7 @@ class _Unary(_Rpc):
             raise _NOT_UNARY()
         if not self.received_all:
             if self.connection.is_full():
-                raise errors.TOO_MANY_REQUESTS()
+                raise _shed(self.call)
             if len(buffer) > _LARGE_BYTES:
                 self.connection.request_window(self)
             return b""
@@ -187,6 +229,7 @@ class _Streaming(_Rpc):
         self._readable = asyncio.Event()
         self._room = asyncio.Event()
         self._turn = 0
+        self._per_turn = RENEWALS_PER_TURN if self.method.request is pb.LeaseKeepAliveRequest else MESSAGES_PER_TURN
         self._last_size = 0  # the handler may still hold the last message
         self.hold(STREAM_BYTES)  # for the handler's tasks
         self._run(self._handle())
@@ -203,7 +246,7 @@ class _Streaming(_Rpc):
         self.hold(len(data))
         self._readable.set()
         if len(self._buffer) > STREAM_BYTES and self.connection.is_full():
-            self._fail(errors.TOO_MANY_REQUESTS())
+            self._fail(_shed(self.call))
 
     def on_room(self) -> None:
         self._room.set()
@@ -213,7 +256,8 @@ class _Streaming(_Rpc):
 
     async def receive(self) -> Message | None:
         self._turn += 1
-        if self._turn % MESSAGES_PER_TURN == 0 or self._last_size > _LARGE_BYTES:
+        per_turn = self._per_turn if self._last_size <= _RENEWAL_BYTES else MESSAGES_PER_TURN
+        if self._turn % per_turn == 0 or self._last_size > _LARGE_BYTES:
             await asyncio.sleep(0)
         buffer = self._buffer
         while len(buffer) < (size := wire.frame_size(buffer)):
@@ -226,17 +270,19 @@ class _Streaming(_Rpc):
             self._readable.clear()
             await self._readable.wait()
         self.incomplete = False
-        message, decoded = wire.decode(self.method.request, bytes(buffer[:size]), self.encoding)
-        if decoded > STREAM_BYTES and self.connection.is_full():
-            raise errors.TOO_MANY_REQUESTS()
+        frame = bytes(buffer[:size])
         del buffer[:size]
-        if not self.finished:
-            self.hold(decoded - self._last_size - size)
+        cheap = wire.decode_cheap(self.method.request, frame, self.encoding)
+        message, decoded = cheap or await self._decode_in_slices(frame)
+        self.hold(-self._last_size - size)
+        self._last_size = 0
+        self._charge(decoded)
         self._last_size, self.progress = decoded, (0, 0)
         return message
 
     def send(self, response: Message) -> None:
-        self.connection.send(self, None, wire.encode(response), None)
+        for piece in wire.encode_pieces(response.pieces()) if type(response) is Composed else (wire.encode(response),):
+            self.connection.send(self, None, piece, None)
 
     def has_room(self) -> bool:
         return self.connection.has_room(self)

@@ -4,15 +4,20 @@ from __future__ import annotations
 
 import struct
 import zlib
+from collections.abc import Generator
 from urllib.parse import quote
 
 from google.protobuf.message import DecodeError
 
+from kvstore.api.etcd.request_fields import FIELD_BYTES, containers, count_fields
 from kvstore.api.etcd.rpc import Message, RpcError, Status
-from kvstore.base.limits import MIB
+from kvstore.base.limits import KIB, MIB
 
 MESSAGE_BYTES_MAX = 2 * MIB  # etcd's request limit plus its allowance for overhead
 PREFIX_BYTES = 5
+STEP_BYTES = 16 * KIB  # decompressed in one step, or parsed uncounted if the message has no nested fields
+TINY_BYTES = 256  # too few to become more than a few KiB of objects
+JOINED_BYTES = 64 * KIB  # a response of up to this size is sent as one piece
 ENCODINGS = (b"identity", b"gzip", b"deflate")
 RESPONSE_HEADERS = ((b":status", b"200"), (b"content-type", b"application/grpc"))
 OK_TRAILERS = ((b"grpc-status", b"0"),)
@@ -28,6 +33,13 @@ def encode(message: Message) -> bytes:
     return _PREFIX.pack(0, len(data)) + data
 
 
+def encode_pieces(pieces: list[bytes]) -> list[bytes]:
+    """The frame of a message that is serialized in pieces."""
+    size = sum(map(len, pieces))
+    pieces = [_PREFIX.pack(0, size), *pieces]
+    return pieces if size > JOINED_BYTES else [b"".join(pieces)]
+
+
 def frame_size(data: bytes | bytearray) -> int:
     """The size of the frame that starts `data`, or of a prefix if even that is incomplete. Raises RpcError."""
     if len(data) < PREFIX_BYTES:
@@ -39,31 +51,59 @@ def frame_size(data: bytes | bytearray) -> int:
     return PREFIX_BYTES + size
 
 
-def decode(kind: Message, frame: bytes, encoding: bytes) -> tuple[Message, int]:
-    """The message in a complete frame, and its uncompressed size. Raises RpcError."""
-    data = _decompress(frame, encoding) if frame[0] else frame[PREFIX_BYTES:]
+def decode_cheap(kind: Message, frame: bytes, encoding: bytes) -> tuple[Message, int] | None:
+    """The result of `decode`, or None if that takes more than one step."""
+    size = len(frame) - PREFIX_BYTES
+    if not frame[0] and (size <= TINY_BYTES or (size <= STEP_BYTES and not containers(kind.DESCRIPTOR))):
+        try:
+            return kind.FromString(frame[PREFIX_BYTES:]), size
+        except (DecodeError, UnicodeDecodeError) as error:
+            raise _malformed(error) from None
     try:
-        return kind.FromString(data), len(data)
+        next(decode(kind, frame, encoding))
+    except StopIteration as finished:
+        decoded: tuple[Message, int] = finished.value
+        return decoded
+    return None
+
+
+def decode(kind: Message, frame: bytes, encoding: bytes) -> Generator[None, None, tuple[Message, int]]:
+    """The message in a complete frame, and the memory to charge for it. Yields between steps. Raises RpcError."""
+    data = (yield from _decompress(frame, encoding)) if frame[0] else frame[PREFIX_BYTES:]
+    try:
+        fields = yield from count_fields(kind, data)
+        return kind.FromString(data), len(data) + FIELD_BYTES * fields
     except (DecodeError, UnicodeDecodeError) as error:
-        raise RpcError(Status.INTERNAL, f"grpc: error unmarshalling request: {error}") from None
+        raise _malformed(error) from None
 
 
-def _decompress(frame: bytes, encoding: bytes) -> bytes:
+def _malformed(error: Exception) -> RpcError:
+    return RpcError(Status.INTERNAL, f"grpc: error unmarshalling request: {error}")
+
+
+def _decompress(frame: bytes, encoding: bytes) -> Generator[None, None, bytes]:
     if frame[0] != 1 or encoding == b"identity":
         raise RpcError(Status.INTERNAL, "grpc: the compression flag does not match grpc-encoding")
     if encoding not in ENCODINGS:
         raise RpcError(Status.UNIMPLEMENTED, "grpc: unsupported grpc-encoding; use gzip, deflate or identity")
     inflater = zlib.decompressobj(zlib.MAX_WBITS + (16 if encoding == b"gzip" else 0))
-    try:
-        data = inflater.decompress(frame[PREFIX_BYTES:], MESSAGE_BYTES_MAX + 1)
-    except zlib.error as error:
-        raise RpcError(Status.INTERNAL, f"grpc: cannot decompress the message: {error}") from None
-    if len(data) > MESSAGE_BYTES_MAX:
-        text = f"grpc: received message after decompression larger than max ({MESSAGE_BYTES_MAX})"
-        raise RpcError(Status.RESOURCE_EXHAUSTED, text)
-    if not inflater.eof or inflater.unused_data:
+    data, at = bytearray(), PREFIX_BYTES
+    while True:
+        if not (compressed := inflater.unconsumed_tail):
+            compressed, at = frame[at : at + STEP_BYTES], at + STEP_BYTES
+        try:
+            data += (piece := inflater.decompress(compressed, STEP_BYTES))
+        except zlib.error as error:
+            raise RpcError(Status.INTERNAL, f"grpc: cannot decompress the message: {error}") from None
+        if len(data) > MESSAGE_BYTES_MAX:
+            text = f"grpc: received message after decompression larger than max ({MESSAGE_BYTES_MAX})"
+            raise RpcError(Status.RESOURCE_EXHAUSTED, text)
+        if inflater.eof or not (compressed or piece):
+            break
+        yield
+    if not inflater.eof or inflater.unused_data or at < len(frame):
         raise RpcError(Status.INTERNAL, "grpc: cannot decompress the message: wrong length")
-    return data
+    return bytes(data)
 
 
 def timeout_seconds(value: bytes) -> float:

@@ -4,6 +4,7 @@ Invariant: the streams, request bytes and unsent response bytes of a connection 
            CONNECTION_BYTES_MAX it gets no new work; over NODE_BYTES_MAX in total, the largest connection is closed.
 Invariant: a connection whose client does not read is not read either, so control frames cannot pile up.
 Invariant: a connection handles a bounded number of frames per loop iteration, so a flood cannot delay Raft.
+Invariant: output beyond one write per loop iteration waits for the turn of the keyspace that the connection uses.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from math import inf
-from typing import cast
+from typing import Protocol, cast
 
 import ngh2
 from ngh2 import DataReceived, ErrorCode, NGH2Error, RequestReceived, Setting, StreamClosed
@@ -22,6 +23,7 @@ from kvstore.api.connection_slots import SlotHolder
 from kvstore.api.etcd.authority import PREFACE, AuthorityFilter
 from kvstore.api.sockets import reset, waiting_bytes
 from kvstore.base.limits import HEADER_SECONDS_MAX, KIB, MIB
+from kvstore.base.long_work import Slices
 from kvstore.base.metrics import Metrics
 from kvstore.transport.quiet_log import QuietLog
 
@@ -42,9 +44,16 @@ EVENTS_PER_TURN = 1_024
 
 _READ_BYTES = 16 * KIB  # bounds what compressed headers can expand to in one step
 _WRITE_BYTES = 256 * KIB
+_OVERTAKING_BYTES = 32 * KIB  # written out of turn, for control frames and the small responses of other streams
 _UPLOAD_WINDOW = 4 * MIB
 _CONNECTION_WINDOW = 1_024 * MIB  # never the limit, so a blocked stream does not block the others
-_SETTINGS = {Setting.MAX_CONCURRENT_STREAMS: STREAMS_MAX, Setting.MAX_HEADER_LIST_SIZE: HEADER_BYTES_MAX}
+_SETTINGS = {
+    Setting.MAX_CONCURRENT_STREAMS: STREAMS_MAX,
+    Setting.MAX_HEADER_LIST_SIZE: HEADER_BYTES_MAX,
+    Setting.NO_RFC7540_PRIORITIES: 1,
+}
+_INTERLEAVED = ngh2.Priority(incremental=True)  # needs that last setting
+_SEQUENTIAL_BYTES = 64 * KIB  # by default, a stream's queued output goes before all that of later streams
 _EMPTY_SETTINGS = b"\0\0\0\4\0\0\0\0\0"
 _CONFIGURATION = ngh2.Configuration(
     auto_window_update=False,
@@ -54,6 +63,10 @@ _CONFIGURATION = ngh2.Configuration(
 )
 
 Headers = Sequence[tuple[bytes, bytes]]
+
+
+class Turns(Protocol):
+    def slices(self) -> Slices: ...
 
 
 def _is_valid_request(headers_frame: bytes) -> bool:
@@ -110,8 +123,10 @@ class Exchange:
     deadline = inf
     held = STREAM_BYTES
     unacknowledged = 0
+    sent = 0
     received_all = False
     finished = False  # nothing more can be sent
+    closed = False  # its bytes have been released
     incomplete = False  # the client owes the rest of a message
     progress = (0, 0)  # at the last check
     progress_at = 0.0
@@ -124,8 +139,9 @@ class Exchange:
 
     def hold(self, size: int) -> None:
         """Charge bytes to the connection until the stream closes. A negative size releases them."""
-        self.held += size
-        self.connection.held += size
+        if not self.closed:
+            self.held += size
+            self.connection.held += size
 
     def on_data(self, data: bytes) -> None:
         """`received_all` is set before the last call."""
@@ -152,6 +168,9 @@ class Http2Connection(asyncio.Protocol):
         self.exchanges: dict[int, Exchange] = {}
         self.held = 0  # by the exchanges
         self.slot = slot
+        self.turns: Turns | None = None  # of the latest gRPC call
+        self.decoding = asyncio.Lock()
+        self._writer: asyncio.Task[None] | None = None  # while there is more output than one write
         self._unsent = 0
         self._pool = pool
         self._accept = accept
@@ -265,6 +284,7 @@ class Http2Connection(asyncio.Protocol):
         if not exchange.finished:
             exchange.finished = True
             exchange.on_abort()
+        exchange.closed = True
         self.held -= exchange.held
         if exchange.unacknowledged:
             self.acknowledge(exchange)
@@ -313,6 +333,9 @@ class Http2Connection(asyncio.Protocol):
                 if data:
                     h2.send_data(stream_id, data)
                     self._unsent += len(data)
+                    before, exchange.sent = exchange.sent, exchange.sent + len(data)
+                    if before <= _SEQUENTIAL_BYTES < exchange.sent:
+                        h2.set_stream_priority(stream_id, _INTERLEAVED, ignore_client_signal=True)
                 if trailers:
                     h2.send_trailers(stream_id, trailers)
                 elif trailers is not None:
@@ -338,14 +361,11 @@ class Http2Connection(asyncio.Protocol):
 
     def _flush(self) -> None:
         self._flush_due = False
+        if self._writer is not None:
+            self._write(_OVERTAKING_BYTES)
+        elif self._write(_WRITE_BYTES):
+            self._writer = self.loop.create_task(self._write_backlog())
         if self._closed or self.transport.is_closing():
-            return
-        try:
-            self._write()
-            self._dispatch()
-        except NGH2Error as error:
-            self.disconnect(f"HTTP/2 error: {error}")
-        if self._closed:
             return
         self._events = 0
         self._unsent = self._h2.queued_body_size()
@@ -356,12 +376,31 @@ class Http2Connection(asyncio.Protocol):
             self._pool.record(self, self.held + self._unsent + buffered)
             self._pool.enforce()
 
-    def _write(self) -> None:
-        while self._stalled is None and not self.transport.is_closing():
-            if data := self._h2.data_to_send(_WRITE_BYTES):
+    def _write(self, size: int) -> bool:
+        """Write about this many bytes. Return whether more may be ready."""
+        if self._closed or self.transport.is_closing():
+            return False
+        data = b""
+        try:
+            if self._stalled is None and (data := self._h2.data_to_send(size)):
                 self.transport.write(data)
-            if len(data) < _WRITE_BYTES:
-                return
+            self._dispatch()
+        except NGH2Error as error:
+            self.disconnect(f"HTTP/2 error: {error}")
+        return len(data) >= size and not self._closed
+
+    async def _write_backlog(self) -> None:
+        slices = None if self.turns is None else self.turns.slices()
+        try:
+            while True:
+                await (asyncio.sleep(0) if slices is None else slices.next())
+                self._flush_soon()  # updates the charges, and resumes what waited for room
+                while (more := self._write(_WRITE_BYTES)) and slices is not None and not slices.used_up:
+                    pass
+                if not more:
+                    return
+        finally:
+            self._writer = None
 
     def _resume(self) -> None:
         """Continue whatever waited for output to leave."""
@@ -481,6 +520,8 @@ class Http2Connection(asyncio.Protocol):
         self._pool.record(self, 0)
         if self._deadline_timer is not None:
             self._deadline_timer.cancel()
+        if self._writer is not None:
+            self._writer.cancel()
         for waiting in (self._blocked, self._unread, self._uploads, self._waiting_uploads):
             waiting.clear()
         while self.exchanges:

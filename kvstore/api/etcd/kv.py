@@ -5,23 +5,25 @@ Invariant: once a transaction has written, its only possible error is the one fo
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Iterator
 from operator import attrgetter
 from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from kvstore.api.etcd import errors, kv_requests
+from kvstore.api.etcd import errors, kv_requests, ordering, read_only_txn
 from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.batcher import Batcher
+from kvstore.api.etcd.composed import Composed
 from kvstore.api.etcd.convert import add_key_values, key_value
-from kvstore.api.etcd.ranges import RangeReader
+from kvstore.api.etcd.ranges import RESTARTS_MAX, Budget, Listed, RangeReader
 from kvstore.api.etcd.rpc import Call, Message, Method, RpcError
+from kvstore.base.long_work import Slices
 from kvstore.operations import Put
 from kvstore.operations.etcd import (
     Changed,
     CompactTo,
+    KeyValue,
     NestedDone,
     NestedTxn,
     Range,
@@ -32,7 +34,7 @@ from kvstore.operations.etcd import (
     steps_of,
 )
 
-ITEMS_PER_STEP = 2_000  # converted before other work gets a turn
+_KEYS_FIELD = {"response_range": "kvs", "response_delete_range": "prev_kvs", "response_put": "prev_kv"}
 
 
 def methods(batcher: Batcher) -> list[Method]:
@@ -53,6 +55,7 @@ class _Executed(NamedTuple):
     result: Any
     request: Message
     response: Message
+    keys: list[bytes]  # serialized keys that are not in the response
 
     @property
     def wrote(self) -> bool:
@@ -72,10 +75,25 @@ class _KvService:
 
     async def _range_in_parts(self, call: Call, request: Message, operation: Range) -> Message:
         async with self._ranges.budget(call, serializable=request.serializable) as budget:
-            ranged = await self._ranges.read(call, operation, budget, serializable=request.serializable)
-            response = pb.RangeResponse(header=call.header(ranged.revision))
-            await _fill_range(response, request, ranged)
-            return response
+            listed = await self._list(call, request, operation, budget, serializable=request.serializable)
+        head = pb.RangeResponse(header=call.header(listed.revision), count=listed.total, more=listed.more)
+        return Composed(head, "kvs", listed.kvs)
+
+    def _list(
+        self,
+        call: Call,
+        request: Message,
+        operation: Range,
+        budget: Budget,
+        *,
+        serializable: bool,
+        continued: bool = False,
+    ) -> Awaitable[Listed]:
+        resort = kv_requests.SORT_TARGETS[request.sort_target] if kv_requests.sorts_first_keys_only(request) else None
+        keys_only = request.keys_only and not operation.keys_only
+        return self._ranges.read(
+            call, operation, budget, serializable=serializable, resort=resort, keys_only=keys_only, continued=continued
+        )
 
     def put(self, call: Call, request: Message) -> Awaitable[Message]:
         update = kv_requests.to_update(request)
@@ -87,7 +105,14 @@ class _KvService:
     def delete_range(self, call: Call, request: Message) -> Awaitable[Message]:
         remove = kv_requests.to_remove(request)
         kv_requests.check_size(request)
+        if remove.previous and request.range_end:
+            return self._delete_and_list(call, remove)
         return self._batcher.write(call, NestedTxn(0, [], [remove]), _remove_response)
+
+    async def _delete_and_list(self, call: Call, remove: Remove) -> Message:
+        done = await self._batcher.write(call, NestedTxn(0, [], [remove]))
+        head = pb.DeleteRangeResponse(header=call.header(done.revision), deleted=done.results[0].count)
+        return Composed(head, "prev_kvs", await _serialize(head, "prev_kvs", done.results[0].previous, call.slices()))
 
     async def compact(self, call: Call, request: Message) -> Message:
         if request.revision < 0:
@@ -101,21 +126,27 @@ class _KvService:
             kv_requests.check_size(request)
             return await self._txn_response(call, request, txn, await self._batcher.write(call, txn))
         serializable = all(one.request_range.serializable for one in (*request.success, *request.failure))
-        try:
-            done = await self._batcher.read(call, txn, serializable=serializable)
-        except RpcError as error:
-            if error.message != errors.TOO_LARGE.message:
-                raise
-            done = await self._choose_branches(call, request, serializable=serializable)
-        return await self._txn_response(call, request, txn, done, serializable=serializable)
+        if read_only_txn.reads_single_keys(txn):
+            try:
+                done = await self._batcher.read(call, txn, serializable=serializable)
+            except RpcError as error:
+                if error.message != errors.TOO_LARGE.message:
+                    raise
+            else:
+                return await self._txn_response(call, request, txn, done, serializable=serializable)
+        return await self._txn_in_parts(call, request, txn, serializable=serializable)
 
-    async def _choose_branches(self, call: Call, request: Message, *, serializable: bool) -> NestedDone:
-        """Evaluate only the conditions of a read-only transaction, so that its ranges can be read in parts."""
-        txn = kv_requests.to_txn(request)
-        for operation in steps_of(txn):
-            if isinstance(operation, Range):
-                operation.end = operation.start
-        return _without_ranges(await self._batcher.read(call, txn, serializable=serializable))
+    async def _txn_in_parts(self, call: Call, request: Message, txn: NestedTxn, *, serializable: bool) -> Message:
+        """Starts again if a compaction overtakes it."""
+        for _ in range(1 + RESTARTS_MAX):
+            try:
+                done = await read_only_txn.choose(self._batcher, call, txn, serializable=serializable)
+                return await self._txn_response(call, request, txn, done, serializable=serializable)
+            except RpcError as error:
+                if error.message != errors.COMPACTED.message:
+                    raise
+        names_revision = any(isinstance(step, Range) and step.revision for step in steps_of(txn))
+        raise errors.COMPACTED() if names_revision else errors.TIMED_OUT()
 
     async def _txn_response(
         self, call: Call, request: Message, txn: NestedTxn, done: NestedDone, *, serializable: bool = False
@@ -125,16 +156,15 @@ class _KvService:
         steps = list(_executed(request, txn, done, response))
         wrote = any(step.wrote for step in steps)
         revision = done.revision - wrote
+        slices: Slices | None = None
         for step in steps:
-            if isinstance(step.operation, Update):
-                _fill_put(part := step.response.response_put, step.result)
-            elif isinstance(step.operation, Remove):
-                _fill_delete(part := step.response.response_delete_range, step.result)
-            else:
-                part = step.response.response_range
-                if step.result is not None:
-                    await _fill_range(part, step.request.request_range, step.result)
+            part, field, items = _fill_step(step)
             part.header.revision = revision = done.revision if step.wrote else revision
+            if len(items) == len(steps) == 1:
+                add_key_values(getattr(part, field), items)
+            elif items:
+                slices = slices or call.slices()
+                step.keys.extend(await _serialize(part, field, items, slices))
         if unread := [step for step in steps if step.result is None]:
             try:
                 await self._read_separately(call, unread, done.revision, serializable=serializable)
@@ -142,20 +172,23 @@ class _KvService:
                 if wrote:
                     raise errors.TIMED_OUT() from error
                 raise
-        return response
+        return _compose(response, iter(steps)) if slices or unread else response
 
     async def _read_separately(self, call: Call, steps: list[_Executed], revision: int, *, serializable: bool) -> None:
         async with self._ranges.budget(call, serializable=serializable) as budget:
-            for operation, _, request, response in steps:
+            for operation, _, request, response, keys in steps:
                 assert isinstance(operation, Range)
                 past = replace(operation, revision=operation.revision or revision)
-                ranged = await self._ranges.read(call, past, budget, serializable=serializable)
-                await _fill_range(response.response_range, request.request_range, ranged)
-
-
-def _without_ranges(done: NestedDone) -> NestedDone:
-    results = [_without_ranges(one) if isinstance(one, NestedDone) else None for one in done.results]
-    return replace(done, results=results)
+                listed = await self._list(
+                    call,
+                    request.request_range,
+                    past,
+                    budget,
+                    serializable=serializable,
+                    continued=not operation.revision,
+                )
+                response.response_range.count, response.response_range.more = listed.total, listed.more
+                keys.extend(listed.kvs)
 
 
 def _executed(request: Message, txn: NestedTxn, done: NestedDone, response: Message) -> Iterator[_Executed]:
@@ -169,32 +202,52 @@ def _executed(request: Message, txn: NestedTxn, done: NestedDone, response: Mess
             part.response_txn.header.SetInParent()
             yield from _executed(asked.request_txn, operation, result, part.response_txn)
         else:
-            yield _Executed(operation, result, asked, part)
+            yield _Executed(operation, result, asked, part, [])
 
 
-async def _fill_range(response: Message, request: Message, ranged: Ranged) -> None:
-    items, more = ranged.items, ranged.more
+def _fill_step(step: _Executed) -> tuple[Message, str, list[KeyValue]]:
+    """Fill in a step's response, except for its list of keys. Return it, that field's name and those keys."""
+    result = step.result
+    if isinstance(step.operation, Update):
+        _fill_put(step.response.response_put, result)
+        return step.response.response_put, "", []
+    if isinstance(step.operation, Remove):
+        step.response.response_delete_range.deleted = result.count
+        return step.response.response_delete_range, "prev_kvs", result.previous
+    request, response = step.request.request_range, step.response.response_range
+    if result is None:
+        return response, "kvs", []
+    items, response.count, response.more = result.items, result.count, result.more
     if kv_requests.sorts_first_keys_only(request):
-        more = len(items) > request.limit
+        response.more = len(items) > request.limit
         items = sorted(items, key=attrgetter(kv_requests.SORT_TARGETS[request.sort_target]))[: request.limit]
-    response.count, response.more = ranged.count, more
-    for at in range(0, len(items), ITEMS_PER_STEP):
-        if at:
-            await asyncio.sleep(0)
-        some = items[at : at + ITEMS_PER_STEP]
-        if request.keys_only and request.sort_target == pb.RangeRequest.VALUE:
-            some = [replace(one, value=b"") for one in some]
-        add_key_values(response.kvs, some)
+    if request.keys_only and not step.operation.keys_only:
+        items = [replace(one, value=b"") for one in items]
+    return response, "kvs", items
+
+
+async def _serialize(head: Message, field: str, items: list[KeyValue], slices: Slices) -> list[bytes]:
+    parts = []
+    for piece in ordering.in_pieces(items):
+        await slices.pause()
+        parts.append(ordering.serialize(piece, type(head), field))
+    return parts
+
+
+def _compose(response: Message, steps: Iterator[_Executed]) -> Composed:
+    """A TxnResponse with the serialized keys of its steps."""
+    operations = []
+    for operation in response.responses:
+        name = operation.WhichOneof("response")
+        part = getattr(operation, name)
+        value = _compose(part, steps) if name == "response_txn" else Composed(part, _KEYS_FIELD[name], next(steps).keys)
+        operations.append(Composed(pb.ResponseOp(), name, [value]))
+    return Composed(pb.TxnResponse(header=response.header, succeeded=response.succeeded), "responses", operations)
 
 
 def _fill_put(response: Message, changed: Changed) -> None:
     if changed.previous:
         response.prev_kv.CopyFrom(key_value(changed.previous[0]))
-
-
-def _fill_delete(response: Message, changed: Changed) -> None:
-    response.deleted = changed.count
-    add_key_values(response.prev_kvs, changed.previous)
 
 
 def _get_response(call: Call, ranged: Ranged) -> Message:
@@ -217,6 +270,6 @@ def _update_response(call: Call, done: NestedDone) -> Message:
 
 def _remove_response(call: Call, done: NestedDone) -> Message:
     assert isinstance(done.results[0], Changed)
-    response = pb.DeleteRangeResponse(header=call.header(done.revision))
-    _fill_delete(response, done.results[0])
+    response = pb.DeleteRangeResponse(header=call.header(done.revision), deleted=done.results[0].count)
+    add_key_values(response.prev_kvs, done.results[0].previous)
     return response

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Sequence
 from typing import Literal
 
@@ -15,7 +16,7 @@ from kvstore.operations.etcd import CompareRange, NestedTxn, Range, Remove, Sort
 
 WRITE_BYTES_MAX = 1_536 * KIB - 17  # etcd's limit includes the header of its log entry
 BRANCH_OPERATIONS_MAX = 128
-TXN_STEPS_MAX = 2_048  # comparisons and operations at all depths; the duplicate check is quadratic
+TXN_STEPS_MAX = 2_048  # comparisons and operations at all depths
 
 _CompareTarget = Literal["version", "create_revision", "mod_revision", "value", "lease"]
 
@@ -142,19 +143,22 @@ def _check_duplicates(branch: Sequence[Step]) -> tuple[set[bytes], list[Remove]]
     written: set[bytes] = set()
     removes = [step for step in branch if isinstance(step, Remove)]
 
-    def claim(key: bytes) -> None:
-        if key in written or any(one.start <= key < one.end for one in removes):
+    def claim(keys: list[bytes]) -> None:
+        count = len(written) + len(keys)
+        written.update(keys)
+        if len(written) < count or (keys and removes and _any_removed(sorted(keys), removes)):
             raise errors.DUPLICATE_KEY()
-        written.add(key)
 
     for step in branch:
         if isinstance(step, NestedTxn):
             then_keys, then_removes = _check_duplicates(step.then)
             other_keys, other_removes = _check_duplicates(step.otherwise)
-            for key in then_keys | other_keys:
-                claim(key)
+            claim(list(then_keys | other_keys))
             removes += then_removes + other_removes
-    for step in branch:
-        if isinstance(step, Update):
-            claim(step.key)
+    claim([step.key for step in branch if isinstance(step, Update)])
     return written, removes
+
+
+def _any_removed(keys: list[bytes], removes: list[Remove]) -> bool:
+    """The keys are sorted."""
+    return any(one.start <= keys[-1] and keys[bisect_left(keys, one.start)] < one.end for one in removes)

@@ -4,13 +4,14 @@ Each contender owns the key NAME/LEASE, with the lease id in hexadecimal. The ke
 
 Invariant: a contender wins only if its key and its lease both exist after every older key has gone.
 Invariant: a watch is open before the read that decides to wait on it, so no deletion is missed.
+Invariant: a call that fails takes back its key, and any lease that it granted. If it cannot, its outcome is unknown.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -19,12 +20,14 @@ from kvstore.api.etcd import errors
 from kvstore.api.etcd.batcher import Batcher
 from kvstore.api.etcd.convert import key_range, prefix_range
 from kvstore.api.etcd.lease import grant_new
+from kvstore.api.etcd.ranges import further_part
 from kvstore.api.etcd.rpc import Call, Message, RpcError, Status
 from kvstore.base.errors import KVError
 from kvstore.base.position import key_after
+from kvstore.operations import Mutation
 from kvstore.operations.etcd import KeyValue, NestedDone, NestedTxn, Range, Ranged, Remove, Update
 from kvstore.operations.keys import Compare
-from kvstore.operations.leases import LeaseTtl
+from kvstore.operations.leases import LeaseTtl, RevokeLease
 from kvstore.service.protocol import EventSource
 
 DEFAULT_TTL_SECONDS = 60  # of the lease for a request that names none
@@ -32,7 +35,7 @@ RETRY_SECONDS = 0.2
 CLEANUP_ATTEMPTS = 3
 SESSION_EXPIRED = errors.EtcdError(Status.UNKNOWN, "mutex: session is expired")
 
-_cleanups: set[asyncio.Task[None]] = set()  # the event loop keeps only weak references
+_cleanups: set[asyncio.Task[bool]] = set()  # the event loop keeps only weak references
 
 
 class Ticket(NamedTuple):
@@ -67,6 +70,7 @@ class LockQueue:
 
     async def acquire(self, lease: int, value: bytes | None = None) -> tuple[Ticket, int]:
         """Join the queue and wait to win. Returns the ticket and a revision at which it had won."""
+        granted = not lease
         lease = lease or await grant_new(self._batcher, self._call, DEFAULT_TTL_SECONDS)
         key = self._start + b"%x" % lease
         put = Update(key, value or b"", lease)
@@ -77,24 +81,25 @@ class LockQueue:
         try:
             ticket = _ticket(await asyncio.shield(joining), key, lease)
             return ticket, await self._wait(ticket)
-        except (asyncio.CancelledError, RpcError, KVError):
-            _cleanups.add(cleanup := asyncio.create_task(self._leave(joining, key, lease)))
+        except (asyncio.CancelledError, RpcError, KVError) as error:
+            leaving = (
+                undo(self._batcher, self._call, RevokeLease(0, lease)) if granted else self._leave(joining, key, lease)
+            )
+            _cleanups.add(cleanup := asyncio.create_task(leaving))
             cleanup.add_done_callback(_cleanups.discard)
-            await asyncio.shield(cleanup)
-            raise
+            if await asyncio.shield(cleanup) or isinstance(error, asyncio.CancelledError):
+                raise
+            raise errors.TIMED_OUT() from error
 
-    async def _leave(self, joining: Awaitable[NestedDone], key: bytes, lease: int) -> None:
-        """If this fails, the key stays until its lease ends."""
-        with suppress(RpcError):
+    async def _leave(self, joining: Awaitable[NestedDone], key: bytes, lease: int) -> bool:
+        """False if the key stays until its lease ends."""
+        try:
             joined = await joining
-            if not joined.succeeded and not self._waited:  # an earlier call may hold the lock with this key
-                return
-            for _ in range(CLEANUP_ATTEMPTS):
-                try:
-                    await self._batcher.write(self._call, _ticket(joined, key, lease).removal())
-                    return
-                except RpcError as error:
-                    await pause_or_raise(self._call, error)
+        except RpcError:  # which already tells whether the key may exist
+            return True
+        if not joined.succeeded and not self._waited:  # an earlier call may hold the lock with this key
+            return True
+        return await undo(self._batcher, self._call, _ticket(joined, key, lease).removal())
 
     async def _wait(self, ticket: Ticket) -> int:
         filters = (0, 0, 0, ticket.create_revision - 1)  # never 0, since the first write has revision 2
@@ -134,13 +139,27 @@ class LockQueue:
     async def _select(self, part: Range) -> tuple[KeyValue | None, int]:
         """The first key by create revision, over all the parts in which a long queue is read."""
         found: list[KeyValue] = []
+        ranged, slices = await self._batcher.read(self._call, part), self._call.slices()
         while True:
-            ranged = await self._batcher.read(self._call, part)
             found = sorted(found + ranged.items, key=lambda item: item.create_revision, reverse=part.descending)[:1]
             revision = part.revision or ranged.revision
             if ranged.cursor is None:
                 return next(iter(found), None), revision
             part = replace(part, start=ranged.cursor, revision=revision)
+            ranged = await further_part(self._batcher, self._call, part, slices, serializable=False)
+
+
+async def undo(batcher: Batcher, call: Call, operation: Mutation) -> bool:
+    """Take back an earlier step of a call that failed. Returns whether that succeeded."""
+    for _ in range(CLEANUP_ATTEMPTS):
+        try:
+            await batcher.write(call, operation)
+            return True
+        except RpcError as error:
+            if not _is_temporary(call, error):
+                break
+        await asyncio.sleep(RETRY_SECONDS)
+    return False
 
 
 def _ticket(joined: NestedDone, key: bytes, lease: int) -> Ticket:
@@ -153,13 +172,16 @@ async def _deletion(watch: EventSource) -> None:
         pass
 
 
-async def pause_or_raise(call: Call, error: RpcError | KVError) -> None:
-    """Return if the step can be repeated. A waiter keeps its place through an election, overload or compaction."""
-    failed = errors.rpc_error(error)
+def _is_temporary(call: Call, error: RpcError) -> bool:
     temporary = [errors.COMPACTED, errors.TOO_MANY_REQUESTS]
     if not call.require_leader or call.has_leader():
         temporary += [errors.NO_LEADER, errors.TIMED_OUT]
-    if (failed.status, failed.message) not in temporary:
+    return (error.status, error.message) in temporary
+
+
+async def pause_or_raise(call: Call, error: RpcError | KVError) -> None:
+    """Return if the step can be repeated. A waiter keeps its place through an election, overload or compaction."""
+    if not _is_temporary(call, failed := errors.rpc_error(error)):
         raise failed
     await asyncio.sleep(RETRY_SECONDS)
 

@@ -1,6 +1,6 @@
-"""Reads a range of any size as a series of bounded parts, and merges them.
+"""Reads a range of any size as a series of bounded parts.
 
-Invariant: every part is read at the revision of the first.
+Invariant: every part is read at the revision of the first. Each further part waits for its keyspace's turn.
 Invariant: a cached count is used only for a successful read of the same range at the same revision.
 Invariant: a response grows beyond LARGE_BYTES by more than one part only while it holds one of the node's large slots.
 """
@@ -9,28 +9,38 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
-from operator import attrgetter
+from typing import NamedTuple
 from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
 
 from kvstore.api.etcd import errors
 from kvstore.api.etcd.batcher import Batcher
+from kvstore.api.etcd.ordering import InKeyOrder, Sorted
 from kvstore.api.etcd.rpc import Call, RpcError, Status
 from kvstore.base.limits import MIB
-from kvstore.operations.etcd import KeyValue, Range, Ranged
+from kvstore.base.long_work import Slices
+from kvstore.operations.etcd import KeyValue, Range, Ranged, SortTarget
 
 RESPONSE_BYTES_MAX = 256 * MIB
-ITEM_OVERHEAD_BYTES = 128  # counted for each key, besides its key and value
 LARGE_BYTES = 2 * MIB
-LARGE_RESPONSES_MAX = 2  # under construction on a node
+LARGE_RESPONSES_MAX = 4  # under construction on a node
+KEYSPACE_LARGE_RESPONSES_MAX = 2  # of those, so that one keyspace leaves slots for others
 RESPONSES_MAX = 64  # under construction for one keyspace and consistency level
 WAIT_SECONDS_MAX = 30  # for a slot, or for a part to make progress
+RETRY_SECONDS = 0.05  # after a further part was refused, as by a rate limit
 RESTARTS_MAX = 3
 COUNTS_MAX = 1_024
 COUNT_SECONDS = 30
+
+
+class Listed(NamedTuple):
+    revision: int  # the shard's
+    kvs: list[bytes]  # the parts of a Composed
+    total: int  # etcd's `count`
+    more: bool
 
 
 class Counts:
@@ -44,11 +54,10 @@ class Counts:
         found = self._entries.get(self._key(call, operation.start, operation.end, operation.revision))
         return found[:2] if found and asyncio.get_running_loop().time() < found[2] else None
 
-    def remember(self, call: Call, operation: Range, page: Ranged) -> None:
-        revision = operation.revision or page.revision
-        entry = revision, page.count - len(page.items), asyncio.get_running_loop().time() + COUNT_SECONDS
+    def remember(self, call: Call, operation: Range, revision: int, last_key: bytes, count: int) -> None:
+        entry = revision, count, asyncio.get_running_loop().time() + COUNT_SECONDS
         for requested in {revision, operation.revision}:  # a client may or may not fix the next page's revision
-            key = self._key(call, page.items[-1].key + b"\0", operation.end, requested)
+            key = self._key(call, last_key + b"\0", operation.end, requested)
             self._entries[key] = entry
             self._entries.move_to_end(key)
         while len(self._entries) > COUNTS_MAX:
@@ -60,21 +69,22 @@ class Counts:
 
 
 class Budget:
-    """The size of one response, which may contain several ranges."""
+    """The size and the pace of one response, which may contain several ranges."""
 
-    def __init__(self, slots: AsyncExitStack, large: asyncio.Semaphore) -> None:
+    def __init__(self, call: Call, slots: AsyncExitStack, large: list[asyncio.Semaphore]) -> None:
         self.used = 0
+        self.slices: Slices = call.slices()
+        self._call = call
         self._slots = slots
-        self._large: asyncio.Semaphore | None = large  # None once it is held
+        self._large = large  # those that are not held yet
 
-    async def charge(self, size: int) -> None:
-        self.used += size
-        if self.used > RESPONSE_BYTES_MAX:
+    async def resize(self, used: int) -> None:
+        self.used = used
+        if used > RESPONSE_BYTES_MAX:
             text = f"kvstore: the response exceeds {RESPONSE_BYTES_MAX // MIB} MiB; set a limit and read in pages"
             raise RpcError(Status.RESOURCE_EXHAUSTED, text)
-        if self.used > LARGE_BYTES and self._large is not None:
-            await _acquire(self._slots, self._large)
-            self._large = None
+        while used > LARGE_BYTES and self._large:
+            await _acquire(self._call, self._slots, self._large.pop(0))
 
 
 class RangeReader:
@@ -82,109 +92,163 @@ class RangeReader:
         self._batcher = batcher
         self._counts = Counts()
         self._large = asyncio.Semaphore(LARGE_RESPONSES_MAX)
+        self._keyspace_large: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
         self._slots: WeakValueDictionary[tuple[str, bool], asyncio.Semaphore] = WeakValueDictionary()
 
     @asynccontextmanager
     async def budget(self, call: Call, *, serializable: bool) -> AsyncIterator[Budget]:
         """Serializable reads have their own slots, because the others may all be waiting for a leader."""
         semaphore = self._slots.setdefault((call.keyspace, serializable), asyncio.Semaphore(RESPONSES_MAX))
+        large = self._keyspace_large.setdefault(call.keyspace, asyncio.Semaphore(KEYSPACE_LARGE_RESPONSES_MAX))
         async with AsyncExitStack() as slots:
-            await _acquire(slots, semaphore)
-            yield Budget(slots, self._large)
+            await _acquire(call, slots, semaphore)
+            yield Budget(call, slots, [large, self._large])
 
-    async def read(self, call: Call, operation: Range, budget: Budget, *, serializable: bool) -> Ranged:
-        """The whole result. A read of current data starts again if a compaction overtakes it."""
+    async def read(
+        self,
+        call: Call,
+        operation: Range,
+        budget: Budget,
+        *,
+        serializable: bool,
+        resort: SortTarget | None = None,
+        keys_only: bool = False,
+        continued: bool = False,
+    ) -> Listed:
+        """The whole result. A read of current data starts again if a compaction overtakes it.
+
+        `resort` sorts the selected keys again and keeps one fewer than the limit. `keys_only` drops values that were
+        read only for sorting. `continued` means that the call has already read at the operation's revision.
+        """
         used = budget.used
         for _ in range(1 + RESTARTS_MAX):
+            kept: InKeyOrder | Sorted = InKeyOrder()
+            if resort or not _in_key_order(operation):
+                kept = Sorted(
+                    resort or operation.sort,
+                    operation.limit - bool(resort),
+                    budget.slices,
+                    descending=operation.descending,
+                    keys_only=keys_only,
+                    size_max=RESPONSE_BYTES_MAX - used,
+                )
             try:
-                return await self._read(call, operation, budget, serializable)
+                listed, selected = await self._read(call, operation, budget, kept, serializable, continued)
+                return listed._replace(more=selected == operation.limit) if resort else listed
             except RpcError as error:
                 if operation.revision or error.status != Status.OUT_OF_RANGE:
                     raise
                 budget.used = used
         raise errors.TIMED_OUT()
 
-    async def _read(self, call: Call, operation: Range, budget: Budget, serializable: bool) -> Ranged:
+    async def _read(
+        self,
+        call: Call,
+        operation: Range,
+        budget: Budget,
+        kept: InKeyOrder | Sorted,
+        serializable: bool,
+        continued: bool,
+    ) -> tuple[Listed, int]:
+        """The result, and how many keys were added to `kept`."""
         is_page = _in_key_order(operation) and operation.limit and not (operation.filters or operation.count_only)
         known = self._counts.get(call, operation) if is_page else None
-        part = await self._part(call, replace(operation, counted=not known), serializable)
+        slices, used = budget.slices, budget.used
+        first = further_part if continued else _first_part
+        part = await first(
+            self._batcher, call, replace(operation, counted=not known), slices, serializable=serializable
+        )
         if known and known[0] != (operation.revision or part.revision):
             known = None
-            part = await self._part(call, operation, serializable)
-        current = part.revision
-        merge = _Merge(replace(operation, revision=operation.revision or current, counted=not known))
-        await budget.charge(merge.add(part))
-        while part.cursor is not None and not (known and merge.is_full):
-            part = await self._part(call, merge.rest(part.cursor), serializable)
-            await budget.charge(merge.add(part))
-        items, count = merge.sorted(), known[1] if known else merge.count
-        result = Ranged(current, items, count, count > len(items) if is_page else merge.more)
-        if is_page and result.more and items:
-            self._counts.remember(call, operation, result)
-        return result
+            part = await first(self._batcher, call, operation, slices, serializable=serializable)
+        current, revision = part.revision, operation.revision or part.revision
+        progress = _Progress(replace(operation, revision=revision, counted=not known))
+        while True:
+            await kept.add(progress.add(part))
+            await budget.resize(used + kept.size)
+            if part.cursor is None or (known and progress.is_full):
+                break
+            part = await further_part(
+                self._batcher, call, progress.rest(part.cursor), slices, serializable=serializable
+            )
+        count = known[1] if known else progress.count
+        more = count > progress.selected if is_page else progress.more
+        if is_page and more and progress.selected:
+            self._counts.remember(call, operation, revision, progress.last_key, count - progress.selected)
+        kvs = await kept.finish()
+        budget.used = used + kept.size
+        return Listed(current, kvs, count, more), progress.selected
 
-    async def _part(self, call: Call, operation: Range, serializable: bool) -> Ranged:
-        """A read of the past makes no progress until the shard has loaded the changes since then."""
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + WAIT_SECONDS_MAX
-        while loop.time() < deadline:
-            part: Ranged = await self._batcher.read(call, operation, serializable=serializable)
+
+async def _first_part(batcher: Batcher, call: Call, operation: Range, _: Slices, *, serializable: bool) -> Ranged:
+    part: Ranged = await batcher.read(call, operation, serializable=serializable)
+    return part
+
+
+async def further_part(batcher: Batcher, call: Call, operation: Range, slices: Slices, *, serializable: bool) -> Ranged:
+    """A part at a revision that the call has already read at.
+
+    It makes no progress until the shard has loaded the changes since then. It waits out overload, because a
+    refusal would waste the earlier parts.
+    """
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + WAIT_SECONDS_MAX
+    while loop.time() < deadline:
+        await slices.next()
+        try:
+            part = await batcher.read_nearby(call, operation, serializable=serializable)
+        except RpcError as error:
+            if error.message != errors.TOO_MANY_REQUESTS.message or loop.time() + RETRY_SECONDS >= deadline:
+                raise
+            await asyncio.sleep(RETRY_SECONDS)
+        else:
             if part.cursor != operation.start:
                 return part
-        raise errors.TIMED_OUT()
+    raise errors.TIMED_OUT()
 
 
-class _Merge:
-    """Combines the results of consecutive parts of a range, each of them sorted and limited."""
+class _Progress:
+    """Counts the consecutive parts of a range, each of them sorted and limited."""
 
     def __init__(self, operation: Range) -> None:
         self._operation = operation
-        self._items: list[KeyValue] = []
-        self.count = 0
+        self.count = self.selected = 0
         self.more = False
+        self.last_key = b""
 
     @property
     def is_full(self) -> bool:
-        return 0 < self._operation.limit <= len(self._items)
+        return 0 < self._operation.limit <= self.selected
 
-    def add(self, part: Ranged) -> int:
-        """Return the change in size."""
-        items, limit = self._items, self._operation.limit
-        items += part.items
+    def add(self, part: Ranged) -> list[KeyValue]:
+        """Return the keys that may belong to the result."""
+        items, limit = part.items, self._operation.limit
         self.count += part.count
-        self.more |= part.more
-        change = _size(part.items)
-        if 0 < limit < len(items):
-            change -= _size(self.sorted()[limit:])
-            del items[limit:]
-            self.more = True
-        return change
+        self.more |= part.more or 0 < limit < self.selected + len(items)
+        if limit and _in_key_order(self._operation):
+            items = items[: limit - self.selected]
+        self.selected += len(items)
+        if items:
+            self.last_key = items[-1].key
+        return items
 
     def rest(self, start: bytes) -> Range:
         """The read of the next part, which asks only for what can still change the result."""
         rest = replace(self._operation, start=start)
         if _in_key_order(rest) and rest.limit:
-            rest.limit = max(1, rest.limit - len(self._items))  # one further match decides `more`
+            rest.limit = max(1, rest.limit - self.selected)  # one further match decides `more`
             rest.count_only |= self.is_full and self.more
         return rest
-
-    def sorted(self) -> list[KeyValue]:
-        if not _in_key_order(self._operation):  # stable, so ties stay in key order
-            self._items.sort(key=attrgetter(self._operation.sort), reverse=self._operation.descending)
-        return self._items
 
 
 def _in_key_order(operation: Range) -> bool:
     return operation.sort == "key" and not operation.descending
 
 
-def _size(items: Sequence[KeyValue]) -> int:
-    return sum([len(one.key) + len(one.value) for one in items]) + ITEM_OVERHEAD_BYTES * len(items)
-
-
-async def _acquire(slots: AsyncExitStack, semaphore: asyncio.Semaphore) -> None:
+async def _acquire(call: Call, slots: AsyncExitStack, semaphore: asyncio.Semaphore) -> None:
     try:
         async with asyncio.timeout(WAIT_SECONDS_MAX if semaphore.locked() else None):
             await slots.enter_async_context(semaphore)
     except TimeoutError:
+        call.shed()
         raise errors.TOO_MANY_REQUESTS() from None

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import Any, Protocol
 
+from kvstore.base.long_work import Slices
 from kvstore.service.authenticator import Caller
 from kvstore.service.protocol import DataService
 
@@ -51,6 +52,14 @@ class Call:
     has_leader: Callable[[], bool]  # whether this node knows a live leader of the keyspace
     timeout_ms: int  # for one operation of the store; the transport enforces the client's deadline
     require_leader: bool = False
+
+    def slices(self) -> Slices:
+        """Paces long work in the keyspace's turn."""
+        return self.service.slices(self.keyspace)
+
+    def shed(self, cost: int = 1) -> None:
+        """Record that the call is refused for lack of capacity."""
+        self.service.count_shed(self.keyspace, cost)
 
 
 class Stream(Protocol):

@@ -21,6 +21,7 @@ from typing import Any
 from kvstore.api.etcd import errors
 from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.batcher import Batcher
+from kvstore.api.etcd.composed import Composed
 from kvstore.api.etcd.rpc import Call, Message, Method, RpcError, Status, Stream
 from kvstore.api.etcd.watch_events import Frames
 from kvstore.api.etcd.watch_sink import EtcdWatch
@@ -210,11 +211,11 @@ class WatchStream:
 
     # -- output
 
-    def send(self, response: Message, revision: int) -> None:
+    def send(self, response: Message, revision: int, events: bytes = b"") -> None:
         if not self._failed.done():
             self._revision = max(self._revision, revision)
             response.header.CopyFrom(self._call.header(revision))
-            self._stream.send(response)
+            self._stream.send(Composed(response, "events", [events]) if events else response)
 
     def has_room(self, watch: EtcdWatch) -> bool:
         if self._stream.has_room():

@@ -17,11 +17,12 @@ import msgspec
 
 from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.rpc import Message
-from kvstore.base.limits import MIB
+from kvstore.base.limits import KIB, MIB
 from kvstore.operations import Change, Found
 from kvstore.wire.stream import decode_deltas
 
 RESPONSE_BYTES = 2 * MIB  # only a single revision or, with fragments, a single event is larger
+COPIED_BYTES_MAX = 16 * KIB  # for each watch
 RECORD_BYTES = 64  # an upper bound on an encoded KeyValue, apart from its key and value
 DELETE = 1  # Event.EventType
 
@@ -45,15 +46,18 @@ class Frame:
         self.revision = deltas[-1].upto if deltas else 0
         self._changes = sorted([change for delta in deltas for change in delta.changes], key=_ORDER)
         self._selection: tuple[int, Options] | None = None
-        self._responses: list[tuple[int, Message]] = []
+        self._responses: list[tuple[int, Message, bytes]] = []
 
-    def responses(self, first: int, options: Options) -> list[tuple[int, Message]]:
-        """(revision, response) for the events from revision `first` on. Watches share them, and must send copies."""
+    def responses(self, first: int, options: Options) -> list[tuple[int, Message, bytes]]:
+        """(revision, response, events) from revision `first` on. Watches share them, and must send copies.
+
+        The events of a large response are serialized apart, so that they need no copy. Otherwise they are empty.
+        """
         skipped = bisect_left(self._changes, first, key=_REVISION)
         if self._selection != (skipped, options):
             self._selection = skipped, options
             wanted = [one for one in self._changes[skipped:] if (options.puts if one.record else options.deletes)]
-            self._responses = list(_responses(wanted, options, self.revision))
+            self._responses = [_shared(*one) for one in _responses(wanted, options, self.revision)]
         return self._responses
 
 
@@ -75,22 +79,29 @@ class Frames:
         self._last = None
 
 
-def _responses(changes: list[Change], options: Options, upto: int) -> Iterator[tuple[int, Message]]:
+def _shared(revision: int, response: Message, size: int) -> tuple[int, Message, bytes]:
+    if size <= COPIED_BYTES_MAX:
+        return revision, response, b""
+    head, response.fragment = pb.WatchResponse(fragment=response.fragment), False
+    return revision, head, response.SerializeToString()
+
+
+def _responses(changes: list[Change], options: Options, upto: int) -> Iterator[tuple[int, Message, int]]:
     response, used = pb.WatchResponse(), 0
     for revision, group in groupby(changes, _REVISION):
         sized = [(change, _event_bytes(change, options)) for change in group]
         if used and (used > RESPONSE_BYTES - sum([size for _, size in sized])):
-            yield revision - 1, response
+            yield revision - 1, response, used
             response, used = pb.WatchResponse(), 0
         for change, size in sized:
             if options.fragment and used and used + size > RESPONSE_BYTES:
                 response.fragment = True
-                yield revision, response
+                yield revision, response, used
                 response, used = pb.WatchResponse(), 0
             _fill_event(response.events.add(), change, options)
             used += size
     if used:
-        yield upto, response
+        yield upto, response, used
 
 
 def _event_bytes(change: Change, options: Options) -> int:

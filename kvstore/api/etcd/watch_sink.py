@@ -30,7 +30,7 @@ class Owner(Protocol):
 
     frames: Frames
 
-    def send(self, response: Message, revision: int) -> None: ...
+    def send(self, response: Message, revision: int, events: bytes = b"") -> None: ...
     def has_room(self, watch: EtcdWatch) -> bool:
         """After returning False, it calls `resume` when there is room."""
 
@@ -99,10 +99,10 @@ class EtcdWatch:
 
     def on_changes(self, watch: int, deltas: msgspec.Raw, progress: bool) -> None:
         frame = self._owner.frames.decode(deltas)
-        for revision, shared in frame.responses(max(self.first, self._reached + 1), self._options):
+        for revision, shared, events in frame.responses(max(self.first, self._reached + 1), self._options):
             response = pb.WatchResponse()
             response.CopyFrom(shared)
-            self._send(response, revision)
+            self._send(response, revision, events)
         self._reached = max(self._reached, frame.revision)
         if (
             progress
@@ -116,8 +116,8 @@ class EtcdWatch:
         self._watcher = None
         self._owner.on_end(self, error)
 
-    def _send(self, response: Message, revision: int) -> None:
+    def _send(self, response: Message, revision: int, events: bytes = b"") -> None:
         response.watch_id = self.id
-        self._owner.send(response, revision)
+        self._owner.send(response, revision, events)
         if self._notify:
             self._sent_at = asyncio.get_running_loop().time()

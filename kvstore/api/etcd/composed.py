@@ -1,0 +1,55 @@
+"""Large responses, kept as serialized pieces so that no step has to encode, copy or free a whole one.
+
+Protobuf allows this: the concatenation of two serialized messages is their merge, which appends repeated fields.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from kvstore.api.etcd.rpc import Message
+
+_LENGTH_DELIMITED = 2
+
+
+class Composed(NamedTuple):
+    """A handler may return or send this in place of a message."""
+
+    head: Message  # every field but one
+    field: str  # the name of that one
+    parts: list[bytes] | list[Composed]  # messages of the head's type that hold only that field, or else its values
+
+    def pieces(self) -> list[bytes]:
+        """The serialized message."""
+        pieces = [self.head.SerializeToString()]
+        tag = _varint(self.head.DESCRIPTOR.fields_by_name[self.field].number << 3 | _LENGTH_DELIMITED)
+        for part in self.parts:
+            if isinstance(part, bytes):
+                pieces.append(part)
+            else:
+                inner = part.pieces()
+                pieces += [tag + _varint(sum(map(len, inner))), *inner]
+        return pieces
+
+    def values(self) -> Iterator[Message | Composed]:
+        """The values of `field`, parsed one part at a time."""
+        for part in self.parts:
+            if isinstance(part, bytes):
+                yield from getattr(self.head.FromString(part), self.field)
+            else:
+                yield part
+
+    def size(self) -> int:
+        """The size of the serialized message, without a few bytes for each nested value."""
+        return int(self.head.ByteSize()) + sum(
+            [len(one) if isinstance(one, bytes) else one.size() for one in self.parts]
+        )
+
+
+def _varint(number: int) -> bytes:
+    data = bytearray()
+    while number > 0x7F:
+        data.append(number & 0x7F | 0x80)
+        number >>= 7
+    return bytes((*data, number))

@@ -1,0 +1,120 @@
+"""Orders and serializes the keys of a range as its parts arrive.
+
+Invariant: no step handles more than one part or one piece, and keys are freed as they are serialized.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
+from operator import attrgetter
+
+from msgspec.structs import replace
+
+from kvstore.api.etcd import messages as pb
+from kvstore.api.etcd.convert import add_key_values
+from kvstore.api.etcd.rpc import Message
+from kvstore.base.limits import KIB
+from kvstore.base.long_work import Slices
+from kvstore.operations.etcd import KeyValue, SortTarget
+
+ITEM_OVERHEAD_BYTES = 128  # counted for each key, besides its key and value
+PIECE_KEYS = 128
+PIECE_BYTES = 256 * KIB
+
+
+def size_of(items: Sequence[KeyValue]) -> int:
+    return sum([len(one.key) + len(one.value) for one in items]) + ITEM_OVERHEAD_BYTES * len(items)
+
+
+def serialize(items: Iterable[KeyValue], kind: Message = pb.RangeResponse, field: str = "kvs") -> bytes:
+    """One of the parts of a Composed."""
+    message = kind()
+    add_key_values(getattr(message, field), items)
+    data: bytes = message.SerializeToString()
+    return data
+
+
+def in_pieces(items: Iterable[KeyValue]) -> Iterator[list[KeyValue]]:
+    piece: list[KeyValue] = []
+    size = 0
+    for item in items:
+        piece.append(item)
+        size += len(item.key) + len(item.value)
+        if len(piece) >= PIECE_KEYS or size >= PIECE_BYTES:
+            yield piece
+            piece, size = [], 0
+    if piece:
+        yield piece
+
+
+class InKeyOrder:
+    """Keeps every key that it is given, already serialized."""
+
+    def __init__(self) -> None:
+        self.size = 0
+        self._pieces: list[bytes] = []
+
+    async def add(self, items: list[KeyValue]) -> None:
+        if items:
+            self._pieces.append(serialize(items))
+            self.size += size_of(items)
+
+    async def finish(self) -> list[bytes]:
+        return self._pieces
+
+
+class Sorted:
+    """A merge sort that keeps the first `limit` keys, or all if that is 0. Ties stay in the order of arrival."""
+
+    def __init__(
+        self, target: SortTarget, limit: int, slices: Slices, *, descending: bool, keys_only: bool, size_max: int
+    ) -> None:
+        self.size = 0
+        self._key = attrgetter(target)
+        self._limit = limit
+        self._slices = slices
+        self._descending = descending
+        self._keys_only = keys_only
+        self._size_max = size_max
+        self._runs: list[deque[KeyValue]] = []  # each is sorted
+        self._count = 0
+
+    async def add(self, items: list[KeyValue]) -> None:
+        if not items:
+            return
+        self._runs.append(deque(sorted(items, key=self._key, reverse=self._descending)))
+        self._count += len(items)
+        self.size += size_of(items)
+        if 0 < self._limit < self._count and (self._count >= 2 * self._limit or self.size > self._size_max):
+            kept: deque[KeyValue] = deque()
+            self.size = 0
+            for piece in self._drain():
+                kept += piece
+                self.size += size_of(piece)
+                await self._slices.pause()
+            self._runs, self._count = [kept], len(kept)
+
+    async def finish(self) -> list[bytes]:
+        pieces, self.size = [], 0
+        for piece in self._drain():
+            if piece:
+                self.size += size_of(piece)
+                pieces.append(serialize([replace(one, value=b"") for one in piece] if self._keys_only else piece))
+            await self._slices.pause()
+        return pieces
+
+    def _drain(self) -> Iterator[list[KeyValue]]:
+        """The keys to keep, in order, and then an empty piece for each step that frees the others."""
+        merged = heapq.merge(*map(_consume, self._runs), key=self._key, reverse=self._descending)
+        yield from in_pieces(islice(merged, self._limit or None))
+        for run in self._runs:
+            for _ in in_pieces(_consume(run)):
+                yield []
+
+
+def _consume(run: deque[KeyValue]) -> Iterator[KeyValue]:
+    while run:
+        yield run.popleft()
