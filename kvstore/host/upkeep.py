@@ -5,6 +5,7 @@ hibernating group.
 
 Invariant: a tick costs nothing for a shard without due work, and a bounded amount for all others together. Shards
            that it does not reach come first in the next tick.
+Invariant: keyspaces take turns, so the number of one keyspace's busy shards does not delay another's expiry.
 """
 
 from __future__ import annotations
@@ -24,11 +25,15 @@ from kvstore.state.maintenance import Checkpoint, Compact, Expire, ExpireLeases
 from kvstore.state.shard import ShardState
 
 WORK_PER_MS = 50  # the budget, in expired keys; loading a timer counts as half of one
+TURN_WORK = 200  # a keyspace's turn ends with the visit that uses this up
 PROPOSAL_COST = 40
 LEASE_COST = 8
 EXPIRE_KEYS_MAX = 240  # per step, which stays within ENTRY_BYTES_MAX with the longest keys
 EXPIRES_PENDING_MAX = 32  # steps per shard
 LOCKED_RETRY_MS = 100
+STALL_MS = 250  # a tick this late may precede renewals that have arrived but were not read yet
+BEHIND_MS = 1_000  # a leader whose oldest proposal has waited this long is behind
+BEHIND_CHECK_MS = 100
 FULL_PEER_MS = 15_000  # how long a peer's report of a full disk counts
 SLEEP_MS_MAX = 60_000  # bounds the life of superseded alarms
 
@@ -43,6 +48,8 @@ class Upkeep:
         self._replicas = replicas
         self._mark = mark
         self._wanted = environment.upkeep_wanted
+        self._turns: dict[int, dict[int, None]] = {}  # the groups to visit, by keyspace in turn order
+        self._ticked_ms: int | None = None
         self._alarms: list[tuple[int, int]] = []  # a heap of (time, group)
         self._alarm_of: dict[int, int] = {}  # by group: the one that counts
         self._full_peers: dict[str, int] = {}  # by node: until when
@@ -57,7 +64,7 @@ class Upkeep:
             replica.countdown.want_checkpoint()
             replica.lease_clock.countdown.want_checkpoint()
             if _may_propose(replica):
-                replica.lease_clock.serve(replica.raw.term)
+                replica.lease_clock.serve(replica.raw.term, replica.stamp_now)
             if _may_propose(replica) and replica.maintainer.configure(state, replica.raw.term):
                 self._mark(replica)
 
@@ -88,10 +95,31 @@ class Upkeep:
             if self._alarm_of.get(group) == at:
                 del self._alarm_of[group]
                 wanted[group] = None
+        self._note_stall(now_ms)
         self._work_left = WORK_PER_MS * min(environment.config.tick_ms, 100)
-        while wanted and self._work_left > 0:
-            group = next(iter(wanted))
-            del wanted[group]
+        self._queue_wanted()
+        while self._turns and self._work_left > 0:
+            self._take_turn(next(iter(self._turns)), now_ms)
+            self._queue_wanted()
+
+    def _note_stall(self, now_ms: int) -> None:
+        last_ms, self._ticked_ms = self._ticked_ms, now_ms
+        if last_ms is not None and now_ms - last_ms > self._environment.config.tick_ms + STALL_MS:
+            for replica in self._replicas.values():
+                if replica.state is not None and replica.state.leases.timers.elapsed and replica.is_leader:
+                    replica.lease_clock.hold(last_ms, now_ms)
+
+    def _queue_wanted(self) -> None:
+        for group in self._wanted:
+            if (replica := self._replicas.get(group)) is not None and replica.state is not None:
+                self._turns.setdefault(replica.state.descriptor.keyspace, {})[group] = None
+        self._wanted.clear()
+
+    def _take_turn(self, keyspace: int, now_ms: int) -> None:
+        groups, until = self._turns.pop(keyspace), max(0, self._work_left - TURN_WORK)
+        while groups and self._work_left > until:
+            group = next(iter(groups))
+            del groups[group]
             self._work_left -= 1
             replica = self._replicas.get(group)
             if replica is not None and replica.state is not None and not (replica.failed or replica.installing):
@@ -99,6 +127,8 @@ class Upkeep:
                     self._visit(replica, replica.state, now_ms)
                 except DamagedRecord as error:
                     replica.mark_corrupt(error)
+        if groups:
+            self._turns[keyspace] = groups
 
     def _visit(self, replica: Replica, state: ShardState, now_ms: int) -> None:
         countdown, leases = replica.countdown, replica.lease_clock
@@ -110,11 +140,14 @@ class Upkeep:
                 countdown.refresh()
                 self._expire(replica, state, now_ms)
                 self._checkpoint(replica, state, countdown, now_ms)
-            leases.serve(replica.raw.term)
+            leases.serve(replica.raw.term, replica.stamp_now)
             if state.leases.timers.elapsed:
                 leases.countdown.refresh()
+                self._note_behind(replica, now_ms)
                 self._expire_leases(replica, state, now_ms)
                 self._checkpoint(replica, state, leases.countdown, now_ms)
+                if replica.proposals.proposed or replica.proposals.staged:
+                    self._is_due(replica, now_ms + BEHIND_CHECK_MS, now_ms)
             if len(replica.proposals.staged) > staged:
                 self._work_left -= PROPOSAL_COST
                 self._mark(replica)
@@ -161,14 +194,20 @@ class Upkeep:
             self._work_left -= len(due)
             self._wanted[replica.group] = None  # continue after the other shards
 
+    def _note_behind(self, replica: Replica, now_ms: int) -> None:
+        """A holder sends its next renewal only when the last one has been answered."""
+        proposed = replica.proposals.proposed
+        if proposed and now_ms - proposed[0].proposed_ms > BEHIND_MS:
+            replica.lease_clock.hold(proposed[0].proposed_ms, now_ms)
+
     def _expire_leases(self, replica: Replica, state: ShardState, now_ms: int) -> None:
-        queue, maintainer = replica.lease_clock.countdown.queue, replica.maintainer
-        if maintainer.pending(ExpireLeases) < EXPIRES_PENDING_MAX and self._is_due(replica, queue.earliest(), now_ms):
-            due = queue.take(now_ms, EXPIRE_KEYS_MAX)
-            for grace_ms, timers in replica.lease_clock.dispatch(due, now_ms).items():
+        leases, maintainer = replica.lease_clock, replica.maintainer
+        if maintainer.pending(ExpireLeases) < EXPIRES_PENDING_MAX and self._is_due(replica, leases.due_at(), now_ms):
+            taken, by_grace = leases.take_due(now_ms, EXPIRE_KEYS_MAX)
+            for grace_ms, timers in by_grace.items():
                 step = ExpireLeases([(key, serial) for _, key, serial in timers], grace_ms)
-                maintainer.stage(state, step, partial(queue.put_back, timers))
-            self._work_left -= LEASE_COST * len(due)
+                maintainer.stage(state, step, partial(leases.countdown.queue.put_back, timers))
+            self._work_left -= LEASE_COST * taken
             self._wanted[replica.group] = None
 
     def _checkpoint(self, replica: Replica, state: ShardState, countdown: Countdown, now_ms: int) -> None:

@@ -24,6 +24,11 @@ CHECKPOINT_MS_MIN = 1_000
 CHECKPOINT_MS_MAX = 60_000
 
 
+def checkpoint_interval(age_ms: int) -> int:
+    """A tenth of the youngest timer's age, so that a shard with only old timers can hibernate."""
+    return max(CHECKPOINT_MS_MIN, min(CHECKPOINT_MS_MAX, age_ms // 10))
+
+
 class Countdown:
     __slots__ = ("_clock", "_cursor", "_measured_at", "_outdated", "_starts", "_timers", "queue")
 
@@ -97,14 +102,13 @@ class Countdown:
     # -- checkpoints
 
     def checkpoint_at(self) -> int | None:
-        """When the next checkpoint is due. The interval is a tenth of the youngest timer's age, so that a shard with
-        only old timers can hibernate."""
+        """When the next checkpoint is due."""
         if not self._starts:
             return None
         if self._measured_at is None:
             return 0
         age = self._measured_at - max([span.latest for span in self._starts])
-        return self._measured_at + max(CHECKPOINT_MS_MIN, min(CHECKPOINT_MS_MAX, age // 10))
+        return self._measured_at + checkpoint_interval(age)
 
     def want_checkpoint(self) -> None:
         self._measured_at = None

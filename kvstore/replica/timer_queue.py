@@ -56,6 +56,9 @@ class TimerQueue:
     def get(self, key: bytes) -> Running | None:
         return self._taken.get(key) or self._partitions[bisect_right(self._bounds, key)].live.get(key)
 
+    def is_taken(self, key: bytes) -> bool:
+        return key in self._taken
+
     def set(self, timer: Running) -> None:
         key = timer[1]
         self._taken.pop(key, None)
