@@ -7,13 +7,15 @@ Invariant: an entry is dropped only if its key was found detached after the entr
            lock of a transaction that is attaching the key.
 Invariant: a key is deleted only if the lease was seen ended after the key's attachment was read. A slow sweep therefore
            spares the keys of a new lease with the same id.
+Invariant: a keyspace may run only as many sweeps as remain free, and always one, so its backlog or its unavailable
+           shard never holds up another keyspace.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Sequence
 
 import msgspec
@@ -27,7 +29,8 @@ from kvstore.wire.stream import LINEARIZABLE, Mutate, Read
 
 logger = logging.getLogger(__name__)
 
-WORKERS_MAX = 128
+WORKERS_MAX = 256  # and one for each keyspace
+LONG_PAGE_KEYS = 16  # a page with more is long work
 PAGE_KEYS = 200  # a frame stays within ENTRY_BYTES_MAX with the longest keys
 PAUSES_SECONDS = (0.005, 0.02, 0.1)  # between attempts to delete the home shard's keys at one revision
 
@@ -35,8 +38,9 @@ PAUSES_SECONDS = (0.005, 0.02, 0.1)  # between attempts to delete the home shard
 class LeaseSweeper:
     def __init__(self, shards: Shards) -> None:
         self._shards = shards
-        self._waiting: deque[tuple[int, int, Callable[[], None]]] = deque()  # one per sweep timer
-        self._workers = 0
+        self._waiting: dict[int, deque[tuple[int, Callable[[], None]]]] = {}  # by keyspace; one per sweep timer
+        self._workers: Counter[int] = Counter()  # by keyspace
+        self._free = WORKERS_MAX
 
     async def run(self) -> None:
         """Accept requests until cancelled. The host stops later, and must not start tasks in between."""
@@ -49,20 +53,24 @@ class LeaseSweeper:
 
     def request(self, keyspace: int, lease: int, done: Callable[[], None]) -> None:
         """Calls `done` after the attempt, whether or not it succeeded."""
-        self._waiting.append((keyspace, lease, done))
-        if self._workers < WORKERS_MAX:
-            self._workers += 1
-            self._shards.spawn(self._work())
+        self._waiting.setdefault(keyspace, deque()).append((lease, done))
+        if self._workers[keyspace] < max(1, self._free):
+            self._workers[keyspace] += 1
+            self._free -= 1
+            self._shards.spawn(self._work(keyspace))
 
-    async def _work(self) -> None:
-        while self._waiting:
-            keyspace, lease, done = self._waiting.popleft()
+    async def _work(self, keyspace: int) -> None:
+        while waiting := self._waiting.get(keyspace):
+            lease, done = waiting.popleft()
             try:
                 await Sweep(self._shards, keyspace, lease).run()
             except KVError as error:
                 logger.debug("the sweep of lease %d will be repeated: %s", lease, error)
             done()
-        self._workers -= 1
+        self._free += 1
+        self._workers[keyspace] -= 1
+        if not self._workers[keyspace]:
+            del self._workers[keyspace], self._waiting[keyspace]
 
 
 class Sweep:
@@ -84,8 +92,10 @@ class Sweep:
         """Return whether nothing is left to do."""
         cursor = b""
         while (info := await self._inspect(PAGE_KEYS, cursor)) is not None:
+            keys = info.unverified + (info.keys if home_keys else [])
+            await self._take_turn(len(keys))
             by_shard: dict[int, tuple[Route, list[bytes]]] = {}
-            for key in info.unverified + (info.keys if home_keys else []):
+            for key in keys:
                 route = self._shards.route(self._keyspace, key)
                 if route.id not in self._unreachable:
                     by_shard.setdefault(route.id, (route, []))[1].append(key)
@@ -100,6 +110,10 @@ class Sweep:
                 return not unfinished
             cursor = info.cursor
         return True
+
+    async def _take_turn(self, keys: int) -> None:
+        if keys > LONG_PAGE_KEYS:
+            await self._shards.environment.long_work.next_step(self._keyspace)
 
     async def _inspect(self, limit: int = 0, cursor: bytes = b"") -> LeaseInfo | None:
         info = await self._shards.read(self._keyspace, InspectLease(0, self._lease, limit, cursor))
@@ -122,6 +136,7 @@ class Sweep:
         return detached
 
     async def _send(self, route: Route, operations: Sequence[GetTtl | DeleteLeased]) -> list[Result]:
+        await self._take_turn(len(operations))
         encoded = msgspec.Raw(encode(operations))
         frame = (
             Read(0, 0, 0, ATTEMPT_MS, LINEARIZABLE, encoded)

@@ -2,11 +2,13 @@
 
 import asyncio
 import contextlib
+from types import SimpleNamespace
 
 import pytest
 
 from kvstore.base.errors import Code, KVError, LeaseNotFound
 from kvstore.operations.leases import ForgetKeys, GrantLease, InspectLease, RenewLease, RevokeLease
+from kvstore.service.lease_sweeper import WORKERS_MAX, LeaseSweeper
 from kvstore.storage.planes import KEY_LEASES, LEASES
 from kvstore.testing.process_cluster import until
 from tests.service.secured import ask, frame, secured
@@ -62,6 +64,26 @@ def test_revocation_and_expiry_delete_the_attached_keys_of_every_shard():
             txn.put(key, "", lease=lease)
 
     run(scenario, nodes=1)
+
+
+async def test_stuck_sweeps_do_not_hold_up_another_keyspace():
+    available, tasks, finished = asyncio.Event(), [], []
+
+    async def read(keyspace, operation):
+        if keyspace != 99:
+            await available.wait()
+
+    sweeper = LeaseSweeper(SimpleNamespace(read=read, spawn=lambda work: tasks.append(asyncio.create_task(work))))
+    for keyspace in range(1, 21):
+        for lease in range(WORKERS_MAX):
+            sweeper.request(keyspace, lease, lambda: finished.append("stuck"))
+    sweeper.request(99, 1, lambda: finished.append("other"))
+    await asyncio.sleep(0)
+    assert finished == ["other"]
+    assert len(tasks) <= WORKERS_MAX + 21
+    available.set()
+    await asyncio.gather(*tasks)
+    assert len(finished) == 20 * WORKERS_MAX + 1
 
 
 def test_key_churn_in_another_shard_does_not_grow_a_lease(monkeypatch):
