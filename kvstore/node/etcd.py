@@ -87,7 +87,9 @@ class NodeEtcd:
         self.pool = pool = Http2Pool(metrics, parts.slots.release)
         batcher, bodies = Batcher(), BodyReader()
         self._exits.push_async_callback(batcher.close)
-        methods = [one for module in (kv, watch, lease, lock, election) for one in module.methods(batcher)]
+        availability = Availability(parts.router, parts.peer_alive)
+        methods = [one for module in (kv, watch, lock, election) for one in module.methods(batcher)]
+        methods += lease.methods(batcher, availability)
         guard = BrowserGuard(config.allowed_origins, (config.listen, config.advertise_address))
         for address, listener in self.sockets.items():
             endpoint = Endpoint(
@@ -95,7 +97,7 @@ class NodeEtcd:
                 methods,
                 fixed=bool(address.named),
                 service=parts.service,
-                availability=Availability(parts.router, parts.peer_alive),
+                availability=availability,
                 authenticator=parts.authenticator,
                 tenants=parts.admin.tenants,
                 cluster_id=parts.cluster,

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from kvstore.base.errors import KVError
-from kvstore.base.shards import ReplicaRole
+from kvstore.base.shards import ReplicaRole, Route
 from kvstore.operations.etcd import Describe, Described
 from kvstore.router.router import ShardRouter
 
@@ -23,12 +23,22 @@ class Availability:
         self._peer_alive = peer_alive
         self._shards: dict[int, int] = {}  # by keyspace number
 
-    def leader(self, keyspace: int) -> str | None:
-        """The name of the node that leads the keyspace's only shard."""
+    def _route(self, keyspace: int) -> Route | None:
         if keyspace not in self._shards:
             self._shards = {route.keyspace: route.id for route in self._router.routes()[2]}
         if (route := self._router.route_of(self._shards.get(keyspace, 0))) is None:
             self._shards.pop(keyspace, None)
+        return route
+
+    def applied_revision(self, keyspace: int) -> int | None:
+        """The revision of this node's replica of the keyspace's only shard, if it has one."""
+        route = self._route(keyspace)
+        replica = None if route is None else self._router.replica(route.id)
+        return None if replica is None or replica.failed or replica.state is None else replica.state.revision
+
+    def leader(self, keyspace: int) -> str | None:
+        """The name of the node that leads the keyspace's only shard."""
+        if (route := self._route(keyspace)) is None:
             return None
         # A route names the last leader until the term rises, which it does not without a quorum.
         replica = self._router.replica(route.id)

@@ -1,22 +1,27 @@
 """etcd's Lease service, on the native leases.
 
-Invariant: a response's revision is read after its operation, so it includes the deletions of a lease that has ended.
+Invariant: once a grant or revocation has taken effect, no refused read makes it fail.
+Invariant: a keep-alive waits for nothing but its renewal.
 """
 
 from __future__ import annotations
 
 import asyncio
+import heapq
+import math
 import secrets
-from collections.abc import Awaitable, Iterator
-from contextlib import contextmanager
+from collections.abc import Awaitable
+from contextlib import suppress
 from functools import partial
+from typing import Any, cast
 
 from kvstore.api.etcd import errors
 from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.batcher import Batcher
 from kvstore.api.etcd.rpc import Call, Message, Method, RpcError, Status, Stream
-from kvstore.base.limits import MIB
-from kvstore.operations.etcd import Describe
+from kvstore.base.errors import KVError
+from kvstore.base.limits import FRAME_OPERATIONS_MAX, MIB
+from kvstore.operations.etcd import Describe, Described
 from kvstore.operations.leases import (
     LEASE_PAGE_MAX,
     LEASE_TTL_MS_MAX,
@@ -27,25 +32,69 @@ from kvstore.operations.leases import (
     RenewLease,
     RevokeLease,
 )
+from kvstore.service.availability import Availability
 
 TTL_SECONDS_MIN = 2  # etcd's, with its default election timeout
-RENEWALS_MAX = 256  # in flight per stream
+RENEWALS_MAX = FRAME_OPERATIONS_MAX  # in flight per stream
+OWN_FRAME_RENEWALS_MIN = 32  # fewer share a frame with those of other streams
+OWN_FRAME_TIMEOUT_MS = 2_000
+HEADER_WAIT_SECONDS = 0.5  # a quarter of the shortest TTL
+REVISION_READ_SECONDS = 1.0  # between background reads, on a node without a replica
 KEYS_BYTES_MAX = 64 * MIB  # in one TimeToLive response
 POLL_SECONDS = 0.02
+MERGE_STEP = 256  # keys or leases added to a response between looks at the clock
 
 
-def methods(batcher: Batcher) -> list[Method]:
-    service = "/etcdserverpb.Lease/Lease"
+class Headers:
+    """Response headers for the calls that must not depend on a read."""
+
+    def __init__(self, batcher: Batcher, availability: Availability) -> None:
+        self._batcher = batcher
+        self._availability = availability
+        self._revisions: dict[int, int] = {}  # by keyspace number: the highest that was read
+        self._asked_at: dict[int, float] = {}
+
+    def known(self, call: Call) -> Message:
+        """The latest revision that this node knows. Like that of an etcd member, it may trail the leader's."""
+        number = self._number(call)
+        if (applied := self._availability.applied_revision(number)) is None:
+            now = asyncio.get_running_loop().time()
+            if now - self._asked_at.get(number, -math.inf) >= REVISION_READ_SECONDS:
+                self._asked_at[number] = now
+                self._read(call)
+        return call.header(max(1, applied or 0, self._revisions.get(number, 0)))
+
+    async def after_write(self, call: Call) -> Message:
+        """The current revision, unless reading it is refused or slow."""
+        await asyncio.wait([self._read(call)], timeout=HEADER_WAIT_SECONDS)
+        return self.known(call)
+
+    def _number(self, call: Call) -> int:
+        return self._availability.keyspaces.numbers().get(call.keyspace, 0)
+
+    def _read(self, call: Call) -> asyncio.Future[Any]:
+        number = self._number(call)
+
+        def learn(_: Call, described: Described) -> None:
+            self._revisions[number] = max(described.revision, self._revisions.get(number, 0))
+
+        reading = self._batcher.read(call, Describe(0), learn)
+        reading.add_done_callback(asyncio.Future.exception)  # a failure is ignored
+        return reading
+
+
+def methods(batcher: Batcher, availability: Availability) -> list[Method]:
+    service, headers = "/etcdserverpb.Lease/Lease", Headers(batcher, availability)
     return [
-        Method(service + "Grant", ("lease/grant",), pb.LeaseGrantRequest, partial(_grant, batcher)),
-        Method(service + "Revoke", _routes("revoke"), pb.LeaseRevokeRequest, partial(_revoke, batcher)),
+        Method(service + "Grant", ("lease/grant",), pb.LeaseGrantRequest, partial(_grant, batcher, headers)),
+        Method(service + "Revoke", _routes("revoke"), pb.LeaseRevokeRequest, partial(_revoke, batcher, headers)),
         Method(service + "TimeToLive", _routes("timetolive"), pb.LeaseTimeToLiveRequest, partial(_inspect, batcher)),
         Method(service + "Leases", _routes("leases"), pb.LeaseLeasesRequest, partial(_list, batcher)),
         Method(
             service + "KeepAlive",
             ("lease/keepalive",),
             pb.LeaseKeepAliveRequest,
-            streaming=partial(_keep_alive, batcher),
+            streaming=partial(_keep_alive, batcher, headers),
         ),
     ]
 
@@ -71,7 +120,7 @@ async def grant_new(batcher: Batcher, call: Call, seconds: int) -> int:
             return lease
 
 
-async def _grant(batcher: Batcher, call: Call, request: Message) -> Message:
+async def _grant(batcher: Batcher, headers: Headers, call: Call, request: Message) -> Message:
     lease, seconds = request.ID, max(request.TTL, TTL_SECONDS_MIN)
     if 1_000 * seconds > LEASE_TTL_MS_MAX:
         raise errors.LEASE_TTL_TOO_LARGE()
@@ -79,31 +128,32 @@ async def _grant(batcher: Batcher, call: Call, request: Message) -> Message:
         lease = await grant_new(batcher, call, seconds)
     elif not await batcher.write(call, GrantLease(0, lease, 1_000 * seconds)):
         raise errors.LEASE_EXISTS()
-    with _after_write():
-        return pb.LeaseGrantResponse(header=await _header(batcher, call), ID=lease, TTL=seconds)
+    return pb.LeaseGrantResponse(header=await headers.after_write(call), ID=lease, TTL=seconds)
 
 
-@contextmanager
-def _after_write() -> Iterator[None]:
-    """A read that fails after a write must not tell the client that nothing was written."""
-    try:
-        yield
-    except RpcError as error:
-        raise errors.TIMED_OUT() from error
-
-
-async def _revoke(batcher: Batcher, call: Call, request: Message) -> Message:
+async def _revoke(batcher: Batcher, headers: Headers, call: Call, request: Message) -> Message:
     if not request.ID:
         raise errors.LEASE_NOT_FOUND()
     revoked = await batcher.write(call, RevokeLease(0, request.ID))
     if revoked.done and revoked.revision:
         return pb.LeaseRevokeResponse(header=call.header(revoked.revision))
-    with _after_write():
-        if not revoked.done:
-            await _settled(batcher, call, InspectLease(0, request.ID))
-        if revoked.found:
-            return pb.LeaseRevokeResponse(header=await _header(batcher, call))
-    raise errors.LEASE_NOT_FOUND()
+    if not revoked.done:
+        await _keys_deleted(batcher, call, request.ID)
+    if not revoked.found:
+        raise errors.LEASE_NOT_FOUND()
+    return pb.LeaseRevokeResponse(header=await headers.after_write(call))
+
+
+async def _keys_deleted(batcher: Batcher, call: Call, lease: int) -> None:
+    """The lease has ended, so the only failure is an unknown outcome."""
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + call.timeout_ms / 1_000
+    while loop.time() < deadline:
+        with suppress(RpcError):
+            await _settled(batcher, call, InspectLease(0, lease))
+            return
+        await asyncio.sleep(POLL_SECONDS)
+    raise errors.TIMED_OUT()
 
 
 async def _settled(batcher: Batcher, call: Call, operation: InspectLease) -> LeaseInfo | None:
@@ -121,41 +171,47 @@ async def _settled(batcher: Batcher, call: Call, operation: InspectLease) -> Lea
 
 async def _inspect(batcher: Batcher, call: Call, request: Message) -> Message:
     lease, limit = request.ID, LEASE_PAGE_MAX if request.keys else 0
-    keys: list[bytes] = []
+    pages: list[list[bytes]] = []
     cursor, size = b"", 0
     while lease and (info := await _settled(batcher, call, InspectLease(0, lease, limit, cursor))):
-        keys += info.keys
+        pages.append(sorted(info.keys))
         if (size := size + sum(map(len, info.keys))) > KEYS_BYTES_MAX:
             raise RpcError(Status.RESOURCE_EXHAUSTED, f"kvstore: the lease's keys exceed {KEYS_BYTES_MAX // MIB} MiB")
         if info.cursor is None:
-            return pb.LeaseTimeToLiveResponse(
+            response = pb.LeaseTimeToLiveResponse(
                 header=await _header(batcher, call),
                 ID=lease,
                 TTL=(min(info.left_ms, info.ttl_ms) - 1) // 1_000,
                 grantedTTL=_seconds(info.ttl_ms),
-                keys=sorted(keys),
             )
+            slices = call.service.slices(call.keyspace)
+            for count, key in enumerate(heapq.merge(*pages), 1):
+                response.keys.append(key)
+                if count % MERGE_STEP == 0:
+                    await slices.pause()
+            return response
         cursor = info.cursor
     return pb.LeaseTimeToLiveResponse(header=await _header(batcher, call), ID=lease, TTL=-1)
 
 
 async def _list(batcher: Batcher, call: Call, _: Message) -> Message:
     """As in etcd, the leases that expire first come first."""
-    found: list[tuple[int, int]] = []
+    pages: list[list[tuple[int, int]]] = []
     cursor = b""
     while cursor is not None:
         page = await batcher.read(call, ListLeases(0, cursor))
-        found += [(info.left_ms, info.lease) for info in page.leases]
+        pages.append(sorted([(info.left_ms, info.lease) for info in page.leases]))
         cursor = page.cursor
     response = pb.LeaseLeasesResponse(header=await _header(batcher, call))
-    for count, (_left_ms, lease) in enumerate(sorted(found), 1):
+    slices = call.service.slices(call.keyspace)
+    for count, (_left_ms, lease) in enumerate(heapq.merge(*pages), 1):
         response.leases.add(ID=lease)
-        if count % LEASE_PAGE_MAX == 0:
-            await asyncio.sleep(0)
+        if count % MERGE_STEP == 0:
+            await slices.pause()
     return response
 
 
-async def _keep_alive(batcher: Batcher, call: Call, stream: Stream) -> None:
+async def _keep_alive(batcher: Batcher, headers: Headers, call: Call, stream: Stream) -> None:
     """The requests that arrive during one round of renewals form the next. Responses keep the order of requests."""
     received: asyncio.Queue[int | Exception | None] = asyncio.Queue(RENEWALS_MAX)
 
@@ -172,7 +228,11 @@ async def _keep_alive(batcher: Batcher, call: Call, stream: Stream) -> None:
         while True:
             items = [await received.get(), *[received.get_nowait() for _ in range(received.qsize())]]
             if leases := [one for one in items if isinstance(one, int)]:
-                await _renew(batcher, call, stream, leases)
+                ttls_ms = await _renew(batcher, call, [lease for lease in dict.fromkeys(leases) if lease])
+                response = pb.LeaseKeepAliveResponse(header=headers.known(call))
+                for lease in leases:
+                    response.ID, response.TTL = lease, _seconds(ttls_ms.get(lease, 0))
+                    stream.send(response)
             if isinstance(last := items[-1], Exception):
                 raise last
             if last is None:
@@ -182,10 +242,17 @@ async def _keep_alive(batcher: Batcher, call: Call, stream: Stream) -> None:
         receiver.cancel()
 
 
-async def _renew(batcher: Batcher, call: Call, stream: Stream, leases: list[int]) -> None:
-    renewals = {lease: batcher.write(call, RenewLease(0, lease)) for lease in dict.fromkeys(leases) if lease}
-    await asyncio.gather(*renewals.values())
-    header = await _header(batcher, call)
-    for lease in leases:
-        seconds = _seconds(renewals[lease].result()) if lease else 0
-        stream.send(pb.LeaseKeepAliveResponse(header=header, ID=lease, TTL=seconds))
+async def _renew(batcher: Batcher, call: Call, leases: list[int]) -> dict[int, int]:
+    """Each lease's TTL in milliseconds, or 0 if it has ended.
+
+    A large round first tries a frame of its own, which needs no session and no future per lease. Renewals may be
+    repeated, so after any failure the batcher takes over, with its retries.
+    """
+    if len(leases) >= OWN_FRAME_RENEWALS_MIN:
+        with suppress(KVError):
+            renewals = [RenewLease(0, lease) for lease in leases]
+            results = await call.service.execute(call.keyspace, renewals, timeout_ms=OWN_FRAME_TIMEOUT_MS)
+            if set(map(type, results)) == {int}:
+                return dict(zip(leases, cast(list[int], results), strict=True))
+    ttls_ms = await asyncio.gather(*[batcher.write(call, RenewLease(0, lease)) for lease in leases])
+    return dict(zip(leases, ttls_ms, strict=True))

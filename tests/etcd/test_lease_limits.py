@@ -1,0 +1,75 @@
+"""Lease calls on every front end, while their keyspace is at a limit."""
+
+import pytest
+
+from kvstore.admin.tenant_usage import LEASE_BYTES
+from kvstore.api.etcd.lease import OWN_FRAME_RENEWALS_MIN
+from kvstore.api.etcd.rpc import Status
+from kvstore.base.errors import RateLimited
+from kvstore.client import QuotaExceeded, SyncClient
+from kvstore.service.service import Service
+from tests.etcd.clients import GrpcClient, Refused
+from tests.etcd.gateway_support import eventually, fetch
+from tests.etcd.servers import EtcdCluster
+
+
+@pytest.fixture
+def cluster():
+    with EtcdCluster(1) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def client(cluster):
+    with GrpcClient(cluster.etcd_address("n1")) as client:
+        yield client
+
+
+def rest(cluster, method, path, body=None):
+    return fetch(cluster.address("n1"), f"/v1/{path}", body, {"Content-Type": "application/json"}, method=method)
+
+
+def keep_alive(client, leases):
+    with client.stream("LeaseKeepAlive") as stream:
+        for lease in leases:
+            stream.send(ID=lease)
+        stream.finish()
+        return list(iter(stream.receive, None))
+
+
+def test_writes_of_leases_succeed_while_reads_are_refused(client, monkeypatch):
+    async def refuse(*_, **__):
+        raise RateLimited("no reads")
+
+    revision = client.call("Put", key=b"k").header.revision
+    monkeypatch.setattr(Service, "query", refuse)
+    granted = [client.call("LeaseGrant", TTL=600) for _ in range(2 * OWN_FRAME_RENEWALS_MIN)]
+    renewed = keep_alive(client, [one.ID for one in granted])
+    assert [(one.ID, one.TTL) for one in renewed] == [(one.ID, 600) for one in granted]
+    revoked = client.call("LeaseRevoke", ID=granted[0].ID)
+    assert {one.header.revision for one in (*granted, *renewed, revoked)} == {revision}
+
+
+@pytest.mark.parametrize("limit", ["quota"])
+def test_at_a_limit_only_grants_are_refused(cluster, client, monkeypatch, limit):
+    leases = [client.call("LeaseGrant", TTL=600).ID for _ in range(4)]
+    if limit == "quota":
+        assert rest(cluster, "PATCH", "keyspaces/etcd", {"quota_bytes": 4 * LEASE_BYTES})[0] == 200
+    else:
+        monkeypatch.setattr("kvstore.service.tenants.KEYSPACE_LEASES_MAX", 4)
+
+    def refused():
+        return rest(cluster, "POST", "leases/etcd?ttl=600")[1].get("reason") == QuotaExceeded.reason
+
+    eventually(refused)
+    with pytest.raises(Refused, match="space exceeded") as caught:
+        client.call("LeaseGrant", TTL=600)
+    assert caught.value.code == Status.RESOURCE_EXHAUSTED
+    assert keep_alive(client, leases[:1])[0].TTL == 600
+    assert rest(cluster, "POST", f"leases/etcd/{leases[0]}/renew")[0] == 200
+    with SyncClient(cluster.address("n1"), keyspace="etcd") as kv:
+        with pytest.raises(QuotaExceeded):
+            kv.grant_lease(600)
+        assert kv.renew_lease(leases[0]) == 600
+        assert all(kv.revoke_lease(one.id) for one in kv.leases())
+    eventually(lambda: not refused())
