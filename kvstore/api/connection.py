@@ -39,6 +39,7 @@ logger = logging.getLogger(__name__)
 REQUEST_LINE_BYTES_MAX = 32 * KIB  # two percent-encoded long keys as bounds, and a cursor
 OVERLOADED_STATUS = CODES[Code.OVERLOADED].http_status
 _QUOTED_INPUT = re.compile(r"""(:|\bb['"]).*""", re.DOTALL)  # aiohttp quotes the bad line, which may hold a token
+_RENEWAL = re.compile(rb"POST /v1/leases/[^/ ]{1,200}/[0-9]{1,19}/renew[ ?]")
 _NEVER_SECONDS = 10 * 365 * 86_400.0
 
 
@@ -125,6 +126,7 @@ class Connection(asyncio.Protocol):
         self._idle_timer: asyncio.TimerHandle | None = None
         self._stall_timer: asyncio.TimerHandle | None = None  # set while the write buffer is full
         self._pace_timer: asyncio.TimerHandle | None = None  # set while input is held back after OVERLOADED
+        self._renewed_while_paced = False
 
     @property
     def slot(self) -> SlotHolder:
@@ -164,7 +166,7 @@ class Connection(asyncio.Protocol):
     # -- requests
 
     def data_received(self, data: bytes) -> None:
-        if self._in_fast_path or self._held or self._pace_timer is not None:
+        if self._in_fast_path or self._held or (self._pace_timer is not None and not self._skips_pacing(data)):
             self._held += data
             self.transport.pause_reading()
             return
@@ -183,6 +185,14 @@ class Connection(asyncio.Protocol):
                 return
             self._in_fast_path = False
         self._handler.data_received(data)
+
+    def _skips_pacing(self, data: bytes) -> bool:
+        """A renewal does not wait for the refusal of an earlier request. Only one passes in each wait, so refused
+        renewals are paced too."""
+        if self._renewed_while_paced or not _RENEWAL.match(data):
+            return False
+        self._renewed_while_paced = True
+        return True
 
     def _send(self, response: bytes, overloaded: bool) -> None:
         if not self.transport.is_closing():
@@ -205,7 +215,7 @@ class Connection(asyncio.Protocol):
             self._loop.call_soon(self._release_held)  # not from inside the replica's callback
 
     def _end_pacing(self) -> None:
-        self._pace_timer = None
+        self._pace_timer, self._renewed_while_paced = None, False
         self._release_held()
 
     def _release_held(self) -> None:

@@ -69,6 +69,17 @@ async def test_a_refused_connection_is_read_late_and_others_are_not(
         assert b"key_bytes_max" in await other.ask("GET", "/v1/limits")
 
 
+async def test_one_renewal_passes_while_its_connection_waits(slow: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(RefusalPace, "reserve", lambda self, now: now + 3_600)
+    async with line(slow) as connection:
+        await assert_refused(connection)
+        slow.router.fail = Overloaded()
+        assert b"429" in await connection.ask("POST", "/v1/leases/default/7/renew")
+        connection.send("POST", "/v1/leases/default/7/renew")
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(connection.answer(), TURN_SECONDS)
+
+
 async def test_a_refused_stream_is_read_late_and_answered_at_once(
     slow: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -31,7 +31,7 @@ from kvstore.api.rest.body import BodyReader
 from kvstore.api.rest.call import Call
 from kvstore.api.rest.conditions import refuse_conditions
 from kvstore.api.rest.encoding import Format, bytes_field, document, format_of
-from kvstore.base.errors import Invalid, KVError, LeaseNotFound, Timeout
+from kvstore.base.errors import Invalid, KVError, LeaseNotFound, Overloaded, Timeout
 from kvstore.base.limits import SESSION_BYTES, Limits
 from kvstore.operations import GetTtl
 from kvstore.operations.leases import (
@@ -129,13 +129,20 @@ class LeaseEndpoint:
 
 
 async def _keys_deleted(call: Call, lease: int) -> None:
+    """The lease has ended, so a refused read is repeated, and the only failure is an unknown outcome."""
     pause = _POLL_SECONDS_MIN
-    try:
-        while isinstance(info := await call.read(InspectLease(0, lease)), LeaseInfo) and not info.left_ms:
-            await asyncio.sleep(pause)
-            pause = min(2 * pause, _POLL_SECONDS_MAX)
-    except KVError as error:
-        raise Timeout("the lease has ended, but some keys may remain; repeat the request to wait for them") from error
+    while True:
+        try:
+            info = await call.read(InspectLease(0, lease))
+            if not isinstance(info, LeaseInfo) or info.left_ms:
+                return
+        except Overloaded:
+            pass  # `call` ends this loop at its deadline
+        except KVError as error:
+            message = "the lease has ended, but some keys may remain; repeat the request to wait for them"
+            raise Timeout(message) from error
+        await asyncio.sleep(pause)
+        pause = min(2 * pause, _POLL_SECONDS_MAX)
 
 
 def _keyspace_of(request: web.Request) -> str:
