@@ -9,7 +9,7 @@ import asyncio
 from contextlib import suppress
 from typing import Self
 
-from kvstore.base.errors import KVError, Unavailable
+from kvstore.base.errors import KVError, Timeout, Unavailable
 from kvstore.client import lease_calls
 from kvstore.client.forks import process_key
 from kvstore.client.loop_thread import LoopThread
@@ -23,7 +23,8 @@ class Lease:
     """A lease that is renewed in the background, from `Client.lease`. Enter it with `async with`.
 
     `id` and `ttl` describe it. `lost` turns and stays true before the store can expire the lease, and also when it
-    is revoked or the client closes. Leaving the block revokes the lease; if that fails, it expires instead.
+    is revoked or the client closes. Leaving the block revokes the lease; if the store is unavailable, the client
+    keeps trying in the background.
     """
 
     def __init__(self, client: object, renewer: Renewer, ttl: float, timeout: float | None) -> None:
@@ -81,7 +82,11 @@ class Lease:
         if self._revocable():
             self._submitter.runtime.checked()
             self._renewer.drop(self.id)
-            await lease_calls.revoke(self._submitter, self.id, self._timeout if timeout is None else timeout)
+            try:
+                await lease_calls.revoke(self._submitter, self.id, self._timeout if timeout is None else timeout)
+            except (Timeout, Unavailable):
+                lease_calls.revoke_later(self._submitter, self.id)
+                raise
             self._revoked = True
 
     async def __aenter__(self) -> Self:

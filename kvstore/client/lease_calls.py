@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TypeVar
 
@@ -19,6 +20,7 @@ T = TypeVar("T")
 
 POLL_SECONDS_MIN = 0.002
 POLL_SECONDS_MAX = 0.1
+REVOKE_LATER_SECONDS = 600.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -59,6 +61,14 @@ async def revoke(submitter: Submitter, lease: int, timeout: float | None) -> boo
             raise Timeout(f"lease {lease} has ended, but its keys are still being deleted") from error
         done = page is None or page.left_ms > 0  # the id may have been granted again
     return revoked.found
+
+
+def revoke_later(submitter: Submitter, lease: int) -> None:
+    """Revoke the lease once the store is back. An outage extends leases, and others may be waiting for this one."""
+    operation = wire.RevokeLease(0, lease)
+    with suppress(KVError):  # the client is closed or full; the lease expires instead
+        request = submitter.submit(operation, operation.key, MUTATION, None, REVOKE_LATER_SECONDS)
+        request.add_done_callback(lambda done: done.cancelled() or done.exception())
 
 
 async def seconds_left(submitter: Submitter, lease: int, timeout: float) -> float:

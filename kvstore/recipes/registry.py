@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Iterable
+from contextlib import AsyncExitStack
 
 from kvstore.client import Client, Event, Invalid, Item, KVError, Lease
 from kvstore.recipes.arguments import checked_name, encoded
@@ -86,22 +87,27 @@ class Registration(Resource[C]):
             await stop(self._task)
 
     async def _maintain(self, kv: Client, ready: asyncio.Future[None]) -> None:
+        """A lost lease is revoked only once the key has a new one. The store may have kept it through an outage."""
         task, delay = asyncio.current_task(), RETRY_SECONDS
         assert task is not None
-        while True:
-            try:
-                async with kv.lease(self._ttl) as lease:
-                    await kv.put(self.key, self._value, lease=lease)
-                    if not ready.done():
-                        ready.set_result(None)
-                    await self._hold(kv, lease)
-                delay = RETRY_SECONDS
-            except KVError as error:
-                if not ready.done() or task.cancelling():  # a failed revocation must not undo the cancellation
-                    raise
-                delay = min(2 * delay, RETRY_SECONDS_MAX)
-                log.warning("cannot register %r, retrying in %.1f s: %s", self.key, delay, error)
-            await asyncio.sleep(delay)
+        async with AsyncExitStack() as previous:
+            while True:
+                try:
+                    async with AsyncExitStack() as current:
+                        lease = await current.enter_async_context(kv.lease(self._ttl))
+                        await kv.put(self.key, self._value, lease=lease)
+                        await previous.aclose()
+                        if not ready.done():
+                            ready.set_result(None)
+                        await self._hold(kv, lease)
+                        previous.push_async_exit(current.pop_all())
+                    delay = RETRY_SECONDS
+                except KVError as error:
+                    if not ready.done() or task.cancelling():  # a failed revocation must not undo the cancellation
+                        raise
+                    delay = min(2 * delay, RETRY_SECONDS_MAX)
+                    log.warning("cannot register %r, retrying in %.1f s: %s", self.key, delay, error)
+                await asyncio.sleep(delay)
 
     async def _hold(self, kv: Client, lease: Lease) -> None:
         self._lease = lease
