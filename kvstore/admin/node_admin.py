@@ -26,6 +26,7 @@ from kvstore.admin.observation import Observation
 from kvstore.admin.peer_api import PeerClient, encode_records
 from kvstore.admin.placement import PlacementAdmin
 from kvstore.admin.policy import PolicyAdmin
+from kvstore.admin.renewal_backlog import RenewalBacklog
 from kvstore.admin.retention import Retention
 from kvstore.admin.shards import ShardAdmin
 from kvstore.admin.status import NodeStatus
@@ -83,6 +84,7 @@ class NodeAdmin:
         self.coordinator: Coordinator | None = None
         self.policy = PolicyAdmin(environment, self, peers, gossip, policy or PolicyCache())
         self.retention = Retention(host, peers, self.policy.cache)
+        self.renewal_backlog = RenewalBacklog(router, peers)
         self.placement = PlacementAdmin(host, self)
         self.known_keyspaces = router.keyspaces
         self.keyspaces = KeyspaceAdmin(
@@ -146,6 +148,7 @@ class NodeAdmin:
             **self.placement.operations,
             **self.policy.operations,
             **self.retention.operations,
+            **self.renewal_backlog.operations,
             **self.defrag.operations,
             **self.credentials.operations,
             **self.tenants.operations,

@@ -87,9 +87,10 @@ class NodeEtcd:
         self.pool = pool = Http2Pool(metrics, parts.slots.release)
         batcher, bodies = Batcher(), BodyReader()
         self._exits.push_async_callback(batcher.close)
+        self._exits.push_async_callback(parts.admin.renewal_backlog.close)
         availability = Availability(parts.router, parts.peer_alive)
         methods = [one for module in (kv, watch, lock, election) for one in module.methods(batcher)]
-        methods += lease.methods(batcher, availability)
+        methods += lease.methods(batcher, availability, parts.admin.renewal_backlog.note)
         guard = BrowserGuard(config.allowed_origins, (config.listen, config.advertise_address))
         for address, listener in self.sockets.items():
             endpoint = Endpoint(

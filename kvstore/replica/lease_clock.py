@@ -3,7 +3,7 @@
 A holder is not charged for time in which its renewals could not be applied. Two things delay expiry:
 
 - A *hold*, while renewals may be waiting: after the event loop stalled, while the leader is behind in apply, or while
-  many renewals arrive nearly too late. Only the leader knows of it, and it costs no log entries.
+  renewals have a backlog. Only the leader knows of it, and it costs no log entries.
 - A *grace period*, after a leader change or an outage. The leader proposes it when the lease falls due. While a shard
   has leases its log gets regular checkpoints, so every replica sees an outage as a gap between timestamps.
 
@@ -101,6 +101,10 @@ class LeaseClock:
         if now_ms - since_ms > GRACE_MS:
             self._outages = including(self._outages, self._held)
 
+    def expect_renewals(self, within_ms: int) -> None:
+        """Note that renewals are being applied, but that more are waiting."""
+        self._hold_until = max(self._hold_until, self._environment.clock.boot_ms() + within_ms)
+
     def _note_silence(self, stamp: int, *, interrupted: bool) -> None:
         """Judge the time from the last change of the lease timers until `stamp`, which is now."""
         if self._heard is not None:
@@ -119,7 +123,7 @@ class LeaseClock:
             if timer is not None and not queue.is_taken(key) and (running := queue.get(key)) is not None:
                 late += running[0] - now_ms < timer.duration_ms // 4
         if late >= BACKLOG_SAMPLE // 2:
-            self._hold_until = max(self._hold_until, now_ms + BACKLOG_MS)
+            self.expect_renewals(BACKLOG_MS)
 
     # -- expiry
 

@@ -23,7 +23,8 @@ class Availability:
         self._peer_alive = peer_alive
         self._shards: dict[int, int] = {}  # by keyspace number
 
-    def _route(self, keyspace: int) -> Route | None:
+    def route(self, keyspace: int) -> Route | None:
+        """The keyspace's only shard."""
         if keyspace not in self._shards:
             self._shards = {route.keyspace: route.id for route in self._router.routes()[2]}
         if (route := self._router.route_of(self._shards.get(keyspace, 0))) is None:
@@ -32,13 +33,13 @@ class Availability:
 
     def applied_revision(self, keyspace: int) -> int | None:
         """The revision of this node's replica of the keyspace's only shard, if it has one."""
-        route = self._route(keyspace)
+        route = self.route(keyspace)
         replica = None if route is None else self._router.replica(route.id)
         return None if replica is None or replica.failed or replica.state is None else replica.state.revision
 
     def leader(self, keyspace: int) -> str | None:
         """The name of the node that leads the keyspace's only shard."""
-        if (route := self._route(keyspace)) is None:
+        if (route := self.route(keyspace)) is None:
             return None
         # A route names the last leader until the term rises, which it does not without a quorum.
         replica = self._router.replica(route.id)

@@ -10,7 +10,7 @@ import asyncio
 import heapq
 import math
 import secrets
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from typing import Any, cast
@@ -38,6 +38,7 @@ TTL_SECONDS_MIN = 2  # etcd's, with its default election timeout
 RENEWALS_MAX = FRAME_OPERATIONS_MAX  # in flight per stream
 OWN_FRAME_RENEWALS_MIN = 32  # fewer share a frame with those of other streams
 OWN_FRAME_TIMEOUT_MS = 2_000
+BACKLOG_SECONDS = 0.5  # a stream that has had unread requests for this long has a backlog
 HEADER_WAIT_SECONDS = 0.5  # a quarter of the shortest TTL
 REVISION_READ_SECONDS = 1.0  # between background reads, on a node without a replica
 KEYS_BYTES_MAX = 64 * MIB  # in one TimeToLive response
@@ -83,7 +84,29 @@ class Headers:
         return reading
 
 
-def methods(batcher: Batcher, availability: Availability) -> list[Method]:
+class Backlog:
+    """Tells a stream that cannot keep up from one that gets bursts: it has unread requests two thirds of the time."""
+
+    def __init__(self) -> None:
+        self._seconds = 0.0
+        self._looked_at = -math.inf
+        self._unread = False
+
+    def exists(self, now: float, *, unread: bool) -> bool:
+        """Call after each round."""
+        passed, self._looked_at = now - self._looked_at, now
+        change = passed if self._unread else -2 * passed
+        self._seconds, self._unread = min(2 * BACKLOG_SECONDS, max(0.0, self._seconds + change)), unread
+        return self._seconds >= BACKLOG_SECONDS
+
+
+def methods(batcher: Batcher, availability: Availability, note_backlog: Callable[[int], None]) -> list[Method]:
+    """`note_backlog` takes the id of a shard whose renewals are waiting to be read."""
+
+    def report(call: Call) -> None:
+        if (route := availability.route(availability.keyspaces.numbers().get(call.keyspace, 0))) is not None:
+            note_backlog(route.id)
+
     service, headers = "/etcdserverpb.Lease/Lease", Headers(batcher, availability)
     return [
         Method(service + "Grant", ("lease/grant",), pb.LeaseGrantRequest, partial(_grant, batcher, headers)),
@@ -94,7 +117,7 @@ def methods(batcher: Batcher, availability: Availability) -> list[Method]:
             service + "KeepAlive",
             ("lease/keepalive",),
             pb.LeaseKeepAliveRequest,
-            streaming=partial(_keep_alive, batcher, headers),
+            streaming=partial(_keep_alive, batcher, headers, report),
         ),
     ]
 
@@ -211,7 +234,9 @@ async def _list(batcher: Batcher, call: Call, _: Message) -> Message:
     return response
 
 
-async def _keep_alive(batcher: Batcher, headers: Headers, call: Call, stream: Stream) -> None:
+async def _keep_alive(
+    batcher: Batcher, headers: Headers, report: Callable[[Call], None], call: Call, stream: Stream
+) -> None:
     """The requests that arrive during one round of renewals form the next. Responses keep the order of requests."""
     received: asyncio.Queue[int | Exception | None] = asyncio.Queue(RENEWALS_MAX)
 
@@ -223,7 +248,13 @@ async def _keep_alive(batcher: Batcher, headers: Headers, call: Call, stream: St
         except Exception as error:
             await received.put(error)
 
-    receiver = asyncio.create_task(receive())
+    async def has_unread() -> bool:
+        """Unless the queue is full, `receive` takes some in every iteration of the event loop."""
+        queued = received.qsize()
+        await asyncio.sleep(0)
+        return received.full() or received.qsize() > queued
+
+    receiver, backlog = asyncio.create_task(receive()), Backlog()
     try:
         while True:
             items = [await received.get(), *[received.get_nowait() for _ in range(received.qsize())]]
@@ -238,6 +269,9 @@ async def _keep_alive(batcher: Batcher, headers: Headers, call: Call, stream: St
             if last is None:
                 return
             await stream.drain()
+            unread = len(leases) >= OWN_FRAME_RENEWALS_MIN and await has_unread()
+            if backlog.exists(asyncio.get_running_loop().time(), unread=unread):
+                report(call)
     finally:
         receiver.cancel()
 
