@@ -1,7 +1,7 @@
 """Skips the periods in which only heartbeats, gossip and lease renewals would happen.
 
-To nodes and clients, a skip looks as if all machines had been suspended together. The only state that it edits is the
-expiry time of held leases, on both sides, in place of the renewals that it skipped.
+To nodes and clients, a skip looks as if all machines had been suspended together. It edits only the expiry time of held
+leases, on both sides, in place of the renewals that it skipped, and the times from which nodes would infer an outage.
 
 Invariant: a skip ends before the next timer of the program, key TTL, or expiry of a lease that nobody renews. Those
            fire by the ordinary code, so they keep their order and are never early.
@@ -66,6 +66,7 @@ class FastForward:
         renewing = any(lease.request is not None or lease.lost for lease in leases.values())
         if quiet >= QUIET_SECONDS and seconds >= SKIP_SECONDS_MIN and not renewing and loop.can_skip():
             _extend({one.id: one for one in leases.values() if one.due <= now + seconds}, replicas, seconds)
+            _hide_outage(self._cluster, seconds)
             loop.skip(seconds)
             self._busy_at = loop.time()
         return True
@@ -106,3 +107,14 @@ def _extend(leases: dict[int, Holding], replicas: list[Replica], seconds: float)
         for at_ms, key, serial in _lease_timers(replica):
             if not key.endswith(SWEEP) and lease_id(key) in leases:
                 queue.set((at_ms + math.ceil(seconds * 1_000), key, serial))
+
+
+def _hide_outage(cluster: SimCluster, seconds: float) -> None:
+    """Or the nodes would extend the leases that nobody renews."""
+    skipped_ms = math.ceil(seconds * 1_000)
+    for machine in cluster.machines.values():
+        if machine.node is not None:
+            machine.node.host.core.upkeep._ticked_ms = None
+    for _, replica in cluster.replicas():
+        if replica.state is not None and (heard := replica.lease_clock._heard) is not None:
+            replica.lease_clock._heard = heard[0] + skipped_ms, heard[1]
