@@ -33,6 +33,7 @@ def eventually(condition):
 
 
 def all_methods():
-    data = [method for module in (kv, watch, lease, lock, election) for method in module.methods(Mock())]
+    data = [method for module in (kv, watch, lock, election) for method in module.methods(Mock())]
+    data += lease.methods(Mock(), Mock(), Mock())
     parts = dict.fromkeys(("service", "availability", "authenticator", "tenants", "client_urls", "disk_full"), Mock())
     return list(Endpoint("etcd", data, fixed=True, cluster_id="", node_name="", **parts).methods.values())
