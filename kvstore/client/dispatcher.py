@@ -219,8 +219,10 @@ class Dispatcher:
     def hold(self, link: Link, key: Key, pendings: list[Pending], *, fresh: bool) -> bool:
         lane, window = pendings[0].lane, link.window
         bulk = lane is Lane.BULK and link.is_open and link is not self._draining
-        if bulk and (window.waiting or not window.is_open or not link.has_room):
+        if bulk and (not link.has_room or window.must_wait(pendings)):
             window.add(pendings, self._loop.time())
+            if window.is_open and link.has_room:
+                self.on_room()
         elif not link.is_open or not (link.has_room_for_renewals if lane is Lane.RENEWAL else link.has_room):
             link.queued += pendings
             link.wake()
@@ -250,7 +252,7 @@ class Dispatcher:
         self._draining = None
 
     def _on_shed(self, link: Link, flight: Flight, error: KVError) -> None:
-        if pause := link.window.on_shed(error, flight.sent_at, self._loop.time()):
+        if pause := link.window.on_shed(flight.pendings, error, flight.sent_at, self._loop.time()):
             self._pauses[link] = self._loop.call_later(pause, self._end_pause, link)
 
     def _end_pause(self, link: Link) -> None:

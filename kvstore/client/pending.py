@@ -68,7 +68,7 @@ class Pending(msgspec.Struct, eq=False):
     session: bytes = b""  # set if it was numbered in another session, as that session's only pending mutation
     cost: int = 0  # see `weigh`; stays 0 on the fast path
     lane: Lane = Lane.PLAIN
-    queued_at: float = math.inf  # loop time at which it first waited for a window
+    queued_at: float = math.inf  # loop time since which it has waited for a window or been shed
 
 
 def weigh(pending: Pending) -> None:

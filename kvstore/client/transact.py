@@ -28,7 +28,6 @@ PAUSE_SECONDS_MAX = 2.0
 PAUSE_GROWTH = 4.0
 WAIT_SECONDS_MAX = 3_600.0
 PATIENCE = 0.85  # the share of the time left that a call waits for its turn
-RESERVED_SECONDS = 2.5  # of the timeout, or half of it, remain for a call that has waited to start
 
 
 class Contention(Conflict):
@@ -87,8 +86,8 @@ class Call:
         if self._started:
             return
         self._started = True
-        until = self._began + self._timeout - min(self._timeout / 2, RESERVED_SECONDS)
-        if not await self.submitter.starts.wait(until):
+        starts = self.submitter.starts
+        if starts.must_wait and not await starts.wait(self._time_left()):
             raise Overloaded("not started: the commits of this client's earlier transactions are waiting for capacity")
 
     async def finish(self, workspace: Workspace, raised: Exception | None = None) -> bool:
@@ -99,6 +98,7 @@ class Call:
         finally:
             if finished:
                 self._shared.release()
+                self._error = None  # its traceback refers to this call, and collecting many such cycles stalls the loop
         return finished
 
     async def _finish(self, workspace: Workspace, raised: Exception | None) -> bool:

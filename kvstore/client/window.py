@@ -3,12 +3,13 @@
 Without it, each of hundreds of batches would be sent, shed and sent again on its own schedule. The window halves and
 pauses when the node sheds a frame, and grows with each answer.
 
-Invariant: operations wait here only while the link is open, and either has frames in flight or is pausing.
+Invariant: operations wait here only while the link is open, and has frames in flight, is pausing or is about to flush.
 Invariant: a waiting operation has no attempt with an unknown outcome, so giving up on it is a definite failure.
 """
 
 from __future__ import annotations
 
+import math
 import random
 from collections import deque
 from collections.abc import Iterable
@@ -38,7 +39,7 @@ class Window:
         self._rng = rng
         self._refusal: KVError | None = None  # the latest since a frame was answered
         self._strikes = 0  # pauses since then
-        self._shrunk_at = float("-inf")
+        self._shrunk_at = -math.inf
         self._slowest = 0.0  # of the recent round trips
         self._answered_at = 0.0
 
@@ -51,6 +52,10 @@ class Window:
     def error(self) -> KVError:
         """For an operation whose time runs out here."""
         return self._refusal or Overloaded("not sent: this client's earlier writes to the node used up the timeout")
+
+    def must_wait(self, pendings: list[Pending]) -> bool:
+        """Operations that have waited or were shed before always pass through the queue, and so `is_too_late`."""
+        return bool(self.waiting) or not self.is_open or pendings[0].queued_at < math.inf
 
     def add(self, pendings: list[Pending], now: float) -> None:
         """Retries go first, because they have the least time left."""
@@ -91,9 +96,11 @@ class Window:
         self._answered_at = now
         self._refusal, self._strikes = None, 0
 
-    def on_shed(self, error: KVError, sent_at: float, now: float) -> float:
+    def on_shed(self, pendings: list[Pending], error: KVError, sent_at: float, now: float) -> float:
         """Return the seconds of the pause that begins, or 0. Frames that were in flight together count once."""
         self._refusal = error
+        for pending in pendings:
+            pending.queued_at = min(pending.queued_at, sent_at)
         if self.paused or sent_at <= self._shrunk_at:
             return 0.0
         self.limit = max(WINDOW_MIN, min(self.limit, self.used) / 2)

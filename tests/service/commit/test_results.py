@@ -189,7 +189,7 @@ def test_clients_cannot_send_the_steps():
 )
 def test_grants_cover_conditions_and_both_branches(txn, allowed):
     principal = Principal("app", grants=[Grant("default", "read", b"r"), Grant("default", "write", b"w")])
-    assert principal.allows("default", [txn], write=True) == allowed
+    assert principal.allows("default", [txn]) == allowed
 
 
 @pytest.mark.parametrize("operation", [Batch(0, BOTH), Txn(0, [], BOTH)])
