@@ -9,6 +9,7 @@ Invariant: a bug counts as found only if the same seed passes without it.
 from __future__ import annotations
 
 from jepsen.bugs import (
+    bystanders,
     membership,
     merges,
     operations,
@@ -23,5 +24,18 @@ from jepsen.bugs import (
 )
 from jepsen.bugs.bug import Bug
 
-FAMILIES = (raft, reads, storage, sessions, splits, merges, membership, operations, watches, transactions, routes)
+FAMILIES = (
+    raft,
+    reads,
+    storage,
+    sessions,
+    splits,
+    merges,
+    membership,
+    operations,
+    watches,
+    transactions,
+    routes,
+    bystanders,
+)
 BUGS: dict[str, Bug] = {bug.name: bug for family in FAMILIES for bug in family.BUGS}

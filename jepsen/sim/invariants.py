@@ -10,7 +10,7 @@ Violations are reported under these names:
     ranges       the newest descriptors cover each keyspace without gaps or overlaps; ranges on a node do not
                  overlap; a descriptor's epoch and index determine its range and members
     risen        a removed replica never reappears: a node's replica ids for a shard only increase
-    bounds       every queue stays within its limit
+    bounds       every queue stays within its limit; the backlogs that admission counts equal the queued requests
 """
 
 from __future__ import annotations
@@ -89,6 +89,8 @@ class InvariantChecker:
         """Compare records and sessions of the replicas that have changed."""
         looked: dict[Replica, int] = {}
         while self._broken is None and not node.stopping:
+            if why := _miscounted_backlog(node):
+                self._note(Broken("bounds", f"{why} on {name}"))
             for replica in list(node.host.core.replicas.values()):
                 state = replica.state
                 if state is not None and looked.get(replica) != state.applied_index and not replica.failed:
@@ -214,6 +216,18 @@ class _Looker:
     def set_result(self, _: None) -> None:
         if self._look():
             self._host._watchers.append(cast("asyncio.Future[None]", self))
+
+
+def _miscounted_backlog(node: SimNode) -> str | None:
+    """Cost that is never released would refuse writes forever."""
+    total = 0
+    for replica in node.host.core.replicas.values():
+        proposals = replica.proposals
+        if proposals.backlog.cost and not proposals.staged and not proposals.proposed:
+            return f"shard {replica.group} has no requests but a backlog of {proposals.backlog.cost}"
+        total += proposals.backlog.cost if proposals.backlog.keyspace >= 0 else 0
+    counted = node.host.environment.backlog.cost
+    return None if counted == total else f"the node's backlog is {counted} but its shards have {total}"
 
 
 def _digest(node: SimNode, replica: Replica, *, history: bool) -> str:

@@ -93,7 +93,7 @@ def draw(seed: int, workloads: Sequence[str], nemeses: Sequence[str]) -> Swarm:
     if workload.harmless_faults and rng.random() < 0.5:
         drawn = replace(drawn, nemeses=tuple(name for name in nemeses if name in workload.harmless_faults))
     if workload.keyspaces:  # it leaves `default` empty
-        return replace(drawn, shards=1, fault_seconds=drawn.fault_seconds * 0.7)
+        return replace(drawn, shards=1, fault_seconds=drawn.fault_seconds * 0.6)
     if workload.split_keys():  # these cost more per second: run them briefly, with dense faults
         reshards = set(RESHARDING) <= set(nemeses) and rng.random() < 0.6
         return replace(drawn, fault_seconds=drawn.fault_seconds * 0.45, pause_seconds=(0.1, 1.0), reshards=reshards)

@@ -38,7 +38,7 @@ PREFIX = "bystanders/"
 TICKED = f"{PREFIX}ticks"
 SHARES = {
     "tick": 100, "batches": 12, "clear": 6, "scan": 8, "transactions": 8, "replay": 4, "over_limit": 5,
-    "etcd_list": 6, "etcd_clear": 2, "backup": 3, "flood": 1, "purge": 1,
+    "etcd_list": 6, "etcd_clear": 2, "backup": 3, "flood": 0.5, "purge": 0.5,
 }  # fmt: skip
 RUN_MAX = {"flood": 5, "purge": 2}
 """Each of these costs as much CPU as a whole simulated run, and purges would soon fill a shard's history."""
@@ -142,7 +142,7 @@ class Bystanders(OverRest):
             await self._start_holders(name, len(PARTS) if name == SHARED else 1)
         self._etcd, self._etcd_watcher = quiet_etcd, EtcdWatcher(quiet_etcd, PREFIX, 1, self.rng)
         self._holders.append(Holder(ETCD, quiet_etcd.grant, quiet_etcd.renew, self.clock))
-        self._tasks += [self.in_background(one.run()) for one in (self._etcd_watcher, *self._holders)]
+        self._tasks += map(self.in_background, [self._etcd_watcher.run(), *(one.run() for one in self._holders)])
         await self._administer("PATCH", f"/v1/keyspaces/{LIMITED}", {"rate_limit": RATE_LIMIT})
 
     async def _insist(self, call: Callable[[], Awaitable[T]]) -> T:
@@ -167,7 +167,8 @@ class Bystanders(OverRest):
 
     async def _start_holders(self, keyspace: str, count: int) -> None:
         client = await self._insist(partial(self._open, keyspace))
-        grant, renew = (partial(call, timeout=ATTEMPT_SECONDS) for call in (client.grant_lease, client.renew_lease))
+        grant = partial(client.grant_lease, timeout=ATTEMPT_SECONDS)
+        renew = partial(client.renew_lease, timeout=ATTEMPT_SECONDS)
         self._holders += [Holder(keyspace, grant, renew, self.clock) for _ in range(count)]
         self._tasks.append(self.in_background(self._read_snapshots(keyspace, client)))
 

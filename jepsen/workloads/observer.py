@@ -14,7 +14,6 @@ import orjson
 from jepsen.checker.history import History
 from jepsen.workloads.base import Complaint, Workload, results
 from jepsen.workloads.change_log import COMPACTED
-from jepsen.workloads.recorder import Answer
 from kvstore.base.errors import KVError
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME
 from kvstore.client import Client, Watch
@@ -43,7 +42,7 @@ class Observer:
         except KVError as error:
             self._error = error.code.name
 
-    async def drain(self, client: Client) -> Answer:
+    async def drain(self, client: Client) -> list[Any]:
         """Wait for the watch to reach the current records. The checker reports those that it does not reach."""
         items = client.scan(prefix=self._prefix)
         records = [(item.key.decode(), item.version, orjson.loads(item.value)) async for item in items]
