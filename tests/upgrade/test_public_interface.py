@@ -1,4 +1,4 @@
-"""Every name, argument, flag, route, JSON field and metric of the last release is still offered."""
+"""Every name, argument, flag, route, JSON field and metric of the earlier releases is still offered."""
 
 import os
 import re
@@ -10,18 +10,19 @@ import pytest
 
 from kvstore.testing.process_cluster import ProcessCluster
 from tests.upgrade import public_names
-from tests.upgrade.programs import RELEASE_0_2, program_of
+from tests.upgrade.programs import RELEASE_0_2, RELEASE_0_3, program_of
 
 pytestmark = pytest.mark.slow
 
 
 def test_python_names_and_flags(tmp_path):
-    old, new = (
+    older, old, new = (
         set(subprocess.check_output([sys.executable, public_names.__file__], env=os.environ | program).splitlines())
-        for program in (program_of(RELEASE_0_2, tmp_path), {})
+        for program in (program_of(RELEASE_0_2, tmp_path / "0.2"), program_of(RELEASE_0_3, tmp_path / "0.3"), {})
     )
-    assert b"kvctl put" in old
-    assert old - new == set()
+    assert b"kvctl put" in older
+    assert b"kvctl watch" in old
+    assert (older | old) - new == set()
 
 
 def field_paths(value, path):
@@ -46,6 +47,8 @@ async def http_names(folder, program):
 
 
 async def test_routes_fields_and_metrics(tmp_path):
-    old = await http_names(tmp_path / "old", program_of(RELEASE_0_2, tmp_path))
-    assert "/v1/status.cluster_id" in old
-    assert old - await http_names(tmp_path / "new", {}) == set()
+    new = await http_names(tmp_path / "new", {})
+    for release in (RELEASE_0_2, RELEASE_0_3):
+        old = await http_names(tmp_path / f"{release}-nodes", program_of(release, tmp_path / release))
+        assert "/v1/status.cluster_id" in old
+        assert old - new == set()

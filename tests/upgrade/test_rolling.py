@@ -123,8 +123,8 @@ async def test_a_cluster_is_upgraded_node_by_node_under_load(tmp_path: Path) -> 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kill", [False, True], ids=["stopped", "killed"])
-async def test_the_last_release_is_upgraded_node_by_node_under_load(tmp_path: Path, kill: bool) -> None:
-    """Everything that the last release offers keeps working while the cluster runs both versions."""
+async def test_release_0_2_is_upgraded_node_by_node_under_load(tmp_path: Path, kill: bool) -> None:
+    """Everything that 0.2 offers keeps working while the cluster runs both versions."""
     old = program_of(RELEASE_0_2, tmp_path)
     cluster = ProcessCluster(tmp_path)
     for node in cluster.nodes.values():

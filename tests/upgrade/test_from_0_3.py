@@ -1,0 +1,120 @@
+"""Upgrades real 0.3 processes that use history, leases and transactions."""
+
+import asyncio
+import os
+import sys
+from contextlib import asynccontextmanager, suppress
+
+import pytest
+
+from kvstore.testing import LocalCluster
+from kvstore.testing.checked_load import Load
+from kvstore.testing.process_cluster import ProcessCluster, until
+from tests.backup.programs import kvctl
+from tests.upgrade import workload
+from tests.upgrade.programs import RELEASE_0_3, program_of
+from tests.upgrade.test_rolling import led_by, replace_program, risen
+
+pytestmark = pytest.mark.slow
+
+
+def released_cluster(folder, nodes):
+    cluster, old = ProcessCluster(folder, nodes), program_of(RELEASE_0_3, folder)
+    for node in cluster.nodes.values():
+        node.surroundings = old
+    return cluster, old
+
+
+def directory_format(folder):
+    return int((folder / "FORMAT").read_text().split()[2])
+
+
+@asynccontextmanager
+async def released_client(cluster, old):
+    """Runs workload.py on 0.3, and lets it check its results on exit."""
+    pipe = asyncio.subprocess.PIPE
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, workload.__file__, *cluster.endpoints, env=os.environ | old, stdin=pipe, stdout=pipe
+    )
+    try:
+        assert await process.stdout.readline() == b"0.3.0\n"
+        yield
+        process.stdin.close()
+        transfers, _ = await asyncio.wait_for(process.communicate(), 60)
+        assert process.returncode == 0
+        assert int(transfers) > 1
+    finally:
+        with suppress(ProcessLookupError):
+            process.kill()
+        await process.communicate()
+
+
+async def test_rolling_upgrade_with_leases_watches_and_transactions(tmp_path):
+    cluster, old = released_cluster(tmp_path, 3)
+    async with cluster, cluster.client() as kv:
+        await until(lambda: risen(cluster, "0.3.0"))
+        await cluster.keep_leaders()
+        await cluster.ask("n1", "POST", "/v1/shards/2/split", {"at": "bank/m"})
+        async with released_client(cluster, old), Load(kv, pause=0.05) as load:
+            await replace_program(cluster, "n1", {})
+            await led_by(cluster, "n1", 2)
+            await replace_program(cluster, "n2", {}, kill=True)
+            await replace_program(cluster, "n1", old, kill=True)  # possible until the last node is upgraded
+            await kvctl(cluster.endpoints, "check")  # fails unless all replicas have the same hash
+            await replace_program(cluster, "n1", {})
+            assert [directory_format(tmp_path / name) for name in cluster.nodes] == [4, 4, 4]
+            await replace_program(cluster, "n3", {})
+            await until(lambda: risen(cluster))
+            await load.stop()
+            await load.check()
+        assert not load.told.errors, load.told.errors[:3]
+        await kvctl(cluster.endpoints, "check")  # fails unless all replicas have the same hash
+
+        await cluster["n3"].stop()
+        cluster["n3"].surroundings = old
+        await cluster.start("n3")
+        assert await cluster["n3"].ended() != 0
+        assert "has format 5" in cluster["n3"].log.read_text()
+
+
+@pytest.mark.parametrize("kill", [False, True], ids=["stopped", "killed"])
+async def test_a_directory_keeps_its_history_ttls_leases_and_snapshots(tmp_path, kill):
+    cluster, _ = released_cluster(tmp_path, 1)
+    async with cluster, cluster.client(timeout=30) as kv:
+        await until(lambda: risen(cluster, "0.3.0"))
+        first, lease = await kv.put("k", "old"), await kv.grant_lease(600)
+        await kv.put("leased", "1", lease=lease)
+        await kv.put("timed", "1", ttl=600)
+        async with kv.snapshot() as view, kv.watch("k") as watch:
+            await kv.put("k", "new")
+            await replace_program(cluster, "n1", {}, kill=kill)
+            await until(lambda: risen(cluster))
+            await kv.put("k", "newer")
+            assert [(await watch.next(30)).value for _ in range(2)] == [b"new", b"newer"]
+            assert await view.get("k") == await kv.get("k", revision=first) == b"old"
+        assert await kv.ttl("timed") > 0
+        assert (await kv.lease_info(lease, keys=True)).keys == [b"leased"]
+        assert directory_format(tmp_path / "n1") == 5
+
+
+async def test_backups_move_in_both_directions(tmp_path, monkeypatch):
+    cluster, old = released_cluster(tmp_path, 1)
+
+    async def released_kvctl(endpoints, *arguments):
+        with monkeypatch.context() as released:
+            for name, value in old.items():
+                released.setenv(name, value)
+            return await kvctl(endpoints, *arguments)
+
+    there, back = str(tmp_path / "there"), str(tmp_path / "back")
+    async with cluster, cluster.client() as kv, LocalCluster(1) as target:
+        await until(lambda: risen(cluster, "0.3.0"))
+        await kv.put("leased", "1", lease=await kv.grant_lease(600))
+        await kv.put("timed", "2", ttl=600)
+        assert (await released_kvctl(cluster.endpoints, "backup", there))["per_shard"] == []
+        await kvctl(target.endpoints, "restore", there)
+        assert (await kvctl(target.endpoints, "backup", back, "--only", "default"))["leases"] == 1
+        await released_kvctl(cluster.endpoints, "restore", back, "--as", "copy")
+        async with cluster.client(keyspace="copy") as copy:
+            assert [item.value async for item in copy.scan()] == [b"1", b"2"]
+            assert await copy.ttl("timed") > 0
