@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from kvstore.base.limits import MIB
 from kvstore.base.versions import Feature
+from kvstore.replica.backlog import FINISHING
 from kvstore.replica.environment import Environment
 from kvstore.replica.proposals import Proposals
 from kvstore.replica.requests import Answer, WriteRequest
@@ -47,12 +48,15 @@ class Maintainer:
             done()
 
         command = Maintain.of(state.descriptor.version, [step])
+        timers = len(step.timers) if isinstance(step, Expire | ExpireLeases) else 0
         request = WriteRequest(
             frame_id=0,
             reply=reply,
             deadline_ms=0,  # not enforced
             write=DecodedWrite(command, []),
-            operations=len(step.timers) if isinstance(step, Expire | ExpireLeases) else 0,
+            operations=timers,
+            cost=timers,
+            lane=FINISHING,
             bytes=len(command.operations) + 64,
             arrived_ms=self._environment.clock.boot_ms(),
         )

@@ -10,10 +10,11 @@ from collections.abc import Iterable
 from typing import Final
 
 from kvstore.base.errors import Code
-from kvstore.base.limits import MIB, TXN_VISITED_BYTES_MAX
+from kvstore.base.limits import MIB, TXN_VISITED_BYTES_MAX, TXN_VISITED_KEYS_MAX
 from kvstore.operations import Failure
 from kvstore.state.change_log import CHANGE_BYTES, REVISION_BYTES_MAX
 from kvstore.state.data import ShardData
+from kvstore.state.history import LARGE_BYTES
 
 REPLACED_BYTES_MAX = TXN_VISITED_BYTES_MAX  # the old values of one revision; as much as a transaction may read
 ENTRY_REPLACED_BYTES_MAX = 64 * MIB  # once an entry has replaced more, its remaining writes are refused
@@ -21,6 +22,11 @@ ENTRY_REPLACED_BYTES_MAX = 64 * MIB  # once an entry has replaced more, its rema
 REPLACES_TOO_MUCH: Final = Failure(
     int(Code.TOO_LARGE),
     f"A batch or transaction may replace or delete at most {REPLACED_BYTES_MAX // MIB} MiB of values in one shard.",
+)
+PINS_FULL: Final = Failure(
+    int(Code.OVERLOADED),
+    "An open snapshot or backup cannot keep more old values; retry this large write when it ends.",
+    reason="share_exceeded",
 )
 CHANGES_TOO_LARGE: Final = Failure(
     int(Code.TOO_LARGE),
@@ -44,3 +50,20 @@ def oversize(store: ShardData, prefix: bytes, writes: Iterable[tuple[bytes, int]
         if room < 0:
             return CHANGES_TOO_LARGE if etcd else REPLACES_TOO_MUCH
     return None
+
+
+def is_large(store: ShardData, ranges: Iterable[tuple[bytes, bytes]], keys_max: int) -> bool:
+    """Whether the first keys of each range of full keys hold as much as a large entry.
+
+    Keys and bytes are counted here, since the size of the store's pages differs between replicas.
+    """
+    room, keys_left = LARGE_BYTES[1], TXN_VISITED_KEYS_MAX
+    for start, end in ranges:
+        limit, more = min(keys_max, keys_left), True
+        while more and limit > 0:
+            pairs, more = store.scan(start, end, limit=limit, bytes_max=room)
+            if (room := room - sum([len(key) + len(record.value) for key, record in pairs])) <= 0:
+                return True
+            limit, keys_left = limit - len(pairs), keys_left - len(pairs)
+            start = pairs[-1][0] + b"\0" if more else end
+    return False

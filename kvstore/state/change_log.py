@@ -58,6 +58,7 @@ class ChangeLog(msgspec.Struct, eq=False, gc=False):
     divides: bool = False  # the shard follows the rules of 0.4
     full_bytes: int = sys.maxsize
     """Apply refuses further writes once `previous_bytes` exceeds this."""
+    pin_room: int = sys.maxsize  # likewise for large writes only; see `History.pin_room`
     changes: list[Change] = []
     complete: bool = True
     previous_bytes: int = 0

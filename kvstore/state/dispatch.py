@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from kvstore.base.limits import TXN_VISITED_KEYS_MAX
 from kvstore.operations import (
     Batch,
     Cas,
     Delete,
+    DeleteRange,
+    Failure,
     Mutation,
     Put,
     Result,
@@ -16,13 +19,15 @@ from kvstore.operations.imports import Import
 from kvstore.operations.leases import LeaseMutation
 from kvstore.operations.snapshots import ChangePin
 from kvstore.operations.traits import Priority, footprint, priority
-from kvstore.operations.two_phase import TWO_PHASE
+from kvstore.operations.two_phase import TWO_PHASE, Prepare
 from kvstore.state.apply import ANSWERS_TOO_LARGE, STALE_ROUTE, Executor
+from kvstore.state.change_limits import PINS_FULL, is_large
 from kvstore.state.conditional import execute_txn
 from kvstore.state.etcd_import import execute_import
 from kvstore.state.etcd_refusals import WRONG_KEYSPACE, unreadable
+from kvstore.state.history import LARGE_BYTES
 from kvstore.state.history_reads import compacted
-from kvstore.state.locks import LOCKED
+from kvstore.state.locks import LOCKED, wanted_by
 from kvstore.state.maintenance import RULES_0_4
 from kvstore.state.nested import execute_nested
 from kvstore.state.participant import Participant
@@ -39,8 +44,11 @@ def dispatch(executor: Executor, sessions: Sessions, recorder: Recorder, operati
         return STALE_ROUTE
     if executor.locks.parts and executor.locks.blocks(footprint(operation)):
         return LOCKED
-    if executor.entry_is_full() and _waits_for_room(executor, operation):
-        return ANSWERS_TOO_LARGE
+    if (log := executor.log) is not None:
+        if log.previous_bytes > log.full_bytes and _waits_for_room(executor, operation):
+            return ANSWERS_TOO_LARGE
+        if log.previous_bytes > log.pin_room and (refused := _would_end_pins(executor, operation)):
+            return refused
     if type(operation) in _COMMON:
         return executor.execute(operation)
     if isinstance(operation, Txn):
@@ -61,6 +69,21 @@ def dispatch(executor: Executor, sessions: Sessions, recorder: Recorder, operati
 def _waits_for_room(executor: Executor, operation: Mutation) -> bool:
     """Renewals change no key, and the steps that finish a transaction were bounded by its Prepare."""
     return bool(footprint(operation)) and (executor.rules < RULES_0_4 or priority([operation]) is Priority.ORDINARY)
+
+
+def _would_end_pins(executor: Executor, operation: Mutation) -> Failure | None:
+    """Refuse a large change once pins keep nearly all that they may. A snapshot never holds up small writes."""
+    accesses = wanted_by(operation) if isinstance(operation, Prepare) else footprint(operation)
+    ranges = [executor.bounds(one.start, one.end) for one in accesses if one.exclusive]
+    if not ranges or priority([operation]) is not Priority.ORDINARY:
+        return None
+    if executor.budget <= 0:
+        return ANSWERS_TOO_LARGE
+    keys_max = operation.limit if isinstance(operation, DeleteRange) else TXN_VISITED_KEYS_MAX
+    if not is_large(executor.store, ranges, keys_max):
+        return None
+    executor.budget -= LARGE_BYTES[1]  # for what was read
+    return PINS_FULL
 
 
 def _execute_etcd(executor: Executor, recorder: Recorder, operation: EtcdMutation) -> Result:

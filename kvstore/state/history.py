@@ -152,6 +152,15 @@ class History(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unk
     def _is_pinned(self, span: Span) -> bool:
         return any(pin.revision < span.upto and overlap(pin.start, pin.end, span.start, span.end) for pin in self.pins)
 
+    def pin_room(self, settings: Settings) -> int:
+        """How many more bytes of large changes the pins can keep. The rest of their allowance is for small ones."""
+        size_max = settings.history_bytes + PINNED_BYTES_MAX // 2
+        if size_max - self.size >= PINNED_BYTES_MAX // 4:  # as much as one entry uses, so no need to be exact
+            return size_max - self.size
+        spans = sorted(self.spans, key=_age)
+        first = next((at for at, span in enumerate(spans) if self._is_pinned(span)), len(spans))
+        return size_max - sum(span.size for span in spans[first:])
+
     def due_at(self, settings: Settings) -> int | None:
         """The timestamp from which `compacted` drops a span or a pin for its age, or as its grace has ended."""
         times = [pin.until for pin in self.pins]

@@ -91,6 +91,8 @@ class Recorder:
             log.divides = True
             if self._room > 0 or settings.retains or pinned:
                 log.full_bytes = change_limits.ENTRY_REPLACED_BYTES_MAX - self._replaced
+            if history is not None and pinned:  # pins leave no headroom, so `history` is current
+                log.pin_room = history.pin_room(settings)
         elif settings.etcd and settings.retains:
             log.full_bytes = change_log.PREVIOUS_BYTES_MAX - change_log.REVISION_BYTES_MAX
 

@@ -16,6 +16,7 @@ from kvstore.operations import (
     Txn,
     encode,
 )
+from kvstore.operations.snapshots import ChangePin
 from kvstore.operations.two_phase import Attempt, Prepare, Resolve
 from kvstore.state import change_limits, change_log, history
 from kvstore.state.command import Maintain
@@ -153,3 +154,18 @@ def test_grace_has_a_limit_and_ends_on_a_full_disk(monkeypatch):
     assert 3 * MIB < machine.state.history.size <= 4 * MIB
     machine.entry(Maintain.of(1, [Compact(2_000, MIB)]))
     assert machine.state.history.size <= MIB
+
+
+def test_large_writes_wait_for_a_snapshot_that_they_would_end(monkeypatch):
+    monkeypatch.setattr(history, "PINNED_BYTES_MAX", 12 * MIB)
+    machine, _ = filled(20, MIB, Settings(1, 0, 0))
+    (pinned,) = machine.plain(ChangePin(0, b"", b"", 60_000, bytes(16), True))
+    page = DeleteRange(0, b"cache/", b"cache0")
+    assert codes(machine.plain(page, page, page)) == [None, None, Code.OVERLOADED]
+    deletes = [Delete(0, key) for key in KEYS[8:11]]
+    for large in (page, WIPE, Batch(0, deletes), Prepare(0, b"", b"", ATTEMPT, WIPE)):
+        assert machine.plain(large) == [change_limits.PINS_FULL]
+    assert codes(machine.plain(DeleteRange(0, b"", b"", 1), deletes[1], Put(0, b"other", b""))) == [None] * 3
+    assert old_value(machine, KEYS[0], pinned) == bytes(MIB)
+    machine.plain(ChangePin(0, b"", b"", 0, bytes(16)))
+    assert codes(machine.plain(WIPE)) == [None]
