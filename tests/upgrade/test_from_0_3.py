@@ -71,10 +71,11 @@ async def test_rolling_upgrade_with_leases_watches_and_transactions(tmp_path):
         await kvctl(cluster.endpoints, "check")  # fails unless all replicas have the same hash
 
         await cluster["n3"].stop()
-        cluster["n3"].surroundings = old
-        await cluster.start("n3")
-        assert await cluster["n3"].ended() != 0
-        assert "has format 5" in cluster["n3"].log.read_text()
+        for node, refusal in [(cluster["n3"], "has format 5"), (cluster.joining("n4"), "0.4.0 or later")]:
+            node.surroundings = old
+            await node.start()
+            assert await node.ended(60) != 0
+            assert refusal in node.log.read_text()
 
 
 @pytest.mark.parametrize("kill", [False, True], ids=["stopped", "killed"])
