@@ -1,4 +1,4 @@
-"""The Python client's leases through an outage that is longer than their TTL, on simulated nodes."""
+"""The Python client's leases and snapshots through an outage that is longer than their TTL, on simulated nodes."""
 
 import asyncio
 
@@ -36,5 +36,18 @@ def test_an_instance_stays_registered():
             assert (await world.kv.get_record(registration.key)).create_revision == before.create_revision
             assert len(await world.kv.leases()) == 1
         assert await world.kv.leases() == []
+
+    run(scenario, nodes=1)
+
+
+def test_a_snapshot_that_is_still_renewed_survives():
+    async def scenario(world):
+        await world.configure(history_seconds=1)
+        await world.kv.put("k", "old")
+        async with world.kv.snapshot() as snapshot:
+            await world.kv.put("k", "new")
+            await outage(world, 62)  # it ends between two attempts to renew
+            await asyncio.sleep(25)
+            assert await snapshot.get("k") == b"old"
 
     run(scenario, nodes=1)
