@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
+from typing import get_args
 
 import msgspec
 
@@ -26,7 +27,7 @@ from kvstore.operations.keys import (
     Put,
 )
 from kvstore.operations.kinds import Mutation, ReadOperation
-from kvstore.operations.traits import TRAITS, URGENT, Priority
+from kvstore.operations.traits import TRAITS, Priority, Traits
 from kvstore.operations.validation import (
     check_key,
     check_value,
@@ -42,7 +43,7 @@ encode = msgspec.msgpack.Encoder().encode
 AT_ONCE_BYTES_MAX = 256 * KIB  # a larger frame is decoded one operation at a time, so that decoding can stop early
 _MALFORMED = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 FRAME_TOO_COSTLY = f"the operations of one frame may touch at most {FRAME_COST_MAX} keys; send them in several"
-_PRIORITY_BY_TAG = {kind.__struct_config__.tag: TRAITS[kind].priority for kind in URGENT}  # type: ignore[attr-defined]
+_BY_TAG = {kind.__struct_config__.tag: TRAITS[kind] for kind in get_args(Mutation | ReadOperation)}
 
 
 def decode_mutations(data: bytes | msgspec.Raw, limits: Limits, *, cost_max: float = math.inf) -> list[Mutation]:
@@ -131,8 +132,12 @@ def array_length(data: bytes | msgspec.Raw) -> int:
     return 0
 
 
-def first_priority(data: bytes | msgspec.Raw) -> Priority:
-    """The priority of a frame's first operation, without decoding it. Its tag follows two array headers."""
+def first_traits(data: bytes | msgspec.Raw) -> Traits:
+    """The row of a frame's first operation, without decoding it, or that of Put. The tag follows two array headers."""
     head = memoryview(data)[:5]
     at = 4 if head and head[0] == 0xDC else 2
-    return _PRIORITY_BY_TAG.get(head[at], Priority.ORDINARY) if at < len(head) else Priority.ORDINARY
+    return _BY_TAG.get(head[at] if at < len(head) else None, TRAITS[Put])
+
+
+def first_priority(data: bytes | msgspec.Raw) -> Priority:
+    return first_traits(data).priority

@@ -378,7 +378,7 @@ def kinds_with(wanted: Callable[[Traits], object]) -> frozenset[type]:
 
 
 PUBLIC = kinds_with(lambda traits: traits.access)
-PLAIN = kinds_with(lambda traits: traits.cost is None and not traits.priority)
+PLAIN = kinds_with(lambda traits: traits.cost is None and not traits.priority and traits.access)
 URGENT = kinds_with(lambda traits: traits.priority)
 _FEATURES = [feature for feature in Feature if any(traits.since is feature for traits in TRAITS.values())]
 _COUNT_ONE = kinds_with(lambda traits: traits.count is None)
@@ -426,9 +426,14 @@ def missing_feature(operations: Iterable[Step], version: ClusterVersion) -> Feat
     return next((one for one in reversed(_FEATURES) if one in needed and not version.allows(one)), None)
 
 
+def least_urgent(operations: Iterable[Step]) -> Traits:
+    """The row that decides how a frame is treated under overload."""
+    rows = [TRAITS[kind] for kind in set(map(type, operations))]
+    return rows[0] if len(rows) == 1 else min(rows, key=lambda row: (row.priority, row.access is None), default=_PUT)
+
+
 def priority(operations: Iterable[Step]) -> Priority:
-    """A frame has the priority of its least urgent operation."""
-    return min([TRAITS[kind].priority for kind in set(map(type, operations))], default=Priority.ORDINARY)
+    return least_urgent(operations).priority
 
 
 def count(operations: Sequence[Step]) -> int:

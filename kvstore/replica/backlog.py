@@ -14,44 +14,44 @@ from __future__ import annotations
 import math
 
 from kvstore.base.limits import KIB, STAGED_BYTES_MAX
-from kvstore.operations.traits import Priority
+from kvstore.base.shares import Shares
+from kvstore.operations.traits import Priority, Traits
 from kvstore.replica.admission import WINDOW_MAX, Admission
 
-SMALL_COST = 16
+SMALL_COST = 8
 SMALL_BYTES = 8 * KIB
 NODE_WINDOW = WINDOW_MAX
 
 # Lanes. They are plain numbers because looking up an enum member costs as much as a call.
-BULK, SMALL, RENEWAL, FINISHING = range(4)
-ALLOWANCES = (0, 64, 16_384, math.inf)
-"""The cost that each lane may queue when the windows are full. Locks and their limits bound the finishing steps."""
+BULK, SMALL, INTERNAL, RENEWAL, FINISHING = range(5)
+ALLOWANCES = (0, 64, 512, 16_384, math.inf)
+"""The cost that each lane may queue when the windows are full. Locks and their limits bound the finishing steps.
+
+INTERNAL is for what only nodes send: the Prepares of admitted commits, and the sweeps of ended leases. Refusing one
+wastes the work that other shards have done for it.
+"""
+_LANES = {Priority.RENEWAL: RENEWAL, Priority.FINISHING: FINISHING}
 
 
-def lane_of(priority: Priority, cost: int, size: int) -> int:
-    if priority:
-        return RENEWAL if priority is Priority.RENEWAL else FINISHING
+def lane_of(traits: Traits, cost: int, size: int) -> int:
+    """`traits` are those of the frame's least urgent operation."""
+    if traits.priority:
+        return _LANES[traits.priority]
+    if traits.access is None:
+        return INTERNAL
     return SMALL if cost <= SMALL_COST and size <= SMALL_BYTES else BULK
 
 
-class NodeBacklog:
-    """A keyspace may queue only as much as remains free, so a busy one always leaves room for others."""
-
-    __slots__ = ("by_keyspace", "cost")
-
-    def __init__(self) -> None:
-        self.cost = 0
-        self.by_keyspace: dict[int, int] = {}  # no value is 0
-
-    def add(self, keyspace: int, cost: int) -> None:
-        self.cost += cost
-        if own := self.by_keyspace.pop(keyspace, 0) + cost:
-            self.by_keyspace[keyspace] = own
+class NodeBacklog(Shares):
+    @property
+    def cost(self) -> int:
+        return self.used
 
 
 class Backlog:
     __slots__ = ("_lanes", "_node", "admission", "bytes", "cost", "keyspace")
 
-    def __init__(self, node: NodeBacklog) -> None:
+    def __init__(self, node: Shares) -> None:
         self._node = node
         self._lanes = [0] * len(ALLOWANCES)
         self.admission = Admission()
@@ -67,10 +67,8 @@ class Backlog:
             self._node.add(keyspace, self.cost)
 
     def admits(self, lane: int) -> bool:
-        if self.admission.admits(self.cost) and self.bytes < STAGED_BYTES_MAX:
-            own = self._node.by_keyspace.get(self.keyspace, 0)
-            if not own or own < NODE_WINDOW - self._node.cost:
-                return True
+        if self.admission.admits(self.cost) and self.bytes < STAGED_BYTES_MAX and self._node.allows(self.keyspace):
+            return True
         return self._lanes[lane] < ALLOWANCES[lane]
 
     def add(self, lane: int, cost: int, size: int) -> None:

@@ -27,7 +27,7 @@ from kvstore.base.limits import (
 )
 from kvstore.base.shards import Route, ShardDescriptor
 from kvstore.base.versions import Feature
-from kvstore.operations import Mutation, ReadOperation, Result, first_key, traits
+from kvstore.operations import Mutation, Put, ReadOperation, Result, first_key, traits
 from kvstore.operations.codec import FRAME_TOO_COSTLY
 from kvstore.operations.etcd import ANY_STALENESS
 from kvstore.operations.two_phase import Prepare
@@ -60,7 +60,7 @@ from raft import Entry, RaftError, RawNode, ReadState, Role, Status
 logger = logging.getLogger(__name__)
 
 _LEADER = Role.LEADER  # looking up an enum member costs as much as a call
-_ORDINARY = traits.Priority.ORDINARY
+_PLAIN = traits.TRAITS[Put]
 
 HELD_TIMEOUTS_MAX = 10
 """Election timeouts for which a CommitMerge waits for the local source replica. The source already has the entries it
@@ -277,11 +277,11 @@ class Replica:
             return None
         keyspace, size = state.descriptor.keyspace, len(frame.operations)
         if traits.PLAIN.issuperset(map(type, operations)):
-            work, priority = count, _ORDINARY
+            work, kind = count, _PLAIN
         else:
-            work, priority = weigh(operations, environment.state_store, state.descriptor), traits.priority(operations)
+            work, kind = weigh(operations, environment.state_store, state.descriptor), traits.least_urgent(operations)
         cost = work + size // COST_BYTES
-        lane = lane_of(priority, cost, size)
+        lane = lane_of(kind, cost, size)
         if self.proposals.backlog.keyspace != keyspace:
             self.proposals.backlog.count_towards(keyspace)
         if (refused := self._check_capacity(frame.id, operations, work, lane)) is not None:

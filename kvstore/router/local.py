@@ -6,13 +6,13 @@ from kvstore import operations as ops
 from kvstore.base.errors import (
     Code,
 )
-from kvstore.base.limits import COST_BYTES, FRAME_OPERATIONS_MAX
+from kvstore.base.limits import FRAME_OPERATIONS_MAX
 from kvstore.host.driver import HostDriver
 from kvstore.operations import (
     Mutation,
     ReadOperation,
 )
-from kvstore.operations.codec import first_priority
+from kvstore.operations.codec import first_priority, first_traits
 from kvstore.replica.backlog import BULK, lane_of
 from kvstore.replica.replica import Replica
 from kvstore.replica.requests import ReplyTo, refusal
@@ -47,7 +47,7 @@ def overloaded(replica: Replica, frame: Mutate | Read) -> Refused | None:
     size = len(frame.operations)
     if isinstance(frame, Mutate):
         backlog = replica.proposals.backlog
-        if backlog.admits(BULK) or backlog.admits(lane_of(first_priority(frame.operations), 1, size)):
+        if backlog.admits(BULK) or backlog.admits(lane_of(first_traits(frame.operations), 1, size)):
             return None
     elif replica.reads.admission.admits(replica.reads.operations) or frame.max_staleness_ms != LINEARIZABLE:
         return None  # a stale read may not need the queue
@@ -55,8 +55,10 @@ def overloaded(replica: Replica, frame: Mutate | Read) -> Refused | None:
         return None  # the service carries out a snapshot's renewal itself
     if not replica.is_leader or replica.state is None:
         return None  # a redirect is more useful
-    count, metrics, writes = ops.array_length(frame.operations), replica.environment.metrics, isinstance(frame, Mutate)
-    count = min(count, FRAME_OPERATIONS_MAX)  # the header has not been validated
-    metrics.proposals_dropped += count if writes else 0
-    metrics.keyspace_shed[replica.state.descriptor.keyspace] += count + size // COST_BYTES
+    metrics, writes = replica.environment.metrics, isinstance(frame, Mutate)
+    cost = count = min(ops.array_length(frame.operations), FRAME_OPERATIONS_MAX)  # the header has not been validated
+    if writes:
+        metrics.proposals_dropped += count
+        cost = max(count, size * backlog.cost // max(1, backlog.bytes))  # an estimate: it resembles the queued ones
+    metrics.keyspace_shed[replica.state.descriptor.keyspace] += cost
     return refusal(frame.id, Code.OVERLOADED, f"too many {'writes' if writes else 'reads'} are queued")

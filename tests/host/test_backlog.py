@@ -7,12 +7,14 @@ import pytest
 
 from kvstore.base.errors import Code
 from kvstore.base.limits import ENTRY_OPERATIONS_MAX, MIB
+from kvstore.base.shares import Shares
 from kvstore.operations import Batch, Cas, Delete, DeleteRange, Put, encode
-from kvstore.operations.leases import GrantLease, RenewLease
+from kvstore.operations.leases import DeleteLeased, GrantLease, RenewLease
 from kvstore.operations.two_phase import Forget
 from kvstore.replica import backlog as backlog_module
 from kvstore.replica.admission import WINDOW_FIRST
-from kvstore.replica.backlog import ALLOWANCES, BULK, NODE_WINDOW, RENEWAL, SMALL, Backlog, NodeBacklog
+from kvstore.replica.backlog import ALLOWANCES, BULK, NODE_WINDOW, RENEWAL, SMALL, Backlog
+from kvstore.router.local import overloaded
 from kvstore.state.history import Settings
 from kvstore.wire.stream import Mutate, Refused, Results
 from tests.replica.world import SHARD, World, simulated
@@ -46,8 +48,8 @@ async def test_concurrent_batches_get_an_entry_each_and_the_excess_is_shed():
         assert leader.replica.raw.last_index - first == 30 - shed
         metrics, keyspace = leader.environment.metrics, leader.replica.state.descriptor.keyspace
         assert metrics.keyspace_cost[keyspace] >= 1_000 * (30 - shed)
-        assert metrics.keyspace_shed[keyspace] >= shed
-        assert (leader.environment.backlog.cost, leader.environment.backlog.by_keyspace) == (0, {})
+        assert metrics.keyspace_shed[keyspace] >= 900 * shed
+        assert leader.environment.backlog.used == 0
 
 
 @simulated
@@ -75,7 +77,7 @@ async def test_a_range_is_weighed_by_the_keys_that_it_holds():
 
 @simulated
 async def test_each_lane_has_its_allowance_beside_a_full_window(monkeypatch):
-    monkeypatch.setattr(backlog_module, "ALLOWANCES", (0, ALLOWANCES[SMALL], 300, ALLOWANCES[-1]))
+    monkeypatch.setattr(backlog_module, "ALLOWANCES", (*ALLOWANCES[:RENEWAL], 300, ALLOWANCES[-1]))
     async with World(nodes=1) as world:
         leader = await leader_with_lease(world)
         leader.replica.proposals.backlog.admission.window = 1_000
@@ -86,11 +88,10 @@ async def test_each_lane_has_its_allowance_beside_a_full_window(monkeypatch):
         assert is_shed(leader.mutate(RenewLease(0, 7), *[Put(0, b"smuggled", b"v")] * 20))
         renewals = [leader.mutate(*[RenewLease(0, 7)] * 100) for _ in range(4)]
         assert list(map(is_shed, renewals)) == [False, False, False, True]
-        finishing = asyncio.get_running_loop().create_future()
-        forget = Forget(0, b"k", bytes(16))
-        frame = Mutate(1, SHARD, 1, 1_000, b"", 0, 0, msgspec.Raw(encode([forget])))
-        leader.router.mutate(frame, [forget], finishing.set_result)
-        assert isinstance(await finishing, Results)
+        for step in (Forget(0, b"k", bytes(16)), DeleteLeased(0, b"k", 7, 1)):  # only nodes send these
+            frame = Mutate(1, SHARD, 1, 1_000, b"", 0, 0, msgspec.Raw(encode([step])))
+            assert overloaded(leader.replica, frame) is None
+            assert leader.replica.stage_write(frame, [step], lambda answer: None) is not None
         assert (await renewals[0]).results == [60_000] * 100
 
 
@@ -114,18 +115,19 @@ async def test_a_shard_without_a_quorum_takes_no_room_from_others():
         leader = await world.leader()
         world.isolate(leader)
         write = leader.mutate(batch())
-        assert leader.environment.backlog.cost >= 1_000
+        assert leader.environment.backlog.used >= 1_000
         await world.until(lambda: not leader.replica.is_leader)
         await asyncio.sleep(0.1)
         assert leader.replica.proposals.backlog.cost >= 1_000
-        assert leader.environment.backlog.cost == 0
+        assert leader.environment.backlog.used == 0
         await write
 
 
 def test_a_keyspace_of_many_shards_leaves_room_on_the_node():
-    node = NodeBacklog()
+    node = Shares(NODE_WINDOW)
 
     def fill(keyspace):
+        before = node.used
         for _ in range(200):
             backlog = Backlog(node)
             backlog.count_towards(keyspace)
@@ -133,7 +135,7 @@ def test_a_keyspace_of_many_shards_leaves_room_on_the_node():
                 backlog.add(BULK, 1_024, 0)
         assert backlog.admits(SMALL)
         assert backlog.admits(RENEWAL)
-        return node.by_keyspace[keyspace]
+        return node.used - before
 
     assert [fill(keyspace) for keyspace in (1, 2, 3)] == [NODE_WINDOW // 2, NODE_WINDOW // 4, NODE_WINDOW // 8]
 
