@@ -34,8 +34,6 @@ LOCKED_RETRY_MS = 100
 STALL_MS = 250  # a tick this late may precede renewals that have arrived but were not read yet
 BEHIND_MS = 1_000  # a leader whose oldest proposal has waited this long is behind
 BEHIND_CHECK_MS = 100
-PIN_GRACE_MS = 15_000  # clients renew a snapshot every 10 s
-PIN_GRACE_EVERY_MS = 120_000  # per replica, so that repeated leader changes cannot keep an abandoned pin
 FULL_PEER_MS = 15_000  # how long a peer's report of a full disk counts
 SLEEP_MS_MAX = 60_000  # bounds the life of superseded alarms
 
@@ -55,7 +53,6 @@ class Upkeep:
         self._alarms: list[tuple[int, int]] = []  # a heap of (time, group)
         self._alarm_of: dict[int, int] = {}  # by group: the one that counts
         self._full_peers: dict[str, int] = {}  # by node: until when
-        self._pin_graces: dict[int, int] = {}  # by group: when the latest began
         self._conditions: object = None
         self._work_left = 0
 
@@ -68,7 +65,6 @@ class Upkeep:
             replica.lease_clock.countdown.want_checkpoint()
             if _may_propose(replica):
                 replica.lease_clock.serve(replica.raw.term, replica.stamp_now)
-                self._spare_pins(replica, state)
             if _may_propose(replica) and replica.maintainer.configure(state, replica.raw.term):
                 self._mark(replica)
 
@@ -110,18 +106,8 @@ class Upkeep:
         last_ms, self._ticked_ms = self._ticked_ms, now_ms
         if last_ms is not None and now_ms - last_ms > self._environment.config.tick_ms + STALL_MS:
             for replica in self._replicas.values():
-                if replica.state is not None and replica.is_leader:
-                    self._spare_pins(replica, replica.state)
-                    if replica.state.leases.timers.elapsed:
-                        replica.lease_clock.hold(last_ms, now_ms)
-
-    def _spare_pins(self, replica: Replica, state: ShardState) -> None:
-        """After an interruption, give pins time to be renewed. An expired pin can be renewed until it is compacted."""
-        pins = () if state.history is None else state.history.pins
-        if pins and min([pin.until for pin in pins]) <= replica.stamp_now() + PIN_GRACE_MS:
-            now_ms = self._environment.clock.boot_ms()
-            self._pin_graces = {group: at for group, at in self._pin_graces.items() if now_ms - at < PIN_GRACE_EVERY_MS}
-            self._pin_graces.setdefault(replica.group, now_ms)
+                if replica.state is not None and replica.state.leases.timers.elapsed and replica.is_leader:
+                    replica.lease_clock.hold(last_ms, now_ms)
 
     def _queue_wanted(self) -> None:
         for group in self._wanted:
@@ -196,9 +182,7 @@ class Upkeep:
             settings = replace(settings, history_ms=keep_ms)
         stamp = history.due_at(settings)
         if stamp is not None and self._is_due(replica, now_ms + stamp - replica.stamp_now(), now_ms):
-            began_ms = self._pin_graces.get(replica.group) if history.pins and keep_ms is None else None
-            if began_ms is None or self._is_due(replica, began_ms + PIN_GRACE_MS, now_ms):
-                replica.maintainer.stage(state, Compact(keep_ms))
+            replica.maintainer.stage(state, Compact(keep_ms))
 
     def _expire(self, replica: Replica, state: ShardState, now_ms: int) -> None:
         queue, maintainer = replica.countdown.queue, replica.maintainer
