@@ -1,6 +1,7 @@
 """Paces long jobs, such as listings, history replays and snapshots, so that requests run between their steps.
 
 Invariant: all jobs on a node together run one step per event loop iteration, however many jobs there are.
+Invariant: a small request waits for about one step: a few iterations pass between steps, unless those are long.
 Invariant: keyspaces take turns, so the number of one keyspace's jobs does not slow those of another.
 """
 
@@ -10,11 +11,13 @@ import asyncio
 import time
 from collections import deque
 from collections.abc import Callable, Generator, Sequence
+from math import inf
 from typing import TypeVar
 
 from kvstore.base.ids import SYSTEM_KEYSPACE
 from kvstore.base.limits import SLICE_SECONDS
 
+GAP_ITERATIONS = 6  # what a small request needs from arrival to response; idle ones take microseconds
 MAPPED_PER_STEP = 64
 
 _T = TypeVar("_T")
@@ -30,7 +33,9 @@ class LongWork:
     def __init__(self, perf: Callable[[], float] = time.perf_counter) -> None:
         self.perf = perf
         self._waiting: dict[int, deque[asyncio.Future[None]]] = {}  # by keyspace, in turn order; no queue is empty
-        self._runs = False  # `_round` is scheduled
+        self._runs = False  # `_round` will be called
+        self._ended = inf  # when the last step did
+        self._crowded = False  # other work took a slice's time between the last two steps
 
     async def next_step(self, keyspace: int = SYSTEM_KEYSPACE) -> None:
         """Wait until the caller may run one step. The node's own jobs share the system keyspace's turn."""
@@ -57,10 +62,25 @@ class LongWork:
             if queue:
                 self._waiting[keyspace] = queue
             if not waiter.done():  # skip cancelled waiters
+                waiter.get_loop().call_soon(self._before_step)
                 waiter.set_result(None)
-                waiter.get_loop().call_soon(self._round)
+                waiter.get_loop().call_soon(self._after_step)
                 return
         self._runs = False
+        self._ended = inf
+
+    def _before_step(self) -> None:
+        self._crowded = self.perf() - self._ended > SLICE_SECONDS
+
+    def _after_step(self) -> None:
+        self._ended = self.perf()
+        self._gap(0 if self._crowded else GAP_ITERATIONS)
+
+    def _gap(self, iterations: int) -> None:
+        if iterations and self.perf() - self._ended < SLICE_SECONDS:
+            asyncio.get_running_loop().call_soon(self._gap, iterations - 1)
+        else:
+            self._round()
 
 
 class Slices:

@@ -1,11 +1,13 @@
-"""A node's long-running jobs share the loop: one step per iteration across all jobs."""
+"""A node's long-running jobs share the loop: one step at a time across all jobs."""
 
 from __future__ import annotations
 
 import asyncio
 from itertools import pairwise
 
-from kvstore.base.long_work import LongWork
+import pytest
+
+from kvstore.base.long_work import GAP_ITERATIONS, LongWork
 
 WORKERS = 3
 STEPS = 5
@@ -26,8 +28,12 @@ class Rounds:
         self._handle.cancel()
 
 
-async def test_no_two_steps_are_done_in_one_round_and_none_is_wasted() -> None:
-    work, rounds = LongWork(), Rounds()
+@pytest.mark.parametrize(
+    ("iteration_seconds", "first", "later"), [(0, GAP_ITERATIONS + 1, GAP_ITERATIONS + 1), (0.005, 2, 1)]
+)
+async def test_short_iterations_pass_between_steps_but_long_ones_do_not(iteration_seconds, first, later) -> None:
+    rounds = Rounds()
+    work = LongWork(lambda: rounds.number * iteration_seconds)
     done: list[tuple[int, int]] = []
 
     async def worker(name: int) -> None:
@@ -37,7 +43,7 @@ async def test_no_two_steps_are_done_in_one_round_and_none_is_wasted() -> None:
 
     await asyncio.gather(*map(worker, range(WORKERS)))
     rounds.stop()
-    assert [after - before for (before, _), (after, _) in pairwise(done)] == [1] * (WORKERS * STEPS - 1)
+    assert [after - before for (before, _), (after, _) in pairwise(done)] == [first] + [later] * (WORKERS * STEPS - 2)
     assert [name for _, name in done] == list(range(WORKERS)) * STEPS
 
 
