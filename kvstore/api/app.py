@@ -99,7 +99,7 @@ def build_app(
     guard = guard or BrowserGuard()
     refusals = RefusalPace()
     streams = StreamEndpoint(
-        service, limits=limits, metrics=metrics, node=node_name, cluster=cluster_id, refusals=refusals
+        service, limits=limits, metrics=metrics, node=node_name, cluster=cluster_id, refusals=refusals, now=now
     )
     in_flight = InFlight()
     access = None if authenticator is None else AccessControl(authenticator, service)

@@ -434,17 +434,21 @@ def many(frame: int) -> Mutate:
     return Mutate(frame, 2, 1, 1_000, b"", 0, 0, msgspec.Raw(ops.encode(operations)))
 
 
-async def test_a_message_of_very_many_operations_is_handed_on_turn_by_turn() -> None:
+def always() -> bool:
+    return True
+
+
+async def test_frames_that_exceed_their_slice_continue_in_order() -> None:
     wire = Wire()
-    wire.send(many(1), many(2), get(3), many(4), Ping(5))
-    assert wire.session.unanswered == 1
-    with pytest.raises(AssertionError):
-        wire.send(Ping(6))
-    seen = []
+    wire.session.receive(encode([many(1), many(2), get(3)]), always)
+    wire.send(many(4))
+    wire.send(Ping(5))
+    seen = [wire.session.unanswered]
     while wire.session.has_more:
-        wire.session.go_on()
+        wire.session.go_on(always)
         seen.append(wire.session.unanswered)
-    assert seen == [2, 4, 4], "the last turn had the ping alone"
+    assert seen == [1, 2, 3, 4, 4]
+    assert [frame.id for frame in wire.router.frames] == [1, 2, 3, 4]
     await turn()
     assert sorted(reply.id for reply in wire.replies() if isinstance(reply, Results | Pong)) == [1, 2, 3, 4, 5]
 
@@ -452,7 +456,7 @@ async def test_a_message_of_very_many_operations_is_handed_on_turn_by_turn() -> 
 @pytest.mark.parametrize("end", ["lost", "drain"])
 async def test_what_was_not_handed_on_ends_with_the_stream(end: str) -> None:
     wire = Wire()
-    wire.send(many(1), many(2), many(3))
+    wire.session.receive(encode([many(1), many(2), many(3)]), always)
     getattr(wire.session, end)()
     await turn()
     assert wire.session.closing is None, "not while something of it is left"

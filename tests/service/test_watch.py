@@ -198,14 +198,14 @@ def test_progress_outlives_compaction_and_old_tokens_fail():
 
 
 def test_limits_suspension_and_release(monkeypatch):
-    monkeypatch.setattr(hub, "KEYSPACE_WATCHES_MAX", 2)
+    monkeypatch.setattr(hub, "NODE_WATCHES_MAX", 4)
 
     async def scenario(world):
         assert (await world.watch(start=b"b", end=b"a")).refused.code == Code.INVALID
         for length in (481, 5_000):
             assert (await world.watch(start=bytes(length))).refused.code == Code.TOO_LARGE
         first, second, third = [await world.watch() for _ in range(3)]
-        assert third.refused.code == Code.OVERLOADED
+        assert (third.refused.code, third.refused.reason) == (Code.OVERLOADED, "share_exceeded")
         await second.send(stream.Cancel(1))
         await asyncio.sleep(0.1)
         assert (await world.watch()).refused is None
@@ -215,8 +215,9 @@ def test_limits_suspension_and_release(monkeypatch):
         assert world.replicas()["n1"].state.observer is None
         assert not [task for task in asyncio.all_tasks() if "service/watch" in task.get_coro().cr_code.co_filename]
         await world.configure(suspended=False, rate_limit=1)
-        last = [await world.watch() for _ in range(3)]
-        assert last[2].refused.reason == "rate_limited"
+        last = [await world.watch() for _ in range(2)]
+        await last[1].send(stream.Cancel(1))
+        assert (await world.watch()).refused.reason == "rate_limited"
         await world.cluster.stop("n1")
         await asyncio.sleep(0.1)
         assert last[0].refused.code == Code.UNAVAILABLE

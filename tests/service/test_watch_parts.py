@@ -23,7 +23,9 @@ def test_the_index_agrees_with_a_search_of_all_ranges():
     changes = [Change(key, 1, None, None) for key in keys[1:]]
     while groups:
         expected = {group: found for group in groups if (found := between(changes, group.start, group.end))}
-        assert dict(index.match(changes)) == expected
+        hits = [(group, some) for found in index.match(changes) for bucket, some in found for group in bucket]
+        matched = {group: found for group, some in hits if (found := between(some, group.start, group.end))}
+        assert matched == expected
         for group in groups[:300]:
             index.remove(group)
         del groups[:300]

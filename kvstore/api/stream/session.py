@@ -1,8 +1,9 @@
 """The client stream protocol, without I/O (docs/protocol.md).
 
-A driver (stream/socket or a simulated network) passes messages to `receive` unless `paused`, and sends what `take`
-returns. The session calls `wake` when it has output, sets `closing` or is no longer paused. Replies accumulate between
-calls to `take`, so one loop iteration produces one message. The hot path creates no task, future or closure per frame.
+A driver (stream/socket or a simulated network) passes messages to `receive` while it `has_room`, calls `go_on` while
+it `has_more` and is not `paused`, and sends what `take` returns. The session calls `wake` when it has output, sets
+`closing` or is no longer paused. Replies accumulate between calls to `take`, so one loop iteration produces one
+message. The hot path creates no task, future or closure per frame.
 
 Invariant: each request, apart from watch frames, gets exactly one final reply unless the connection ends first.
 Invariant: at most 2 * CLIENT_FRAMES_MAX requests are unanswered, and at most 2 * CLIENT_OUT_BYTES_MAX plus one reply is
@@ -15,10 +16,11 @@ Invariant: bad input never raises. It gets one Refused with id 0, and the connec
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import asdict
 from enum import IntEnum
 
+from kvstore.api.stream.backlog import Backlog, separate_renewals
 from kvstore.api.stream.watches import StreamWatches
 from kvstore.base.errors import CODES, ERRORS, Code, Invalid, KVError, Overloaded
 from kvstore.base.limits import (
@@ -61,9 +63,7 @@ from kvstore.wire.stream import (
 )
 
 FRAMES_PER_MESSAGE_MAX = CLIENT_FRAMES_MAX  # bounds one synchronous step; 4 MiB could hold a million pings
-STEP_MESSAGE_BYTES = 64 << 10  # smaller messages (up to about 10,000 operations) are dispatched in one step
-STEP_OPERATIONS = 1_024  # per iteration for larger ones; validating a million operations takes half a second
-FRAME_WEIGHT = 16  # a frame's overhead, measured in operations
+SMALL_MESSAGE_BYTES = 4 << 10  # decoded on arrival, however busy the node or the stream is
 _REPLY_BYTES_MAX = STREAM_REPLY_BYTES_MAX - 5  # less the array header around the replies
 _STOPPING = (Code.UNAVAILABLE, "the node is stopping; try another node")
 _TOO_LARGE = Failure(int(Code.TOO_LARGE), "executed, but the reply is too large", definite=False)
@@ -79,6 +79,10 @@ class CloseCode(IntEnum):
     TOO_SLOW = 1008  # the client does not read its answers
     TOO_BIG = 1009  # a message over request_bytes_max
     UNAUTHENTICATED = 4401  # the credentials were revoked or have expired
+
+
+def _never() -> bool:
+    return False
 
 
 class StreamSession:
@@ -104,6 +108,7 @@ class StreamSession:
         "client",
         "closed",
         "closing",
+        "keyspace",
         "overloaded",
         "peer",
         "throttled",
@@ -131,21 +136,26 @@ class StreamSession:
         self._unanswered = 0  # requests handed to the router
         self._watch: tuple[GetRoutes, Callable[[], None]] | None = None  # the waiting request and its canceller
         self._watches: StreamWatches | None = None  # created by the first watch
-        self._backlog: deque[Request] = deque()  # frames of the last message not yet dispatched
+        self._backlog = Backlog()
         self._out: list[bytes] = []  # encoded replies, not taken yet
         self._out_bytes = 0
         self._discarded_bytes = 0  # at least this much was read for oversized replies since the last `take`
         self.client = ""  # the name from Hello
         self.closing: tuple[CloseCode, str] | None = None  # close after sending the buffered replies
         self.closed = False  # the connection is gone
+        self.keyspace = 0  # named by recent bulk input; only selects whose turn the backlog takes
         self.overloaded = False  # set by an OVERLOADED reply; the driver clears it
         self.peer = False  # another node forwards requests on this stream
         self.throttled = False  # paused by the driver (refusal_pace)
 
     @property
     def paused(self) -> bool:
-        """Whether the driver must not call `receive` now."""
+        """Whether the driver must call neither `receive` nor `go_on` now."""
         return self.throttled or self._unanswered >= CLIENT_FRAMES_MAX or self._out_bytes >= CLIENT_OUT_BYTES_MAX
+
+    @property
+    def has_room(self) -> bool:
+        return not (self.paused or self._backlog.is_full)
 
     @property
     def unanswered(self) -> int:
@@ -157,48 +167,77 @@ class StreamSession:
 
     # -- from the driver
 
-    def receive(self, message: bytes) -> None:
-        """One message from the client."""
-        assert not self._backlog, "the previous message is not fully dispatched"
+    def receive(self, message: bytes, used_up: Callable[[], bool] = _never, *, busy: bool = False) -> None:
+        """Dispatch a message from the client until the time is `used_up`. If `busy`, a large one waits unread."""
         if self.closing is not None or self.closed:
             return
         self._metrics.stream_bytes_received += len(message)
-        try:
-            if len(message) > FRAMES_PER_MESSAGE_MAX and array_length(message) > FRAMES_PER_MESSAGE_MAX:
-                raise Invalid(f"a message may contain at most {FRAMES_PER_MESSAGE_MAX} frames")
-            frames = decode_requests(message)
-        except Invalid as error:
-            self.fail(CloseCode.PROTOCOL_ERROR, error.message)
-            return
-        if len(message) <= STEP_MESSAGE_BYTES:
-            self._dispatch(frames)
-        else:
-            self._backlog.extend(frames)
-            self.go_on()
+        if len(message) > SMALL_MESSAGE_BYTES and (busy or self._backlog):
+            self._backlog.add_message(message)
+        elif not self._backlog:
+            self._begin(message, used_up)
+        elif frames := self._let_renewals_pass(self._decode(message)):
+            self._backlog.add_message(encode(frames))
 
     @property
     def has_more(self) -> bool:
-        """Whether the driver must call `go_on`, in a later iteration, before the next message."""
+        """Whether the driver must call `go_on`, in a later iteration."""
         return bool(self._backlog)
 
-    def go_on(self) -> None:
-        """Dispatch one iteration's share of a large message."""
-        frames: list[Request] = []
-        operations = 0
-        while self._backlog and operations < STEP_OPERATIONS:
-            frame = self._backlog.popleft()
-            frames.append(frame)
-            operations += FRAME_WEIGHT
-            if isinstance(frame, Mutate | Read | Writes):
-                operations += array_length(frame.operations)
-            elif isinstance(frame, Gets):
-                operations += len(frame.keys)
-        if self.closing is None and not self.closed:
-            self._dispatch(frames)
-        if self.closing is not None or self.closed:
-            self._backlog.clear()
+    def go_on(self, used_up: Callable[[], bool] = _never) -> None:
+        """Dispatch the backlog until the time is `used_up`."""
+        backlog = self._backlog
+        while backlog and self.closing is None:
+            if backlog.frames:
+                self._dispatch(self._due(used_up))
+            else:
+                self._begin(backlog.pop_message(), used_up)
+            if self.paused or used_up():
+                break
+        if self.closing is not None:
+            backlog.clear()
         elif self._draining:
             self._close_if_idle()
+
+    def _begin(self, message: bytes, used_up: Callable[[], bool]) -> None:
+        frames, backlog = self._decode(message), self._backlog
+        if len(frames) > 1:
+            backlog.frames.extend(frames)
+            self._dispatch(self._due(used_up))
+            if backlog.frames:
+                backlog.frames = deque(self._let_renewals_pass(list(backlog.frames)))
+        else:
+            self._dispatch(frames)
+        if self.closing is not None:
+            backlog.clear()
+        elif (backlog.frames or len(message) > SMALL_MESSAGE_BYTES) and frames:
+            keyspace = getattr(frames[-1], "keyspace", None)
+            self.keyspace = keyspace if isinstance(keyspace, int) else self.keyspace
+
+    def _decode(self, message: bytes) -> list[Request]:
+        """The frames. A malformed message has none, and ends the session."""
+        try:
+            if len(message) > FRAMES_PER_MESSAGE_MAX and array_length(message) > FRAMES_PER_MESSAGE_MAX:
+                raise Invalid(f"a message may contain at most {FRAMES_PER_MESSAGE_MAX} frames")
+            return decode_requests(message)
+        except Invalid as error:
+            self.fail(CloseCode.PROTOCOL_ERROR, error.message)
+            return []
+
+    def _due(self, used_up: Callable[[], bool]) -> Iterator[Request]:
+        """Takes at least one frame from the backlog."""
+        frames = self._backlog.frames
+        yield frames.popleft()
+        while frames and not used_up():
+            yield frames.popleft()
+
+    def _let_renewals_pass(self, frames: list[Request]) -> list[Request]:
+        """Dispatch the renewals among frames that must wait, and return the others."""
+        if not self._greeted or self.closing is not None:
+            return frames
+        renewals, others = separate_renewals(frames)
+        self._dispatch(renewals)
+        return others
 
     def _dispatch(self, frames: Iterable[Request]) -> None:
         service = self._service
@@ -242,6 +281,8 @@ class StreamSession:
         """The next message, with as many buffered replies as fit, or None if there are none."""
         out = self._out
         if not out:
+            if self._watches is not None:
+                self._watches.on_drained()
             return None
         self._discarded_bytes = 0
         was_full = self._out_bytes >= CLIENT_OUT_BYTES_MAX

@@ -11,12 +11,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import Callable, Mapping
 
 from aiohttp import web
 
 from kvstore.api.identity import caller_of, watch_access
 from kvstore.api.refusal_pace import RefusalPace
+from kvstore.api.stream.input_pace import InputPace
 from kvstore.api.stream.session import CloseCode, StreamSession
 from kvstore.base.channel import Channel, ChannelClosed, TextMessage
 from kvstore.base.limits import Limits
@@ -31,6 +33,7 @@ logger = logging.getLogger(__name__)
 HEARTBEAT_SECONDS = 15.0
 CLOSE_SECONDS = 2.0  # time allowed for the closing handshake
 DRAIN_SECONDS = 5.0  # time to finish requests at shutdown; equals the default deadline
+BUSY_MESSAGES_MAX = 8  # that a connection may deliver after an iteration's time for input is spent
 
 
 class StreamEndpoint:
@@ -46,6 +49,7 @@ class StreamEndpoint:
         cluster: str,
         refusals: RefusalPace | None = None,
         heartbeat_seconds: float = HEARTBEAT_SECONDS,
+        now: Callable[[], float] = time.perf_counter,
     ) -> None:
         self._service = service
         self._limits = limits
@@ -53,6 +57,7 @@ class StreamEndpoint:
         self._node = node
         self._cluster = cluster
         self._refusals = refusals or RefusalPace()
+        self._pace = InputPace(now)
         self._heartbeat_seconds = heartbeat_seconds
         self._open: dict[_Connection, None] = {}  # in connection order
         metrics.add_gauge("kvstore_http_connections", self._gauge)
@@ -68,7 +73,7 @@ class StreamEndpoint:
         if channel is None:
             return web.Response(status=GONE_STATUS)
         connection = _Connection(
-            request, channel, self._refusals, self._heartbeat_seconds, self._service.after_iteration
+            request, channel, self._refusals, self._pace, self._heartbeat_seconds, self._service.after_iteration
         )
         connection.session = self.session(connection.wake, caller_of(request))
         connection.session.peer = caller_of(request).peer
@@ -122,6 +127,7 @@ class _Connection:
         request: web.Request,
         channel: Channel,
         refusals: RefusalPace,
+        pace: InputPace,
         heartbeat_seconds: float,
         after_iteration: Callable[[Callable[[], None]], None],
     ) -> None:
@@ -130,9 +136,12 @@ class _Connection:
         self._request = request
         self._channel = channel
         self._refusals = refusals
+        self._pace = pace
         self._heartbeat_seconds = heartbeat_seconds
         self._flush_scheduled = False
-        self._step_scheduled = False
+        self._turn: asyncio.Future[None] | None = None  # for the session's backlog
+        self._busy_messages = 0
+        self._resting = False  # reads nothing until the next iteration
         self._step_error: Exception | None = None  # `run` raises it, so that a broken invariant stops the node
         self._pinged = False  # and not heard since
         self._closer: asyncio.Task[None] | None = None
@@ -158,6 +167,8 @@ class _Connection:
         finally:
             self._heartbeat.cancel()
             self._channel.on_writable = None
+            if self._turn is not None:
+                self._turn.cancel()
             if self._closer is not None:
                 self._closer.cancel()
             self.session.lost()
@@ -178,16 +189,32 @@ class _Connection:
     def _on_message(self, message: bytes) -> None:
         """Synchronous replies, such as leader lease reads, are sent immediately as one message."""
         scheduled, self._flush_scheduled = self._flush_scheduled, True
-        self.session.receive(message)
+        pace = self._pace
+        busy = pace.exhausted
+        pace.begin_message()
+        self.session.receive(message, pace.used_up, busy=busy)
         if not scheduled:
             self._flush()
+        pace.end_message()
+        self._busy_messages = self._busy_messages + 1 if busy else 0
+        if self._busy_messages >= BUSY_MESSAGES_MAX:
+            self._resting = True
+            self._loop.call_soon(self._end_rest)
         self._after_input()
 
-    def _step(self) -> None:
-        """Dispatch the next part of a large message."""
-        self._step_scheduled = False
+    def _end_rest(self) -> None:
+        self._resting, self._busy_messages = False, 0
+        self._resume_input()
+
+    def _step(self, turn: asyncio.Future[None]) -> None:
+        """Dispatch one slice of the backlog."""
+        self._turn = None
+        if turn.cancelled():
+            return
         try:
-            self.session.go_on()
+            if not self.session.paused:
+                self._pace.begin_slice()
+                self.session.go_on(self._pace.used_up)
         except Exception as error:
             self._step_error = error
             self.session.lost()
@@ -201,19 +228,20 @@ class _Connection:
         session = self.session
         if session.overloaded and not session.peer:  # all tenants share a peer's stream; it paces its own clients
             self._throttle()
-        if session.paused or session.has_more or session.closing is not None:
+        if self._resting or not session.has_room or session.closing is not None:
             self._channel.pause()
+        if session.has_more:
             self._resume_input()
 
     def _resume_input(self) -> None:
-        """Continue if the session allows it. The channel stays paused until a large message is fully dispatched."""
+        """Continue with the backlog and with reading, as far as the session allows."""
         session = self.session
-        if self._step_scheduled or session.paused or session.closing is not None:
+        if session.paused or session.closing is not None:
             return
-        if session.has_more:
-            self._step_scheduled = True
-            self._loop.call_soon(self._step)
-        else:
+        if session.has_more and self._turn is None:
+            self._turn = self._pace.turns.turn(session.keyspace)
+            self._turn.add_done_callback(self._step)
+        if self._channel.paused and session.has_room and not self._resting:
             self._channel.resume()
 
     def _flush(self) -> None:
@@ -253,7 +281,7 @@ class _Connection:
     def _on_heartbeat(self) -> None:
         """Ping a silent client, or disconnect it if it ignored the previous ping."""
         self._heartbeat = self._loop.call_later(self._heartbeat_seconds, self._on_heartbeat)
-        if self._channel.heard or self.session.paused or self._request.protocol.writing_paused:
+        if self._channel.heard or not self.session.has_room or self._request.protocol.writing_paused:
             self._channel.heard = self._pinged = False
         elif self._pinged:
             logger.info("stream from %s closed: ping timed out", self._request.remote)

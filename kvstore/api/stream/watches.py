@@ -10,13 +10,14 @@ from collections.abc import Callable
 import msgspec
 
 from kvstore.base.errors import KVError, Overloaded
-from kvstore.base.limits import MIB
+from kvstore.base.limits import KIB, MIB
 from kvstore.service.protocol import DataService
 from kvstore.service.watch.watcher import Watcher
 from kvstore.wire.stream import Cancel, Changes, Credit, Refused, Watch, Watching, encode
 
 WATCHES_MAX = 20_000
 OUT_BYTES_MAX = 4 * MIB
+UNMETERED_BYTES = 64 * KIB  # unsent replies beyond this count towards their keyspace's share of buffers
 
 
 class StreamWatches:
@@ -27,6 +28,7 @@ class StreamWatches:
         self._push = push
         self._out_bytes = out_bytes
         self._open: dict[int, Watcher] = {}
+        self._holding: list[Watcher] = []
         self._was_full = False
 
     def __contains__(self, watch: int) -> bool:
@@ -53,10 +55,17 @@ class StreamWatches:
             for watcher in self._open.values():
                 watcher.grant(0)
 
+    def on_drained(self) -> None:
+        """The connection has accepted every reply, and could take more."""
+        holding, self._holding = self._holding, []
+        for watcher in holding:
+            watcher.release()
+
     def close(self, error: KVError | None = None) -> None:
         watchers, self._open = self._open, {}
         for watcher in watchers.values():
             watcher.close(error)
+        self.on_drained()
 
     def has_room(self) -> bool:
         if self._out_bytes() < OUT_BYTES_MAX:
@@ -69,6 +78,11 @@ class StreamWatches:
 
     def on_changes(self, watch: int, deltas: msgspec.Raw, progress: bool) -> None:
         self._push(encode(Changes(watch, deltas, progress)))
+        if self._out_bytes() > UNMETERED_BYTES:
+            watcher = self._open[watch]
+            if not watcher.held:
+                self._holding.append(watcher)
+            watcher.hold(len(deltas))
 
     def on_end(self, watch: int, error: KVError) -> None:
         self._open.pop(watch, None)

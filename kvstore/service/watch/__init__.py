@@ -10,4 +10,5 @@ overlap or change at any time.
 
 Invariant: a position advances only over a Delta that continues it, so no change is lost or repeated.
 Invariant: nothing is queued for a watcher that is not ready. It keeps only its position.
+Invariant: sending and catching up run in slices, in turn by keyspace (base/long_work.py).
 """

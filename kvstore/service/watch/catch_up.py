@@ -13,10 +13,11 @@ from functools import partial
 
 from kvstore.base.errors import KVError, RateLimited
 from kvstore.base.limits import POSITION_PIECES_MAX
+from kvstore.base.long_work import Slices
 from kvstore.base.metrics import Metrics
 from kvstore.base.position import UNLISTED, Position
 from kvstore.operations import Delta
-from kvstore.service.watch.deltas import for_stream, next_page
+from kvstore.service.watch.deltas import cost_of, for_stream, next_page, small_frames
 from kvstore.service.watch.feed import Feed
 from kvstore.service.watch.source import Source
 from kvstore.service.watch.tasks import Tasks, retrying
@@ -50,46 +51,66 @@ class CatchUp:
         self._queue.pop(watcher, None)
 
     async def _work(self) -> None:
+        slices = self._source.slices()
         try:
             while self._queue:
                 watcher, _ = self._queue.popitem(last=False)
+                await slices.next()
                 try:
                     self._charge()
-                    await retrying(partial(self._step, watcher))
+                    await self._step(watcher, slices)
                 except RateLimited as error:
                     await asyncio.sleep(error.retry_after_ms / 1_000)
                 except KVError as error:
                     watcher.close(error)
                 if not self._feed.join(watcher):
                     self.add(watcher)
-                await asyncio.sleep(0)
         finally:
             self._workers -= 1
 
-    async def _step(self, watcher: Watcher) -> None:
+    async def _step(self, watcher: Watcher, slices: Slices) -> None:
+        """Waiting for a turn is not part of `retrying`, so a busy node does not count as a silent shard."""
         if not watcher.is_ready():
             return
-        source, position, previous = self._source, watcher.position, watcher.request.previous
+        source, position = self._source, watcher.position
         unlisted, missing = _unlisted(position), self._feed.missing(position)
         if unlisted and (len(position) < LISTING_PIECES_MAX or not missing):
-            delta = await source.listing(*unlisted[0])
-            self._send(watcher, [delta], progress=unlisted == [(delta.start, delta.end)])
+            delta = await retrying(partial(source.listing, *unlisted[0]))
+            await slices.pause()
+            if watcher.is_ready():
+                self._send(watcher, [delta], progress=unlisted == [(delta.start, delta.end)])
         elif missing:
-            route = source.route(next((start for start, _ in missing if start >= watcher.cursor), missing[0][0]))
-            watcher.cursor = route.end
-            divide = not isinstance(watcher.request, RevisionWatch)
-            deltas = await source.changes(route, position, previous=previous)
-            self._send(watcher, next_page(position, deltas, previous=previous, divide=divide))
-            # No await separates this from joining, so a watcher can reach the frontier of busy shards.
-            deltas = source.recent(position, position.start, position.end)
-            self._send(watcher, next_page(position, deltas, previous=previous, divide=divide))
+            key = next((start for start, _ in missing if start >= watcher.cursor), missing[0][0])
+            deltas = await retrying(partial(self._read_changes, watcher, key))
+            await slices.pause()
+            await self._send_page(watcher, deltas, slices)
+            await slices.pause()
+            # No await separates the end of this from joining, so a watcher can reach the frontier of busy shards.
+            await self._send_page(watcher, source.recent(position, position.start, position.end), slices)
+
+    async def _read_changes(self, watcher: Watcher, key: bytes) -> list[Delta]:
+        route = self._source.route(key)
+        watcher.cursor = route.end
+        return await self._source.changes(route, watcher.position, previous=watcher.request.previous)
+
+    async def _send_page(self, watcher: Watcher, deltas: list[Delta], slices: Slices) -> None:
+        if not watcher.is_ready():
+            return
+        etcd = isinstance(watcher.request, RevisionWatch)
+        page = next_page(watcher.position, deltas, previous=watcher.request.previous, divide=not etcd)
+        for number, frame in enumerate(small_frames(page) if etcd else [page]):
+            if number:
+                await slices.pause()
+            if frame and not watcher.closed:
+                self._send(watcher, frame)
 
     def _send(self, watcher: Watcher, deltas: list[Delta], *, progress: bool = False) -> None:
-        if deltas and watcher.is_ready():
-            for delta in deltas:
-                watcher.position.advance(delta.start, delta.end, delta.upto)
-                self._metrics.watch_events += len(delta.changes)
-            watcher.send(for_stream(deltas), progress)
+        for delta in deltas:
+            watcher.position.advance(delta.start, delta.end, delta.upto)
+        data, changes = for_stream(deltas), sum([len(delta.changes) for delta in deltas])
+        self._metrics.watch_events += changes
+        self._metrics.keyspace_cost[self._source.keyspace] += 1 + cost_of(changes, data)
+        watcher.send(data, progress)
 
 
 def _unlisted(position: Position) -> list[tuple[bytes, bytes]]:

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
 import msgspec
 
-from kvstore.base.limits import MIB
+from kvstore.base.limits import COST_BYTES, KIB, MIB
 from kvstore.base.position import UNLISTED, Position, key_after
 from kvstore.operations import Change, Delta, encode
+from kvstore.operations.traits import SCANNED_PER_COST
 
 PAGE_BYTES = 1 * MIB  # a page ends at the next revision after this size
 FRAME_BYTES_MAX = 8 * MIB  # only a larger revision is divided
+SMALL_FRAME_BYTES = 128 * KIB  # what a sink that converts each change handles in about one slice
 OVERHEAD_BYTES = 300  # the memory of a Change or Delta, apart from keys and values
 
 
@@ -24,6 +26,11 @@ def size_of(changes: Iterable[Change]) -> int:
         if one.previous is not None:
             size += len(one.previous.value)
     return size
+
+
+def cost_of(changes: int, data: msgspec.Raw) -> int:
+    """The work of encoding a frame, in the unit of `traits.cost`."""
+    return changes // SCANNED_PER_COST + len(data) // COST_BYTES
 
 
 def lowest(position: Position, start: bytes, end: bytes) -> int | None:
@@ -68,6 +75,10 @@ def next_page(position: Position, deltas: Iterable[Delta], *, previous: bool, di
     size = 0
     for part in (part for delta in deltas for part in take(position, delta)):
         changes = part.changes if previous else without_previous(part.changes)
+        if size + (added := size_of(changes)) < PAGE_BYTES:
+            size += added
+            page.append(Delta(part.start, part.end, part.after, part.upto, changes))
+            continue
         for count, change in enumerate(changes):
             if size >= PAGE_BYTES and not count:
                 return page
@@ -81,6 +92,22 @@ def next_page(position: Position, deltas: Iterable[Delta], *, previous: bool, di
             size += size_of((change,))
         page.append(Delta(part.start, part.end, part.after, part.upto, changes))
     return page
+
+
+def small_frames(page: list[Delta]) -> Iterator[list[Delta]]:
+    """Divide a page of changes between revisions, after about SMALL_FRAME_BYTES."""
+    frame: list[Delta] = []
+    size = 0
+    for delta in page:
+        changes, after, first = delta.changes, delta.after, 0
+        for count, change in enumerate(changes):
+            if size >= SMALL_FRAME_BYTES and count and (upto := changes[count - 1].revision) != change.revision:
+                yield [*frame, Delta(delta.start, delta.end, after, upto, changes[first:count])]
+                frame, size, after, first = [], 0, upto, count
+            size += size_of((change,))
+        frame.append(Delta(delta.start, delta.end, after, delta.upto, changes[first:]))
+    if frame:
+        yield frame
 
 
 def without_previous(changes: list[Change]) -> list[Change]:

@@ -1,10 +1,13 @@
 """Sends a keyspace's changes to its live watchers.
 
-The *frontier* is the position up to which changes have been sent. Live watchers share it, so a change costs nothing for
-those that it does not concern. It is UNLISTED where no shard is followed.
+The *frontier* is the position up to which the feed has taken changes. It is UNLISTED where no shard is followed. The
+changes are then sent in rounds, which run in slices, and a second position records what has been sent. Live watchers
+share that one, so a change costs nothing for those that it does not concern.
 
-Invariant: a live watcher has been sent every change of its range up to the frontier. It may be ahead of the frontier,
-           in which case its Tracker drops what it already has.
+Invariant: a live watcher has been sent every change of its range up to the sent position. It may be ahead of that, in
+           which case its Tracker drops what it already has.
+Invariant: a watcher becomes live only at the frontier, so it needs nothing from a round that has begun.
+Invariant: the two positions are equal unless the feed `is_sending`.
 """
 
 from __future__ import annotations
@@ -14,31 +17,61 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import count
 
 import msgspec
+from msgspec.structs import replace
 
+from kvstore.base.limits import MIB
+from kvstore.base.long_work import Slices, Steps, finish
 from kvstore.base.metrics import Metrics
 from kvstore.base.position import UNLISTED, Position, overlap
 from kvstore.operations import Delta
-from kvstore.service.watch.deltas import FRAME_BYTES_MAX, for_stream, lowest, size_of, take, without_previous
-from kvstore.service.watch.index import RangeIndex
+from kvstore.service.watch.deltas import (
+    FRAME_BYTES_MAX,
+    OVERHEAD_BYTES,
+    between,
+    cost_of,
+    for_stream,
+    lowest,
+    size_of,
+    take,
+    without_previous,
+)
+from kvstore.service.watch.index import Bucket, RangeIndex
+from kvstore.service.watch.source import Source
+from kvstore.service.watch.tasks import Tasks
 from kvstore.service.watch.watcher import Group, Watcher
 
 PAUSE_FRAMES_MIN = 50  # after sending this many frames at once, the feed pauses so that changes share the next ones
 PAUSE_SECONDS_PER_FRAME = 50e-6  # about twice what a frame costs the node and the client together
 PAUSE_SECONDS_MAX = 0.05
+WAKEUPS_PER_SLICE = 32  # a woken task takes about 50 us
+HURRY_BYTES = 8 * MIB  # with this much waiting for the next round, groups that match many changes fall behind
+HURRY_CHANGES_MAX = 64
+WAITING_BYTES_MAX = 32 * MIB  # with this much, the round ends without pausing
 
 _GroupKey = tuple[bytes, bytes, bool, bool]
 
 
 class Feed:
-    def __init__(self, metrics: Metrics, on_behind: Callable[[Watcher], None]) -> None:
+    def __init__(self, source: Source, tasks: Tasks, metrics: Metrics, on_behind: Callable[[Watcher], None]) -> None:
         self.frontier = Position([(b"", UNLISTED)], b"")
         self.groups: dict[_GroupKey, Group] = {}
+        self._sent = self.frontier.copy()
+        self._source = source
+        self._tasks = tasks
         self._metrics = metrics
         self._on_behind = on_behind
         self._index = RangeIndex()
         self._numbers = count()
         self._pending: list[Delta] = []
         self._pause: asyncio.TimerHandle | None = None
+        self._waiting: list[Delta] = []  # within the frontier, for the next round
+        self._waiting_bytes = 0
+        self._round: Steps[None] | None = None
+        self._wakeups = 0
+
+    @property
+    def is_sending(self) -> bool:
+        return self._round is not None or bool(self._waiting)
 
     # -- watchers
 
@@ -73,14 +106,14 @@ class Feed:
         if not watcher.is_ready() or any(one[2] == UNLISTED for one in pieces) or self.missing(watcher.position):
             return False
         self.groups[_key_of(watcher)].watchers[watcher] = True
-        watcher.frontier = self.frontier
+        watcher.frontier = self._sent
         watcher.send(_progress(pieces), True)
         return True
 
-    def report_progress(self, group: Group) -> None:
-        known, group.reported = set(group.reported), tuple(self.frontier.within(group.start, group.end))
-        data = _progress(one for one in group.reported if one not in known)
-        self._send(group, data, self.frontier, progress=True)
+    def report_progress(self, groups: Iterable[Group]) -> Steps[None]:
+        for group in groups:
+            known, group.reported = set(group.reported), tuple(self._sent.within(group.start, group.end))
+            yield from self._send(group, _progress(one for one in group.reported if one not in known), progress=True)
 
     # -- the frontier
 
@@ -89,12 +122,20 @@ class Feed:
         for low, high, current in list(self.frontier.within(start, end)):
             if current == UNLISTED:
                 self.frontier.advance(low, high, revision)
+                self._sent.advance(low, high, revision)
+
+    def forget(self, start: bytes, end: bytes) -> None:
+        """Stop following a range that no watcher overlaps."""
+        assert not self.is_sending, "a round could send the range's changes to a watcher that begins before them"
+        self.frontier.assign(start, end, UNLISTED)
+        self._sent.assign(start, end, UNLISTED)
 
     def skip(self, start: bytes, end: bytes, revision: int) -> None:
         """Pass over changes that are no longer available. Watchers that need them fail when they try to catch up."""
         for group in self.overlapping(start, end):
-            self._send(group, None, self.frontier)
+            finish(self._send(group, None))
         self.frontier.advance(start, end, revision)
+        self._sent.advance(start, end, revision)
 
     def publish(self, deltas: list[Delta]) -> None:
         self._pending += deltas
@@ -102,54 +143,113 @@ class Feed:
             self.flush()
 
     def flush(self) -> None:
-        """Advance the frontier over the published deltas, and send each affected group one frame."""
+        """Advance the frontier over the published deltas, and begin to send them."""
         if self._pause is not None:
             self._pause.cancel()
             self._pause = None
-        before = self.frontier.copy()
-        frames = 0
-        for group, deltas in self._advance().items():
-            fits = sum([size_of(one.changes) for one in deltas]) <= FRAME_BYTES_MAX
-            sent = self._send(group, for_stream(deltas) if fits else None, before)
-            self._metrics.watch_events += sent * sum([len(one.changes) for one in deltas])
-            frames += sent
-        if frames >= PAUSE_FRAMES_MIN:
-            seconds = min(frames * PAUSE_SECONDS_PER_FRAME, PAUSE_SECONDS_MAX)
-            self._pause = asyncio.get_running_loop().call_later(seconds, self.flush)
-
-    def _advance(self) -> dict[Group, list[Delta]]:
         pending, self._pending = self._pending, []
-        found: dict[Group, list[Delta]] = {}
         for delta in pending:
             reached = lowest(self.frontier, delta.start, delta.end)
             if reached is None or reached < delta.after:
                 continue  # the follower fills the gap first; taking only some keys would divide a revision
-            for part in take(self.frontier, delta):
-                for group, matched in self._index.match(part.changes):
-                    start, end = max(part.start, group.start), min(part.end or group.end, group.end or part.end)
-                    changes = matched if group.previous else without_previous(matched)
-                    deltas = found.setdefault(group, [])
-                    if deltas and (deltas[-1].start, deltas[-1].end) == (start, end):
+            if self._round is not None:
+                self._waiting_bytes += OVERHEAD_BYTES + size_of(delta.changes)
+            self._waiting += take(self.frontier, delta)
+        if self._round is not None and self._waiting_bytes > WAITING_BYTES_MAX:
+            finish(self._round)
+        elif self._round is None and self._waiting:
+            steps = self._round = self._send_round()
+            slices = self._source.slices()
+            if any(ended or slices.used_up for ended in steps):
+                self._tasks.spawn(_continue(steps, slices))
+
+    def drain(self) -> None:
+        """Send everything that was published now."""
+        self.flush()
+        while self.is_sending:
+            if self._round is not None:
+                finish(self._round)
+            self.flush()
+
+    # -- sending
+
+    def _send_round(self) -> Steps[None]:
+        """Send each affected group one frame. Between rounds, no live watcher is ahead of another."""
+        parts, self._waiting, self._waiting_bytes = self._waiting, [], 0
+        frames = 0
+        try:
+            for bucket, deltas in (yield from self._match(parts)):
+                plain: list[Delta] = []  # without previous records, shared by the bucket's groups
+                for group in list(bucket):
+                    if not group.previous and not plain:
+                        plain = [replace(one, changes=without_previous(one.changes)) for one in deltas]
+                    frames += yield from self._send_changes(group, deltas if group.previous else plain)
+        finally:
+            self._round = None
+        for part in parts:
+            if not self._sent.step(part.start, part.end, 0, part.upto, part.upto):
+                self._sent.advance(part.start, part.end, part.upto)
+        if frames >= PAUSE_FRAMES_MIN or self._waiting:
+            seconds = min(frames * PAUSE_SECONDS_PER_FRAME, PAUSE_SECONDS_MAX)
+            self._pause = asyncio.get_running_loop().call_later(seconds, self.flush)
+
+    def _match(self, parts: list[Delta]) -> Steps[list[tuple[Bucket, list[Delta]]]]:
+        """Each affected bucket, with the changes under its prefix."""
+        found: dict[int, tuple[Bucket, list[Delta]]] = {}
+        for part in parts:
+            for hits in self._index.match(part.changes):
+                yield None
+                for bucket, changes in hits:
+                    _, deltas = found.setdefault(id(bucket), (bucket, []))
+                    if deltas and (deltas[-1].start, deltas[-1].end) == (part.start, part.end):
                         deltas[-1].changes.extend(changes)
                         changes = deltas.pop().changes
-                    deltas.append(Delta(start, end, 0, part.upto, changes))
-        return found
+                    deltas.append(Delta(part.start, part.end, 0, part.upto, changes))
+        return list(found.values())
 
-    def _send(self, group: Group, data: msgspec.Raw | None, reached: Position, *, progress: bool = False) -> int:
-        """Return how many live watchers were sent the data. The rest, or all without data, fall behind at `reached`."""
+    def _send_changes(self, group: Group, candidates: list[Delta]) -> Steps[int]:
+        yield None
+        if self._waiting_bytes > HURRY_BYTES and sum([len(one.changes) for one in candidates]) > HURRY_CHANGES_MAX:
+            return (yield from self._send(group, None))
+        deltas = [
+            Delta(max(one.start, group.start), min(one.end or group.end, group.end or one.end), 0, one.upto, changes)
+            for one in candidates
+            if (changes := between(one.changes, group.start, group.end))
+        ]
+        if not deltas:
+            return 0
+        if sum([size_of(one.changes) for one in deltas]) > FRAME_BYTES_MAX:
+            return (yield from self._send(group, None))
+        data, count = for_stream(deltas), sum([len(one.changes) for one in deltas])
+        sent = yield from self._send(group, data)
+        self._metrics.watch_events += sent * count
+        self._metrics.keyspace_cost[self._source.keyspace] += sent + cost_of(count, data)
+        return sent
+
+    def _send(self, group: Group, data: msgspec.Raw | None, *, progress: bool = False) -> Steps[int]:
+        """Return how many live watchers were sent the data. The rest, or all without data, fall behind."""
         sent = 0
-        for watcher, live in group.watchers.items():
-            if not live:
+        for watcher in list(group.watchers):
+            if not group.watchers.get(watcher):
                 continue
             if data is not None and watcher.is_ready():
                 watcher.send(data, progress)
                 sent += 1
+                self._wakeups += watcher.wakes_task
             else:
                 group.watchers[watcher], watcher.frontier = False, None
-                for start, end, revision in reached.within(group.start, group.end):
+                for start, end, revision in self._sent.within(group.start, group.end):
                     watcher.position.advance(start, end, revision)
                 self._on_behind(watcher)
+            if ended := self._wakeups >= WAKEUPS_PER_SLICE:
+                self._wakeups = 0
+            yield ended
         return sent
+
+
+async def _continue(steps: Steps[None], slices: Slices) -> None:
+    await slices.next()
+    await slices.run(steps)
 
 
 def _key_of(watcher: Watcher) -> _GroupKey:

@@ -4,7 +4,7 @@ While a local replica supplies the changes, the task only checks that the leader
 is a read that does not wake a hibernating group, except in lease mode. Otherwise the task polls the leader.
 
 Invariant: every listed range of the frontier has a follower. Splits and merges hand ranges over.
-Invariant: a range becomes unlisted again only when no watcher overlaps it.
+Invariant: a range becomes unlisted again only when no watcher overlaps it, and the feed is not sending.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from kvstore.base.errors import Compacted, KVError, Unavailable
+from kvstore.base.long_work import finish
 from kvstore.base.position import UNLISTED, overlap
 from kvstore.base.shards import Route
 from kvstore.operations import Delta
@@ -86,20 +87,20 @@ class Followers:
 
     async def _run(self, follower: _Follower) -> None:
         try:
-            while self._is_needed(follower):
+            while self._is_needed(follower) or self._feed.is_sending:
                 follower.local = None
                 follower.wake.clear()
                 try:
                     await retrying(partial(self._step, follower))
                 except KVError as error:
                     for group in list(self._feed.overlapping(follower.start, follower.end)):
-                        self._feed.report_progress(group)
+                        finish(self._feed.report_progress([group]))
                         for watcher in list(group.watchers):
                             watcher.close(error)
                 if follower.merged:
                     return
                 await (asyncio.sleep(0) if follower.local is None else follower.wake.wait())
-            self._feed.frontier.assign(follower.start, follower.end, UNLISTED)
+            self._feed.forget(follower.start, follower.end)
         finally:
             del self._by_start[follower.start]
 

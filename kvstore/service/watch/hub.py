@@ -2,6 +2,7 @@
 
 Invariant: an open watch has no task or timer of its own, and a node without watches has none at all.
 Invariant: a watch ends within TICK_SECONDS after this node learns that its caller may no longer read the range.
+Invariant: keyspaces share the node's watches and their buffers, and none can take all of either.
 """
 
 from __future__ import annotations
@@ -11,9 +12,11 @@ import logging
 from dataclasses import dataclass, field
 from functools import partial
 
-from kvstore.base.errors import Invalid, KVError, Overloaded, TooLarge, Unavailable
-from kvstore.base.limits import DEADLINE_MS_MAX, LONG_KEY_BYTES_MAX
+from kvstore.base.errors import Invalid, KVError, ShareExceeded, TooLarge, Unavailable
+from kvstore.base.limits import DEADLINE_MS_MAX, LONG_KEY_BYTES_MAX, MIB
+from kvstore.base.long_work import finish
 from kvstore.base.resume_token import origin_of
+from kvstore.base.shares import Shares
 from kvstore.base.versions import Feature
 from kvstore.host.driver import HostDriver
 from kvstore.operations import Delta, ReadChanges, Scan
@@ -32,8 +35,8 @@ from kvstore.wire.stream import Poll, Watch
 
 logger = logging.getLogger(__name__)
 
-NODE_WATCHES_MAX = 100_000
-KEYSPACE_WATCHES_MAX = 50_000  # on one node
+NODE_WATCHES_MAX = 100_000  # so one keyspace can have 50,000
+BUFFER_BYTES_MAX = 512 * MIB  # of frames that wait for their readers; a reader that keeps up gets one more
 TICK_SECONDS = 0.5
 PROGRESS_SECONDS = 5.0
 PROGRESS_SECONDS_MAX = 30.0
@@ -64,10 +67,12 @@ class WatchHub:
         self._watchers: dict[Watcher, KeyspaceWatches | None] = {}  # None until the keyspace is known
         self._opening: dict[Watcher, asyncio.Task[None]] = {}
         self._callers: dict[Caller, _Access] = {}
-        self._weight = 0
+        self._watches = Shares(NODE_WATCHES_MAX)  # by keyspace name, like the next
+        self._buffers = Shares(BUFFER_BYTES_MAX)
         self._ticker: asyncio.Task[None] | None = None
         self._stopping = False
         environment.metrics.add_gauge("kvstore_watches", lambda: {"": len(self._watchers)})
+        environment.metrics.add_gauge("kvstore_keyspace_watches", self._counts)
 
     def open(self, request: Watch, caller: Caller, sink: Sink) -> Watcher:
         """Begin to open a watch; the sink gets the outcome later. Raises KVError."""
@@ -77,17 +82,32 @@ class WatchHub:
             raise Invalid("the start of a watched range must be less than its end")
         if self._stopping:
             raise Unavailable(STOPPING)
-        watcher = Watcher(request, caller, sink, self._on_close)
+        watcher = Watcher(request, caller, sink, self._on_close, self._buffers)
         self._authorize(watcher)  # before the lookup, which would reveal whether the keyspace exists
         self._router.require(Feature.HISTORY)  # older nodes close the connection on a Poll
-        if self._weight + watcher.weight > NODE_WATCHES_MAX:
-            raise Overloaded(f"a node serves at most {NODE_WATCHES_MAX:,} watches", retry_after_ms=1_000)
-        self._weight += watcher.weight
+        self._admit(watcher)
         self._watchers[watcher] = None
         self._callers.setdefault(caller, _Access()).watchers[watcher] = None
         self._opening[watcher] = self._tasks.spawn(self._open(watcher))
         self._start_ticking()
         return watcher
+
+    def _admit(self, watcher: Watcher) -> None:
+        name = watcher.request.keyspace
+        if not self._watches.allows(name, watcher.weight):
+            problem = "this node serves no more watches of the keyspace"
+        elif not self._buffers.allows(name):
+            problem = "the keyspace's watches on this node have too many unread changes"
+        else:
+            self._watches.add(name, watcher.weight)
+            return
+        if (number := self._router.keyspaces.numbers().get(name)) is not None:
+            self._environment.metrics.keyspace_shed[number] += watcher.weight
+        raise ShareExceeded(problem)
+
+    def _counts(self) -> dict[str, float]:
+        watched, numbers = self._keyspaces, self._router.keyspaces.numbers()
+        return {name: watched[number].count for name, number in numbers.items() if number in watched}
 
     def poll(self, frame: Poll, operation: ReadChanges, reply: ReplyTo) -> None:
         self._tail.poll(frame, operation, reply)
@@ -98,9 +118,8 @@ class WatchHub:
         self._stopping = True
         self._tail.end_polls()
         for keyspace in self._keyspaces.values():
-            keyspace.feed.flush()
-            for group in keyspace.feed.groups.values():
-                keyspace.feed.report_progress(group)
+            keyspace.feed.drain()
+            finish(keyspace.feed.report_progress(keyspace.feed.groups.values()))
         self._end_all(Unavailable(STOPPING))
 
     async def close(self) -> None:
@@ -114,9 +133,6 @@ class WatchHub:
             if not isinstance(request, RevisionWatch):  # whose caller's read was charged
                 self._gate.admit(number, [Scan(0, request.start, request.end)], write=False, caller=watcher.caller)
             keyspace = self._keyspace(number)
-            if keyspace.weight + watcher.weight > KEYSPACE_WATCHES_MAX:
-                message = f"a node serves at most {KEYSPACE_WATCHES_MAX:,} watches of one keyspace"
-                raise Overloaded(message, retry_after_ms=1_000)
             self._watchers[watcher] = keyspace
             await keyspace.open(watcher, min(max(request.timeout_ms, 1), DEADLINE_MS_MAX) / 1_000)
         except KVError as error:
@@ -136,7 +152,7 @@ class WatchHub:
         return self._keyspaces[number]
 
     def _on_close(self, watcher: Watcher) -> None:
-        self._weight -= watcher.weight
+        self._watches.add(watcher.request.keyspace, -watcher.weight)
         if (task := self._opening.pop(watcher, None)) is not None:
             task.cancel()
         if (keyspace := self._watchers.pop(watcher)) is not None:
@@ -191,9 +207,9 @@ class WatchHub:
             max(1, int(min(seconds, retention / 4 or seconds) / TICK_SECONDS))
             for seconds in (spread, REQUESTED_PROGRESS_SECONDS)
         )
-        for group in feed.groups.values():
-            if (tick + group.number) % (requested if group.progress else usual) == 0:
-                feed.report_progress(group)
+        keyspace.report_progress(
+            [one for one in feed.groups.values() if (tick + one.number) % (requested if one.progress else usual) == 0]
+        )
 
     def _check_callers(self) -> None:
         if self._gate.authorizer is None:

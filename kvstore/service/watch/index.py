@@ -12,38 +12,37 @@ from os.path import commonprefix
 from kvstore.base.limits import LONG_KEY_BYTES_MAX
 from kvstore.base.position import key_after
 from kvstore.operations import Change
-from kvstore.service.watch.deltas import between
 from kvstore.service.watch.watcher import Group
+
+Bucket = dict[Group, None]
+"""The groups that are filed under one prefix."""
 
 
 class RangeIndex:
     def __init__(self) -> None:
-        self._tables: dict[int, dict[bytes, list[Group]]] = {}  # by prefix length and prefix
+        self._tables: dict[int, dict[bytes, Bucket]] = {}  # by prefix length and prefix
 
     def add(self, group: Group) -> None:
         length, prefix = _place(group.start, group.end)
-        self._tables.setdefault(length, {}).setdefault(prefix, []).append(group)
+        self._tables.setdefault(length, {}).setdefault(prefix, {})[group] = None
 
     def remove(self, group: Group) -> None:
         length, prefix = _place(group.start, group.end)
         table = self._tables[length]
-        table[prefix].remove(group)
+        del table[prefix][group]
         if not table[prefix]:
             del table[prefix]
             if not table:
                 del self._tables[length]
 
-    def match(self, changes: list[Change]) -> Iterator[tuple[Group, list[Change]]]:
-        """Each affected group, with its changes in their original order."""
-        for length, table in self._tables.items():
+    def match(self, changes: list[Change]) -> Iterator[list[tuple[Bucket, list[Change]]]]:
+        """For each prefix length, the buckets with the changes under their prefix. The index may change in between."""
+        for length, table in list(self._tables.items()):
             hits: dict[bytes, list[Change]] = {}
             for change in changes:
                 if (prefix := change.key[:length]) in table:
                     hits.setdefault(prefix, []).append(change)
-            for prefix, candidates in hits.items():
-                for group in table[prefix]:
-                    if found := between(candidates, group.start, group.end):
-                        yield group, found
+            yield [(table[prefix], candidates) for prefix, candidates in hits.items()]
 
 
 def _place(start: bytes, end: bytes) -> tuple[int, bytes]:

@@ -21,7 +21,7 @@ from kvstore.service.watch.feed import Feed
 from kvstore.service.watch.follower import Followers
 from kvstore.service.watch.source import Source
 from kvstore.service.watch.tasks import Tasks, retrying
-from kvstore.service.watch.watcher import RevisionWatch, Watcher
+from kvstore.service.watch.watcher import Group, RevisionWatch, Watcher
 
 SHARDS_AT_ONCE = 16  # per opening watch
 OPENING_MAX = 64  # watches that read their revisions at the same time
@@ -32,23 +32,28 @@ class KeyspaceWatches:
     def __init__(
         self, origin: bytes, source: Source, tasks: Tasks, metrics: Metrics, charge: Callable[[], None]
     ) -> None:
+        self.count = 0
         self.weight = 0  # of all its watchers
-        self.feed = Feed(metrics, self._on_behind)
+        self.feed = Feed(source, tasks, metrics, self._on_behind)
         self.followers = Followers(self.feed, source, tasks)
         self._catch_up = CatchUp(self.feed, source, tasks, metrics, charge)
         self._origin = origin
         self._source = source
+        self._tasks = tasks
         self._metrics = metrics
+        self._reporting: asyncio.Task[None] | None = None
         self._opening = asyncio.Semaphore(OPENING_MAX)
         self._checking = asyncio.Semaphore(TOKEN_CHECKS_MAX)
 
     def remove(self, watcher: Watcher) -> None:
+        self.count -= 1
         self.weight -= watcher.weight
         self.feed.remove(watcher)
         self._catch_up.remove(watcher)
 
     async def open(self, watcher: Watcher, seconds: float) -> None:
         """Add the watcher and make it active. Raises KVError, after which the caller must still remove it."""
+        self.count += 1
         self.weight += watcher.weight
         self.feed.add(watcher)
         request = watcher.request
@@ -63,6 +68,14 @@ class KeyspaceWatches:
         watcher.sink.on_open(request.id, encode_token(self._origin, watcher.position))
         if not self.feed.join(watcher):
             self._on_behind(watcher)
+
+    def report_progress(self, groups: list[Group]) -> None:
+        """In slices. While an earlier report is still being sent, these groups wait for their next one."""
+        if groups and (self._reporting is None or self._reporting.done()):
+            self._reporting = self._tasks.spawn(self._report(groups))
+
+    async def _report(self, groups: list[Group]) -> None:
+        await self._source.slices().run(self.feed.report_progress(groups))
 
     async def _find_position(self, watcher: Watcher, seconds: float) -> None:
         request = watcher.request

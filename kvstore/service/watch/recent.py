@@ -3,6 +3,7 @@
 They spare most reads of history, and bridge short delays in keyspaces that have none.
 
 Invariant: the buffer holds at most BYTES_MAX, over all keyspaces.
+Invariant: only the keyspace that holds the most loses changes early.
 """
 
 from __future__ import annotations
@@ -27,9 +28,13 @@ class Recent:
     def __init__(self) -> None:
         self.size = 0
         self._chains: dict[int, dict[tuple[bytes, bytes], _Chain]] = {}  # by keyspace and range
-        self._order: deque[tuple[float, int, tuple[bytes, bytes]]] = deque()
+        self._order: dict[int, deque[tuple[float, tuple[bytes, bytes]]]] = {}  # by keyspace, oldest first
+        self._sizes: dict[int, int] = {}
 
     def add(self, keyspace: int, delta: Delta, now: float) -> None:
+        size = OVERHEAD_BYTES + len(delta.start) + len(delta.end) + size_of(delta.changes)
+        if size > BYTES_MAX:
+            return  # it would displace everything, and then itself; watchers read it from history
         bounds = (delta.start, delta.end)
         chains = self._chains.setdefault(keyspace, {})
         chain = chains.get(bounds)
@@ -37,21 +42,33 @@ class Recent:
             chain = chains[bounds] = deque()
         elif delta.upto <= chain[-1][0].upto:
             return
-        size = OVERHEAD_BYTES + len(delta.start) + len(delta.end) + size_of(delta.changes)
         chain.append((delta, size))
-        self._order.append((now, keyspace, bounds))
+        self._order.setdefault(keyspace, deque()).append((now, bounds))
+        self._sizes[keyspace] = self._sizes.get(keyspace, 0) + size
         self.size += size
-        self.trim(now)
+        self._expire(keyspace, now)
+        while self.size > BYTES_MAX:
+            self._drop_oldest(max(self._sizes, key=self._sizes.__getitem__))
 
     def trim(self, now: float) -> None:
-        while self._order and (self.size > BYTES_MAX or now - self._order[0][0] > KEEP_SECONDS):
-            _, keyspace, bounds = self._order.popleft()
-            chains = self._chains[keyspace]
-            self.size -= chains[bounds].popleft()[1]
-            if not chains[bounds]:
-                del chains[bounds]
-                if not chains:
-                    del self._chains[keyspace]
+        for keyspace in list(self._order):
+            self._expire(keyspace, now)
+
+    def _expire(self, keyspace: int, now: float) -> None:
+        order = self._order[keyspace]
+        while order and now - order[0][0] > KEEP_SECONDS:
+            self._drop_oldest(keyspace)
+
+    def _drop_oldest(self, keyspace: int) -> None:
+        _, bounds = self._order[keyspace].popleft()
+        chains = self._chains[keyspace]
+        _, size = chains[bounds].popleft()
+        self.size -= size
+        self._sizes[keyspace] -= size
+        if not chains[bounds]:
+            del chains[bounds]
+            if not chains:
+                del self._chains[keyspace], self._order[keyspace], self._sizes[keyspace]
 
     def after(self, keyspace: int, position: Position, low: bytes, high: bytes) -> list[Delta]:
         """About a page of deltas that continue the position and overlap [low, high). They are not clipped."""

@@ -9,6 +9,7 @@ import msgspec
 
 from kvstore.base.errors import Code, Compacted, StaleRoute, TooLarge, error_type
 from kvstore.base.limits import KEY_BYTES_MAX
+from kvstore.base.long_work import Slices
 from kvstore.base.position import UNLISTED, Position
 from kvstore.base.shards import Route
 from kvstore.operations import Change, ChangePage, Delta, Failure, Found, Page, ReadChanges, Result, Scan, encode
@@ -26,6 +27,9 @@ class Source:
         self.keyspace = keyspace
         self.tail = tail
         self._router = router
+
+    def slices(self) -> Slices:
+        return self._router.environment.long_work.slices(self.keyspace)
 
     def route(self, key: bytes) -> Route:
         route = self._router.find(self.keyspace, key)

@@ -28,6 +28,7 @@ class Subscription:
         self._changed = asyncio.Event()
         self._error: KVError | None = None
         self._watcher = open_watch(self)
+        self._watcher.wakes_task = True
 
     async def wait_open(self) -> None:
         try:
@@ -43,6 +44,9 @@ class Subscription:
         return self._tracker.token
 
     async def next(self) -> list[Event]:
+        """The caller has passed on the previous events."""
+        self._watcher.release()
+        self._watcher.hold(sum([len(data) for data, _ in self._frames]))
         events: list[Event] = []
         while self._frames or not events:
             if self._frames:
@@ -54,6 +58,7 @@ class Subscription:
             elif self._error is not None:
                 raise self._error
             else:
+                self._watcher.release()
                 self._changed.clear()
                 await self._changed.wait()
         return events
@@ -61,6 +66,7 @@ class Subscription:
     def close(self) -> None:
         self._frames.clear()
         self._watcher.close(Unavailable("the watch was closed"))
+        self._watcher.release()
 
     def has_room(self) -> bool:
         return len(self._frames) < FRAMES_MAX
@@ -71,6 +77,7 @@ class Subscription:
 
     def on_changes(self, watch: int, deltas: msgspec.Raw, progress: bool) -> None:
         self._frames.append((deltas, progress))
+        self._watcher.hold(len(deltas))
         self._changed.set()
 
     def on_end(self, watch: int, error: KVError) -> None:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any
+from typing import Any, TypeVar
 
 from kvstore.base.errors import KVError, Retry, Unavailable
 
 RETRY_SECONDS = 0.05
 SILENCE_SECONDS = 4.0  # a watch ends when one of its shards has not answered for this long
+
+_T = TypeVar("_T")
 
 
 class Tasks:
@@ -35,7 +37,7 @@ class Tasks:
             await asyncio.wait(self._running)
 
 
-async def retrying(attempt: Callable[[], Awaitable[None]], seconds: float = SILENCE_SECONDS) -> None:
+async def retrying(attempt: Callable[[], Awaitable[_T]], seconds: float = SILENCE_SECONDS) -> _T:
     """Repeat the attempt after temporary errors. Raises a permanent error, or Unavailable after `seconds`."""
     reason = "it did not answer"
     try:

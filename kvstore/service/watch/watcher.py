@@ -10,6 +10,7 @@ import msgspec
 
 from kvstore.base.errors import KVError
 from kvstore.base.position import UNLISTED, Position
+from kvstore.base.shares import Shares
 from kvstore.service.authenticator import Caller
 from kvstore.wire.stream import Watch
 
@@ -27,7 +28,7 @@ class RevisionWatch(Watch, gc=False):
 
 
 class Sink(Protocol):
-    """Receives the output of watches. Its methods must not call back into a watcher."""
+    """Receives the output of watches. Its methods must not call back into a watcher, except for `hold`."""
 
     def has_room(self) -> bool:
         """After returning False, the sink calls `Watcher.grant` when it has room again."""
@@ -39,18 +40,23 @@ class Sink(Protocol):
 
 class Watcher:
     __slots__ = (
-        "caller", "closed", "credit", "cursor", "expect", "frontier", "on_close", "on_ready", "position", "request",
-        "sink", "weight",
+        "_buffers", "caller", "closed", "credit", "cursor", "expect", "frontier", "held", "on_close", "on_ready",
+        "position", "request", "sink", "wakes_task", "weight",
     )  # fmt: skip
 
-    def __init__(self, request: Watch, caller: Caller, sink: Sink, on_close: Callable[[Watcher], None]) -> None:
+    def __init__(
+        self, request: Watch, caller: Caller, sink: Sink, on_close: Callable[[Watcher], None], buffers: Shares
+    ) -> None:
+        self._buffers = buffers
+        self.held = 0  # bytes that its sink buffers for it
+        self.wakes_task = False  # each frame causes work in a later step, which the sender's slice cannot measure
         self.request = request
         self.caller = caller
         self.sink = sink
         self.credit = request.credit
         self.weight = 1 + (len(request.start) + len(request.end) + len(request.resume or "")) // WEIGHT_BYTES
         self.position = Position([(request.start, UNLISTED)], request.end)  # not updated while the watcher is live
-        self.frontier: Position | None = None  # its feed's, while it is live
+        self.frontier: Position | None = None  # what its feed has sent, while it is live
         self.expect: Callable[[int], None] | None = None  # `Followers.expect`, once a RevisionWatch is open
         self.cursor = b""  # where catching up continues, so that shards take turns
         self.closed = False
@@ -58,7 +64,21 @@ class Watcher:
         self.on_ready: Callable[[Watcher], None] | None = None  # set while it is behind and waits for its reader
 
     def is_ready(self) -> bool:
+        """Once the keyspace has used its share of buffers, only readers that keep up get more."""
+        if self.held and not self._buffers.allows(self.request.keyspace):
+            return False
         return self.credit > 0 and not self.closed and self.sink.has_room()
+
+    def hold(self, size: int) -> None:
+        """Count bytes that the sink buffers. It must call `release` later, even if the watch has ended."""
+        self.held += size
+        self._buffers.add(self.request.keyspace, size)
+
+    def release(self) -> None:
+        """The sink has passed on everything that it held."""
+        if self.held:
+            self.hold(-self.held)
+            self.grant(0)
 
     def send(self, deltas: msgspec.Raw, progress: bool = False) -> None:
         self.credit -= len(deltas)
