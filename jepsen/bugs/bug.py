@@ -95,7 +95,8 @@ class Store:
     def _plan(self, seed: int) -> Plan:
         drawn = swarm.draw(seed, (self.workload,), self.nemeses)
         drawn = dataclasses.replace(drawn, **{"nemeses": self.nemeses, **SHORT, **self.options})
-        return plan.draw(drawn, SIMULATED, SECONDS)
+        with all_applied(self.ground):
+            return plan.draw(drawn, SIMULATED, SECONDS)
 
     def _result(self, what: Plan) -> Result:
         with all_applied(self.ground):

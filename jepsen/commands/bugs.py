@@ -5,13 +5,14 @@ from __future__ import annotations
 import sys
 import time
 from concurrent.futures import Executor, Future
+from contextlib import suppress
 
 import click
 import orjson
 
 from jepsen.bugs import BUGS, hints
 from jepsen.bugs.patch import StalePatch
-from jepsen.bugs.search import Verdict, search, smallest
+from jepsen.bugs.search import Verdict, confirm, search, smallest
 from jepsen.commands.options import EXIT_CODES, Names
 from jepsen.processors import pool, processors
 from jepsen.sim.plan import Excerpt
@@ -24,6 +25,7 @@ from jepsen.sim.plan import Excerpt
 @click.option("--seeds-max", type=click.IntRange(1), help="Seeds to try per bug.  [default: the bug's own limit]")
 @click.option("--jobs", type=click.IntRange(1, 64), help="Worker processes.  [default: one per CPU]")
 @click.option("--save", is_flag=True, help="Save the failing seeds for the tests and update the docs table.")
+@click.option("--stale", is_flag=True, help="Replay the saved seeds first, and search only where they no longer work.")
 @click.option(
     "--shrink-runs", type=click.IntRange(0), default=40, show_default=True,
     help="Runs to spend on shrinking each seed before saving it; 0 disables shrinking.",
@@ -35,6 +37,7 @@ def bugs(
     seeds_max: int | None,
     jobs: int | None,
     save: bool,
+    stale: bool,
     shrink_runs: int,
 ) -> None:
     """Plant known bugs and find the first seed that exposes each.
@@ -47,7 +50,8 @@ def bugs(
     good: dict[str, Verdict] = {}
     jobs = jobs or processors()
     with pool(jobs) as processes:
-        for name in only:
+        confirmed = _confirmed(only, processes) if stale else set()
+        for name in (name for name in only if name not in confirmed):
             try:
                 verdict = search(
                     name,
@@ -68,10 +72,26 @@ def bugs(
                     hints.save(verdict, None)
         if save:
             _save(list(good.values()), processes, shrink_runs)
-    valid = len(good) == len(only)
-    report = {"valid": valid, "bugs": len(only), "found": len(good), "seconds": round(time.monotonic() - began, 3)}
+    found = len(good) + len(confirmed)
+    valid = found == len(only)
+    report = {"valid": valid, "bugs": len(only), "found": found, "seconds": round(time.monotonic() - began, 3)}
     click.echo(orjson.dumps(report))
     context.exit(EXIT_CODES[valid])
+
+
+def _confirmed(names: tuple[str, ...], processes: Executor) -> set[str]:
+    """The bugs that their saved seeds still expose."""
+    saved = hints.load()
+    replays = {
+        name: processes.submit(confirm, name, saved[name].seed, saved[name].excerpt) for name in names if name in saved
+    }
+    confirmed = set()
+    for name, replay in replays.items():
+        _progress(f"replaying {name}")
+        with suppress(StalePatch):  # the search reports it
+            if (verdict := replay.result()) is not None and verdict.good:
+                confirmed.add(name)
+    return confirmed
 
 
 def _save(verdicts: list[Verdict], processes: Executor, shrink_runs: int) -> None:

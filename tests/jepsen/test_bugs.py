@@ -84,6 +84,16 @@ def test_the_command_reports_what_was_found_and_what_was_not(monkeypatch: pytest
     assert orjson.loads(bad.output.splitlines()[-1])["valid"] is False
 
 
+def test_only_stale_seeds_are_searched_for_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    name = "previous-term-not-checked"
+    found = search(name, range(1, MORE_SEEDS), jobs=1, pool=None).found
+    for saved, searches in (({name: hints.Hint(found.seed, 0, 0.0, found.kind)}, False), ({}, True)):
+        monkeypatch.setattr(hints, "load", saved.copy)
+        done = CliRunner().invoke(jepsen, ["bugs", "--only", name, "--jobs", "1", "--stale"])
+        assert done.exit_code == 0, done.output
+        assert (name in done.output) is searches
+
+
 def test_a_parallel_search_finds_the_same_seed() -> None:
     name, seeds = "old-term-counted", range(1, MORE_SEEDS)
     with pool(1) as workers:
