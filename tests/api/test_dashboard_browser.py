@@ -196,6 +196,8 @@ async def test_overload_names_the_heaviest_keyspace(look: Looker, serve: Sites) 
     await says(page, "#verdict", "overloaded: the heaviest keyspace is default")
     for text in "shedding", "4,321", "765":
         await says(page, "#tenants", text)
+    await page.set_viewport_size({"width": 760, "height": 900})  # narrower than the table
+    await page.wait_for_function("() => document.documentElement.scrollWidth <= innerWidth")
 
 
 async def test_the_update_intervals_add_up_to_less_than_the_promised_delay() -> None:
