@@ -15,7 +15,7 @@ from benchmarks.etcd_api.unary import connect
 from kvstore.api.etcd import messages as pb
 
 SERVICE = b"/etcdserverpb.Lease/"
-GRANTERS = 64
+GRANTERS = 256
 TICK_SECONDS = 0.02
 FRAME_BYTES, FIRST_WINDOW = 16_384, 65_535  # HTTP/2's defaults
 
@@ -64,6 +64,7 @@ async def _renew(address: str, renewals: list[bytes], period: float) -> None:
     windows = [FIRST_WINDOW, FIRST_WINDOW]  # of the connection and of stream 1
 
     async def receive() -> None:
+        initial = FIRST_WINDOW
         while True:
             head = await reader.readexactly(9)
             kind, flags, payload = head[3], head[4], await reader.readexactly(int.from_bytes(head[:3]))
@@ -73,8 +74,9 @@ async def _renew(address: str, renewals: list[bytes], period: float) -> None:
                 raise WireError("the keep-alive stream ended")
             elif kind != wire.DATA:
                 for at in range(0, len(payload), 6) if kind == wire.SETTINGS else ():
-                    if payload[at : at + 2] == b"\0\x04":  # the initial window of a stream
-                        windows[1] += int.from_bytes(payload[at + 2 : at + 6]) - FIRST_WINDOW
+                    if payload[at : at + 2] == b"\0\x04":  # the initial window of a stream, which etcd changes
+                        before, initial = initial, int.from_bytes(payload[at + 2 : at + 6])
+                        windows[1] += initial - before
                 writer.write(wire.control_reply(kind, flags, payload))
 
     headers = wire.headers_to_index(SERVICE + b"LeaseKeepAlive", wire.AUTHORITY, wire.CONTENT_TYPE, wire.TE)
