@@ -23,7 +23,7 @@ from kvstore.service.handlers import SHED, Call
 
 SHARD_COST = 40  # one shard's steps of an attempt take a node as long as this many puts
 WINDOW_MIN = 16 * 2 * SHARD_COST
-WINDOW_FIRST = 128 * 2 * SHARD_COST
+WINDOW_FIRST = 64 * 2 * SHARD_COST
 WINDOW_MAX = 512 * 2 * SHARD_COST  # half of PREPARED_ATTEMPTS_MAX
 RUNNING_MIN = 4  # a call counts as at most this fraction of the window, so a stuck one cannot block its keyspace
 DELAY_SECONDS = 0.25  # a tenth of the time after which a resolver aborts an attempt
