@@ -28,7 +28,9 @@ WINDOW_MAX = 512 * 2 * SHARD_COST  # half of PREPARED_ATTEMPTS_MAX
 RUNNING_MIN = 4  # a call counts as at most this fraction of the window, so a stuck one cannot block its keyspace
 DELAY_SECONDS = 0.25  # a tenth of the time after which a resolver aborts an attempt
 INTERVAL_SECONDS = 0.5
-GROWTH = 1.25  # per interval
+GROWTH = 1.25  # per interval, or per duration of a call if that is longer
+SHRINK = 0.25  # at most, so that one stall does not close the window
+BASELINE_COST_MAX = WINDOW_MIN + WINDOW_MIN // RUNNING_MIN  # the last call admitted may overshoot the window
 WAIT_SECONDS = 1.0  # the longest wait for admission, unless attempts take more than half of that
 WAIT_SHARE = 0.25  # of the call's timeout
 
@@ -39,29 +41,29 @@ class Window:
     def __init__(self) -> None:
         self.limit: float = WINDOW_FIRST
         self.seconds = 0.0  # the median duration in the latest interval
-        self.was_full = False  # during this interval
         self._baseline = 0.0
+        self._began = 0.0  # the current interval
         self._durations: list[float] = []
-        self._most_running = 0  # when the calls of this interval began
-        self._began = 0.0
+        self._most_before = self._most_after = 0
 
-    def on_done(self, seconds: float, *, running: int, now: float) -> None:
-        """Record a call that took `seconds`, and that began when `running` cost was in progress."""
+    def on_done(self, seconds: float, *, before: int, after: int, now: float) -> None:
+        """Record a call that took `seconds`, with the cost in progress when it began and ended, its own included."""
         if not self._durations:
             self._began = now
         self._durations.append(seconds)
-        self._most_running = max(self._most_running, running)
-        if now - self._began < max(INTERVAL_SECONDS, self.seconds):  # a change takes one duration to show
+        self._most_before, self._most_after = max(self._most_before, before), max(self._most_after, after)
+        if now - self._began < INTERVAL_SECONDS:
             return
         self.seconds = sorted(self._durations)[len(self._durations) // 2]
-        if self._most_running <= WINDOW_MIN or self.seconds < self._baseline:
+        if max(self._most_before, self._most_after) < BASELINE_COST_MAX or self.seconds < self._baseline:
             self._baseline = self.seconds
+        # Scale the load that these calls met, not the limit: that may have changed since, or may not be in use.
         target = self._baseline + DELAY_SECONDS
         if self.seconds > target:
-            self.limit = max(WINDOW_MIN, self.limit * max(0.5, target / self.seconds))
-        elif self.was_full:
-            self.limit = min(WINDOW_MAX, self.limit * GROWTH)
-        self._durations, self._most_running, self.was_full = [], 0, False
+            self.limit = max(WINDOW_MIN, min(self.limit, self._most_before * max(SHRINK, target / self.seconds)))
+        else:
+            self.limit = min(WINDOW_MAX, max(self.limit, self._most_before * GROWTH))
+        self._durations, self._most_before, self._most_after = [], 0, 0
 
 
 @dataclass(slots=True)
@@ -91,16 +93,15 @@ class CommitAdmission:
         elif not await self._wait(call, keyspace, weight):
             self._metrics.keyspace_shed[call.keyspace] += cost
             raise Overloaded(SHED)
-        began, running = loop.time(), self._running - weight
+        began, before = loop.time(), self._running
         try:
             yield
         finally:
-            self.window.on_done(loop.time() - began, running=running, now=loop.time())
+            self.window.on_done(loop.time() - began, before=before, after=self._running, now=loop.time())
             self._end(call.keyspace, weight)
 
     async def _wait(self, call: Call, keyspace: _Keyspace, weight: int) -> bool:
         window = self.window
-        window.was_full = True
         patience = min(max(WAIT_SECONDS, 2 * window.seconds), WAIT_SHARE * call.timeout_ms / 1_000)
         if (keyspace.queued + weight) * window.seconds > patience * keyspace.running:
             return False
