@@ -9,7 +9,16 @@ import asyncio
 
 import pytest
 
-from kvstore.base.errors import DamagedRecord, Forbidden, KVError, NotFound, Overloaded, StaleRoute, Unavailable
+from kvstore.base.errors import (
+    DamagedRecord,
+    Forbidden,
+    KVError,
+    NotFound,
+    Overloaded,
+    ShareExceeded,
+    StaleRoute,
+    Unavailable,
+)
 from kvstore.host.backup import OPEN_MAX, ShardBackup
 from kvstore.storage.errors import SnapshotLost
 from kvstore.storage.state.chunks import decode_chunk
@@ -158,3 +167,20 @@ async def test_a_replica_whose_disk_gives_back_damage_is_made_anew() -> None:
 
         await cluster.until(whole_again)
         assert cluster.nodes[name].metrics.snapshots_installed == 1
+
+
+async def test_one_keyspace_leaves_backup_slots_for_another() -> None:
+    async with LocalCluster(1) as cluster, cluster.client() as client:
+        admin = cluster.nodes["n1"].admin
+        await admin.keyspaces.create("other", None)
+        async with cluster.client(keyspace="other") as other:
+            await other.put(b"a", b"1")
+            (route,) = await other.routes()
+        await client.put(b"a", b"1")
+        opened = [await admin.backups.open(2, b"", b"") for _ in range(OPEN_MAX // 2)]
+        with pytest.raises(ShareExceeded):
+            await admin.backups.open(2, b"", b"")
+        assert admin.backups.environment.metrics.keyspace_shed[opened[0].descriptor.keyspace] == 1
+        opened.append(await admin.backups.open(route.id, b"", b""))
+        for one in opened:
+            one.close()

@@ -2,13 +2,16 @@
 
 import asyncio
 import random
+import re
 from itertools import count
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 
 from jepsen.sim.loop import VirtualLoop
 from kvstore.api.stream.session import StreamSession
+from kvstore.api.stream.watches import CLOSED_PER_STEP, StreamWatches
 from kvstore.base.errors import Code
 from kvstore.base.limits import KIB, MIB, SLICE_SECONDS
 from kvstore.base.long_work import LongWork, finish
@@ -16,10 +19,10 @@ from kvstore.base.metrics import Metrics
 from kvstore.base.position import Position
 from kvstore.base.resume_token import encode_token
 from kvstore.base.shares import Shares
-from kvstore.operations import Change, Delta, Found
+from kvstore.operations import Change, Delta, Found, ReadChanges, encode
 from kvstore.service.authenticator import ANONYMOUS
 from kvstore.service.watch import feed as feed_module
-from kvstore.service.watch import hub
+from kvstore.service.watch import hub, tail
 from kvstore.service.watch.deltas import SMALL_FRAME_BYTES, size_of, small_frames
 from kvstore.service.watch.feed import WAKEUPS_PER_SLICE, Feed
 from kvstore.service.watch.recent import BYTES_MAX, Recent
@@ -28,6 +31,7 @@ from kvstore.service.watch.watcher import Watcher
 from kvstore.wire import stream
 from kvstore.wire.events import Tracker
 from tests.service.secured import ask, secured
+from tests.service.test_watch import run
 
 
 def delta(revision, keys, value=b""):
@@ -183,6 +187,47 @@ async def test_unread_changes_stay_within_the_share_and_other_readers_continue(m
         async with api.stream("reader") as late:
             refused = await ask(late, stream.Watch(1, "default", b"", b""))
             assert (refused.code, refused.reason) == (Code.OVERLOADED, "share_exceeded")
+        async with api.request("root", "GET", "/metrics") as response:
+            assert re.search(r'kvstore_keyspace_watches{.*keyspace="default".*} 2', await response.text())
         monkeypatch.setattr(StreamSession, "take", take)
         blocked._wake()
         assert await keys_until(slow, 9) == list(range(10))
+
+
+async def test_the_watches_of_a_lost_connection_end_in_steps():
+    closed = []
+    service = SimpleNamespace(open_watch=lambda frame, sink: SimpleNamespace(close=lambda: closed.append(frame.id)))
+    watches = StreamWatches(service, lambda data: None, lambda: 0)
+    for number in range(2 * CLOSED_PER_STEP + 1):
+        watches.receive(stream.Watch(number, "default", b"", b""))
+    watches.lost()
+    assert len(closed) == CLOSED_PER_STEP
+    for _ in range(2):
+        await asyncio.sleep(0)
+    assert sorted(closed) == list(range(2 * CLOSED_PER_STEP + 1))
+
+
+def test_the_polls_of_clients_leave_room_for_nodes_and_are_answered_in_turn(monkeypatch):
+    hubs, create = [], hub.WatchHub.__init__
+    monkeypatch.setattr(hub.WatchHub, "__init__", lambda self, *rest: hubs.append(self) or create(self, *rest))
+
+    async def scenario(world):
+        revision = await world.kv.put(b"k", b"1")
+        polls, shard, answers = hubs[-1], world.replicas()["n1"].state, []
+        operation, rounds = ReadChanges(0, b"", [(b"", revision)], b""), []
+
+        def reply(answer):
+            answers.append(answer)
+            rounds.append(len(answers))
+            asyncio.get_running_loop().call_soon(rounds.clear)
+            assert len(rounds) < 20
+
+        for principal in ["client"] * (tail.WAITING_MAX + 1) + [""]:
+            fields = (1, shard.group, shard.descriptor.version, 5_000, 1_000, msgspec.Raw(encode([operation])))
+            polls.poll(stream.Poll(*fields, principal=principal, wait_ms=1_000), operation, reply)
+        assert [one.code for one in answers] == [Code.OVERLOADED]
+        await world.kv.put(b"k", b"2")
+        await asyncio.sleep(0.5)
+        assert [one.results[0].revision for one in answers[1:]] == [revision + 1] * (tail.WAITING_MAX + 1)
+
+    run(scenario, nodes=1)

@@ -325,7 +325,7 @@ class StreamSession:
         """Mark the connection as closed. Later replies are dropped."""
         self.closed = True
         if self._watches is not None:
-            self._watches.close()
+            self._watches.lost()
             self._watches = None
         if self._watch is not None:
             self._watch[1]()

@@ -5,6 +5,7 @@ Invariant: watches add no changes to a connection with OUT_BYTES_MAX of unsent r
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 
 import msgspec
@@ -16,6 +17,7 @@ from kvstore.service.watch.watcher import Watcher
 from kvstore.wire.stream import Cancel, Changes, Credit, Refused, Watch, Watching, encode
 
 WATCHES_MAX = 20_000
+CLOSED_PER_STEP = 256  # about a millisecond
 OUT_BYTES_MAX = 4 * MIB
 UNMETERED_BYTES = 64 * KIB  # unsent replies beyond this count towards their keyspace's share of buffers
 
@@ -61,7 +63,15 @@ class StreamWatches:
         for watcher in holding:
             watcher.release()
 
-    def close(self, error: KVError | None = None) -> None:
+    def lost(self) -> None:
+        """End the watches of a closed connection, a few in each iteration."""
+        for _ in range(min(len(self._open), CLOSED_PER_STEP)):
+            self._open.popitem()[1].close()
+        self.on_drained()
+        if self._open:
+            asyncio.get_running_loop().call_soon(self.lost)
+
+    def close(self, error: KVError) -> None:
         watchers, self._open = self._open, {}
         for watcher in watchers.values():
             watcher.close(error)

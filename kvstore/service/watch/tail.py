@@ -11,6 +11,7 @@ from collections.abc import Callable
 from functools import partial
 
 from kvstore.base.errors import Code
+from kvstore.base.ids import SYSTEM_KEYSPACE
 from kvstore.base.position import Position
 from kvstore.base.shards import user_bounds
 from kvstore.host.driver import HostDriver
@@ -25,6 +26,8 @@ from kvstore.wire.stream import Poll, Refused, Results
 OBSERVE_SECONDS = 10.0
 WAIT_MS_MAX = 2_000
 WAITING_MAX = 256  # polls per shard; each node needs one
+NODES_WAITING_MAX = 2 * WAITING_MAX  # the nodes' own polls have no principal, so clients cannot crowd them out
+ANSWERED_AT_ONCE = 4  # polls that one change always answers; once its slice is used up, each other one takes a turn
 COMMIT_SECONDS = 0.002  # how long a commit index waits for an append to carry it to followers with watches
 
 
@@ -111,7 +114,7 @@ class Tail:
         if frame.wait_ms <= 0 or reached is None or reached < state.revision:
             return self._answer(frame, operation, reply)
         waiting = self._waiting.setdefault(shard, {})
-        if len(waiting) >= WAITING_MAX:
+        if len(waiting) >= (WAITING_MAX if frame.principal else NODES_WAITING_MAX):
             return reply(refusal(frame.id, Code.OVERLOADED, "too many polls are waiting for this shard"))
         answer = partial(self._answer, frame, operation, reply)
         waiting[answer] = self._loop.call_later(min(frame.wait_ms, WAIT_MS_MAX) / 1_000, self._wake, shard)
@@ -122,9 +125,17 @@ class Tail:
             self._wake(shard)
 
     def _wake(self, shard: int) -> None:
-        for answer, timer in self._waiting.pop(shard, {}).items():
+        if not (waiting := self._waiting.pop(shard, None)):
+            return
+        state, work = self.state_of(shard), self._router.environment.long_work
+        keyspace = SYSTEM_KEYSPACE if state is None else state.descriptor.keyspace
+        slices = work.slices(keyspace)
+        for number, (answer, timer) in enumerate(waiting.items()):
             timer.cancel()
-            answer()
+            if number >= ANSWERED_AT_ONCE and slices.used_up:
+                work.turn(keyspace).add_done_callback(partial(_call, answer))
+            else:
+                answer()
 
     def _answer(self, frame: Poll, operation: ReadChanges, reply: ReplyTo) -> None:
         def on_read(answer: Results | Refused) -> None:
@@ -155,3 +166,7 @@ class Tail:
         if not page:
             return None
         return Results(frame.id, 0, [ChangePage(page, True, *user_bounds(state.descriptor), state.revision)])
+
+
+def _call(answer: Callable[[], None], _turn: object) -> None:
+    answer()
