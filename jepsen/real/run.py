@@ -286,7 +286,7 @@ class Run:
         for row in of_users(await self._cluster.shards()):
             async with self._cluster.client(timeout=RECOVERY_SECONDS_MAX, keyspace=row["keyspace"]) as client:
                 try:
-                    await client.put(bound(row, "start") or b"\0", b"last")
+                    await client.put(bound(row, "start") or b"\0", b"0")  # JSON, for the watches that are still open
                 except KVError as error:
                     raise ClusterError(f"shard {row['id']} accepts no writes after recovery: {error}") from None
 

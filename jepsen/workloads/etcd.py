@@ -28,7 +28,7 @@ PAST_REVISIONS = 30
 READY_SECONDS_MAX = 60.0
 DRAIN_SECONDS_MAX = 30.0
 DRAIN_PAUSE_SECONDS = 0.25
-SHARES = {"put": 40, "delete": 8, "read": 28, "scan": 18, "compact": 2, "lease": 2}
+SHARES = {"put": 40, "delete": 8, "read": 28, "scan": 18, "compact": 4, "lease": 2}
 
 
 class Etcd(Workload):

@@ -24,7 +24,7 @@ RETRY_SECONDS = 0.1
 PROGRESS_SECONDS = 1.0
 SILENT_PERIODS_MAX = 3
 WATCH_SECONDS = (1.0, 6.0)
-BETWEEN_WATCHES_SECONDS = (0.0, 1.0)
+BETWEEN_WATCHES_SECONDS = (0.0, 0.3, 1.0, 4.0)  # the longest lets a compaction overtake the watcher
 
 _REFUSALS: dict[str, type[KVError]] = {
     "etcdserver: no leader": Unavailable,
@@ -189,7 +189,7 @@ class EtcdWatcher:
             end = now() + self._rng.uniform(*WATCH_SECONDS)
             with suppress(KVError):
                 await self.watch(lambda end=end: now() >= end)  # type: ignore[misc]
-            await asyncio.sleep(self._rng.uniform(*BETWEEN_WATCHES_SECONDS))
+            await asyncio.sleep(self._rng.choice(BETWEEN_WATCHES_SECONDS))
 
     async def watch(self, enough: Callable[[], bool]) -> None:
         """Add one segment. Raises KVError."""
