@@ -5,16 +5,17 @@ from itertools import permutations
 
 import pytest
 
-from kvstore.api.etcd import errors, watch
+from kvstore.api.etcd import election, errors, watch
 from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.batcher import Batcher
 from kvstore.api.etcd.composed import Composed
 from kvstore.api.etcd.rpc import Call
+from kvstore.base.errors import ShareExceeded
 from kvstore.node.node import Node
 from kvstore.operations import Put
 from kvstore.operations.etcd import CompactTo, NestedTxn, Remove
 from kvstore.service.authenticator import ANONYMOUS
-from kvstore.service.watch import deltas
+from kvstore.service.watch import deltas, hub
 from tests.service.test_watch import run
 
 
@@ -179,5 +180,28 @@ def test_notifications_limits_and_the_end_of_a_stream(monkeypatch):
         client.node.service.end_watches()
         await asyncio.sleep(0.1)
         assert client.task.exception().message == errors.STOPPED.message
+
+    run(scenario, nodes=1)
+
+
+def test_watches_and_observers_count_towards_the_limit_of_their_keyspace(monkeypatch):
+    monkeypatch.setattr(hub, "NODE_WATCHES_MAX", 4)
+
+    async def scenario(world):
+        await create_keyspace(world)
+        first, second, observer = (Client(world, "n1") for _ in range(3))
+        observer.task.cancel()
+        await first.create()
+        await first.create()
+        refused = await second.create()
+        assert refused.created and refused.canceled
+        assert refused.cancel_reason == "rpc error: code = ResourceExhausted desc = etcdserver: too many requests"
+        observer.requests.put_nowait(pb.LeaderRequest(name=b"election"))
+        with pytest.raises(ShareExceeded):
+            await asyncio.wait_for(election.methods(observer.batcher)[-1].streaming(observer.call, observer), 5)
+        revision = await first.write(Put(0, b"k", b""))
+        await first.request(cancel_request={"watch_id": 1})
+        assert first.revisions() == [revision]
+        assert not (await second.create()).canceled
 
     run(scenario, nodes=1)
