@@ -52,11 +52,11 @@ async def test_load_is_seen_on_every_node_until_its_keyspace_is_deleted():
             number = (await response.json())["number"]
         async with cluster.client(keyspace="bulk") as kv:
             await kv.grant_lease(600)
-            async with kv.snapshot():
+            async with kv.snapshot(), kv.watch(prefix="a"):
 
                 async def held():
                     row = cluster.nodes["n3"].admin.tenants.describe(number)
-                    return row["pins"] == 1 and row["sessions"] >= 1
+                    return (row["pins"], row["watches"]) == (1, 1) and row["sessions"] >= 1
 
                 await cluster.until(held)
         metrics = cluster.nodes["n2"].metrics
