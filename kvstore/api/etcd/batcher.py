@@ -24,7 +24,7 @@ from kvstore.api.etcd.errors import rpc_error
 from kvstore.api.etcd.rpc import Call, RpcError
 from kvstore.base import errors
 from kvstore.base.errors import KVError, Overloaded, Timeout, Unavailable
-from kvstore.base.limits import ENTRY_OPERATIONS_MAX, FRAME_OPERATIONS_MAX, KIB, MIB, SESSION_BYTES
+from kvstore.base.limits import COST_BYTES, ENTRY_OPERATIONS_MAX, FRAME_OPERATIONS_MAX, KIB, MIB, SESSION_BYTES
 from kvstore.base.shares import Shares
 from kvstore.operations import Delete, Failure, Mutation, ReadOperation, Result, encode, traits
 from kvstore.operations.etcd import ANY_STALENESS, Range, Ranged
@@ -42,6 +42,7 @@ RETRY_SECONDS = 0.02
 assert BATCH_COST_MAX <= FRAME_OPERATIONS_MAX  # every operation costs at least 1
 
 _RENEWALS = traits.kinds_with(lambda row: row.priority is traits.Priority.RENEWAL)
+_COST_ONE = traits.kinds_with(lambda row: row.cost is None)
 _SESSION_REQUEST = Delete(0, b"etcd")  # never executed: it gives all calls of a session the same fingerprint
 _CAUSED_BY_ONE = frozenset({errors.Forbidden, errors.TooLarge, errors.Invalid, errors.DiskFull})
 _TEMPORARY = frozenset({Overloaded, errors.Locked, Unavailable, errors.StaleRoute, errors.SessionExpired})
@@ -96,12 +97,19 @@ class Batcher:
 
     def write(self, call: Call, operation: Mutation, finish: Finish | None = None) -> asyncio.Future[Any]:
         """Sets the operation's `seq`, so concurrent calls must not share the object."""
-        return self._add(call, operation, finish, _Mode.WRITE)
+        return self._add(call, operation, finish, _Mode.WRITE, type(operation) in _COST_ONE)
 
     def read(
-        self, call: Call, operation: ReadOperation, finish: Finish | None = None, *, serializable: bool = False
+        self,
+        call: Call,
+        operation: ReadOperation,
+        finish: Finish | None = None,
+        *,
+        serializable: bool = False,
+        one_key: bool = False,
     ) -> asyncio.Future[Any]:
-        return self._add(call, operation, finish, _Mode.SERIALIZABLE if serializable else _Mode.LINEARIZABLE)
+        """`one_key` saves working out the cost of a plain get."""
+        return self._add(call, operation, finish, _Mode.SERIALIZABLE if serializable else _Mode.LINEARIZABLE, one_key)
 
     async def read_nearby(self, call: Call, operation: Range, *, serializable: bool) -> Ranged:
         """Read at a revision that is known to exist. Any replica that has applied it gives the same result."""
@@ -121,12 +129,14 @@ class Batcher:
         if self._tasks:
             await asyncio.wait(self._tasks)
 
-    def _add(self, call: Call, operation: traits.Operation, finish: Finish | None, mode: _Mode) -> asyncio.Future[Any]:
+    def _add(
+        self, call: Call, operation: traits.Operation, finish: Finish | None, mode: _Mode, one_key: bool
+    ) -> asyncio.Future[Any]:
         loop = asyncio.get_running_loop()
         future = loop.create_future()
         keyspace, caller = call.keyspace, call.caller
         size = len(encode(operation))
-        cost = traits.cost((operation,), size)
+        cost = 1 if one_key and size < COST_BYTES else traits.cost((operation,), size)
         size += REQUEST_OVERHEAD_BYTES
         allowance = self._renewals if type(operation) in _RENEWALS else self._ordinary
         if not allowance.allows(keyspace, size):

@@ -29,6 +29,7 @@ logger = logging.getLogger(__name__)
 MESSAGES_PER_TURN = 64
 RENEWALS_PER_TURN = 512  # of a keep-alive stream, whose messages are cheap and must not fall behind other work
 _RENEWAL_BYTES = 32
+_COVERED_BYTES = 1 * KIB  # of a request, by the charge for its stream
 _LARGE_BYTES = 32 * KIB  # half of the initial flow-control window
 _DEADLINE = errors.EtcdError(Status.DEADLINE_EXCEEDED, "context deadline exceeded")
 _TRUNCATED = errors.EtcdError(Status.INTERNAL, "grpc: the request ended before a complete message")
@@ -126,17 +127,22 @@ class _Rpc(Exchange):
         elif not self.finished:
             result = work.result()
             if type(result) is Composed:
-                *leading, data = wire.encode_pieces(result.pieces())
+                self._send_pieces(wire.encode_pieces(result.pieces()))
+            elif len(data := b"" if result is None else wire.encode(result)) > STREAM_BYTES:
+                self._send_pieces([data])
             else:
-                leading, data = [], b"" if result is None else wire.encode(result)
-            if (leading or len(data) > STREAM_BYTES) and self.connection.is_full():
-                self._fail(_UNREAD())
-                return
-            for piece in leading:
-                self.connection.send(self, self._headers, piece, None)
-                self._headers = None
-            self.connection.send(self, self._headers, data, wire.OK_TRAILERS)
-            self._conclude("OK")
+                self.connection.send(self, self._headers, data, wire.OK_TRAILERS)
+                self._conclude("OK")
+
+    def _send_pieces(self, pieces: list[bytes]) -> None:
+        if sum(map(len, pieces)) > STREAM_BYTES and self.connection.is_full():
+            self._fail(_UNREAD())
+            return
+        for piece in pieces[:-1]:
+            self.connection.send(self, self._headers, piece, None)
+            self._headers = None
+        self.connection.send(self, self._headers, pieces[-1], wire.OK_TRAILERS)
+        self._conclude("OK")
 
     async def _decode_in_slices(self, frame: bytes) -> tuple[Message, int]:
         async with self.connection.decoding:
@@ -193,7 +199,8 @@ class _Unary(_Rpc):
             self._fail(self.server.translate(error))
 
     def _handle(self, request: Message, size: int) -> Awaitable[Message]:
-        self._charge(size)
+        if size > _COVERED_BYTES:
+            self._charge(size)
         assert self.method.unary is not None
         return self.method.unary(self.call, request)
 

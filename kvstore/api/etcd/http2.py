@@ -333,9 +333,8 @@ class Http2Connection(asyncio.Protocol):
                 if data:
                     h2.send_data(stream_id, data)
                     self._unsent += len(data)
-                    before, exchange.sent = exchange.sent, exchange.sent + len(data)
-                    if before <= _SEQUENTIAL_BYTES < exchange.sent:
-                        h2.set_stream_priority(stream_id, _INTERLEAVED, ignore_client_signal=True)
+                    if trailers is None or len(data) > _SEQUENTIAL_BYTES:
+                        self._interleave(exchange, len(data))
                 if trailers:
                     h2.send_trailers(stream_id, trailers)
                 elif trailers is not None:
@@ -348,6 +347,12 @@ class Http2Connection(asyncio.Protocol):
                 self._unread[exchange] = None
         if not self._flush_due:
             self._flush_soon()
+
+    def _interleave(self, exchange: Exchange, size: int) -> None:
+        """Let other streams overtake one that has sent much."""
+        if exchange.sent <= _SEQUENTIAL_BYTES < exchange.sent + size:
+            self._h2.set_stream_priority(exchange.id, _INTERLEAVED, ignore_client_signal=True)
+        exchange.sent += size
 
     def reset(self, exchange: Exchange, code: int = ErrorCode.CANCEL) -> None:
         with suppress(NGH2Error):

@@ -71,7 +71,7 @@ class _KvService:
         operation = kv_requests.to_range(request)
         if request.range_end or operation.revision or request.sort_target:
             return self._range_in_parts(call, request, operation)
-        return self._batcher.read(call, operation, _get_response, serializable=request.serializable)
+        return self._batcher.read(call, operation, _get_response, serializable=request.serializable, one_key=True)
 
     async def _range_in_parts(self, call: Call, request: Message, operation: Range) -> Message:
         async with self._ranges.budget(call, serializable=request.serializable) as budget:
@@ -252,13 +252,17 @@ def _fill_put(response: Message, changed: Changed) -> None:
 
 def _get_response(call: Call, ranged: Ranged) -> Message:
     assert ranged.cursor is None, "the current record of one key is read in one step"
-    response = pb.RangeResponse(header=call.header(ranged.revision), count=ranged.count)
+    response = pb.RangeResponse()  # keyword arguments are slower
+    response.header.CopyFrom(call.header(ranged.revision))
+    response.count = ranged.count
     add_key_values(response.kvs, ranged.items)
     return response
 
 
 def _put_response(call: Call, revision: int) -> Message:
-    return pb.PutResponse(header=call.header(revision))
+    response = pb.PutResponse()
+    response.header.CopyFrom(call.header(revision))
+    return response
 
 
 def _update_response(call: Call, done: NestedDone) -> Message:
