@@ -11,7 +11,7 @@ from kvstore.base.errors import Code
 from kvstore.base.limits import ENTRY_OPERATIONS_MAX, FRAME_COST_MAX, KIB, MIB, Limits
 from kvstore.client import BatchDone, Overloaded, Put
 from kvstore.client.link import FLIGHT_BYTES_MAX
-from kvstore.operations import TxnDone, decode_mutations, decode_reads
+from kvstore.operations import TxnDone, array_length, decode_mutations, decode_reads
 from kvstore.operations.leases import LeaseRevoked, RevokeLease
 from kvstore.operations.traits import cost
 from kvstore.wire.stream import Mutate
@@ -39,7 +39,7 @@ async def outcomes(calls):
 
 
 class Queue:
-    """A node that completes `rate` frames of mutations per second, and sheds those that would wait too long."""
+    """A node that completes `rate` mutations per second, and sheds those that would wait too long."""
 
     def __init__(self, rate, seconds_max):
         self.rate, self.seconds_max = rate, seconds_max
@@ -48,10 +48,11 @@ class Queue:
     def __call__(self, node, frame):
         if not isinstance(frame, Mutate):
             return None
-        if self.busy_until - now() > self.seconds_max:
-            self.shed += 1
+        count = array_length(frame.operations)
+        if self.busy_until - now() > self.seconds_max or count > self.rate * self.seconds_max:
+            self.shed += count
             return Refuse(Code.OVERLOADED)
-        self.busy_until = max(self.busy_until, now()) + 1 / self.rate
+        self.busy_until = max(self.busy_until, now()) + count / self.rate
         return Delay(self.busy_until - now())
 
 
@@ -124,7 +125,7 @@ async def test_a_node_that_sheds_everything_gets_one_frame_per_pause_and_plain_c
         await asyncio.sleep(5)
         await asyncio.gather(kv.put("a", "1", timeout=0.05), kv.get("a", timeout=0.05), kv.batch(puts(2), timeout=0.05))
         assert await outcomes(calls) == {Overloaded: 100}
-        assert len(cluster.frames()) < 100
+        assert sum(array_length(frame.operations) for frame in cluster.frames() if isinstance(frame, Mutate)) < 100
         cluster.script = None
         assert await outcomes(kv.batch(batch) for _ in range(20)) == {BatchDone: 20}
 
