@@ -17,6 +17,8 @@ BREATH_NS = NS // 2
 """Clients pause between their operations."""
 AFTERMATH_NS = 5 * NS
 """A fault that healed longer ago than this is not blamed for an outage."""
+IGNORED = ("poll", "drain")
+"""A poll succeeds without the cluster, and a drain waits for leases and rate limits to run out."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +48,7 @@ def find(histories: Iterable[History]) -> list[Outage]:
     every = list(histories)
     faults = every[0].annotations if every else []
     operations = [one for history in every for one in history.operations if one.call_ns is not None]
-    operations = [one for one in operations if one.f != "poll"]  # a poll succeeds without the cluster
+    operations = [one for one in operations if one.f not in IGNORED]
     answers = sorted(one.ret_ns for one in operations if one.known and one.ret_ns is not None)
     outages = []
     last = 0
