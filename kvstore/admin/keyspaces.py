@@ -20,7 +20,7 @@ from kvstore.admin.access import META_SECONDS_MAX, NodeAccess
 from kvstore.admin.keyspace_deletion import KeyspaceDeletion
 from kvstore.admin.peer_api import PeerClient
 from kvstore.admin.policy import PolicyAdmin
-from kvstore.base.errors import Conflict, Invalid, KVError, NotFound, Unavailable
+from kvstore.base.errors import Conflict, Invalid, KVError, NotFound, NotLeader, Unavailable
 from kvstore.base.ids import DEFAULT_KEYSPACE_NAME, META_SHARD
 from kvstore.base.versions import Feature
 from kvstore.host.driver import HostDriver
@@ -153,9 +153,11 @@ class KeyspaceAdmin:
     # -- on the meta leader ------------------------------------------------------------------------------------------
 
     def _meta(self) -> ShardState:
-        state = self._node.led(META_SHARD).state
-        assert state is not None
-        return state
+        """Raises NotLeader until the earlier terms are applied: before that, keyspaces may be missing."""
+        replica = self._node.led(META_SHARD)
+        if replica.state is None or replica.leads is None:
+            raise NotLeader("the meta leader is still applying its log")
+        return replica.state
 
     async def _list_here(self) -> dict[str, Any]:
         desired = self._placement_service().desired()
