@@ -1,13 +1,15 @@
 """Forwards a frame to the shard's leader over that node's client stream.
 
 Invariant: a frame that may have been sent is never resent here; only the caller knows whether that is safe.
-Invariant: at most CLIENT_FRAMES_MAX frames are in flight to one node, and each wait ends at the frame's deadline.
+Invariant: ordinary frames leave room for urgent ones, and only finishing steps, which locks bound, can fill the
+           CLIENT_FRAMES_MAX at which a node stops reading a stream. Each wait ends at the frame's deadline.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable, Coroutine
 from typing import Any
 
@@ -16,6 +18,8 @@ import msgspec
 
 from kvstore.base.errors import Invalid, Overloaded, Timeout, Unavailable
 from kvstore.base.limits import CLIENT_FRAMES_MAX, STREAM_PROTOCOL, STREAM_REPLY_BYTES_MAX
+from kvstore.operations.codec import first_priority
+from kvstore.operations.traits import Priority
 from kvstore.transport.dial import PEER_HEADER, set_socket_options
 from kvstore.transport.peer_dialer import PLAINTEXT, PeerDialer
 from kvstore.wire import stream
@@ -28,6 +32,12 @@ UNSIGNED = "unsigned"  # its value on a node without a cluster secret
 CONNECT_SECONDS = 1.0
 ANSWER_SECONDS = 0.5  # grace after the deadline, since the leader's response may be definite
 CLOSE_SECONDS = 0.5  # how long a closing side waits for the other one, which may hang
+FRAMES_MAX = {
+    Priority.ORDINARY: CLIENT_FRAMES_MAX * 3 // 4,
+    Priority.RENEWAL: CLIENT_FRAMES_MAX * 7 // 8,
+    Priority.FINISHING: math.inf,
+}
+"""A frame is refused if this many frames of any priority are in flight."""
 
 
 class Link:
@@ -91,7 +101,7 @@ class Forwarder:
                 link = await self._link(address)
         except TimeoutError:
             raise Unavailable(f"the leader at {address} was not reached in time") from None
-        if len(link.waiting) >= CLIENT_FRAMES_MAX:
+        if len(link.waiting) >= FRAMES_MAX[first_priority(frame.operations)]:
             raise Overloaded("too many requests are being forwarded to the leader")
         frame_id = link.next_id
         link.next_id += 1

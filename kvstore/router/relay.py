@@ -13,13 +13,15 @@ import asyncio
 import msgspec
 
 from kvstore.base.errors import Code, KVError, Unavailable
-from kvstore.base.limits import CLIENT_FRAMES_MAX, MIB, Limits
+from kvstore.base.limits import MIB, Limits
+from kvstore.operations.codec import first_priority
 from kvstore.replica.requests import ReplyTo, refusal
-from kvstore.router.forward import Forwarder
+from kvstore.router.forward import FRAMES_MAX, Forwarder
 from kvstore.router.shard_map import ShardMap
 from kvstore.wire.stream import FRAME_ENVELOPE_BYTES, Mutate, Read, Refused, Results
 
 BYTES_MAX = 64 * MIB  # of frames in flight, over all clients
+RENEWAL_BYTES_MAX = 16 * MIB  # on top of that
 LEADER_CHECK_SECONDS = 0.05
 ATTEMPT_MS_MAX = 2_000  # leaves the client time to try another node if this one is cut off from the leader
 
@@ -35,9 +37,11 @@ class Relay:
     def send(self, address: str, frame: Mutate | Read, reply: ReplyTo) -> None:
         """Calls `reply` once, unless this node stops first."""
         size = len(frame.operations) + len(frame.principal.encode()) + FRAME_ENVELOPE_BYTES
+        priority = first_priority(frame.operations)
+        bytes_max = BYTES_MAX + (RENEWAL_BYTES_MAX if priority else 0)
         if size > self._limits.request_bytes_max:  # the leader would close a connection that other clients share
             reply(refusal(frame.id, Code.TOO_LARGE, "the frame is too large to forward"))
-        elif self._frames >= CLIENT_FRAMES_MAX or self._bytes >= BYTES_MAX:
+        elif self._frames >= FRAMES_MAX[priority] or self._bytes >= bytes_max:
             reply(refusal(frame.id, Code.OVERLOADED, "too many requests are being forwarded"))
         else:
             self._frames += 1

@@ -10,10 +10,13 @@ import msgspec
 import pytest
 
 from jepsen.sim.loop import simulated
-from kvstore.base.errors import Unavailable
-from kvstore.operations import Get, encode
+from kvstore.base.errors import Overloaded, Timeout, Unavailable
+from kvstore.base.limits import CLIENT_FRAMES_MAX
+from kvstore.operations import Get, Put, encode
+from kvstore.operations.leases import RenewLease
+from kvstore.operations.two_phase import Forget
 from kvstore.router.forward import ANSWER_SECONDS, CONNECT_SECONDS, Forwarder, Link
-from kvstore.wire.stream import LINEARIZABLE, Read
+from kvstore.wire.stream import LINEARIZABLE, Mutate, Read
 from tests.client.fake_cluster import Cluster
 from tests.client.fake_transport import serve
 
@@ -52,6 +55,9 @@ class Silent:
 
     async def __anext__(self) -> Any:
         await asyncio.Event().wait()
+
+    async def send_bytes(self, data: bytes) -> None:
+        pass
 
     async def close(self) -> None:
         self.closed = True
@@ -102,4 +108,18 @@ async def test_a_request_waits_for_a_connection_no_longer_than_for_its_answer() 
     with pytest.raises(Unavailable, match="in time"):
         await forwarder.ask("127.0.0.1:1", msgspec.structs.replace(FRAME, timeout_ms=100))
     assert loop.time() - began == pytest.approx(0.1 + ANSWER_SECONDS)
+    await forwarder.close()
+
+
+@simulated
+async def test_a_link_full_of_writes_still_takes_renewals_and_finishing_steps() -> None:
+    forwarder = Slow()
+    forwarder.opens.set()
+    asking = []
+    for operation in (Put(0, b"a", b""), RenewLease(0, 1), Forget(0, b"a", bytes(16))):
+        frame = Mutate(1, 2, 1, 1_000, b"", 0, 0, msgspec.Raw(encode([operation])))
+        calls = [forwarder.ask("127.0.0.1:1", frame) for _ in range(CLIENT_FRAMES_MAX)]
+        asking.append(asyncio.gather(*calls, return_exceptions=True))
+    outcomes = [set(map(type, await one)) for one in asking]
+    assert outcomes == [{Timeout, Overloaded}, {Timeout, Overloaded}, {Timeout}]  # Timeout: it was sent
     await forwarder.close()

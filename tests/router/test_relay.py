@@ -11,7 +11,9 @@ import msgspec
 
 from jepsen.sim.loop import simulated
 from kvstore.base.errors import Code, Timeout, Unavailable
-from kvstore.base.limits import Limits
+from kvstore.base.limits import MIB, Limits
+from kvstore.operations import Put, encode
+from kvstore.operations.leases import RenewLease
 from kvstore.replica.requests import answered
 from kvstore.router.forward import Forwarder
 from kvstore.router.relay import ATTEMPT_MS_MAX, Relay
@@ -47,3 +49,14 @@ async def test_a_frame_that_was_not_sent_is_refused_definitely() -> None:
 async def test_a_paused_leader_does_not_use_up_the_clients_deadline() -> None:
     assert await outcome("paused:1", leader="paused:1") == (Code.NOT_LEADER, False, ATTEMPT_MS_MAX)
     assert await outcome("paused:1", leader="elected:1") == (Code.NOT_LEADER, False, 50)
+
+
+@simulated
+async def test_a_relay_full_of_large_writes_still_takes_renewals() -> None:
+    relay = Relay(Mock(get=lambda shard: None), FailingForwarder(), Limits())
+    put, renewal = (
+        Mutate(7, 2, 1, 1_000, b"", 0, 0, msgspec.Raw(encode([operation])), forward=True)
+        for operation in (Put(0, b"a", bytes(MIB)), RenewLease(0, 1))
+    )
+    answers = await asyncio.gather(*[answered(partial(relay.send, "paused:1", one)) for one in [*[put] * 100, renewal]])
+    assert [answer.code for answer in answers[-2:]] == [Code.OVERLOADED, Code.NOT_LEADER]
