@@ -42,12 +42,6 @@ def lane_of(traits: Traits, cost: int, size: int) -> int:
     return SMALL if cost <= SMALL_COST and size <= SMALL_BYTES else BULK
 
 
-class NodeBacklog(Shares):
-    @property
-    def cost(self) -> int:
-        return self.used
-
-
 class Backlog:
     __slots__ = ("_lanes", "_node", "admission", "bytes", "cost", "keyspace")
 

@@ -19,8 +19,9 @@ from kvstore.base.limits import MEMTABLE_BYTES_MAX, MEMTABLE_COMMANDS_MAX, SLICE
 from kvstore.base.long_work import LongWork
 from kvstore.base.metrics import Metrics
 from kvstore.base.shards import Route
+from kvstore.base.shares import Shares
 from kvstore.base.versions import ClusterVersion
-from kvstore.replica.backlog import BULK, NODE_WINDOW, NodeBacklog
+from kvstore.replica.backlog import BULK, NODE_WINDOW
 from kvstore.replica.cluster_time import ClusterTime
 from kvstore.replica.slow_requests import SlowLog
 from kvstore.state.history import Settings
@@ -86,7 +87,7 @@ class Environment:
     apply_left: int = 0  # operations or changed keys left in this iteration's budget
     apply_until: float = 0.0  # end of this iteration's time budget, by `clock.perf`
     behind: dict[int, None] = field(default_factory=dict)  # groups that ran out of budget, in resume order
-    backlog: NodeBacklog = field(default_factory=lambda: NodeBacklog(NODE_WINDOW))  # the cost of queued writes
+    backlog: Shares = field(default_factory=lambda: Shares(NODE_WINDOW))  # the cost of queued writes
     bulk_reading: dict[int, None] = field(default_factory=dict)  # groups whose bulk reads wait for a turn
     bulk_seconds_left: float = SLICE_SECONDS  # for bulk reads, until the next iteration
     find_routes: Callable[[int, Sequence[bytes]], tuple[Route, ...]] = _no_routes
