@@ -29,7 +29,7 @@ from kvstore.state.past_scan import overlay_at, page_at
 from kvstore.state.reads import next_key
 from kvstore.storage.planes import KEY_LEASES
 
-PAGE_KEYS = 192  # records that one Range decodes
+PAGE_KEYS = 256  # records that one Range decodes
 PAGE_BYTES = 384 * KIB
 COUNT_KEYS = 2_048  # further keys that it counts
 _RECORD_COST = 512  # of the frame's budget, besides the key and the value

@@ -10,6 +10,7 @@ from kvstore.api.etcd import errors, gateway, gateway_json, http2, ordering
 from kvstore.api.etcd import grpc_wire as wire
 from kvstore.api.etcd import messages as pb
 from kvstore.api.etcd.composed import Composed
+from kvstore.api.etcd.convert import key_value
 from kvstore.api.etcd.rpc import Status
 from kvstore.base import long_work
 from kvstore.base.limits import KIB, MIB
@@ -27,6 +28,18 @@ def fill(etcd, prefix, count, size):
     for at in range(0, count, 100):
         etcd.call("Txn", success=[{"request_put": {"key": key, "value": key * size}} for key in keys[at : at + 100]])
     return keys
+
+
+def test_keys_are_serialized_exactly_as_protobuf_does():
+    rng = random.Random(2)
+    numbers = [1, 127, 128, 2**14 - 1, 2**14, 2**14 + 1, 2**21, 2**28 - 1, 2**28, 2**63 - 1]
+    sizes, leases = [0, 1, 127, 128, 2**14 - 20, 2**14], [0, 0, 1, -1, -(2**63), 2**63 - 1]
+    items = [
+        KeyValue(bytes(rng.choice((1, 128))), bytes(rng.choice(sizes)), *rng.choices(numbers, k=3), rng.choice(leases))
+        for _ in range(2_000)
+    ]
+    for kind, field in ((pb.RangeResponse, "kvs"), (pb.DeleteRangeResponse, "prev_kvs")):
+        assert ordering.serialize(items, kind, field) == kind(**{field: map(key_value, items)}).SerializeToString()
 
 
 def test_a_composed_response_equals_the_whole_one_in_both_encodings():

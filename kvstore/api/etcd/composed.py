@@ -23,13 +23,13 @@ class Composed(NamedTuple):
     def pieces(self) -> list[bytes]:
         """The serialized message."""
         pieces = [self.head.SerializeToString()]
-        tag = _varint(self.head.DESCRIPTOR.fields_by_name[self.field].number << 3 | _LENGTH_DELIMITED)
+        tag = field_tag(self.head, self.field)
         for part in self.parts:
             if isinstance(part, bytes):
                 pieces.append(part)
             else:
                 inner = part.pieces()
-                pieces += [tag + _varint(sum(map(len, inner))), *inner]
+                pieces += [tag + varint(sum(map(len, inner))), *inner]
         return pieces
 
     def values(self) -> Iterator[Message | Composed]:
@@ -47,7 +47,12 @@ class Composed(NamedTuple):
         )
 
 
-def _varint(number: int) -> bytes:
+def field_tag(kind: Message, field: str) -> bytes:
+    """What precedes the length of each value of a field that holds messages."""
+    return varint(kind.DESCRIPTOR.fields_by_name[field].number << 3 | _LENGTH_DELIMITED)
+
+
+def varint(number: int) -> bytes:
     data = bytearray()
     while number > 0x7F:
         data.append(number & 0x7F | 0x80)

@@ -8,13 +8,15 @@ from __future__ import annotations
 import heapq
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
+from functools import cache
 from itertools import islice
 from operator import attrgetter
 
 from msgspec.structs import replace
 
 from kvstore.api.etcd import messages as pb
-from kvstore.api.etcd.convert import add_key_values
+from kvstore.api.etcd.composed import field_tag, varint
+from kvstore.api.etcd.convert import key_value
 from kvstore.api.etcd.rpc import Message
 from kvstore.base.limits import KIB
 from kvstore.base.long_work import Slices
@@ -24,17 +26,41 @@ ITEM_OVERHEAD_BYTES = 128  # counted for each key, besides its key and value
 PIECE_KEYS = 128
 PIECE_BYTES = 256 * KIB
 
+_TABLE = 1 << 14  # numbers that fit in two bytes of a varint
+
 
 def size_of(items: Sequence[KeyValue]) -> int:
     return sum([len(one.key) + len(one.value) for one in items]) + ITEM_OVERHEAD_BYTES * len(items)
 
 
+@cache
+def _varints() -> tuple[list[bytes], list[bytes]]:
+    """For each number below _TABLE: its varint, and its bytes as the low bits of a longer one."""
+    return list(map(varint, range(_TABLE))), [varint(_TABLE + number)[:2] for number in range(_TABLE)]
+
+
 def serialize(items: Iterable[KeyValue], kind: Message = pb.RangeResponse, field: str = "kvs") -> bytes:
-    """One of the parts of a Composed."""
-    message = kind()
-    add_key_values(getattr(message, field), items)
-    data: bytes = message.SerializeToString()
-    return data
+    """One of the parts of a Composed. Writing the usual record by hand takes half as long as building a message."""
+    tag, (short, low) = field_tag(kind, field), _varints()
+    output: list[bytes] = []
+    for item in items:
+        key, value, created, modified = item.key, item.value, item.create_revision, item.mod_revision
+        try:
+            head = b"\x0a%b%b\x10%b\x18%b\x20%b%b%b" % (
+                short[len(key)],
+                key,
+                short[created] if created < _TABLE else low[created % _TABLE] + short[created // _TABLE],
+                short[modified] if modified < _TABLE else low[modified % _TABLE] + short[modified // _TABLE],
+                short[item.version],
+                b"\x2a" if value else b"",
+                short[len(value)] if value else b"",
+            )
+            tail = b"\x30" + varint(item.lease % (1 << 64)) if item.lease else b""
+            output += (tag, short[len(head) + len(value) + len(tail)], head, value, tail)
+        except IndexError:  # a number is beyond the tables
+            data = key_value(item).SerializeToString()
+            output += (tag, varint(len(data)), data)
+    return b"".join(output)
 
 
 def in_pieces(items: Iterable[KeyValue]) -> Iterator[list[KeyValue]]:
