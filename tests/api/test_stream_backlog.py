@@ -9,11 +9,14 @@ import pytest
 
 from kvstore import operations as ops
 from kvstore.api.stream import backlog
+from kvstore.api.stream.input_pace import InputPace
 from kvstore.api.stream.session import StreamSession
 from kvstore.api.stream.socket import STREAMS
+from kvstore.base.errors import Code
 from kvstore.base.limits import SLICE_SECONDS
 from kvstore.operations.leases import RenewLease
-from kvstore.wire.stream import Mutate, Ping, encode
+from kvstore.operations.two_phase import Forget
+from kvstore.wire.stream import Gets, Mutate, Ping, encode
 from tests.api.test_stream_session import Wire, always, many, put
 from tests.api.test_stream_socket import receive, stream
 from tests.replica.test_long_work import Rounds
@@ -54,7 +57,7 @@ def test_damaged_renewals_never_raise():
     for _ in range(2_000):
         data = bytearray(valid[: rng.randrange(1, 2 * len(valid))])
         data[rng.randrange(len(data))] = rng.randrange(256)
-        urgent, others = backlog.separate_renewals([frame_of(1, bytes(data))])
+        urgent, others = backlog.separate_urgent([frame_of(1, bytes(data))], peer=False)
         assert len(urgent + others) == 1
 
 
@@ -81,3 +84,49 @@ async def test_one_iteration_dispatches_a_bounded_part_of_all_streams(start, mon
     await asyncio.gather(*[flood() for _ in range(4)])
     rounds.stop()
     assert max(len(list(same)) for _, same in itertools.groupby(seen)) < 100
+
+
+def test_a_finishing_step_passes_forwarded_bulk_frames():
+    wire, order = Wire(), []
+    wire.session.peer = True
+    wire.router.mutate = lambda frame, reply: order.append(frame.id)
+    wire.session.receive(encode([many(1), many(2)]), always, busy=True)
+    forget = frame_of(4, bytes([0x91, 0x91, Forget.__struct_config__.tag]))
+    wire.session.receive(encode([many(3), forget]), always, busy=True)
+    assert order == [1, 4]
+
+
+def test_frames_that_wait_too_long_are_refused_without_effect_but_renewals_never():
+    wire, now, dispatched = Wire(), [0.0], []
+    wire.session._now = lambda: now[0]
+    wire.router.mutate = lambda frame, reply: dispatched.append((frame.id, frame.timeout_ms))
+    keyspace = max(wire.router.routes()[1].values())
+
+    def bulk(number, timeout_ms, keyspace=keyspace):
+        return msgspec.structs.replace(many(number), timeout_ms=timeout_ms, keyspace=keyspace)
+
+    wire.session.receive(encode([bulk(1, 1_000), bulk(2, 5_000), bulk(3, 1_000, 999)]), busy=True)
+    now[0] = 0.5
+    wire.session.go_on(overdue=True)
+    assert not wire.replies()
+    wire.session.go_on()
+    assert dispatched == [(2, 4_500)]
+    late = [bulk(4, 60_000), Gets(5, keyspace, [b"k"]), *[renewals(6)] * (backlog.RENEWAL_FRAMES_MAX + 1)]
+    wire.session.receive(encode(late), busy=True)
+    now[0] = 2.0
+    wire.session.go_on(overdue=True)
+    assert [(one.id, one.code, one.definite) for one in wire.replies()] == [
+        (number, Code.OVERLOADED, True) for number in (1, 3, 4, 5)
+    ]
+    assert [number for number, _ in dispatched[1:]] == [6] * (backlog.RENEWAL_FRAMES_MAX + 1)
+    assert list(wire.metrics.keyspace_shed) == [keyspace]
+
+
+async def test_short_steps_share_a_slice_and_keyspaces_alternate():
+    pace, rounds, seen = InputPace(float), Rounds(), []
+    for keyspace in (7, 7, 7, 8):
+        pace.in_turn(keyspace, lambda keyspace=keyspace: seen.append((keyspace, rounds.number)))
+    for _ in range(5):
+        await asyncio.sleep(0)
+    rounds.stop()
+    assert seen == [(keyspace, seen[0][1]) for keyspace in (7, 8, 7, 7)]

@@ -1,6 +1,6 @@
 """The input of one stream that has not been dispatched yet.
 
-Invariant: frames leave in the order of their arrival, except that frames made only of renewals may go first.
+Invariant: frames leave in the order of their arrival, except that renewals and the nodes' own operations may go first.
 Invariant: it holds one decoded message, and further ones up to MESSAGES_MAX, or BYTES_MAX plus one message.
 """
 
@@ -15,41 +15,50 @@ from typing import Any
 import msgspec
 
 from kvstore.base.limits import KIB, MIB
+from kvstore.operations.codec import first_traits
 from kvstore.operations.traits import TRAITS, Priority
-from kvstore.wire.stream import Mutate, Read, Request
+from kvstore.wire.stream import Gets, Mutate, Poll, Read, Request, Writes
 
-MESSAGES_MAX = 64  # reading this far ahead finds a renewal that was sent after bulk work
+MESSAGES_MAX = 4_096  # reading ahead finds renewals behind bulk work, and shows how long input has waited
 BYTES_MAX = 2 * MIB
+PEER_BYTES_MAX = 16 * MIB  # a peer's stream carries the requests of all its clients
+WAIT_MS_MAX = 1_000  # then a frame is refused, so that overload has a definite outcome before the caller's deadline
+WAIT_MS_MIN = 10
 RENEWAL_FRAMES_MAX = 16  # that go first, of one message
 RENEWAL_BYTES_MAX = 64 * KIB  # more than the largest frame of lease renewals
 
 _RENEWALS: list[Any] = [kind for kind, traits in TRAITS.items() if traits.priority is Priority.RENEWAL]
-_RENEWAL_TAGS = frozenset({bytes([kind.__struct_config__.tag]) for kind in _RENEWALS})
 _decode_renewals = msgspec.msgpack.Decoder(list.__class_getitem__(reduce(or_, _RENEWALS))).decode
 
 
 class Backlog:
-    __slots__ = ("_bytes", "_messages", "frames")
+    __slots__ = ("_bytes", "_messages", "arrived", "frames")
 
     def __init__(self) -> None:
         self.frames: deque[Request] = deque()  # the rest of the oldest message
-        self._messages: deque[bytes] = deque()
+        self.arrived = 0.0  # when that did
+        self._messages: deque[tuple[bytes, float]] = deque()
         self._bytes = 0
 
     def __bool__(self) -> bool:
         return bool(self.frames or self._messages)
 
     @property
-    def is_full(self) -> bool:
-        return len(self._messages) >= MESSAGES_MAX or self._bytes >= BYTES_MAX
+    def oldest(self) -> float:
+        """When the next frame arrived. There must be one."""
+        return self.arrived if self.frames else self._messages[0][1]
 
-    def add_message(self, message: bytes) -> None:
-        self._messages.append(message)
+    def is_full(self, *, peer: bool) -> bool:
+        return len(self._messages) >= MESSAGES_MAX or self._bytes >= (PEER_BYTES_MAX if peer else BYTES_MAX)
+
+    def add_message(self, message: bytes, now: float) -> None:
+        self._messages.append((message, now))
         self._bytes += len(message)
 
     def pop_message(self) -> bytes:
-        self._bytes -= len(self._messages[0])
-        return self._messages.popleft()
+        message, self.arrived = self._messages.popleft()
+        self._bytes -= len(message)
+        return message
 
     def clear(self) -> None:
         self.frames.clear()
@@ -57,20 +66,32 @@ class Backlog:
         self._bytes = 0
 
 
-def separate_renewals(frames: Iterable[Request]) -> tuple[list[Request], list[Request]]:
+def separate_urgent(frames: Iterable[Request], *, peer: bool) -> tuple[list[Request], list[Request]]:
     """The frames that may go first, and the others."""
-    renewals: list[Request] = []
+    urgent: list[Request] = []
     others: list[Request] = []
     for frame in frames:
-        urgent = isinstance(frame, Mutate | Read) and len(renewals) < RENEWAL_FRAMES_MAX and _renews(frame.operations)
-        (renewals if urgent else others).append(frame)
-    return renewals, others
+        if not isinstance(frame, Mutate | Read):
+            passes = False
+        elif peer:
+            row = first_traits(frame.operations)
+            passes = row.priority > Priority.ORDINARY or row.access is None or isinstance(frame, Poll)
+        else:
+            passes = len(urgent) < RENEWAL_FRAMES_MAX and _renews(frame.operations)
+        (urgent if passes else others).append(frame)
+    return urgent, others
+
+
+def is_late(frame: Mutate | Read | Writes | Gets, waited_ms: int) -> bool:
+    """Whether to refuse a frame that has waited this long. Renewals and finishing steps are never late."""
+    limit_ms = WAIT_MS_MAX if isinstance(frame, Gets) else max(WAIT_MS_MIN, min(WAIT_MS_MAX, frame.timeout_ms // 4))
+    if waited_ms < limit_ms:
+        return False
+    return not isinstance(frame, Mutate | Read) or first_traits(frame.operations).priority is Priority.ORDINARY
 
 
 def _renews(operations: msgspec.Raw) -> bool:
-    head = bytes(memoryview(operations)[:5])
-    tag = head[4:] if head[:1] == b"\xdc" else head[2:3]  # follows the headers of the list and its first operation
-    if tag not in _RENEWAL_TAGS or len(operations) > RENEWAL_BYTES_MAX:
+    if first_traits(operations).priority is not Priority.RENEWAL or len(operations) > RENEWAL_BYTES_MAX:
         return False
     try:
         _decode_renewals(operations)

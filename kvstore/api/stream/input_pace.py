@@ -8,20 +8,25 @@ that a stream never waits behind a keyspace's listings.
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Callable
 
+from kvstore.base.ids import SYSTEM_KEYSPACE
 from kvstore.base.limits import SLICE_SECONDS
 from kvstore.base.long_work import LongWork
 
 ITERATION_SECONDS = 2 * SLICE_SECONDS
 BRIEF_SECONDS = SLICE_SECONDS / 10
+PEERS = -1  # the streams of other nodes take their turn as if they were one more keyspace
 
 
 class InputPace:
-    __slots__ = ("_began", "_ended", "_perf", "_spent", "_until", "exhausted", "turns")
+    __slots__ = ("_began", "_ended", "_perf", "_slices", "_spent", "_until", "_waiting", "_wants_slice", "exhausted")
 
     def __init__(self, perf: Callable[[], float]) -> None:
-        self.turns = LongWork(perf)
+        self._slices = LongWork(perf)
+        self._waiting: dict[int, deque[Callable[[], None]]] = {}  # by keyspace, in turn order; no queue is empty
+        self._wants_slice = False
         self.exhausted = False  # until the next iteration
         self._perf = perf
         self._spent = self._began = self._ended = self._until = 0.0
@@ -38,6 +43,30 @@ class InputPace:
         if self._spent > ITERATION_SECONDS and not self.exhausted:
             self.exhausted = True
             asyncio.get_running_loop().call_soon(self._renew)
+
+    def in_turn(self, keyspace: int, step: Callable[[], None]) -> None:
+        """Call `step` once, in a later slice. It must not raise. Short steps share a slice."""
+        self._waiting.setdefault(keyspace, deque()).append(step)
+        self._ask_for_slice()
+
+    def _ask_for_slice(self) -> None:
+        if self._waiting and not self._wants_slice:
+            self._wants_slice = True
+            self._slices.turn(SYSTEM_KEYSPACE).add_done_callback(self._run_slice)
+
+    def _run_slice(self, _: object) -> None:
+        self.begin_slice()
+        while self._waiting:
+            keyspace = next(iter(self._waiting))
+            queue = self._waiting.pop(keyspace)
+            step = queue.popleft()
+            if queue:
+                self._waiting[keyspace] = queue
+            step()
+            if self.used_up():
+                break
+        self._wants_slice = False
+        self._ask_for_slice()
 
     def begin_slice(self) -> None:
         self._until = self._perf() + SLICE_SECONDS

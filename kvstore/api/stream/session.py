@@ -9,6 +9,7 @@ Invariant: each request, apart from watch frames, gets exactly one final reply u
 Invariant: at most 2 * CLIENT_FRAMES_MAX requests are unanswered, and at most 2 * CLIENT_OUT_BYTES_MAX plus one reply is
            buffered. Input pauses at half of either limit. Above half the buffer reads are rejected, and a full buffer
            closes the connection.
+Invariant: an ordinary request that has waited too long in the backlog is refused, and has no effect.
 Invariant: at most one request waits for a route change, and it blocks no others.
 Invariant: bad input never raises. It gets one Refused with id 0, and the connection closes.
 """
@@ -20,13 +21,15 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import asdict
 from enum import IntEnum
 
-from kvstore.api.stream.backlog import Backlog, separate_renewals
+from kvstore.api.stream.backlog import WAIT_MS_MAX, Backlog, is_late, separate_urgent
 from kvstore.api.stream.watches import StreamWatches
 from kvstore.base.errors import CODES, ERRORS, Code, Invalid, KVError, Overloaded
 from kvstore.base.limits import (
     CLIENT_FRAMES_MAX,
     CLIENT_OUT_BYTES_MAX,
+    COST_BYTES,
     ETCD_VALUE_BYTES_MAX,
+    FRAME_OPERATIONS_MAX,
     ROUTES_WAIT_MS_MAX,
     SCAN_BYTES_MAX,
     STREAM_PROTOCOL,
@@ -98,6 +101,7 @@ class StreamSession:
         "_limits",
         "_metrics",
         "_node",
+        "_now",
         "_out",
         "_out_bytes",
         "_service",
@@ -123,7 +127,10 @@ class StreamSession:
         node: str,
         cluster: str,
         wake: Callable[[], None],
+        now: Callable[[], float] = float,
     ) -> None:
+        """`now` times the backlog, in seconds. By default no time passes."""
+        self._now = now
         self._service = service
         self._limits = limits
         self._metrics = metrics
@@ -155,7 +162,7 @@ class StreamSession:
 
     @property
     def has_room(self) -> bool:
-        return not (self.paused or self._backlog.is_full)
+        return not (self.paused or self._backlog.is_full(peer=self.peer))
 
     @property
     def unanswered(self) -> int:
@@ -172,26 +179,39 @@ class StreamSession:
         if self.closing is not None or self.closed:
             return
         self._metrics.stream_bytes_received += len(message)
-        if len(message) > SMALL_MESSAGE_BYTES and (busy or self._backlog):
-            self._backlog.add_message(message)
-        elif not self._backlog:
-            self._begin(message, used_up)
-        elif frames := self._let_renewals_pass(self._decode(message)):
-            self._backlog.add_message(encode(frames))
+        backlog = self._backlog
+        if len(message) > SMALL_MESSAGE_BYTES and (busy or backlog) and not self.peer:
+            backlog.add_message(message, self._now())
+        elif backlog:
+            if others := self._let_urgent_pass(self._decode(message)):
+                backlog.add_message(encode(others), self._now())
+        else:
+            frames = self._decode(message)
+            if len(frames) > 1:
+                backlog.frames.extend(frames)
+                self._dispatch(self._due(used_up))
+                if backlog.frames:
+                    backlog.arrived = self._now()
+                    self._keep(list(backlog.frames))
+            else:
+                self._dispatch(frames)
 
     @property
     def has_more(self) -> bool:
         """Whether the driver must call `go_on`, in a later iteration."""
         return bool(self._backlog)
 
-    def go_on(self, used_up: Callable[[], bool] = _never) -> None:
-        """Dispatch the backlog until the time is `used_up`."""
-        backlog = self._backlog
+    def go_on(self, used_up: Callable[[], bool] = _never, *, overdue: bool = False) -> None:
+        """Dispatch or refuse the backlog until the time is `used_up`; with `overdue`, only what has waited too long."""
+        backlog, now = self._backlog, self._now()
         while backlog and self.closing is None:
+            waited_ms = int((now - backlog.oldest) * 1_000)
+            if overdue and waited_ms < WAIT_MS_MAX:
+                break
+            if not backlog.frames:
+                self._keep(self._decode(backlog.pop_message()))
             if backlog.frames:
-                self._dispatch(self._due(used_up))
-            else:
-                self._begin(backlog.pop_message(), used_up)
+                self._dispatch(self._timely(self._due(used_up), waited_ms))
             if self.paused or used_up():
                 break
         if self.closing is not None:
@@ -199,20 +219,29 @@ class StreamSession:
         elif self._draining:
             self._close_if_idle()
 
-    def _begin(self, message: bytes, used_up: Callable[[], bool]) -> None:
-        frames, backlog = self._decode(message), self._backlog
-        if len(frames) > 1:
-            backlog.frames.extend(frames)
-            self._dispatch(self._due(used_up))
-            if backlog.frames:
-                backlog.frames = deque(self._let_renewals_pass(list(backlog.frames)))
-        else:
-            self._dispatch(frames)
+    def _keep(self, frames: list[Request]) -> None:
+        """Make the frames the head of the backlog."""
+        self._backlog.frames = deque(self._let_urgent_pass(frames))
         if self.closing is not None:
-            backlog.clear()
-        elif (backlog.frames or len(message) > SMALL_MESSAGE_BYTES) and frames:
-            keyspace = getattr(frames[-1], "keyspace", None)
-            self.keyspace = keyspace if isinstance(keyspace, int) else self.keyspace
+            self._backlog.clear()
+        elif frames and isinstance(keyspace := getattr(frames[-1], "keyspace", None), int):
+            self.keyspace = keyspace
+
+    def _timely(self, frames: Iterable[Request], waited_ms: int) -> Iterator[Request]:
+        """Refuses the frames that have waited too long, and shortens the timeouts of the others."""
+        known: set[int] | None = None
+        for frame in frames:
+            if isinstance(frame, Mutate | Read | Writes | Gets) and self._greeted:
+                if is_late(frame, waited_ms):
+                    self._metrics.count_stream(_kind_of(frame), Code.OVERLOADED.name)
+                    self._refuse(frame.id, Code.OVERLOADED, "too many requests are waiting on this node")
+                    known = known or set(self._service.routes()[1].values())
+                    if frame.keyspace in known:
+                        self._metrics.keyspace_shed[frame.keyspace] += _estimated_cost(frame)
+                    continue
+                if not isinstance(frame, Gets):
+                    frame.timeout_ms = max(frame.timeout_ms - waited_ms, min(frame.timeout_ms, 1))
+            yield frame
 
     def _decode(self, message: bytes) -> list[Request]:
         """The frames. A malformed message has none, and ends the session."""
@@ -231,12 +260,12 @@ class StreamSession:
         while frames and not used_up():
             yield frames.popleft()
 
-    def _let_renewals_pass(self, frames: list[Request]) -> list[Request]:
-        """Dispatch the renewals among frames that must wait, and return the others."""
+    def _let_urgent_pass(self, frames: list[Request]) -> list[Request]:
+        """Dispatch the urgent ones among frames that must wait, and return the others."""
         if not self._greeted or self.closing is not None:
             return frames
-        renewals, others = separate_renewals(frames)
-        self._dispatch(renewals)
+        urgent, others = separate_urgent(frames, peer=self.peer)
+        self._dispatch(urgent)
         return others
 
     def _dispatch(self, frames: Iterable[Request]) -> None:
@@ -545,6 +574,13 @@ def _ignore(*_: object) -> None:
 
 def _kind_of(frame: Request) -> str:
     return "mutate" if isinstance(frame, Mutate | Writes) else "read"
+
+
+def _estimated_cost(frame: Mutate | Read | Writes | Gets) -> int:
+    """Without decoding, the keys inside a batch or transaction are unknown."""
+    if isinstance(frame, Gets):
+        return len(frame.keys)
+    return min(array_length(frame.operations), FRAME_OPERATIONS_MAX) + len(frame.operations) // COST_BYTES
 
 
 def _hand_back_excess(results: list[Result]) -> None:

@@ -18,7 +18,7 @@ from aiohttp import web
 
 from kvstore.api.identity import caller_of, watch_access
 from kvstore.api.refusal_pace import RefusalPace
-from kvstore.api.stream.input_pace import InputPace
+from kvstore.api.stream.input_pace import PEERS, InputPace
 from kvstore.api.stream.session import CloseCode, StreamSession
 from kvstore.base.channel import Channel, ChannelClosed, TextMessage
 from kvstore.base.limits import Limits
@@ -33,6 +33,7 @@ logger = logging.getLogger(__name__)
 HEARTBEAT_SECONDS = 15.0
 CLOSE_SECONDS = 2.0  # time allowed for the closing handshake
 DRAIN_SECONDS = 5.0  # time to finish requests at shutdown; equals the default deadline
+OVERDUE_SECONDS = 0.25  # between checks for input that has waited too long for its turn
 BUSY_MESSAGES_MAX = 8  # that a connection may deliver after an iteration's time for input is spent
 
 
@@ -57,6 +58,7 @@ class StreamEndpoint:
         self._node = node
         self._cluster = cluster
         self._refusals = refusals or RefusalPace()
+        self._now = now
         self._pace = InputPace(now)
         self._heartbeat_seconds = heartbeat_seconds
         self._open: dict[_Connection, None] = {}  # in connection order
@@ -95,6 +97,7 @@ class StreamEndpoint:
             node=self._node,
             cluster=self._cluster,
             wake=wake,
+            now=self._now,
         )
 
     async def drain(self) -> None:
@@ -139,7 +142,8 @@ class _Connection:
         self._pace = pace
         self._heartbeat_seconds = heartbeat_seconds
         self._flush_scheduled = False
-        self._turn: asyncio.Future[None] | None = None  # for the session's backlog
+        self._awaits_turn = False  # for the session's backlog
+        self._overdue_check: asyncio.TimerHandle | None = None
         self._busy_messages = 0
         self._resting = False  # reads nothing until the next iteration
         self._step_error: Exception | None = None  # `run` raises it, so that a broken invariant stops the node
@@ -167,8 +171,8 @@ class _Connection:
         finally:
             self._heartbeat.cancel()
             self._channel.on_writable = None
-            if self._turn is not None:
-                self._turn.cancel()
+            if self._overdue_check is not None:
+                self._overdue_check.cancel()
             if self._closer is not None:
                 self._closer.cancel()
             self.session.lost()
@@ -206,15 +210,23 @@ class _Connection:
         self._resting, self._busy_messages = False, 0
         self._resume_input()
 
-    def _step(self, turn: asyncio.Future[None]) -> None:
-        """Dispatch one slice of the backlog."""
-        self._turn = None
-        if turn.cancelled():
+    def _on_turn(self) -> None:
+        self._awaits_turn = False
+        self._step(overdue=False)
+
+    def _check_overdue(self) -> None:
+        """With many busy streams, a turn may take longer to come than a request should wait."""
+        self._overdue_check = None
+        self._pace.begin_slice()
+        self._step(overdue=True)
+
+    def _step(self, *, overdue: bool) -> None:
+        """Dispatch a part of the backlog."""
+        if self.session.closed:
             return
         try:
             if not self.session.paused:
-                self._pace.begin_slice()
-                self.session.go_on(self._pace.used_up)
+                self.session.go_on(self._pace.used_up, overdue=overdue)
         except Exception as error:
             self._step_error = error
             self.session.lost()
@@ -238,9 +250,12 @@ class _Connection:
         session = self.session
         if session.paused or session.closing is not None:
             return
-        if session.has_more and self._turn is None:
-            self._turn = self._pace.turns.turn(session.keyspace)
-            self._turn.add_done_callback(self._step)
+        if session.has_more:
+            if not self._awaits_turn:
+                self._awaits_turn = True
+                self._pace.in_turn(PEERS if session.peer else session.keyspace, self._on_turn)
+            if self._overdue_check is None:
+                self._overdue_check = self._loop.call_later(OVERDUE_SECONDS, self._check_overdue)
         if self._channel.paused and session.has_room and not self._resting:
             self._channel.resume()
 
