@@ -58,7 +58,7 @@ def test_no_module_is_dead() -> None:
         if name in ENTRY_POINTS | TWINS or name.endswith(("__init__", "__main__")):
             continue
         package, _, stem = name.rpartition(".")
-        parent = rf"from {re.escape(package)} import [^\n]*\b{stem}\b"
+        parent = rf"from {re.escape(package)} import (\([^)]*|[^\n]*)\b{stem}\b"
         pattern = re.compile(rf"from {re.escape(name)} import|import {re.escape(name)}\b|{parent}")
         used = any(pattern.search(text) for other, text in texts.items() if other != name and stem in text)
         if not used and not (package == "kvstore.cli" and f'": "{stem}:' in texts["kvstore.cli.main"]):

@@ -17,13 +17,15 @@ import msgspec
 
 from kvstore.base.errors import Code
 from kvstore.base.limits import COST_BYTES, FRAME_COST_MAX, STREAM_REPLY_BYTES_MAX
-from kvstore.operations import ReadOperation, Result, encode, traits
+from kvstore.operations import Page, ReadOperation, Result, encode, traits
+from kvstore.operations.etcd import Ranged
 from kvstore.replica.admission import Admission
 from kvstore.replica.environment import Environment
 from kvstore.replica.requests import ReadRequest, refusal
 from kvstore.state.reader import REPLY_TOO_LARGE, STEP_KEYS
 
 HELD_BYTES_MAX = STREAM_REPLY_BYTES_MAX
+ITEM_BYTES = 32  # beside its key and value
 RANGE_COST_MAX = 4  # what the ranges of a frame may add to its cost if it is served in one step
 
 
@@ -69,7 +71,7 @@ class BulkReads:
         request = head.request
         part = _next_part(request.operations, len(head.results))
         if request.reply is not None and (results := read(request, part)) is not None:
-            size = len(encode(results))
+            size = sum(map(_size_of, results))
             self._environment.metrics.keyspace_cost[keyspace] += _work_of(results, size)
             head.results += results
             head.size += size
@@ -106,6 +108,13 @@ def _next_part(operations: Sequence[ReadOperation], first: int) -> Sequence[Read
         if traits.cost((operation,)) > 1:
             return part[: count or 1]
     return part
+
+
+def _size_of(result: Result) -> int:
+    """About the encoded size. Pages are added up, since encoding one would copy it."""
+    if isinstance(result, Page | Ranged):
+        return sum([len(item.key) + len(item.value) + ITEM_BYTES for item in result.items])
+    return len(encode(result))
 
 
 def _work_of(results: list[Result], size: int) -> int:
