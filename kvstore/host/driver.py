@@ -16,8 +16,10 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import AsyncIterator, Callable
+from functools import partial
 
 from kvstore.base.errors import DamagedRecord, NotLeader, Unavailable
+from kvstore.base.limits import APPLY_SECONDS_MAX, SLICE_SECONDS
 from kvstore.host.campaign_scheduler import CAMPAIGNS_PER_STEP, STEP_MS, Campaign, CampaignScheduler, Reason
 from kvstore.host.commit_piggyback import DELAY_SECONDS
 from kvstore.host.core import HostCore, Persisted, removal_linger_ms
@@ -39,6 +41,7 @@ from raft import Role
 logger = logging.getLogger(__name__)
 
 TRANSFER_SECONDS_MAX = 3.0
+APPLY_TURN = -1  # applying takes turns with long jobs like a keyspace of its own
 TIMER_SECONDS_MIN = 0.001  # the resolution of the event loop's timers
 
 
@@ -62,6 +65,7 @@ class HostDriver:
         self._campaign_handle: asyncio.TimerHandle | None = None
         self._commit_handle: asyncio.TimerHandle | None = None  # set while commit indexes are deferred
         self._pace_handle: asyncio.TimerHandle | None = None  # set while proposals are in flight
+        self._large_turn: asyncio.Future[None] | None = None  # set while large entries pause
         self._reads_scheduled = False
         self._repeat_handle: asyncio.TimerHandle | None = None  # set while ReadIndex rounds are in flight
         self._watchers: list[asyncio.Future[None]] = []  # woken after the next iteration
@@ -227,6 +231,9 @@ class HostDriver:
             assert self._transport is not None
             self._transport.send_removed(node, group, replica_id)
         self.core.apply(effects)
+        if self.environment.large_seconds_left <= 0 and self._large_turn is None:
+            self._large_turn = self.environment.long_work.turn(APPLY_TURN)
+            self._large_turn.add_done_callback(partial(self._on_large_turn, self.environment.clock.perf()))
         if self.core.commit_piggyback and self._commit_handle is None:
             self._commit_handle = self._loop.call_later(DELAY_SECONDS, self._broadcast_commits)
         if self._pace_handle is None:
@@ -255,6 +262,14 @@ class HostDriver:
         self._advance_reads()
         if self._watchers:
             self._wake_watchers()
+
+    def _on_large_turn(self, paused_at: float, _: object) -> None:
+        """Large entries get as much time as other work had during their pause, so a busy node does not starve them."""
+        self._large_turn = None
+        paused = self.environment.clock.perf() - paused_at
+        self.environment.large_seconds_left = min(max(SLICE_SECONDS, paused), APPLY_SECONDS_MAX)
+        if self.environment.behind:
+            self._run_iteration()
 
     def _arm_pace_timer(self) -> None:
         """One timer serves all proposals. It is not cancelled when they commit, which would cost more."""

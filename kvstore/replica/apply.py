@@ -11,6 +11,7 @@ from __future__ import annotations
 import logging
 
 from kvstore.base.errors import DamagedRecord
+from kvstore.base.limits import KIB
 from kvstore.operations import Failure, Result
 from kvstore.replica.membership import changed_descriptor, decode_context
 from kvstore.replica.merges import HandOver, apply_merge_step
@@ -27,6 +28,7 @@ from raft import Entry, EntryKind, Ready, decode_change
 
 logger = logging.getLogger(__name__)
 
+LARGE_ENTRY_BYTES = 16 * KIB  # may take a slice or more, so other requests run between two of them
 _CONF_CHANGE = EntryKind.CONF_CHANGE  # looking up an enum member costs as much as a call
 
 
@@ -51,11 +53,15 @@ class Applier:
         committed, environment, held = replica.committed, replica.environment, False
         try:
             while committed:
-                if not environment.may_apply():
+                large = len(committed[0].data) > LARGE_ENTRY_BYTES
+                if not environment.may_apply() or (large and environment.large_seconds_left <= 0):
                     environment.behind[replica.group] = None
                     break
+                began = environment.clock.perf() if large else 0.0
                 if held := not self._apply_entry(replica, committed[0]):
                     break
+                if large:
+                    environment.large_seconds_left -= environment.clock.perf() - began
                 replica.raw.applied_to(committed.popleft().index)
                 replica.follow_locks()
         except (AssertionError, DamagedRecord) as error:

@@ -86,6 +86,7 @@ class Environment:
     held: dict[int, None] = field(default_factory=dict)  # groups whose CommitMerge waits for the local source
     apply_left: int = 0  # operations or changed keys left in this iteration's budget
     apply_until: float = 0.0  # end of this iteration's time budget, by `clock.perf`
+    large_seconds_left: float = SLICE_SECONDS  # for applying large entries; the driver refills it after a pause
     behind: dict[int, None] = field(default_factory=dict)  # groups that ran out of budget, in resume order
     backlog: Shares = field(default_factory=lambda: Shares(NODE_WINDOW))  # the cost of queued writes
     bulk_reading: dict[int, None] = field(default_factory=dict)  # groups whose bulk reads wait for a turn
