@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import os
 import random
+import re
 from pathlib import Path
 from typing import Any
 
@@ -106,11 +107,13 @@ async def test_a_record_under_a_wrong_key_is_damage(tmp_path: Path) -> None:
     path = tmp_path / DATA_FILE
     content = path.read_bytes()
     first, second = b"entry<000004>" + bytes(50), b"entry<000005>" + bytes(50)
-    # Head, data and checksum of both, exchanged.
-    a, b = content.rindex(first) - 9, content.rindex(second) - 9
+    # Exchange the head, data and checksum of every copy: the unused part of a page may hold stale ones.
     size = 9 + len(first) + 4
     swapped = bytearray(content)
-    swapped[a : a + size], swapped[b : b + size] = content[b : b + size], content[a : a + size]
+    firsts, seconds = ([found.start() - 9 for found in re.finditer(one, content)] for one in (first, second))
+    for a in firsts:
+        b = min(seconds, key=lambda at: abs(at - a))
+        swapped[a : a + size], swapped[b : b + size] = content[b : b + size], content[a : a + size]
     path.write_bytes(swapped)
     store = open_log(tmp_path)
     assert store.open_group(GROUP, verify_from=0).last_index() == 3
