@@ -40,13 +40,15 @@ async def mixed_writes(run: Run) -> None:
         terms = await _terms(cluster)
         with closing(Overload(cluster, "stream", lanes=STREAMS, frame=1, frames=_mixed_frames())) as load:
             await load.open()
-            capacity = max([await load.capacity(sizes.seconds, callers) for callers in PEAK_CALLERS])
-            level = await load.level(1, capacity, sizes.seconds)
-            flood = await load.level(FACTOR, FACTOR * capacity, sizes.long_seconds)
+            rates = {callers: await load.capacity(sizes.seconds, callers) for callers in PEAK_CALLERS}
+            burst = max(rates.values())
+            # A short sample contains no flush, so the peak is measured for as long as the overload.
+            peak = await load.capacity(sizes.long_seconds, max(rates, key=rates.__getitem__))
+            flood = await load.level(FACTOR, FACTOR * burst, sizes.long_seconds)
         await other.put(STOP_KEY, b"1")
-        peak = max(capacity, level.goodput)
         figures = {
             "peak, requests per second": peak,
+            "peak before the first flush, requests per second": burst,
             "requests offered per second": flood.offered,
             "requests sent per second": flood.offered - flood.unsent,
             "requests refused per second": flood.refused,
