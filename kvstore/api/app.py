@@ -94,23 +94,19 @@ def build_app(
     `dashboard_writes` enables editing in the dashboard; the API accepts writes regardless. `fatal` receives any
     AssertionError or StorageFault from a handler and must stop the process. The error is then re-raised.
     """
-    bodies = bodies or BodyReader()
+    bodies, guard = bodies or BodyReader(), guard or BrowserGuard()
     bodies.count_shed = service.count_shed
-    guard = guard or BrowserGuard()
-    refusals = RefusalPace()
+    refusals, in_flight = RefusalPace(), InFlight()
     streams = StreamEndpoint(
         service, limits=limits, metrics=metrics, node=node_name, cluster=cluster_id, refusals=refusals, now=now
     )
-    in_flight = InFlight()
     access = None if authenticator is None else AccessControl(authenticator, service)
     around = edge(metrics=metrics, fatal=fatal, in_flight=in_flight, guard=guard, access=access, now=now)
     app = web.Application(middlewares=(around,), client_max_size=limits.request_bytes_max)
     app.on_response_prepare.append(guard.add_headers)
     if authenticator is not None:
         app[AUTHENTICATOR] = authenticator
-    app[STREAMS] = streams
-    app[REFUSALS] = refusals
-    app[IN_FLIGHT] = in_flight
+    app[STREAMS], app[REFUSALS], app[IN_FLIGHT] = streams, refusals, in_flight
     app[DATA_PATH] = DataPath(
         service, authenticator, limits=limits, metrics=metrics, in_flight=in_flight, fatal=fatal, guard=guard, now=now
     )

@@ -288,15 +288,7 @@ class Metrics:
         self.auth_anonymous = 0
         self.audit_dropped = 0
         self.tls_handshakes_failed = 0
-
-        self.commit_seconds = Histogram()
-        self.fsync_seconds = Histogram()
-        self.flush_seconds = Histogram()
-        self.apply_seconds = Histogram()
-        self.loop_stall_seconds = Histogram()
-        self.gc_seconds = Histogram()
-        self.log_batch_entries = Histogram(SIZE_BOUNDS)
-        self.entry_commands = Histogram(SIZE_BOUNDS)
+        self._init_histograms()
 
         # (frame type, code name or "OK") -> count
         self.stream_requests: dict[tuple[str, str], int] = {}
@@ -312,6 +304,16 @@ class Metrics:
         self.registry.register(_NodeCollector(self))
         if process:
             ProcessCollector(registry=self.registry)
+
+    def _init_histograms(self) -> None:
+        self.commit_seconds = Histogram()
+        self.fsync_seconds = Histogram()
+        self.flush_seconds = Histogram()
+        self.apply_seconds = Histogram()
+        self.loop_stall_seconds = Histogram()
+        self.gc_seconds = Histogram()
+        self.log_batch_entries = Histogram(SIZE_BOUNDS)
+        self.entry_commands = Histogram(SIZE_BOUNDS)
 
     def _init_etcd(self) -> None:
         self.etcd_connections_dropped = 0

@@ -65,12 +65,12 @@ class PieceSource:
         return self.reader.chunk(number) if self._rewound is None else next(self._rewound, None)
 
     def _rewound_chunks(self) -> Iterator[bytes]:
-        group, numbers, cut = self.meta.descriptor.id, count(), Cut(records_max=SLICE_RECORDS_MAX)
+        group, numbers, cut = self.meta.descriptor.id, count(), Cut(sliced=True)
         earlier = ((key, encode_data(key, one.record)) for key, one in self._replaced.items() if one.record)
         for examined, (key, raw) in enumerate(merge(self._current(), earlier), 1):
             if examined % (2 * SLICE_RECORDS_MAX) == 0 or (raw and not cut.add(key, raw)):
                 yield encode_chunk(group, next(numbers), cut.pairs, last=False)
-                cut = Cut(records_max=SLICE_RECORDS_MAX)
+                cut = Cut(sliced=True)
                 if raw:
                     cut.add(key, raw)
         yield encode_chunk(group, next(numbers), cut.pairs, last=True)

@@ -1,6 +1,7 @@
 """Writes are admitted and packed by their cost, and bulk work leaves room for small writes and renewals."""
 
 import asyncio
+from itertools import pairwise
 
 import msgspec
 import pytest
@@ -16,6 +17,7 @@ from kvstore.replica.admission import WINDOW_FIRST
 from kvstore.replica.backlog import ALLOWANCES, BULK, NODE_WINDOW, RENEWAL, SMALL, Backlog
 from kvstore.router.local import overloaded
 from kvstore.state.history import Settings
+from kvstore.state.shard import ShardState
 from kvstore.wire.stream import Mutate, Refused, Results
 from tests.replica.world import SHARD, World, simulated
 
@@ -157,3 +159,30 @@ async def test_a_full_disk_refuses_only_what_adds_data(operations, code):
         leader.environment.disk_full = True
         assert getattr(await leader.mutate(*operations), "code", None) == code
         assert (leader.replica.state.get(b"k") is None) == (code is None)
+
+
+@simulated
+async def test_other_work_runs_between_two_large_entries(monkeypatch):
+    async with World() as world:
+        leader = await world.leader()
+        follower, loop = world.others(leader)[0], asyncio.get_running_loop()
+        applied, iterations, apply_entry = [], [0], ShardState.apply_entry
+
+        def count_iterations():
+            iterations[0] += 1
+            if iterations[0] % 20:
+                loop.call_soon(count_iterations)
+
+        def recording(state, *arguments):
+            if state is follower.replica.state:
+                applied.append(iterations[0])
+                if not iterations[0] % 20:
+                    loop.call_soon(count_iterations)
+            return apply_entry(state, *arguments)
+
+        monkeypatch.setattr(ShardState, "apply_entry", recording)
+        monkeypatch.setattr(follower.environment.long_work, "perf", lambda: 0.004 * len(applied))
+        monkeypatch.setattr(follower.environment.clock, "perf", lambda: 0.004 * len(applied))
+        await asyncio.gather(*[leader.mutate(batch(b"a long prefix/")) for _ in range(8)])
+        await world.until(lambda: len(applied) == 8)
+        assert min(later - earlier for earlier, later in pairwise(applied[1:])) > 1

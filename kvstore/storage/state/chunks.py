@@ -70,8 +70,8 @@ class Cut:
 
     __slots__ = ("_records_max", "_room", "pairs")
 
-    def __init__(self, scale: int = 1, records_max: int = RECORDS_MAX) -> None:
-        self._records_max = records_max
+    def __init__(self, scale: int = 1, *, sliced: bool = False) -> None:
+        self._records_max = SLICE_RECORDS_MAX if sliced else RECORDS_MAX
         self.pairs: list[Pair] = []
         self._room = scale * SNAPSHOT_CHUNK_BYTES
 

@@ -20,7 +20,7 @@ from kvstore.storage import records
 from kvstore.storage.errors import SnapshotLost
 from kvstore.storage.keys import DATA
 from kvstore.storage.protocol import Record, SnapshotHeader
-from kvstore.storage.state.chunks import RECORDS_MAX, SLICE_RECORDS_MAX, Cut, encode_chunk, stored_ranges
+from kvstore.storage.state.chunks import RECORDS_MAX, Cut, encode_chunk, stored_ranges
 from kvstore.storage.state.long_keys import iterate
 from kvstore.storage.state.window import read_window
 
@@ -49,7 +49,7 @@ class LmdbSnapshot:
         ranges = stored_ranges(header.group, header.start, header.end, header.image.history)
         self._ranges = ranges if sessions else ranges[:1]
         self._large_scale = LARGE_SCALE if sessions else 1
-        self._records_max = RECORDS_MAX if sessions else SLICE_RECORDS_MAX
+        self._sliced = not sessions
         self._starts: list[bytes | None] = [self._ranges[0][0]]  # first key of each chunk; None marks the end
 
     @contextmanager
@@ -88,7 +88,7 @@ class LmdbSnapshot:
 
     def _cut(self, number: int, start: bytes) -> tuple[Cut, bytes | None]:
         """One chunk's pairs from `start` on, and where the next one begins."""
-        cut = Cut(1 if number < SMALL_CHUNKS else self._large_scale, self._records_max)
+        cut = Cut(1 if number < SMALL_CHUNKS else self._large_scale, sliced=self._sliced)
         for low, high in self._ranges:
             if start >= high:
                 continue
