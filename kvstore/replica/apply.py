@@ -11,7 +11,7 @@ from __future__ import annotations
 import logging
 
 from kvstore.base.errors import DamagedRecord
-from kvstore.base.limits import KIB
+from kvstore.base.limits import KIB, SLICE_SECONDS
 from kvstore.operations import Failure, Result
 from kvstore.replica.membership import changed_descriptor, decode_context
 from kvstore.replica.merges import HandOver, apply_merge_step
@@ -28,7 +28,8 @@ from raft import Entry, EntryKind, Ready, decode_change
 
 logger = logging.getLogger(__name__)
 
-LARGE_ENTRY_BYTES = 16 * KIB  # may take a slice or more, so other requests run between two of them
+LARGE_ENTRY_BYTES = 16 * KIB  # large entries pause after a slow one, so that other requests run in between
+SLOW_ENTRY_SECONDS = 3 * SLICE_SECONDS  # longer than the entries that a few hundred callers' puts share
 _CONF_CHANGE = EntryKind.CONF_CHANGE  # looking up an enum member costs as much as a call
 
 
@@ -60,8 +61,8 @@ class Applier:
                 began = environment.clock.perf() if large else 0.0
                 if held := not self._apply_entry(replica, committed[0]):
                     break
-                if large:
-                    environment.large_seconds_left -= environment.clock.perf() - began
+                if large and (seconds := environment.clock.perf() - began) > SLOW_ENTRY_SECONDS:
+                    environment.large_seconds_left -= seconds
                 replica.raw.applied_to(committed.popleft().index)
                 replica.follow_locks()
         except (AssertionError, DamagedRecord) as error:
