@@ -31,7 +31,6 @@ UNSTAMPED = -1
 """`Pending.issued_at` of a mutation that is unsent or needs a new timestamp."""
 
 BULK_COST_MIN = 16
-RENEWALS = traits.kinds_with(lambda row: row.priority is traits.Priority.RENEWAL)
 
 
 class Lane(IntEnum):
@@ -79,7 +78,7 @@ def weigh(pending: Pending) -> None:
             pending.cost = traits.cost((operation,), len(encode(operation)) if writes else 0)
         except (TypeError, OverflowError):  # it fails when it is framed
             pending.cost = 1
-    if type(operation) in RENEWALS:
+    if type(operation) in traits.RENEWALS:
         pending.lane = Lane.RENEWAL
     elif not writes or pending.uncertain or (type(operation) in KEY_WRITES and not pending.attempts):
         pending.lane = Lane.PLAIN  # new single-key writes keep their order, and held.py paces them

@@ -15,10 +15,11 @@ from kvstore.base.limits import MIB
 from kvstore.client.answers import StaleRead, outcome_of, unexpected
 from kvstore.client.batch import check_size
 from kvstore.client.dispatcher import StaleAnswer
-from kvstore.client.pending import MUTATION, RENEWALS, Pending, Shape
+from kvstore.client.pending import MUTATION, Pending, Shape
 from kvstore.client.runtime import Runtime
 from kvstore.client.transact_starts import Starts
 from kvstore.operations import Found, Get, Mutation, Put, ReadOperation, check_key
+from kvstore.operations.traits import RENEWALS
 from kvstore.operations.turns import Turns
 from kvstore.wire.stream import LINEARIZABLE
 

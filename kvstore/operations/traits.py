@@ -379,10 +379,10 @@ def kinds_with(wanted: Callable[[Traits], object]) -> frozenset[type]:
 
 PUBLIC = kinds_with(lambda traits: traits.access)
 PLAIN = kinds_with(lambda traits: traits.cost is None and not traits.priority and traits.access)
-URGENT = kinds_with(lambda traits: traits.priority)
+RENEWALS = kinds_with(lambda traits: traits.priority is Priority.RENEWAL)
 _FEATURES = [feature for feature in Feature if any(traits.since is feature for traits in TRAITS.values())]
 _COUNT_ONE = kinds_with(lambda traits: traits.count is None)
-_COST_ONE = kinds_with(lambda traits: traits.cost is None)
+COST_ONE = kinds_with(lambda traits: traits.cost is None)
 
 
 # -- what the rest of the store asks ----------------------------------------------------------------------------------
@@ -454,6 +454,6 @@ def cost(operations: Sequence[Step], size: int = 0, keys_in: KeysIn = full_page)
 
 
 def _total_cost(steps: Sequence[Step], keys_in: KeysIn) -> int:
-    if _COST_ONE.issuperset(map(type, steps)):
+    if COST_ONE.issuperset(map(type, steps)):
         return len(steps)
     return sum([1 if (of := TRAITS[type(one)].cost) is None else of(one, keys_in) for one in steps])

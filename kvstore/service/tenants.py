@@ -123,7 +123,7 @@ class Tenants:
 
     def _limit_rate(self, keyspace: int, operations: Sequence[Operation], count: int, limit: int, meter: Meter) -> None:
         try:
-            if traits.URGENT.issuperset(map(type, operations)):
+            if traits.RENEWALS.issuperset(map(type, operations)):
                 self._charge_renewals(keyspace, count, limit, meter)
             else:
                 self._charge(keyspace, count, limit, meter)

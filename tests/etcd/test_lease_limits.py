@@ -3,7 +3,7 @@
 import pytest
 
 from kvstore.admin.tenant_usage import LEASE_BYTES
-from kvstore.api.etcd.lease import OWN_FRAME_RENEWALS_MIN, RENEWALS_MAX, Backlog
+from kvstore.api.etcd.lease import OWN_FRAME_RENEWALS_MIN, RENEWALS_MAX, UnreadRenewals
 from kvstore.api.etcd.rpc import Status
 from kvstore.base.errors import RateLimited
 from kvstore.client import QuotaExceeded, SyncClient
@@ -77,7 +77,7 @@ def test_at_a_limit_only_grants_are_refused(cluster, client, monkeypatch, limit)
 
 @pytest.mark.parametrize(("pattern", "expected"), [("1", True), ("1111110", True), ("1100", False), ("0", False)])
 def test_bursts_are_not_a_backlog(pattern, expected):
-    backlog = Backlog()
+    backlog = UnreadRenewals()
     found = [backlog.exists(at / 10, unread=pattern[at % len(pattern)] == "1") for at in range(100)]
     assert set(found[50:]) == {expected}
 
@@ -88,5 +88,5 @@ def test_a_backlog_on_any_node_delays_expiry_at_the_leader(etcd_cluster, monkeyp
     monkeypatch.setattr("kvstore.replica.lease_clock.LeaseClock.expect_renewals", lambda _, ms: holds.append(ms))
     with GrpcClient(etcd_cluster.etcd_address(node)) as client:
         lease = client.call("LeaseGrant", TTL=600).ID
-        monkeypatch.setattr(Backlog, "exists", lambda *_, unread: True)
+        monkeypatch.setattr(UnreadRenewals, "exists", lambda *_, unread: True)
         eventually(lambda: keep_alive(client, [lease] * 2 * RENEWALS_MAX) and holds)

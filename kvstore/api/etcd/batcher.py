@@ -41,8 +41,6 @@ RETRY_SECONDS = 0.02
 
 assert BATCH_COST_MAX <= FRAME_OPERATIONS_MAX  # every operation costs at least 1
 
-_RENEWALS = traits.kinds_with(lambda row: row.priority is traits.Priority.RENEWAL)
-_COST_ONE = traits.kinds_with(lambda row: row.cost is None)
 _SESSION_REQUEST = Delete(0, b"etcd")  # never executed: it gives all calls of a session the same fingerprint
 _CAUSED_BY_ONE = frozenset({errors.Forbidden, errors.TooLarge, errors.Invalid, errors.DiskFull})
 _TEMPORARY = frozenset({Overloaded, errors.Locked, Unavailable, errors.StaleRoute, errors.SessionExpired})
@@ -97,7 +95,7 @@ class Batcher:
 
     def write(self, call: Call, operation: Mutation, finish: Finish | None = None) -> asyncio.Future[Any]:
         """Sets the operation's `seq`, so concurrent calls must not share the object."""
-        return self._add(call, operation, finish, _Mode.WRITE, type(operation) in _COST_ONE)
+        return self._add(call, operation, finish, _Mode.WRITE, type(operation) in traits.COST_ONE)
 
     def read(
         self,
@@ -138,7 +136,7 @@ class Batcher:
         size = len(encode(operation))
         cost = 1 if one_key and size < COST_BYTES else traits.cost((operation,), size)
         size += REQUEST_OVERHEAD_BYTES
-        allowance = self._renewals if type(operation) in _RENEWALS else self._ordinary
+        allowance = self._renewals if type(operation) in traits.RENEWALS else self._ordinary
         if not allowance.allows(keyspace, size):
             call.shed(cost)
             future.set_exception(rpc_error(Overloaded()))

@@ -84,7 +84,7 @@ class Headers:
         return reading
 
 
-class Backlog:
+class UnreadRenewals:
     """Tells a stream that cannot keep up from one that gets bursts: it has unread requests two thirds of the time."""
 
     def __init__(self) -> None:
@@ -254,7 +254,7 @@ async def _keep_alive(
         await asyncio.sleep(0)
         return received.full() or received.qsize() > queued
 
-    receiver, backlog = asyncio.create_task(receive()), Backlog()
+    receiver, backlog = asyncio.create_task(receive()), UnreadRenewals()
     try:
         while True:
             items = [await received.get(), *[received.get_nowait() for _ in range(received.qsize())]]

@@ -8,15 +8,14 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable
-from functools import reduce
-from operator import or_
-from typing import Any
 
 import msgspec
 
 from kvstore.base.limits import KIB, MIB
 from kvstore.operations.codec import first_traits
-from kvstore.operations.traits import TRAITS, Priority
+from kvstore.operations.leases import RenewLease
+from kvstore.operations.snapshots import RenewSnapshot
+from kvstore.operations.traits import Priority
 from kvstore.wire.stream import Gets, Mutate, Poll, Read, Request, Writes
 
 MESSAGES_MAX = 4_096  # reading ahead finds renewals behind bulk work, and shows how long input has waited
@@ -27,11 +26,10 @@ WAIT_MS_MIN = 10
 RENEWAL_FRAMES_MAX = 16  # that go first, of one message
 RENEWAL_BYTES_MAX = 64 * KIB  # more than the largest frame of lease renewals
 
-_RENEWALS: list[Any] = [kind for kind, traits in TRAITS.items() if traits.priority is Priority.RENEWAL]
-_decode_renewals = msgspec.msgpack.Decoder(list.__class_getitem__(reduce(or_, _RENEWALS))).decode
+_decode_renewals = msgspec.msgpack.Decoder(list[RenewLease | RenewSnapshot]).decode  # those that clients send
 
 
-class Backlog:
+class WaitingInput:
     __slots__ = ("_bytes", "_messages", "arrived", "frames")
 
     def __init__(self) -> None:

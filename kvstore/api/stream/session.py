@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import asdict
 from enum import IntEnum
 
-from kvstore.api.stream.backlog import WAIT_MS_MAX, Backlog, is_late, separate_urgent
+from kvstore.api.stream.backlog import WAIT_MS_MAX, WaitingInput, is_late, separate_urgent
 from kvstore.api.stream.watches import StreamWatches
 from kvstore.base.errors import CODES, ERRORS, Code, Invalid, KVError, Overloaded
 from kvstore.base.limits import (
@@ -143,7 +143,7 @@ class StreamSession:
         self._unanswered = 0  # requests handed to the router
         self._watch: tuple[GetRoutes, Callable[[], None]] | None = None  # the waiting request and its canceller
         self._watches: StreamWatches | None = None  # created by the first watch
-        self._backlog = Backlog()
+        self._backlog = WaitingInput()
         self._out: list[bytes] = []  # encoded replies, not taken yet
         self._out_bytes = 0
         self._discarded_bytes = 0  # at least this much was read for oversized replies since the last `take`
