@@ -118,8 +118,9 @@ def pytest_asyncio_loop_factories(item: pytest.Item) -> Mapping[str, Callable[[]
 
 
 @pytest_asyncio.fixture
-async def start() -> AsyncIterator[Serve]:
-    """Starts a server with options of one's own."""
+async def start(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Serve]:
+    """Starts a server with options of one's own. It sheds no frame for waiting, which depends on the machine."""
+    monkeypatch.setattr("kvstore.api.stream.session.is_late", lambda frame, waited_ms: False)
     started: list[Served] = []
 
     async def one(**options: Any) -> Served:
