@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import gc
+import importlib
 import io
 import logging
 import random
@@ -81,21 +82,26 @@ def run_plan(plan: Plan) -> Result:
 @contextlib.contextmanager
 def seeded_entropy(rng: random.Random) -> Iterator[None]:
     """Session and lease ids that come from the operating system decide the order of stored records."""
+    with contextlib.suppress(ImportError):
+        importlib.import_module("ngh2")  # it keeps the `os.urandom` of its import, which must not be one run's
     with mock.patch("os.urandom", rng.randbytes), mock.patch("random._urandom", rng.randbytes):
         yield
 
 
 @contextlib.contextmanager
 def deferred_collection() -> Iterator[None]:
-    """Defer garbage collection, which would run `finally` clauses at unpredictable times. Afterwards all of the run's
-    objects are still young, so one cheap collection frees them."""
+    """Defer garbage collection, which would run `finally` clauses at unpredictable times. Older objects are frozen,
+    so the collections afterwards visit only those of the run."""
     gc.disable()
+    gc.freeze()
     try:
         yield
     finally:
         # aiohttp caches its last 1,024 handlers, each of which keeps a node and its whole simulation alive.
         web_app._cached_build_middleware.cache_clear()
-        gc.collect(0)
+        while gc.collect():  # finalizers can keep objects alive until a further collection
+            pass
+        gc.unfreeze()
         gc.enable()
 
 
