@@ -160,6 +160,7 @@ async def test_nothing_fires_while_all_is_well(cluster: LocalCluster, prometheus
     assert len(rules) == len(ALERT_NAMES)
     for rule in rules:
         compared = re.sub(r" (>|<|==) [\d.]+\s*$", "", " ".join(rule.split()))
+        compared = compared.partition(" and on (job) (")[0]  # that condition holds only while work is shed
         await prometheus.wait_samples(compared)
 
 
@@ -252,10 +253,11 @@ async def test_leaders_change_all_the_time(cluster: LocalCluster, prometheus: Pr
 
 async def test_more_comes_in_than_is_taken(cluster: LocalCluster, prometheus: Prometheus) -> None:
     """The limit of the memory table is lowered so that no write fits."""
-    with pytest.MonkeyPatch.context() as patch, expect("KvstoreOverloaded"):
+    with pytest.MonkeyPatch.context() as patch, expect("KvstoreOverloaded", "KvstoreHeavyKeyspace"):
         patch.setattr("kvstore.replica.environment.MEMTABLE_BYTES_MAX", -1)
         await prometheus.wait_firing("KvstoreOverloaded", await cluster.leader())
-    await prometheus.wait_quiet("KvstoreOverloaded")
+        await prometheus.wait_firing("KvstoreHeavyKeyspace")
+    await prometheus.wait_quiet("KvstoreOverloaded", "KvstoreHeavyKeyspace")
 
 
 async def test_a_replica_does_not_apply(cluster: LocalCluster, prometheus: Prometheus) -> None:

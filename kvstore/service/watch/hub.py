@@ -107,7 +107,7 @@ class WatchHub:
 
     def _counts(self) -> dict[str, float]:
         watched, numbers = self._keyspaces, self._router.keyspaces.numbers()
-        return {name: watched[number].count for name, number in numbers.items() if number in watched}
+        return {name: watched[number].count if number in watched else 0 for name, number in numbers.items()}
 
     def poll(self, frame: Poll, operation: ReadChanges, reply: ReplyTo) -> None:
         self._tail.poll(frame, operation, reply)
