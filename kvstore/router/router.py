@@ -327,9 +327,13 @@ class ShardRouter:
         return self._map.find(keyspace, key)
 
     def require_support(self, operations: Sequence[Mutation | ReadOperation]) -> None:
-        """Raises Unavailable unless every member can decode the operations."""
+        """Raises Unavailable unless every member can decode the operations.
+
+        A restore is left to its leader, where `send` retries it: a node that has just started may not know the version.
+        """
         version = self.environment.cluster_version
-        if (feature := missing_feature(operations, version)) is not None:
+        feature = missing_feature(operations, version)
+        if feature is not None and feature is not Feature.RESTORE:
             raise Unavailable(version.refusal(feature))
 
     def require(self, feature: Feature) -> None:
