@@ -20,12 +20,13 @@ from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
-from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+from cryptography.x509.oid import ExtendedKeyUsageOID, ExtensionOID, NameOID
 
 CA_DAYS = 3_650
 LEAF_DAYS = 365
 BACKDATE = timedelta(hours=1)  # tolerates clock differences between machines
 _NODE_USAGES = (ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH)
+_BAD_EXTENSION = (ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType)
 _HOST = re.compile(r"(\*\.)?[A-Za-z0-9_-]{1,63}(\.[A-Za-z0-9_-]{1,63})*")
 
 
@@ -84,8 +85,36 @@ def is_node(der: bytes) -> bool:
             for extension in certificate.extensions
             if isinstance(extension.value, x509.ExtendedKeyUsage)
         )
-    except (ValueError, x509.InvalidVersion, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
+    except (x509.InvalidVersion, *_BAD_EXTENSION):
         return False
+
+
+def is_ca(certificate: x509.Certificate) -> bool:
+    """True if its extensions cannot be parsed here: OpenSSL is more lenient, and checks every issuer itself."""
+    try:
+        return any(isinstance(one.value, x509.BasicConstraints) and one.value.ca for one in certificate.extensions)
+    except _BAD_EXTENSION:
+        return True
+
+
+def strict_faults(certificate: x509.Certificate) -> list[str]:
+    """The extensions that RFC 5280 requires and the certificate lacks, as lines of an openssl extension file."""
+    try:
+        critical = {one.oid: one.critical for one in certificate.extensions}
+    except _BAD_EXTENSION:
+        return []
+    faults = []
+    is_root = certificate.subject == certificate.issuer
+    if is_ca(certificate) or (is_root and not hosts_of(certificate)):
+        if not critical.get(ExtensionOID.BASIC_CONSTRAINTS):
+            faults.append("basicConstraints=critical,CA:TRUE")
+        if ExtensionOID.KEY_USAGE not in critical:
+            faults.append("keyUsage=critical,keyCertSign,cRLSign")
+        if ExtensionOID.SUBJECT_KEY_IDENTIFIER not in critical:
+            faults.append("subjectKeyIdentifier=hash")
+    if not is_root and ExtensionOID.AUTHORITY_KEY_IDENTIFIER not in critical:
+        faults.append("authorityKeyIdentifier=keyid")
+    return faults
 
 
 def hosts_of(certificate: x509.Certificate) -> list[str]:

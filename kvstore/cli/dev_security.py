@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from ssl import PROTOCOL_TLS_CLIENT, SSLContext
+from ssl import SSLContext
 
 from kvstore.base.errors import StartRefused
+from kvstore.base.trust import client_context
 from kvstore.cli.root_token_file import read_root_tokens
 
 
@@ -36,11 +37,7 @@ class DevSecurity:
             raise StartRefused("--tls-cert, --tls-key and --tls-ca must be given together")
 
     def ssl(self) -> SSLContext | bool:
-        if self.tls_ca is None:
-            return True
-        context = SSLContext(PROTOCOL_TLS_CLIENT)
-        context.load_verify_locations(self.tls_ca)
-        return context
+        return True if self.tls_ca is None else client_context(self.tls_ca)
 
     def headers(self) -> dict[str, str]:
         """Raises StartRefused."""

@@ -12,6 +12,7 @@ from typing import Any
 import click
 
 from kvstore.base.limits import KIB
+from kvstore.base.trust import client_context
 from kvstore.cli.data import KEY
 from kvstore.cli.target import parse_endpoints
 from kvstore.cli.text_input import decode_text, read_bounded
@@ -51,7 +52,7 @@ class EtcdOptions:
         if self.etcd_key_file and not self.etcd_cert_file:
             raise click.UsageError("--etcd-key-file needs --etcd-cert-file")
         try:
-            context = ssl.create_default_context(cafile=self.etcd_ca_file)
+            context = client_context(self.etcd_ca_file)
             if self.etcd_cert_file:
                 context.load_cert_chain(self.etcd_cert_file, self.etcd_key_file, password="")
         except OSError as error:

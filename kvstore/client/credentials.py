@@ -19,6 +19,7 @@ from typing import Any
 
 from kvstore.base.errors import Invalid, Unavailable
 from kvstore.base.limits import KIB
+from kvstore.base.trust import client_context
 
 File = str | os.PathLike[str]
 
@@ -150,7 +151,7 @@ def _read_token(path: Path) -> str:
 
 def _load_context(ca: Path | None, cert: Path | None, key: Path | None) -> ssl.SSLContext:
     try:
-        context = ssl.create_default_context(cafile=ca)
+        context = client_context(ca)
     except OSError as error:
         reason = "it contains no PEM certificate" if isinstance(error, ssl.SSLError) else error.strerror
         raise InvalidCredentials(f"cannot load the CA file {ca}: {reason}") from None

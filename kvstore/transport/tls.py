@@ -19,15 +19,17 @@ from typing import NoReturn
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from kvstore.base.certificates import hosts_of, is_node
+from kvstore.base.certificates import hosts_of, is_ca, is_node, strict_faults
 from kvstore.base.config import Phase
 from kvstore.base.errors import StartRefused
 from kvstore.base.limits import MIB
+from kvstore.base.trust import VERIFY_FLAGS
 
 logger = logging.getLogger(__name__)
 
 POLL_SECONDS = 1.0
 FILE_BYTES_MAX = MIB
+_ISSUER_UNKNOWN = 20  # OpenSSL's X509_V_ERR_UNABLE_TO_GET_ISSUER_CERT_LOCALLY
 _HOST_MISMATCH = (62, 64)  # OpenSSL's X509_V_ERR_HOSTNAME_MISMATCH and X509_V_ERR_IP_ADDRESS_MISMATCH
 
 
@@ -87,13 +89,21 @@ class NodeTls:
         chain, bundle = _parse("--tls-cert", self._cert, contents[0]), _parse("--tls-ca", self._ca, contents[2])
         leaf = chain[0]
         self._check(leaf)
+        # As an anchor, this node's own certificate would pass the handshake below, and no peer's would.
+        bundle = [one for one in bundle if is_ca(one) or one.subject == one.issuer]
+        if not bundle:
+            raise StartRefused(f"--tls-ca {self._ca} contains no CA certificate")
         server, client = self._context(bundle, server=True), self._context(bundle, server=False)
         try:
             _handshake(server, client, self._host)
         except ssl.SSLCertVerificationError as error:
             if error.verify_code in _HOST_MISMATCH:
                 self._refuse(f"is valid for {', '.join(hosts_of(leaf))}, but this node advertises {self._host}")
-            self._refuse(f"is not trusted by --tls-ca {self._ca}: {error.verify_message}")
+            hint = ""
+            if error.verify_code == _ISSUER_UNKNOWN:
+                missing = [leaf, *_issuers(leaf, chain[1:])][-1].issuer.rfc4514_string()
+                hint = f". Add the issuer {missing!r} to --tls-ca, or to --tls-cert if it is an intermediate below it"
+            self._refuse(f"is not trusted by --tls-ca {self._ca}: {error.verify_message}{hint}")
         except (ssl.SSLError, ValueError) as error:
             self._refuse(f"cannot complete a TLS handshake: {error}")
         if not any(isinstance(extension.value, x509.ExtendedKeyUsage) for extension in leaf.extensions):
@@ -101,10 +111,37 @@ class NodeTls:
                 "--tls-cert has no extended key usage. Any such certificate from this CA that names a host counts as "
                 "a node: issue client certificates with extendedKeyUsage=clientAuth"
             )
-        expiry = {"node": leaf.not_valid_after_utc.timestamp(), "ca": _issuer_expiry(leaf, [*chain[1:], *bundle])}
+        issuers = _issuers(leaf, [*chain[1:], *bundle])
+        self._warn_if_not_strict(server, bundle, [leaf, *issuers])
+        ca_expiry = min((one.not_valid_after_utc.timestamp() for one in issuers), default=float("inf"))
+        expiry = {"node": leaf.not_valid_after_utc.timestamp(), "ca": ca_expiry}
         server_h2 = self._context(bundle, server=True)
         server_h2.set_alpn_protocols(["h2", "http/1.1"])
         return Contexts(server, client, expiry, server_h2)
+
+    def _warn_if_not_strict(
+        self, server: ssl.SSLContext, bundle: list[x509.Certificate], path: list[x509.Certificate]
+    ) -> None:
+        """Only a warning, because nodes and this version's clients accept such certificates."""
+        client = self._context(bundle, server=False)
+        client.verify_flags |= ssl.VERIFY_X509_STRICT
+        try:
+            _handshake(server, client, self._host)
+        except ssl.SSLCertVerificationError as error:
+            # OpenSSL reports only the first fault, and does not say which certificate has it.
+            remedies = [
+                f"{one.subject.rfc4514_string()!r} with {' and '.join(faults)}"
+                for one in dict.fromkeys(path)
+                if (faults := strict_faults(one))
+            ]
+            logger.warning(
+                "clients with strict certificate checks, the default from Python 3.13, will refuse --tls-cert %s "
+                "under --tls-ca %s: %s. Reissue %s. Nodes, and kvctl and the Python client from 0.4, are not affected",
+                self._cert,
+                self._ca,
+                error.verify_message,
+                "; ".join(remedies) or "the certificate or its CA to conform to RFC 5280",
+            )
 
     def _check(self, leaf: x509.Certificate) -> None:
         now = datetime.now(UTC)
@@ -125,6 +162,7 @@ class NodeTls:
             raise StartRefused(f"--tls-key {self._key} is encrypted; decrypt it with `openssl pkey`")
 
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT)
+        context.verify_flags = VERIFY_FLAGS
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         context.options |= ssl.OP_NO_RENEGOTIATION | ssl.OP_NO_TICKET
         if server:
@@ -180,11 +218,11 @@ def _handshake(server: ssl.SSLContext, client: ssl.SSLContext, host: str) -> Non
         end.do_handshake()  # raises if it is still incomplete
 
 
-def _issuer_expiry(certificate: x509.Certificate, candidates: list[x509.Certificate]) -> float:
-    """When the first of the certificate's issuers expires. Unrelated CAs in the bundle do not count."""
-    expiry = float("inf")
+def _issuers(certificate: x509.Certificate, candidates: list[x509.Certificate]) -> list[x509.Certificate]:
+    """The certificate's issuer, that one's issuer, and so on. Unrelated CAs in the bundle do not count."""
+    path = []
     while issuers := [one for one in candidates if one.subject == certificate.issuer]:
         certificate = max(issuers, key=lambda one: one.not_valid_after_utc)
-        expiry = min(expiry, certificate.not_valid_after_utc.timestamp())
+        path.append(certificate)
         candidates = [one for one in candidates if one not in issuers]
-    return expiry
+    return path
