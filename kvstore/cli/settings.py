@@ -4,13 +4,15 @@ Flags, variables, file keys and the documentation are all generated from or chec
 KVSTORE_* variables are ignored, because Kubernetes sets some (KVSTORE_PORT) for a service named kvstore.
 
 Invariant: `resolve` returns a valid configuration, or raises StartRefused naming the source of the bad value.
+Invariant: a setting in the file is never taken for a label or a member, which would silently leave it unset.
 """
 
 from __future__ import annotations
 
 import difflib
 import tomllib
-from collections.abc import Callable, Mapping
+import unicodedata
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -92,7 +94,29 @@ def _names(raw: Any) -> dict[str, str]:
     return pairs
 
 
+def _labels(raw: Any) -> dict[str, str]:
+    labels = _names(raw)
+    for name, value in labels.items():
+        for character in name + value:
+            if not character.isprintable():
+                known = _PASTED.get(character) or unicodedata.name(character, "an invisible character").lower()
+                raise ValueError(f"the label {name!r} = {value!r} contains U+{ord(character):04X} ({known}); retype it")
+    return labels
+
+
+def _members(raw: Any) -> dict[str, str]:
+    members = _names(raw)
+    for name, address in members.items():
+        try:
+            split_address(address)
+        except StartRefused as error:
+            raise ValueError(f"member {name!r}: {error}") from None
+    return members
+
+
 def _addresses(raw: Any) -> tuple[str, ...]:
+    if isinstance(raw, dict):
+        raise ValueError("must be a string or an array, not a table")  # noqa: TRY004 - bad input
     parts = raw if isinstance(raw, list) else str(raw).split(",")
     return tuple(str(part).strip() for part in parts if str(part).strip())
 
@@ -144,10 +168,10 @@ SETTINGS = (
     Setting("etcd-advertise", "etcd_advertise", _addresses, "HOST:PORT[=KEYSPACE]",
             "Address that etcd's member list gives to clients. Repeatable. [same as --etcd-listen, with the host of "
             "--advertise for a wildcard]", True),
-    Setting("initial-cluster", "initial_cluster", _names, "n1=HOST:PORT,...",
+    Setting("initial-cluster", "initial_cluster", _members, "n1=HOST:PORT,...",
             "Initial members, identical on each of them. Used only if the data directory is empty."),
     Setting("join", "join", _addresses, "HOST:PORT,...", "Join an existing cluster through any of these members."),
-    Setting("labels", "labels", _names, "zone=a,host=b", "Failure domain labels, used to spread replicas."),
+    Setting("labels", "labels", _labels, "zone=a,host=b", "Failure domain labels, used to spread replicas."),
     Setting("cluster-secret-file", "cluster_secrets", _path, "FILE",
             "File with the shared cluster secret (two lines during rotation). It authenticates nodes to each other, "
             "not clients. This or --root-token-file is required beyond loopback. It "
@@ -217,12 +241,46 @@ def read_file(path: Path) -> dict[str, Any]:
     values: dict[str, Any] = {}
     for key, value in table.items():
         name = key.replace("_", "-")
+        for inner in _nested_keys(value):
+            if _is_setting(inner):
+                raise StartRefused(f"--config {path}: {_misplaced(inner, key)}")
+        if name in values:
+            raise StartRefused(f"--config {path}: {name} is set twice, with dashes and with underscores; remove one")
         if name not in _BY_NAME:
             close = difflib.get_close_matches(name, _BY_NAME, n=1)
             guess = f"; did you mean {close[0]!r}?" if close else ""
             raise StartRefused(f"--config {path}: unknown key {key!r}{guess}")
         values[name] = value
     return values
+
+
+def _nested_keys(value: Any) -> Iterator[str]:
+    """The keys of all tables in a TOML value, at any depth."""
+    pending = [value]
+    while pending:
+        one = pending.pop()
+        if isinstance(one, dict):
+            yield from one
+            pending += one.values()
+        elif isinstance(one, list):
+            pending += one
+
+
+def _is_setting(key: str) -> bool:
+    """Also true for a setting's flag or variable, and for a typo in a name of several words."""
+    name = key.lower().replace("_", "-").removeprefix("kvstore-").removeprefix("--")
+    compound = [known for known in _BY_NAME if "-" in known]
+    return name in _BY_NAME or bool(difflib.get_close_matches(name, compound, n=1, cutoff=0.9))
+
+
+def _misplaced(key: str, table: str) -> str:
+    problem = f"{key!r} is a setting, but it is inside the table [{table}]"
+    if table.replace("_", "-") not in ("labels", "initial-cluster"):
+        return f"{problem}; move it to the top of the file, above every table"
+    return (
+        f"{problem}; move it above [{table}] and every other table. "
+        f'If it belongs there, replace the table with {table} = "{key}=VALUE,..."'
+    )
 
 
 def resolve(*, flags: Mapping[str, Any], variables: Mapping[str, str], config_file: Path | None) -> ServeSettings:

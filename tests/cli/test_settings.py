@@ -231,3 +231,34 @@ def test_every_field_of_a_node_can_be_set_and_is_documented() -> None:
     operations = (Path(__file__).parents[2] / "docs" / "operations.md").read_text()
     documented = set(re.findall(r"^\| `--([a-z-]+)", operations, re.MULTILINE))
     assert documented - {"config"} == {setting.name for setting in SETTINGS}
+
+
+@pytest.mark.parametrize("table", ["labels", "initial-cluster", "initial_cluster", "members", "tls", "join"])
+@pytest.mark.parametrize("header", ["[{}]", "[{}.more]", "[[{}]]"])
+def test_a_setting_inside_a_table_is_refused(tmp_path, table, header):
+    spellings = [key for one in SETTINGS for key in (one.name, one.name.replace("-", "_"), one.variable, one.flag)]
+    for key in (*spellings, "root-tokens-file"):
+        with pytest.raises(StartRefused, match=rf"node\.toml: '{key}' is a setting.*\[{table}\]; move it "):
+            settings(tmp_path, flags=BASE | {"labels": "zone=a"}, toml=f'{header.format(table)}\n{key} = "x"')
+
+
+def test_labels_that_are_not_settings(tmp_path):
+    labels = dict.fromkeys(("zone", "host", "rack", "region", "data-center", "node_name", "label", "tls"), "a b")
+    toml = "[labels]\n" + "".join(f'{name} = "{value}"\n' for name, value in labels.items())
+    assert settings(tmp_path, flags=BASE, toml=toml).config.labels == labels
+    assert settings(tmp_path, flags=BASE, toml='labels = "data=ssd"').config.labels == {"data": "ssd"}
+
+
+@pytest.mark.parametrize(
+    ("toml", "message"),
+    [
+        ('[labels]\nrack = "row\xa07"', r"labels in .*node\.toml: the label 'rack'.*U\+00A0 \(a non-breaking space"),
+        ('labels = "ra\u200bck=7"', r"node\.toml: the label .*U\+200B \(zero width space"),
+        ('[initial-cluster]\nn1 = "nowhere"', r"initial-cluster in .*node\.toml: member 'n1': .* not HOST:PORT"),
+        ('log-level = "info"\nlog_level = "debug"', r"node\.toml: log-level is set twice"),
+        ('[join]\nn2 = "a:1"', r"join in .*node\.toml: .*not a table"),
+    ],
+)
+def test_mistakes_in_a_file_are_located(tmp_path, toml, message):
+    with pytest.raises(StartRefused, match=message):
+        settings(tmp_path, flags=BASE, toml=toml)
