@@ -1,10 +1,9 @@
 """`kvctl import` and `kvctl export`. File handling is in import_formats.py and output_file.py.
 
-Import keeps several frames in flight, so records with the same key are applied in no particular order.
-
+Invariant: the last record of a key wins. Writes in flight are unordered, so no two of them ever have the same key.
 Invariant: memory is bounded by FRAMES_MAX frames of CHUNK_LINES lines or CHUNK_BYTES bytes.
-Invariant: when an import stops, all lines before the reported one are stored. Resuming there with `--from-line` loses
-           nothing, and repeated puts are harmless.
+Invariant: when an import stops, all lines before the reported one are stored or superseded. Resuming there with
+           `--from-line` loses nothing, and repeated puts are harmless.
 """
 
 from __future__ import annotations
@@ -13,12 +12,14 @@ import asyncio
 import contextlib
 import io
 import os
+import stat
 import sys
 import threading
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import click
@@ -33,7 +34,7 @@ from kvstore.cli.failure import CommandFailed
 from kvstore.cli.import_formats import FORMATS, ImportOptions, RecordParser
 from kvstore.cli.output_file import is_stdout, open_in_place, writing
 from kvstore.cli.progress import Progress
-from kvstore.cli.records import BadLine, encode_line, readable
+from kvstore.cli.records import EXPORT_FAILED, BadLine, encode_line, readable
 from kvstore.cli.render import counted, note, print_json
 from kvstore.cli.target import OPERATION_SECONDS, Target, kvctl_command
 from kvstore.cli.text_input import TextInput, UnreadableInput
@@ -50,7 +51,7 @@ FRAMES_MAX = 8  # in flight: enough to hide commit latency, and only a few MiB
 T = TypeVar("T")
 
 
-@dataclass(slots=True)
+@dataclass
 class Chunk:
     """Consecutive records. Storing them completes the lines `first` to `last`; `end` is the position in the file."""
 
@@ -60,6 +61,10 @@ class Chunk:
     pairs: list[tuple[bytes, bytes]] = field(default_factory=list)
     lines: list[int] = field(default_factory=list)  # of each pair
     ttls_ms: dict[int, int] = field(default_factory=dict)  # by index, for the pairs that expire
+
+    @cached_property
+    def keys(self) -> frozenset[bytes]:
+        return frozenset(key for key, _ in self.pairs)
 
 
 @dataclass(slots=True)
@@ -148,10 +153,16 @@ async def put_all(client: Client, pairs: Sequence[tuple[bytes, bytes]]) -> None:
 async def _put_fitting(
     client: Client, pairs: Sequence[tuple[bytes, bytes]], ttls_ms: Mapping[int, int]
 ) -> dict[int, TooLarge]:
-    """Returns the errors of oversized pairs by index, and raises any other. Waits for an overloaded store."""
+    """Returns the errors of oversized pairs by index, and raises any other. Waits for an overloaded store.
+
+    Only the last pair of each key is sent. If that is oversized, the one before it takes its place.
+    """
     deadline = time.monotonic() + PATIENCE_SECONDS
     too_large: dict[int, TooLarge] = {}
-    pending: Sequence[int] = range(len(pairs))
+    unsent: dict[bytes, list[int]] = {}
+    for index, (key, _) in enumerate(pairs):
+        unsent.setdefault(key, []).append(index)
+    pending = [indexes.pop() for indexes in unsent.values()]
     while pending:
         plain = [index for index in pending if index not in ttls_ms]
         timed = [index for index in pending if index in ttls_ms]
@@ -172,6 +183,7 @@ async def _put_fitting(
             raise overloaded[pending[0]]
         if pending:  # the client returns at once if the delay exceeds its timeout
             await asyncio.sleep(overloaded[pending[0]].retry_after_ms / 1_000)
+        pending += [rest.pop() for index, _ in errors if index in too_large and (rest := unsent[pairs[index][0]])]
     return too_large
 
 
@@ -195,6 +207,8 @@ class Import:
         try:
             chunks = reader.chunks()
             while (chunk := await _in_daemon_thread(lambda: next(chunks, None))) is not None:
+                while not all(chunk.keys.isdisjoint(earlier.keys) for earlier in self._unfinished.values()):
+                    self._collect(await self._some())
                 self._unfinished[asyncio.create_task(self._store(chunk, reader))] = chunk
                 self._last = chunk.last
                 if len(self._unfinished) >= FRAMES_MAX:
@@ -240,8 +254,9 @@ class Import:
                 self._collect(done)
         standing = f"imported {counted(self.keys, 'key')} and stopped at line {self.next_line}"
         failed.message = f"{failed.message.rstrip('.')}; {standing}"
-        go_on = f"resume with --from-line {self.next_line}"
-        failed.hint = f"{failed.hint.rstrip('.')}; {go_on}" if failed.hint else go_on
+        if self.next_line > 1:
+            go_on = f"resume with --from-line {self.next_line}"
+            failed.hint = f"{failed.hint.rstrip('.')}; {go_on}" if failed.hint else go_on
         failed.fields |= {"imported": self.keys, "next_line": self.next_line}
         return failed
 
@@ -307,19 +322,21 @@ def _delimiter(_context: click.Context, _parameter: click.Parameter, text: str |
 @click.option("--encoding", metavar="NAME", callback=_encoding, help="The text encoding. [UTF-8, UTF-16 or UTF-32]")
 @click.option("--delimiter", metavar="CHAR", callback=_delimiter, help="The CSV separator. [detected]")
 @click.option("--no-header", is_flag=True, help="FILE is CSV with two columns, key and value, and no header row.")
+@click.option("--allow-empty", is_flag=True, help="Accept empty input from a pipe, which usually means a failure.")
 @etcd_options
 @kvctl_command
 async def import_command(target: Target, file: str | None, from_line: int, skip_bad: bool, **flags: Any) -> None:
     """Import keys and values from a file or a live etcd.
 
     FILE is JSON Lines, JSON, CSV, or a dump from etcd or Consul, and may be compressed; - is standard input.
+    If a key is repeated, its last record wins.
 
     --from-etcd keeps revisions and leases. It fills an empty etcd keyspace, "etcd" by default, and can create it.
     """
     etcd = EtcdOptions.take(flags)
     options = ImportOptions(**flags)
     if etcd is not None:
-        if file is not None or from_line != 1 or skip_bad or options != ImportOptions():
+        if file is not None or from_line != 1 or skip_bad or options != ImportOptions(allow_empty=False):
             raise click.UsageError("--from-etcd cannot be combined with FILE or the options for files")
         from kvstore.cli.etcd_import import import_etcd
 
@@ -331,6 +348,8 @@ async def import_command(target: Target, file: str | None, from_line: int, skip_
         raise click.UsageError("--delimiter and --no-header only apply to CSV")
     begun = time.monotonic()
     async with _opened(file) as source:
+        if file != "-" and stat.S_ISREG(os.fstat(source.fileno()).st_mode):
+            options = replace(options, allow_empty=True)
         reader = Reader(source, "stdin" if file == "-" else file, from_line, skip_bad, options)
         total = None if file == "-" else os.fstat(source.fileno()).st_size or None
         async with target.client() as client:
@@ -430,7 +449,12 @@ async def _export(items: AsyncIterator[tuple[Item, int]], write: Callable[[bytes
                 last = item.key
                 if keys % CHUNK_LINES == 0:
                     progress.advance(keys=CHUNK_LINES, position=0)
-        except KVError as error:
+        except (KVError, asyncio.CancelledError) as error:
+            if keys:  # a pipe hides our exit code, and its reader would take whole lines for a whole export
+                with contextlib.suppress(OSError):
+                    write(f"{EXPORT_FAILED}\n".encode())
+            if not isinstance(error, KVError):
+                raise
             failed = failure.from_error(error, reading=True)
             failed.message += f" (after {keys:,} keys, the last is {readable(last)})"
             raise failed from None

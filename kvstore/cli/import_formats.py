@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from kvstore.cli import csv_input
 from kvstore.cli.json_stream import ARRAY, ETCD_LIST, JsonStream
-from kvstore.cli.records import BadLine, decode_fields, decode_line, from_base64, parse_line, ttl_ms_of
+from kvstore.cli.records import EXPORT_FAILED, BadLine, decode_fields, decode_line, from_base64, parse_line, ttl_ms_of
 from kvstore.cli.text_input import BOM, RECORD_CHARS_MAX, TextInput, UnreadableInput
 
 FORMATS = ("auto", "json", "csv", "etcd", "consul")
@@ -26,6 +26,7 @@ _DOCUMENT = re.compile(r'\[\s*(\{|\]|\Z)|\{\s*("count":\s*\d+,\s*)?"(header|kvs|
 _CONSUL_FIELDS = {"key", "flags", "value"}
 _TTL_NAME = re.compile(r"\s*ttl.{0,20}", re.IGNORECASE)
 _CSV_ADVICE = "CSV needs a header row with the columns key and value, or --no-header"
+_EMPTY_PIPE = "the input is empty: the command that writes it failed or found no keys (--allow-empty accepts this)"
 
 Pair = tuple[bytes, bytes]
 
@@ -36,6 +37,7 @@ class ImportOptions:
     encoding: str | None = None
     delimiter: str | None = None
     no_header: bool = False
+    allow_empty: bool = True
 
 
 class Record(NamedTuple):
@@ -59,6 +61,8 @@ class RecordParser:
         options = self._options
         head = self._head()
         content = "\n".join(filter(None, map(_content, head)))
+        if not head and not options.allow_empty:
+            raise UnreadableInput(1, _EMPTY_PIPE)
         if not head:
             self._warn(1, "the input is empty")
         is_csv = options.format == "csv" or options.no_header or options.delimiter is not None
@@ -89,6 +93,8 @@ class RecordParser:
                 while line and not line.endswith(("\n", "\r")):
                     line = self._text.readline()
             elif line := _content(line):
+                if line == EXPORT_FAILED:
+                    raise UnreadableInput(number, "the export that wrote this input failed here; repeat it")
                 try:
                     yield self._record(number, parse_line(line))
                 except BadLine as error:

@@ -20,6 +20,7 @@ import orjson
 from kvstore.base.limits import TTL_MS_MAX
 
 AS_BASE64 = "@base64:"  # before a key or value on the command line that no shell can pass as it is
+EXPORT_FAILED = '{"error":"the export failed, so this output is incomplete"}'  # its last line; no import accepts it
 
 
 class BadLine(ValueError):
@@ -70,10 +71,15 @@ def ttl_ms_of(fields: dict[str, Any]) -> int:
     text = str(given).strip() if isinstance(given, str | int | float) else None
     if given is None or text == "":
         return 0
+    # Spreadsheets round to the digits they show: 3.600000E+06 is exact, but 3.60E+06 may have been 3,604,999.
+    scientific = re.fullmatch(r"([1-9])[.,]([0-9]{1,20})[Ee]\+?([0-9]{1,3})", text or "")
+    if scientific and len(scientific[2].rstrip("0")) <= int(scientific[3]) <= len(scientific[2]):
+        text = scientific[1] + scientific[2][: int(scientific[3])]
     # Data frames write 5000.0 in a column with gaps. 5.000 is refused: it means 5,000 in many countries.
     found = re.fullmatch(r"([0-9]{1,12})(\.0)?", text or "")
     if found is None or not 0 < int(found[1]) <= TTL_MS_MAX:
         shown = "" if text is None else f", not {text[:40]!r}"
+        shown += " (scientific notation must show every digit)" if scientific and found is None else ""
         raise BadLine(f"ttl_ms must be a whole number from 1 to {TTL_MS_MAX}{shown}; leave it empty for no TTL")
     return int(found[1])
 

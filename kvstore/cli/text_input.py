@@ -20,7 +20,7 @@ from kvstore.base.limits import KIB, MIB
 BOM = "\ufeff"
 UNDECODABLE = "\udcff"
 RECORD_CHARS_MAX = 10 * MIB  # a value of 1.5 MiB takes 9 MiB when every byte is escaped
-_SIGNATURE_BYTES = 8
+_SIGNATURE_BYTES = 20  # reaches the magic number of etcd's database; less than the shortest JSON record
 _ERROR_HANDLER = "kvstore.undecodable"
 _ENCODINGS = (
     (rb"\xff\xfe\0\0|[^\0]\0\0\0", "utf-32-le"),
@@ -35,6 +35,12 @@ _UNSUPPORTED = (
     (rb"\x28\xb5\x2f\xfd", "this is Zstandard data; use zstd -dc FILE | kvctl import -"),
     (rb"\x04\x22\x4d\x18", "this is LZ4 data; use lz4 -dc FILE | kvctl import -"),
     (rb"piece-0", "this is a backup; use kvctl restore"),
+    (
+        rb"\0{8}\x04\0{7}\xed\xda\x0c\xed",
+        "this is an etcd snapshot (a bbolt database); restore it with etcdutl snapshot restore, start etcd on the "
+        "result, and use kvctl import --from-etcd URL",
+    ),
+    (rb"meta\.json\0", "this is a Consul snapshot; restore it in Consul, and use consul kv export | kvctl import -"),
 )
 
 

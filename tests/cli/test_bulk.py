@@ -4,6 +4,7 @@ a table of bad files, and a client that fails at a chosen frame."""
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import io
 import random
 import signal
@@ -16,12 +17,14 @@ from pathlib import Path
 import orjson
 import pytest
 
-from kvstore.base.errors import KVError, Overloaded, Timeout
+from kvstore.base.errors import KVError, Overloaded, Timeout, TooLarge
 from kvstore.cli import bulk
 from kvstore.cli.bulk import Import, Reader, put_all
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.progress import Progress
 from kvstore.cli.records import encode_line
+from kvstore.client import SyncClient
+from kvstore.operations import Item
 from tests.cli.conftest import ClusterThread, Kvctl
 
 
@@ -225,3 +228,75 @@ def test_failures_in_json_carry_the_line(ctl: Kvctl) -> None:
     failed = ctl("import", "-", "-o", "json", stdin=b'{"key": "a", "value": "1"}\nbad\n', exit_code=1)
     told = orjson.loads(failed.stderr)
     assert (told["error"], told["line"], told["imported"], told["next_line"]) == ("BAD_INPUT", 2, 1, 2)
+
+
+class ReorderingClient:
+    """Applies concurrent puts in any order, and refuses some. A put that times out may have been applied."""
+
+    def __init__(self, rng):
+        self.rng = rng
+        self.stored = {}
+
+    async def put_many(self, pairs, ttl=0):
+        return await asyncio.gather(*(self.put(key, value, ttl) for key, value in pairs))
+
+    async def put(self, key, value, ttl):
+        for _ in range(self.rng.randrange(30)):
+            await asyncio.sleep(0)
+        luck = self.rng.random()
+        if value == b"huge":
+            return TooLarge("too large")
+        if luck < 0.1:
+            return Overloaded("busy", retry_after_ms=1)
+        if luck < 0.99:
+            self.stored[key] = value, ttl
+        return 1 if luck < 0.98 else Timeout("no answer")
+
+
+@pytest.mark.parametrize("chunk_lines", [1, 3, 10, 1_000])
+async def test_the_last_record_of_a_key_wins(monkeypatch, chunk_lines):
+    monkeypatch.setattr(bulk, "CHUNK_LINES", chunk_lines)
+    for seed in range(10):
+        rng = random.Random(seed)
+        rows = [
+            (b"%d" % rng.randrange(12), b"huge" if rng.random() < 0.2 else b"%d" % line, rng.choice([0, 0, 5, 9]))
+            for line in range(60)
+        ]
+        content = b"".join(encode_line(key, value, ttl * 1_000) for key, value, ttl in rows)
+        client, line = ReorderingClient(rng), 1
+        while line <= len(rows):
+            run = Import(client, Progress("importing"), from_line=line)
+            with contextlib.suppress(CommandFailed):
+                await run.run(Reader(io.BytesIO(content), "f", line, skip_bad=True))
+            line = run.next_line
+        assert client.stored == {key: (value, ttl) for key, value, ttl in rows if value != b"huge"}, seed
+
+
+def test_a_later_record_replaces_a_ttl_or_a_lease(ctl):
+    with SyncClient(ctl.endpoints.split(",")) as kv:
+        lease = kv.grant_lease(600)
+        kv.put("leased", "0", lease=lease)
+        rows = b"key,value,ttl_ms\nkept,1,90000\nleased,1,90000\ntimed,1,\nkept,2,\nleased,2,\ntimed,2,900000\n"
+        ctl("import", "-", stdin=rows)
+        kv.revoke_lease(lease)
+    records = [orjson.loads(line) for line in ctl("export", "-").stdout.splitlines()]
+    found = [(one["key"], one["value"], round(one.get("ttl_ms", 0) / 900_000)) for one in records]
+    assert found == [("kept", "2", 0), ("leased", "2", 0), ("timed", "2", 1)]
+
+
+def test_an_empty_pipe_is_a_failure(ctl, tmp_path):
+    assert "--allow-empty" in ctl.error("import", "-", exit_code=1)
+    assert ctl.json("import", "-", "--allow-empty")["imported"] == 0
+    (tmp_path / "empty").touch()
+    assert ctl.json("import", str(tmp_path / "empty"))["imported"] == 0
+
+
+def test_an_export_that_fails_midway_fails_the_import(ctl, monkeypatch):
+    async def one_key(*_):
+        yield Item(b"a", b"1", 1, 1, 1), 0
+        raise Timeout("no answer")
+
+    monkeypatch.setattr(bulk, "_timed_items", one_key)
+    partial = ctl("export", "-", exit_code=1).stdout_bytes
+    for flags in ((), ("--skip-bad",), ("--allow-empty",)):
+        assert "stdin:2: the export that wrote" in ctl("import", "-", *flags, stdin=partial, exit_code=1).stderr

@@ -10,6 +10,7 @@ import io
 import json
 import lzma
 import random
+import struct
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +29,7 @@ DATA = {"city": "Zürich", "#2": 'a,b;"c"|d\te', "007": ""}
 PAIRS = [(key.encode(), value.encode()) for key, value in DATA.items()]
 RECORDS = [{"key": key, "value": value} for key, value in DATA.items()]
 GOOD = b'{"key": "a", "value": "1"}\n'
+BOLT = struct.pack("<QHHIII", 0, 4, 0, 0, 0xED0CDAED, 2).ljust(4_096, b"\0")  # a page header, the magic and the version
 
 
 def b64(data: bytes) -> str:
@@ -133,6 +135,9 @@ def test_csv_layouts() -> None:
         (gzip.compress(GOOD * 3, mtime=0)[:-4], "4: the gzip data is truncated"),
         (b"```json\n" + GOOD, "1: .*Markdown"),
         (b"PK\x03\x04", "1: .*ZIP"),
+        (BOLT, "1: this is an etcd snapshot.*--from-etcd"),
+        (gzip.compress(BOLT), "1: this is an etcd snapshot"),
+        (gzip.compress(b"meta.json".ljust(512, b"\0")), "1: this is a Consul snapshot"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
@@ -182,3 +187,16 @@ def test_the_value_limit_of_the_cluster_rejects_single_lines(tmp_path: Path, lim
         ctl("delete-range", "--all", "--yes")
         assert ctl("import", "-", "--skip-bad", stdin=data, exit_code=1).stderr.startswith("stdin:2: skipped: key b")
         assert ctl("export", "-").stdout_bytes == first + last
+
+
+@pytest.mark.parametrize(
+    ("cell", "ttl_ms"),
+    [("7.200000E+06", 7_200_000), ("1,2340e3", 1_234), ("1.23457E+06", None), ("7.2E+06", None), ("1.2345E+03", None)],
+)
+def test_a_ttl_in_scientific_notation_must_be_exact(cell, ttl_ms):
+    chunks = Reader(io.BytesIO(f"key;value;ttl_ms\na;1;{cell}\n".encode()), "f", 1, False).chunks()
+    if ttl_ms:
+        assert next(chunks).ttls_ms == {0: ttl_ms}
+    else:
+        with pytest.raises(CommandFailed, match=r"f:2: .*must show every digit"):
+            next(chunks)
