@@ -2,6 +2,8 @@
 
 Invariant: messages arrive complete and in order. None is delivered while paused, or after `run` is cancelled.
 Invariant: owners send only while `writable`, so at most one message is buffered beyond the transport's limit.
+Invariant: a message that is still arriving is progress for both sides. The receiver says so with unsolicited pongs,
+           because the sender's pings wait behind the message. A trickle is not progress (see progress).
 
 Read next: plain_channel.
 """
@@ -9,6 +11,7 @@ Read next: plain_channel.
 from __future__ import annotations
 
 import asyncio
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
@@ -18,10 +21,12 @@ import aiohttp
 from aiohttp import WSCloseCode, WSMsgType
 
 from kvstore.base.at_once import hand_over
+from kvstore.base.progress import transfer_seconds_max
 
 if TYPE_CHECKING:
     from aiohttp import web
 
+RECEIPT_SECONDS = 0.25  # between the pongs for an incomplete message
 _SOCKET_ERRORS = (aiohttp.ClientError, OSError, RuntimeError)
 
 
@@ -42,8 +47,13 @@ class Channel(ABC):
     def __init__(self) -> None:
         self.writable = True  # also once closed, so that nobody waits forever
         self.on_writable: Callable[[], None] | None = None
-        self.heard = True  # set by any input; the owner's heartbeat clears it
+        self.heard = True  # set by any input but a trickle; the owner's heartbeat clears it
+        self.progress_at = -math.inf  # loop time of the last pong, or of the last part of an incomplete message
         self.paused = False
+        self._loop = asyncio.get_running_loop()
+        self._partial_bytes = 0  # of the incomplete message; subclasses clear it when that is complete
+        self._partial_since = 0.0
+        self._receipt_at = 0.0
         self._drained = asyncio.Event()
 
     @abstractmethod
@@ -53,6 +63,9 @@ class Channel(ABC):
     @abstractmethod
     def ping(self) -> None:
         """The response sets `heard`."""
+
+    @abstractmethod
+    def _pong(self) -> None: ...
 
     @abstractmethod
     async def receive(self) -> bytes:
@@ -82,24 +95,73 @@ class Channel(ABC):
             self._drained.clear()
             await self._drained.wait()
 
+    def _on_partial_input(self, size: int) -> None:
+        now = self._loop.time()
+        if not self._partial_bytes or self.paused:  # a pause is not the sender's fault
+            self._partial_since = self._receipt_at = now
+        self._partial_bytes += size
+        if now - self._partial_since > transfer_seconds_max(self._partial_bytes):
+            return
+        self.heard, self.progress_at = True, now
+        if now - self._receipt_at >= RECEIPT_SECONDS and self.writable:
+            self._receipt_at = now
+            self._pong()
+
     def _became_writable(self) -> None:
         self.writable = True
         self._drained.set()
         if self.on_writable is not None:  # transports do not expect writes from inside their callbacks
-            asyncio.get_running_loop().call_soon(self.on_writable)
+            self._loop.call_soon(self.on_writable)
+
+
+class _InputTap(asyncio.Protocol):
+    """Reports the size of each read from a transport. aiohttp reports only complete messages."""
+
+    def __init__(self, protocol: asyncio.BaseProtocol, on_input: Callable[[int], None]) -> None:
+        assert isinstance(protocol, asyncio.Protocol)
+        self._protocol = protocol
+        self._on_input = on_input
+
+    def data_received(self, data: bytes) -> None:
+        self._on_input(len(data))
+        self._protocol.data_received(data)
+
+    def eof_received(self) -> bool | None:
+        return self._protocol.eof_received()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._on_input = lambda size: None  # a transport may keep its protocol, which would form a cycle
+        self._protocol.connection_lost(exc)
+
+    def pause_writing(self) -> None:
+        self._protocol.pause_writing()
+
+    def resume_writing(self) -> None:
+        self._protocol.resume_writing()
 
 
 class WebSocketChannel(Channel):
-    def __init__(self, socket: aiohttp.ClientWebSocketResponse | web.WebSocketResponse) -> None:
+    """Notices incomplete messages only if it is given the socket's `transport`."""
+
+    def __init__(
+        self,
+        socket: aiohttp.ClientWebSocketResponse | web.WebSocketResponse,
+        transport: asyncio.Transport | None = None,
+    ) -> None:
         super().__init__()
         self._socket = socket
         self._resumed = asyncio.Event()
+        if transport is not None and not transport.is_closing():
+            transport.set_protocol(_InputTap(transport.get_protocol(), self._on_partial_input))
 
     def send(self, message: bytes) -> bool:
         return self._write(self._socket.send_bytes(message))
 
     def ping(self) -> None:
         self._write(self._socket.ping())
+
+    def _pong(self) -> None:
+        self._write(self._socket.pong())
 
     def _write(self, sending: Coroutine[Any, Any, None]) -> bool:
         try:
@@ -119,7 +181,7 @@ class WebSocketChannel(Channel):
                     await self._socket.pong(message.data)
             except _SOCKET_ERRORS as error:
                 raise ChannelClosed(f"receiving failed: {error}") from error
-            self.heard = True
+            self.heard, self._partial_bytes = True, 0
             if message.type is WSMsgType.BINARY:
                 data: bytes = message.data
                 return data

@@ -29,7 +29,6 @@ class PlainChannel(Channel, asyncio.Protocol):
 
     def __init__(self, transport: asyncio.Transport, *, message_bytes_max: int, linger_seconds: float) -> None:
         super().__init__()
-        self._loop = asyncio.get_running_loop()
         self._transport = transport
         self._message_bytes_max = message_bytes_max
         self._linger_seconds = linger_seconds
@@ -49,6 +48,9 @@ class PlainChannel(Channel, asyncio.Protocol):
 
     def ping(self) -> None:
         self._write(framed(PING))
+
+    def _pong(self) -> None:
+        self._write(framed(PONG))
 
     def _write(self, frame: bytes) -> bool:
         if self._ending is not None or self._transport.is_closing():
@@ -90,20 +92,24 @@ class PlainChannel(Channel, asyncio.Protocol):
         self._loop.call_soon(self._catch_up)
 
     def data_received(self, data: bytes) -> None:
-        self.heard = True
         if self._ending is not None:
             return
         if self._unread:
             self._unread += data
+            self._on_partial_input(len(data))
             self._catch_up()
-        elif (used := self._deliver(data)) < len(data) and self._ending is None:
+            return
+        self.heard = True
+        if (used := self._deliver(data)) < len(data) and self._ending is None:
             self._unread += memoryview(data)[used:]
+            self._on_partial_input(len(data) - used)
             self._regulate()
 
     def _catch_up(self) -> None:
         """Deliver the buffered messages, and then report the end of the connection."""
-        if len(self._unread) >= self._needed and self._wanted():
-            del self._unread[: self._deliver(bytes(self._unread))]
+        if len(self._unread) >= self._needed and self._wanted() and (used := self._deliver(bytes(self._unread))):
+            del self._unread[:used]
+            self.heard, self._partial_bytes = True, 0
         if self._ending is not None or (self._lost.is_set() and self._waiter() is not None):
             self._end("the connection was closed")
         else:
@@ -141,6 +147,8 @@ class PlainChannel(Channel, asyncio.Protocol):
     def _on_control(self, kind: int, payload: bytes) -> None:
         if kind == PING and self.writable:  # otherwise the buffered output serves as the response
             self._write(framed(PONG, payload))
+        elif kind == PONG:
+            self.progress_at = self._loop.time()
         elif kind == CLOSE:
             code = int.from_bytes(payload[:2])
             self._end(f"the connection was closed (code {code})", code, payload[2:].decode(errors="replace"))
@@ -210,9 +218,9 @@ def dialed_channel(
     linger_seconds: float,
 ) -> Channel:
     """The channel that the handshake's `response` selects. The caller keeps `response`, and closes it afterwards."""
-    if not accepted(response.headers):
-        return WebSocketChannel(socket)
     transport = response.connection.transport if response.connection else None
+    if not accepted(response.headers):
+        return WebSocketChannel(socket, transport)
     if transport is None or transport.is_closing():
         response.close()
         raise ChannelClosed("the connection was closed")

@@ -8,6 +8,7 @@ from __future__ import annotations
 import base64
 import os
 import socket
+from collections.abc import Callable
 from contextlib import suppress
 from time import monotonic
 
@@ -24,6 +25,7 @@ from kvstore.wire.stream import Hello, Ping, Pong, Reply, Request, Welcome, deco
 
 READ_BYTES = 64 * KIB
 HEADERS_BYTES_MAX = 16 * KIB
+RECEIPT_SECONDS = 5.0  # between pongs during a long reply; well below the node's heartbeat interval
 
 
 class Unresponsive(ConnectionLost):
@@ -33,6 +35,7 @@ class Unresponsive(ConnectionLost):
 class BlockingStream:
     def __init__(self, connected: socket.socket) -> None:
         self.closed = False
+        self.silence_max: Callable[[], float] = lambda: SILENCE_SECONDS
         self._socket = connected
         self._buffer = bytearray()
         connected.settimeout(PING_SECONDS)
@@ -73,12 +76,21 @@ class BlockingStream:
             if size > STREAM_REPLY_BYTES_MAX + MIB:
                 raise ConnectionLost(f"the node announced a message of {size} bytes")
             end = HEAD_BYTES + size
-            while len(buffer) < end:
-                buffer += self._receive(deadline)
+            if len(buffer) < end:
+                self._fill(end, deadline)
             payload = bytes(buffer[HEAD_BYTES:end])
             del buffer[:end]
             if kind == MESSAGE:  # pings need no reply: the node accepts any message as one
                 return payload
+
+    def _fill(self, size: int, deadline: float) -> None:
+        """Receive the rest of a large message. The node's pings wait behind it, so they are answered in advance."""
+        receipt_at = monotonic() + RECEIPT_SECONDS
+        while len(self._buffer) < size:
+            self._buffer += self._receive(deadline)
+            if (now := monotonic()) >= receipt_at:
+                receipt_at = now + RECEIPT_SECONDS
+                self._socket.sendall(framed(PONG))
 
     def _receive(self, deadline: float) -> bytes:
         silence = 0.0  # counts waits, not elapsed time, which would include a pause of this process
@@ -92,7 +104,7 @@ class BlockingStream:
                 if not _timed_out(error):
                     raise
             silence += seconds
-            if silence >= SILENCE_SECONDS:
+            if silence >= self.silence_max():
                 raise Unresponsive(f"no response for {silence:.1f} s")
             self._limit_wait(deadline)
             self._socket.sendall(framed(MESSAGE, encode([Ping(0)])))

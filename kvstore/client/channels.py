@@ -32,6 +32,7 @@ class Channel:
         if (self.welcome.cluster, self.welcome.node) != (known.cluster, known.node):  # behind a load balancer
             self.stream.close()
             raise ConnectionLost("the address led to another node")
+        self.stream.silence_max = link.silence_max
         self.used_at = monotonic()
         self.clock_offset_ms = self.welcome.stamp - self.used_at * 1000
 

@@ -8,6 +8,7 @@ Invariant: every network failure is raised as `ConnectionLost`. Messages arrive 
 from __future__ import annotations
 
 import ipaddress
+import math
 import re
 from collections.abc import Callable, Iterable, Sequence
 from contextvars import ContextVar
@@ -72,6 +73,10 @@ class WebSocketConnection:
         self.channel = as_channel(socket)
         self.response = response
 
+    @property
+    def progress_at(self) -> float:
+        return self.channel.progress_at
+
     def send_at_once(self, message: bytes) -> bool:
         return self.channel.writable and self.channel.send(message)
 
@@ -92,6 +97,11 @@ class WebSocketConnection:
         finally:
             if self.response is not None:
                 self.response.close()
+
+
+def progress_at(connection: Connection | None) -> float:
+    """The loop time when a message was last seen on its way, in either direction. Connections need not report it."""
+    return getattr(connection, "progress_at", -math.inf)
 
 
 async def deliver(connection: Connection, on_message: Callable[[bytes], None]) -> NoReturn:
@@ -137,7 +147,7 @@ class WebSocketConnector:
                 timeout=aiohttp.ClientWSTimeout(ws_close=CLOSE_SECONDS_MAX),
                 max_msg_size=_MESSAGE_BYTES_MAX,
                 compress=0,
-                autoping=True,
+                autoping=False,  # the channel answers pings, and must see pongs
             )
             channel = dialed_channel(
                 socket, responses[-1], message_bytes_max=_MESSAGE_BYTES_MAX, linger_seconds=CLOSE_SECONDS_MAX

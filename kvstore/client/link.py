@@ -6,8 +6,9 @@ Invariant: each submitted frame ends exactly once: in on_results, on_refused, on
            frame may end earlier, in on_results.
 Invariant: `submit` is called only while the link is open and has capacity; other operations wait in `queued` or in
            `window`. Renewals have capacity of their own, and are sent before the frames that wait for the socket.
-Invariant: a connection with requests or watches is dropped if it is silent for `_silence_max` despite a ping, so that
-           a paused or partitioned node cannot hold operations until their deadline.
+Invariant: a connection with requests or watches is dropped if it is silent for `silence_max` despite a ping, so that
+           a paused or partitioned node cannot hold operations until their deadline. It is not silent while a message
+           is on its way, in either direction.
 """
 
 from __future__ import annotations
@@ -15,9 +16,9 @@ from __future__ import annotations
 import asyncio
 import math
 import random
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from enum import Enum
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
 import msgspec
 
@@ -31,9 +32,11 @@ from kvstore.base.limits import (
     MIB,
     REQUEST_BYTES_MAX,
     STREAM_PROTOCOL,
+    STREAM_REPLY_BYTES_MAX,
 )
+from kvstore.base.progress import ProgressDeadline, transfer_seconds_max
 from kvstore.base.shards import Route
-from kvstore.client.connection import DENIALS, Connection, ConnectionLost, Connector, deliver
+from kvstore.client.connection import DENIALS, Connection, ConnectionLost, Connector, deliver, progress_at
 from kvstore.client.held import Held, Key, key_of
 from kvstore.client.node_clock import NodeClock
 from kvstore.client.pending import MUTATION, Pending
@@ -72,7 +75,7 @@ DIAL_SECONDS_MAX = 6.0  # after timeouts: when many clients connect at once, aba
 DIAL_PATIENCE_SECONDS = 0.25  # operations wait this long for a connection before they try another node
 PING_SECONDS = 0.5
 SILENCE_SECONDS = 1.5  # below the time of an election, so that the client is ready when a new leader is
-SLOW_BYTES_PER_SECOND = 1 * MIB  # a network slower than this may be taken for a silent node
+SLOW_BYTES_PER_SECOND = 1 * MIB  # assumed for uploads, because nodes before 0.4 do not report their progress
 RECONNECT_SECONDS_MIN = 0.02
 RECONNECT_SECONDS_MAX = 1.0
 CLOCKS_APART_MS_MAX = 1_000  # well below STAMP_AHEAD_MS_MAX
@@ -84,6 +87,7 @@ READ_REPLY_BYTES = MIB  # target response size for a read frame
 SCAN_REPLY_BYTES = MIB // 8  # smaller for scans: the node answers a frame in one step, and many records are slow
 
 _ARRAY_OF_ONE = b"\x91"
+_T = TypeVar("_T")
 
 
 class State(Enum):
@@ -360,10 +364,20 @@ class Link:
         asks[frame.id] = future
         self._post(encode(frame))
         try:
-            async with asyncio.timeout(seconds):
-                return await future
+            return await self.wait_for_reply(future, seconds)
         finally:
             asks.pop(frame.id, None)
+
+    async def wait_for_reply(self, reply: Awaitable[_T], seconds: float) -> _T:
+        """Raises TimeoutError after `seconds`, or later if the reply may be queued behind bytes that are moving."""
+        when = self._loop.time() + seconds
+        latest = when + transfer_seconds_max(STREAM_REPLY_BYTES_MAX)
+        async with asyncio.timeout(None) as timeout:
+            deadline = ProgressDeadline(timeout, lambda: progress_at(self._connection), when=when, latest=latest)
+            try:
+                return await reply
+            finally:
+                deadline.cancel()
 
     def subscribe(self, frame: Watch, subscriber: Subscriber) -> int:
         """Send the frame, and return its id."""
@@ -633,9 +647,11 @@ class Link:
         self._check = None
         if not self.flights and not self._asks and not self._subscribers:
             return
+        if (moved_at := progress_at(self._connection)) > self._heard:
+            self._heard, self._pinged = moved_at, False
         silence = now - self._heard
         # If our own event loop stalled, responses may be waiting unread, so silence proves nothing.
-        if self._pinged and silence >= self._silence_max() and late < PING_SECONDS:
+        if self._pinged and silence >= self.silence_max() and late < PING_SECONDS:
             self.drop(f"no response for {silence:.1f} s")
             return
         if silence >= PING_SECONDS * 0.9:
@@ -643,9 +659,9 @@ class Link:
             self._post(encode(Ping(self._next_id())))
         self._arm_check(now)
 
-    def _silence_max(self) -> float:
+    def silence_max(self) -> float:
         """The silence limit in seconds. It grows with the bytes in flight, which delay pings, and with each failure, in
-        case large responses are the cause.
+        case a long round trip is the cause.
         """
         return SILENCE_SECONDS * (1 + self.failures) + self.flight_bytes / SLOW_BYTES_PER_SECOND
 

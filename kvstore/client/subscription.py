@@ -4,11 +4,13 @@ Invariant: at most one request feeds the tracker, and the next one resumes from 
            therefore lost or repeated.
 Invariant: unread events plus the node's credit never exceed WINDOW_BYTES by more than one frame, across reconnects too.
 Invariant: an established watch has no task and no timer. Its link detects a silent node.
+Invariant: a watch that keeps reconnecting without receiving anything logs why.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 from contextlib import suppress
 from functools import partial
@@ -25,6 +27,8 @@ from kvstore.operations import Delta
 from kvstore.wire.events import Tracker
 from kvstore.wire.stream import Watch
 
+logger = logging.getLogger(__name__)
+
 WINDOW_BYTES = 256 * KIB  # of encoded changes
 CREDIT_STEP_BYTES = WINDOW_BYTES // 4
 ATTEMPT_SECONDS = 2.0  # for one node to open the watch; grows with each round over the nodes
@@ -32,6 +36,8 @@ ATTEMPT_SECONDS_MAX = 10.0
 TURN_SECONDS = 0.25  # an attempt then lets the next one start, so that an unavailable shard blocks no others
 REPLY_SECONDS = 0.5  # extra time for the node's own timeout error to arrive
 STABLE_SECONDS = 1.0  # a watch that ends sooner is reopened after a backoff
+STALLED_SECONDS = 10.0  # longer than a failover; then an interrupted watch logs a warning
+STALLED_REPEAT_SECONDS = 60.0
 
 
 class Subscription:
@@ -50,6 +56,8 @@ class Subscription:
         self._ended = False
         self._rounds = 0  # backoffs since the watch was last stable
         self._accepted_at = 0.0
+        self._stalled_since: float | None = None  # the first interruption since the last Changes frame
+        self._warn_at = 0.0
         self._credit = 0  # the node's, counting frames on their way
         self._received = 0  # total bytes of the frames that had events
         self._marked = 0  # `_received` at the newest mark that returns credit
@@ -96,6 +104,7 @@ class Subscription:
                 await dispatcher.fresh_routes(ATTEMPT_SECONDS)
         tried = [] if failed is None else [failed]
         while (error := dispatcher.replaced()) is None:
+            self._warn_if_stalled()
             if tried:
                 dispatcher.refresh()
             link = dispatcher.nodes.to_watch(dispatcher.routes.find(self._request.start), tried)
@@ -123,7 +132,8 @@ class Subscription:
             self._subscribe(link, seconds)
             refused = self._refused = self._loop.create_future()
             await asyncio.wait((refused,), timeout=TURN_SECONDS)
-        await asyncio.wait((refused,), timeout=seconds + REPLY_SECONDS)
+        with suppress(TimeoutError):
+            await link.wait_for_reply(asyncio.wait((refused,)), seconds + REPLY_SECONDS)
         if self._link is not None:
             self._error = Unavailable(f"{link.address} did not open the watch within {seconds} s")
             self._detach()
@@ -144,6 +154,17 @@ class Subscription:
         self._rounds += 1
         retry_after_ms = 0 if self._error is None else self._error.retry_after_ms
         await asyncio.sleep(backoff_seconds(self._rounds, retry_after_ms, self._runtime.rng))
+
+    def _warn_if_stalled(self) -> None:
+        now = self._loop.time()
+        if self._stalled_since is not None and now >= self._warn_at:
+            self._warn_at = now + STALLED_REPEAT_SECONDS
+            logger.warning(
+                "the watch from key %r has made no progress for %.0f s and keeps reconnecting: %r",
+                self._request.start,
+                now - self._stalled_since,
+                self._error,
+            )
 
     def _stop_search(self) -> None:
         if self._search is not None:
@@ -173,6 +194,7 @@ class Subscription:
         if tracker is None:
             raise Invalid("a Changes frame arrived before Watching")
         self._credit -= size
+        self._stalled_since = None
         if events := tracker.take(deltas):
             self._buffer.add(events)
             self._received += size
@@ -197,6 +219,9 @@ class Subscription:
         elif self._refused is not None:
             self._refused.set_result(None)
         else:
+            if self._stalled_since is None:
+                self._stalled_since = self._loop.time()
+                self._warn_at = self._stalled_since + STALLED_SECONDS
             self._search = self._runtime.spawn(self._find_node(link))
 
     # -- flow control

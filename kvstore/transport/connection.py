@@ -53,7 +53,7 @@ class LinkStats:
     bytes_sent: int = 0
     bytes_received: int = 0
     frames_refused: int = 0  # malformed ones; each ended its connection
-    heard: int = 0  # channel messages received: frames, frame parts and keepalives
+    heard: int = 0  # signs of life: frames, frame parts, keepalives, and beats during which a part was arriving
 
 
 class PeerConnection:
@@ -86,6 +86,7 @@ class PeerConnection:
         self._open = True
         self._sent = False  # data was sent since the last keepalive
         self._heard = True
+        self._progress_at = channel.progress_at  # as of the last beat
         self._silent_beats = 0
         self._beat_due = False
 
@@ -138,6 +139,10 @@ class PeerConnection:
             self._beat_due = True
             self._flush_soon()
         self._sent = False
+        if not self._heard and self._channel.progress_at != self._progress_at:
+            self._heard = True
+            self._stats.heard += 1
+        self._progress_at = self._channel.progress_at
         self._silent_beats = 0 if self._heard else self._silent_beats + 1
         self._heard = False
         if self._silent_beats >= self._settings.silent_beats_max:

@@ -25,8 +25,7 @@ from kvstore.transport.protocol import GroupMessage
 from raft.types import ConfState, Entry, EntryKind, Message, MessageType, SnapshotMeta
 
 FRAME_VERSION = 1
-PART_BYTES_MAX = 256 * KIB  # per WebSocket message; bounds buffering for unauthenticated peers. Silence
-# is measured between messages, so one must cross a slow link within 1-2 s.
+PART_BYTES_MAX = 256 * KIB  # per WebSocket message; bounds buffering for unauthenticated peers
 WEBSOCKET_BYTES_MAX = PART_BYTES_MAX + KIB  # the WebSocket library's limit, including the part header
 FRAME_MESSAGES_MAX = 65_536
 REMOVED_MAX = 65_536

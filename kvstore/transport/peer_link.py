@@ -328,8 +328,8 @@ class WebSocketTransport:
         )
         if purpose is Purpose.RAFT:
             channel = await accept_channel(websocket, request, message_bytes_max=WEBSOCKET_BYTES_MAX)
-        else:
-            channel = WebSocketChannel(websocket) if await upgrade(websocket, request) else None
+        else:  # the channel's pongs keep the sender's heartbeat going while a chunk arrives
+            channel = WebSocketChannel(websocket, request.transport) if await upgrade(websocket, request) else None
         if channel is None:
             return web.Response(status=GONE_STATUS)
         try:

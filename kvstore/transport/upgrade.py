@@ -27,7 +27,7 @@ async def accept_channel(
 ) -> Channel | None:
     """Upgrade, to plain framing if offered, or return None. The handler must end the connection before it returns."""
     if not offered(request.headers):
-        return WebSocketChannel(websocket) if await upgrade(websocket, request) else None
+        return WebSocketChannel(websocket, request.transport) if await upgrade(websocket, request) else None
     websocket.headers[FRAMING_HEADER] = PLAIN
     if not await upgrade(websocket, request) or request.transport is None or request.transport.is_closing():
         return None

@@ -10,7 +10,7 @@ from time import monotonic
 
 import pytest
 
-from kvstore.base.framing import CLOSE, HEAD, MESSAGE, PING, framed
+from kvstore.base.framing import CLOSE, HEAD, MESSAGE, PING, PONG, framed
 from kvstore.client import ConnectionLost, blocking_stream
 from kvstore.client.blocking_stream import BlockingStream, Unresponsive
 from kvstore.wire.stream import Gets, Ping, Pong, Results, encode
@@ -93,3 +93,20 @@ def test_a_handshake_without_plain_framing_fails(response):
     with connected(response) as (stream, peer), pytest.raises(ConnectionLost):
         peer.shutdown(socket.SHUT_WR)
         blocking_stream._upgrade(stream._socket, {})
+
+
+def test_the_silence_limit_is_that_of_the_link(monkeypatch):
+    monkeypatch.setattr(blocking_stream, "PING_SECONDS", 0.01)
+    with connected() as (stream, peer):
+        stream.silence_max = lambda: 0.045
+        with pytest.raises(Unresponsive):
+            stream.exchange(REQUEST, inf)
+        assert peer.recv(1000).count(encode([Ping(0)])) == 4
+
+
+def test_a_long_reply_is_acknowledged_while_it_arrives(monkeypatch):
+    monkeypatch.setattr(blocking_stream, "READ_BYTES", 6)
+    monkeypatch.setattr(blocking_stream, "RECEIPT_SECONDS", 0)
+    with connected(framed(MESSAGE, encode([REPLY]))) as (stream, peer):
+        assert stream.exchange(REQUEST, inf) == REPLY
+        assert peer.recv(1000).endswith(framed(PONG))
