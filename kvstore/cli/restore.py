@@ -38,6 +38,7 @@ from kvstore.base.limits import (
     SCAN_KEYS_MAX,
     TTL_MS_MAX,
 )
+from kvstore.base.progress import transfer_seconds_max
 from kvstore.cli import failure
 from kvstore.cli.backup import checked, note_per_shard, note_policy, policy_counts
 from kvstore.cli.backup_scope import warn_of_ignored_keyspace
@@ -62,6 +63,7 @@ BATCH_BYTES = 512 * KIB
 PARALLEL = 8  # requests in flight
 STUCK_SECONDS = 60.0  # how long one request is tried
 TIMEOUT_MS = 20_000
+ANSWER_SECONDS = TIMEOUT_MS / 1_000 + 5.0
 ROUTES_SECONDS = 1.0
 UNREACHED_SECONDS = 60.0  # how long to avoid an unreachable node
 FINAL = ("INVALID", "TOO_LARGE", "NOT_FOUND", "FORBIDDEN", "UNAUTHENTICATED")
@@ -98,6 +100,7 @@ class KeyspaceRestore:
         self._routes_until = 0.0
         self._unreached: dict[str, float] = {}  # endpoint -> until when it is not tried
         self._lease_ttls_ms: dict[int, int] = {}  # by id
+        self._slow = False  # a request has timed out, perhaps while it was still being uploaded
         self._turn = 0  # round-robin index into the user's endpoints
 
     async def send(
@@ -138,12 +141,15 @@ class KeyspaceRestore:
         """("", the answer), or the code of the failure and its problem document."""
         endpoint = await self._endpoint(key)
         url = f"{endpoint}/v1/restore/{quote(self._keyspace, safe='')}?timeout_ms={TIMEOUT_MS}"
+        seconds = transfer_seconds_max(len(body), ANSWER_SECONDS) if self._slow else ANSWER_SECONDS
+        timeout = aiohttp.ClientTimeout(total=seconds, connect=CONNECT_SECONDS)
         try:
             async with self._session.post(
-                url, data=io.BytesIO(body), headers={"Content-Type": "application/msgpack"}
+                url, data=io.BytesIO(body), headers={"Content-Type": "application/msgpack"}, timeout=timeout
             ) as response:
                 answer = orjson.loads(await response.read())
         except (aiohttp.ClientError, TimeoutError, OSError, orjson.JSONDecodeError) as error:
+            self._slow |= isinstance(error, TimeoutError) and not isinstance(error, aiohttp.ConnectionTimeoutError)
             self._unreached[endpoint] = time.monotonic() + UNREACHED_SECONDS
             return "TIMEOUT", {"detail": f"no answer from {url}: {str(error) or type(error).__name__}"}
         if response.status == 200:
@@ -335,8 +341,7 @@ async def restore(
     if not target.json:
         note_per_shard(manifest)
     manifest = select(manifest, only, new_name, credentials=not no_credentials, limits=not no_limits)
-    timeout = aiohttp.ClientTimeout(total=TIMEOUT_MS / 1_000 + 5.0, connect=CONNECT_SECONDS)
-    async with target.rest(seconds=30.0) as rest, rest.session(timeout=timeout) as session:
+    async with target.rest(seconds=30.0) as rest, rest.session() as session:
         known = {row["name"]: row for row in await rest.get("/v1/keyspaces")}
         check_keyspaces(manifest, known)
         await check_policy(rest, manifest.policy)

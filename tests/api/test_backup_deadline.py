@@ -20,6 +20,6 @@ async def stream(mib_per_minute: int) -> None:
 
 def test_only_a_stream_without_enough_progress_times_out() -> None:
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
-        runner.run(stream(8))
+        runner.run(stream(2))
         with pytest.raises(TimeoutError):
-            runner.run(stream(6))
+            runner.run(stream(1))

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 
 from kvstore.base.limits import MIB, SNAPSHOT_SECONDS_MAX
 
-PROGRESS_BYTES = 64 * MIB
+PROGRESS_BYTES = 16 * MIB  # 28 kB/s: the parallel streams of one backup may share a slow link
 TOO_SLOW = f"timed out: less than {PROGRESS_BYTES // MIB} MiB were sent in {SNAPSHOT_SECONDS_MAX} s"
 
 

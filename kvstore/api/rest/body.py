@@ -2,8 +2,8 @@
 
 Invariant: bodies that are incomplete or wait to be parsed reserve at most BODY_BYTES_TOTAL_MAX, shared by keyspace.
            Further requests get OVERLOADED. Small bodies are not counted; the connection limit bounds them.
-Invariant: a body must arrive within BODY_SECONDS_MAX. If a response leaves part of it unread, the middleware closes the
-           connection.
+Invariant: a body may neither pause for BODY_SECONDS_MAX nor trickle (see base/progress.py). If a response leaves part
+           of it unread, the middleware closes the connection.
 """
 
 from __future__ import annotations
@@ -23,9 +23,10 @@ from kvstore.api.rest.problems import problem
 from kvstore.base.errors import CODES, Code, Invalid, ShareExceeded, TooLarge
 from kvstore.base.limits import COST_BYTES, KIB, MIB
 from kvstore.base.long_work import Slices, Steps
+from kvstore.base.progress import transfer_seconds_max
 from kvstore.base.shares import Shares
 
-BODY_SECONDS_MAX = 30.0  # 4 MiB at 150 kB/s
+BODY_SECONDS_MAX = 30.0  # without any input
 BODY_BYTES_TOTAL_MAX = 256 * MIB  # per node
 SMALL_BODY_BYTES = 8 * KIB  # is parsed within one slice
 
@@ -178,15 +179,20 @@ class BodyReader:
             self._reserved.add(keyspace, -size)
 
     async def _read_slowly(self, request: web.Request, reserve: int, bytes_max: int, what: str) -> bytes:
-        body = bytearray()
+        body, loop = bytearray(), asyncio.get_running_loop()
+        began = loop.time()
         try:
             with self._reserving(request, reserve):
-                async with asyncio.timeout(self._seconds_max):
+                async with asyncio.timeout(self._seconds_max) as timeout:
                     while chunk := await request.content.readany():
                         body += chunk
                         if len(body) > bytes_max:
                             raise TooLarge(f"the {what} has more than {bytes_max} bytes")
+                        if not timeout.expired():
+                            latest = began + transfer_seconds_max(len(body), self._seconds_max)
+                            timeout.reschedule(min(loop.time() + self._seconds_max, latest))
         except TimeoutError:
-            raise Invalid(f"the {what} did not arrive within {self._seconds_max:g} s") from None
+            seconds = loop.time() - began
+            raise Invalid(f"the {what} did not arrive in time: {len(body)} bytes in {seconds:.0f} s") from None
         recheck(request)  # a slow upload must not outlast its credentials
         return bytes(body)

@@ -4,7 +4,8 @@ The channel calls `_on_message`, and `_flush` sends an iteration's replies as on
 stay in the session, which pauses input when it holds too many.
 
 Invariant: a client that is silent for two heartbeats despite a ping is disconnected, unless the node itself has paused
-           it. connection.Connection disconnects clients that stop reading.
+           it, or the ping waits behind replies that are moving. connection.Connection disconnects clients that stop
+           reading.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from aiohttp import web
 
 from kvstore.api.identity import caller_of, watch_access
 from kvstore.api.refusal_pace import RefusalPace
+from kvstore.api.sockets import waiting_bytes
 from kvstore.api.stream.input_pace import PEERS, InputPace
 from kvstore.api.stream.session import CloseCode, StreamSession
 from kvstore.base.channel import Channel, ChannelClosed, TextMessage
@@ -148,6 +150,7 @@ class _Connection:
         self._resting = False  # reads nothing until the next iteration
         self._step_error: Exception | None = None  # `run` raises it, so that a broken invariant stops the node
         self._pinged = False  # and not heard since
+        self._undelivered = 0  # bytes, at the last heartbeat
         self._closer: asyncio.Task[None] | None = None
         self.finished: asyncio.Future[None] = self._loop.create_future()
 
@@ -296,7 +299,10 @@ class _Connection:
     def _on_heartbeat(self) -> None:
         """Ping a silent client, or disconnect it if it ignored the previous ping."""
         self._heartbeat = self._loop.call_later(self._heartbeat_seconds, self._on_heartbeat)
-        if self._channel.heard or not self.session.has_room or self._request.protocol.writing_paused:
+        transport, before = self._request.transport, self._undelivered
+        self._undelivered = 0 if transport is None or transport.is_closing() else waiting_bytes(transport)
+        alive = self._channel.heard or (self._pinged and self._undelivered < before)
+        if alive or not self.session.has_room or self._request.protocol.writing_paused:
             self._channel.heard = self._pinged = False
         elif self._pinged:
             logger.info("stream from %s closed: ping timed out", self._request.remote)
