@@ -40,7 +40,9 @@ class ConnectionSlots:
         self._clients: set[SlotHolder] = set()
         self._reserved: set[SlotHolder] = set()
         self._provisional: dict[SlotHolder, bool] = {}  # oldest first; True once counted as refused
+        self._plaintext: set[SlotHolder] = set()  # those that `--tls-mode require` refuses
         self._log = QuietLog(logger)
+        metrics.add_gauge("kvstore_tls_plaintext_connections", lambda: {"": len(self._plaintext)})
 
     def accept(self, transport: SlotHolder) -> bool:
         """Register a new connection and return whether it has a client slot. May close it or another one."""
@@ -58,7 +60,7 @@ class ConnectionSlots:
         """Take a client slot if one is free."""
         if len(self._clients) >= self.budget.clients or transport.is_closing():
             return False
-        self.release(transport)
+        self._vacate(transport)
         self._clients.add(transport)
         return True
 
@@ -76,7 +78,16 @@ class ConnectionSlots:
         self._reserved.add(transport)
         return True
 
+    def count_plaintext(self, transport: SlotHolder) -> None:
+        """Count a connection that did not use the TLS on offer, until it is released."""
+        self._metrics.tls_plaintext_opened += 1
+        self._plaintext.add(transport)
+
     def release(self, transport: SlotHolder) -> None:
+        self._plaintext.discard(transport)
+        self._vacate(transport)
+
+    def _vacate(self, transport: SlotHolder) -> None:
         self._clients.discard(transport)
         self._reserved.discard(transport)
         self._provisional.pop(transport, None)

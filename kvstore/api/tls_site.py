@@ -22,6 +22,7 @@ from aiohttp import web
 
 from kvstore.api.connection import Connection
 from kvstore.api.server import BoundedServer
+from kvstore.base.config import Phase
 from kvstore.transport.quiet_log import QuietLog
 
 if TYPE_CHECKING:
@@ -134,6 +135,7 @@ class TlsSite(web.BaseSite):
             if first == _TLS_HANDSHAKE_RECORD and self._tls is not None:
                 await self._handshake(accepted, factory, self._context(self._tls))
             else:
+                self._note_plaintext(accepted)
                 await self._loop.connect_accepted_socket(factory, accepted.raw)
         except OSError as error:
             self._state.slots.release(accepted)
@@ -143,6 +145,14 @@ class TlsSite(web.BaseSite):
             if not handed_over:
                 self._state.slots.release(accepted)
                 accepted.raw.close()
+
+    def _note_plaintext(self, accepted: AcceptedSocket) -> None:
+        if self._tls is None:
+            return
+        self._state.slots.count_plaintext(accepted)
+        if self._tls.mode is Phase.SEND:  # in `accept`, every peer still uses plaintext
+            text = f"{accepted.host} connected without TLS, which --tls-mode require will refuse"
+            self._log.warn("plaintext", text, now=self._loop.time())
 
     async def _peek(self, raw: socket.socket) -> bytes:
         readable = asyncio.Event()

@@ -129,6 +129,8 @@ _COUNTERS: tuple[tuple[str, str, str], ...] = (
     ("auth_anonymous", "kvstore_auth_anonymous", "Requests without credentials served by --auth-mode accept."),
     ("audit_dropped", "kvstore_audit_dropped", "Audit events dropped by the rate limit."),
     ("tls_handshakes_failed", "kvstore_tls_handshakes_failed", "Incoming TLS handshakes that failed or timed out."),
+    ("tls_plaintext_opened", "kvstore_tls_plaintext_opened",
+     "Incoming connections that used plaintext although this node has TLS."),
     ("etcd_connections_dropped", "kvstore_etcd_connections_dropped",
      "HTTP/2 connections closed for a protocol error, a flood, a stalled reader or lack of buffer space."),
     ("connections_cut", "kvstore_http_connections_cut",
@@ -215,6 +217,7 @@ _GAUGES: Mapping[str, tuple[str, str]] = {
     "kvstore_etcd_open": ("kind", "HTTP/2 connections and streams of the etcd API."),
     "kvstore_etcd_buffer_bytes": ("", "Memory charged to the HTTP/2 connections of the etcd API."),
     "kvstore_tls_expiry_seconds": ("kind", "Time until the node's certificate or its CA expires; +Inf without TLS."),
+    "kvstore_tls_plaintext_connections": ("", "Open incoming connections in plaintext although this node has TLS."),
     "kvstore_http_connections_limit": ("", "Maximum client connections, given the open-file limit."),
 }
 
@@ -288,6 +291,7 @@ class Metrics:
         self.auth_anonymous = 0
         self.audit_dropped = 0
         self.tls_handshakes_failed = 0
+        self.tls_plaintext_opened = 0
         self._init_histograms()
 
         # (frame type, code name or "OK") -> count

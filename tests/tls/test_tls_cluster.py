@@ -16,6 +16,7 @@ from kvstore.api.connection import BoundedHandler, Connection
 from kvstore.base.certificates import make_ca, make_node
 from kvstore.base.config import Phase
 from kvstore.base.errors import Unavailable
+from kvstore.client import Client
 from kvstore.testing import LocalCluster
 from tests.cli.test_dev import dev
 from tests.tls.conftest import until
@@ -47,6 +48,30 @@ async def test_require_mode(pki, monkeypatch):
         make_node(make_ca(), "other", ["127.0.0.1"]).write(pki.directory, "other")
         with pytest.raises(aiohttp.ClientError):
             await call(address, "/v1/peer/founding", pki.context("other"))
+
+
+async def test_plaintext_connections_are_counted(pki, caplog):
+    async with LocalCluster(1, tls_mode=Phase.SEND, etcd_listen=("127.0.0.1:0",), **pki.settings) as cluster:
+        address, metrics = cluster.address("n1"), cluster.nodes["n1"].metrics
+
+        def counts():
+            return metrics.gauge("kvstore_tls_plaintext_connections")[""], metrics.tls_plaintext_opened
+
+        async with Client([address], ca_file=pki.ca) as kv:
+            await kv.put("a", "1")
+            await call(cluster.etcd_address(), "/health", pki.context())
+            assert counts() == (0, 0)
+        await call(address, "/healthz", None)
+        await call(cluster.etcd_address(), "/health", None)
+        await until(lambda: counts() == (0, 2))
+        async with Client([f"http://{address}"]) as kv:
+            await kv.put("a", "2")
+            _, http2 = await asyncio.open_connection(*cluster.etcd_address().split(":"))
+            http2.write(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
+            await until(lambda: counts() == (2, 4))
+            http2.close()
+        await until(lambda: counts() == (0, 4))
+    assert "127.0.0.1 connected without TLS" in caplog.text
 
 
 async def test_peers_verify_the_host_name(pki):
