@@ -158,6 +158,7 @@ class Observation:
             "security_warnings": security_warnings(environment.config),
             "reads": self._tally.reads,
             "writes": self._tally.writes,
+            "loads": self._placement_service().loads(),
             "leaders": leaders,
             "replicas": replicas,
             "commit": list(metrics.commit_seconds.counts),

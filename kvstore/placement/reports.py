@@ -4,7 +4,8 @@ Reports are built from the leader's applied state, and are the driver's only sou
 
 Invariant: a full report lists every shard that the node leads; other reports list the changes since the last one
            delivered. A driver that does not know the node requests a full report.
-Invariant: load is a moving average over SMOOTHING_SECONDS, so a short spike does not move a shard.
+Invariant: reported load is a moving average over SMOOTHING_SECONDS, so a short spike does not move a shard. It lags,
+           and changes below LOAD_STEP are not sent, so users are shown `Reporter.load` instead.
 Called by: service, driver, admin/placement.
 """
 
@@ -26,6 +27,7 @@ from kvstore.state.shard import ShardState
 from raft import ProgressState
 
 SMOOTHING_SECONDS = 16.0
+WINDOW_SECONDS_MIN = 0.75  # of the current load; a report that is sent early would make it jump
 BYTES_STEP = 1 << 20  # a size change is reported once it reaches both this and 1/16 of the size
 LOAD_STEP = 20  # operations per second
 
@@ -128,6 +130,8 @@ class _Meter:
     reported: ShardReport | None = None
     reads: float = 0.0
     writes: float = 0.0
+    current: tuple[int, int] = (0, 0)  # (reads, writes) per second in the last complete window
+    window: tuple[float, int, int] = (0.0, 0, 0)  # (seconds, reads, writes) of the window that is still open
 
     def is_idle(self, replica: Replica, state: ShardState, descriptor: ShardDescriptor) -> bool:
         """Whether the shard has no load and is unchanged since its last report: the fast path for most shards."""
@@ -140,6 +144,7 @@ class _Meter:
             and abs(state.data_bytes - reported.data_bytes) < BYTES_STEP  # sizes change at the flush after a write
             and replica.operations_read == self.read
             and not (reported.reads or reported.writes or reported.joint)
+            and not (any(self.current) or self.window[1] or self.window[2])
             and self._peers_unchanged(replica, reported.silent, reported.behind)
         )
 
@@ -154,9 +159,13 @@ class _Meter:
         if passed <= 0:
             return
         part = min(1.0, passed / SMOOTHING_SECONDS)
-        self.reads += part * (max(0, replica.operations_read - self.read) / passed - self.reads)
-        self.writes += part * (max(0, state.writes - self.written) / passed - self.writes)
+        reads, writes = max(0, replica.operations_read - self.read), max(0, state.writes - self.written)
+        self.reads += part * (reads / passed - self.reads)
+        self.writes += part * (writes / passed - self.writes)
         self.seconds, self.read, self.written = now, replica.operations_read, state.writes
+        self.window = seconds, reads, writes = self.window[0] + passed, self.window[1] + reads, self.window[2] + writes
+        if seconds >= WINDOW_SECONDS_MIN:
+            self.current, self.window = (round(reads / seconds), round(writes / seconds)), (0.0, 0, 0)
 
 
 class Reporter:
@@ -185,9 +194,14 @@ class Reporter:
         self._full = True
 
     def load(self, group: int) -> tuple[int, int]:
-        """Return smoothed (reads, writes) per second, or (0, 0) if this node does not lead the shard."""
-        meter = self._meters.get(group)
-        return (round(meter.reads), round(meter.writes)) if meter is not None else (0, 0)
+        """Return (reads, writes) per second over about the last second, or (0, 0) unless this node leads the shard."""
+        meter, replica = self._meters.get(group), self._replicas.get(group)
+        return meter.current if meter is not None and replica is not None and replica.is_leader else (0, 0)
+
+    def loads(self) -> list[tuple[int, int, int]]:
+        """Return (shard, reads, writes) per second for the shards that have a `load`."""
+        busy = (group for group, meter in self._meters.items() if any(meter.current))
+        return [(group, *load) for group in busy if any(load := self.load(group))]
 
     def collect(self, now: float) -> NodeReport:
         """Build the report at `now` (monotonic seconds): only changes, or everything after `forget`."""

@@ -198,6 +198,10 @@ class PlacementService:
         """Return (reads, writes) per second, or (0, 0) if this node does not lead the shard."""
         return self._reporter.load(shard)
 
+    def loads(self) -> list[tuple[int, int, int]]:
+        """Return (shard, reads, writes) per second for the busy shards that this node leads."""
+        return self._reporter.loads()
+
     def wake(self) -> None:
         """Send the next report early, after a change of leader or membership."""
         self._changed.set()

@@ -229,6 +229,25 @@ async def test_a_killed_node_of_a_real_cluster_is_shown(look: Looker) -> None:
         await kv.put(b"k", b"w")
 
 
+async def test_rates_and_leaders_end_with_the_majority(look: Looker) -> None:
+    async with LocalCluster(nodes=3) as cluster, cluster.client() as kv:
+        await kv.put(b"k", b"v")
+        leader = await cluster.leader()
+        watcher, other = (name for name in cluster.nodes if name != leader)
+        page = await look.open(f"http://{cluster.address(watcher)}/#/shards")
+        await says(page, "#list td[data-label=Leader]", leader)
+        writes = page.locator("#list td[data-label='Writes/s']")
+        async with asyncio.timeout(PATIENCE_MS / 1_000):
+            while await writes.inner_text() == "0":
+                await kv.put(b"k", b"v")
+        await asyncio.gather(cluster.kill(other), cluster.kill(leader))
+        await says(page, "#list td[data-label=Leader]", "none")
+        assert await writes.inner_text() == "0"
+        await page.keyboard.press("1")
+        await says(page, "#verdict", "Part of the store is unavailable")
+        assert await page.locator("#nodes td[data-label=Leaders]").all_inner_texts() == ["0", "0", "0"]
+
+
 async def test_a_shard_without_a_leader_is_the_first_thing_said(look: Looker, serve: Sites) -> None:
     site: Site = await serve(nodes=5, shards=40)
     page = await look.open(site.url)

@@ -177,7 +177,7 @@ async def test_without_the_driver_the_page_goes_on(api: Served) -> None:
     async with looking(api) as stream:
         beat = await stream.next("beat")
     assert (beat["driver"], beat["driver_error"]) == (None, "no leader of shard 1 is known")
-    assert beat["heat"] == {"data_bytes": [], "reads": [], "writes": []}
+    assert beat["heat"] == {"data_bytes": [0], "reads": [0], "writes": [0]}
     assert [node["name"] for node in beat["nodes"]] == ["n1", "n2"]
 
 
@@ -263,8 +263,28 @@ def test_histograms_add_up() -> None:
 
 def test_heat_is_in_the_maps_order() -> None:
     census = {"shards": {"id": [4, 2], "data_bytes": [40, 20], "reads": [1, 2], "writes": [3, 4]}}
-    assert heat([2, 3, 4], census) == {"data_bytes": [20, 0, 40], "reads": [2, 0, 1], "writes": [4, 0, 3]}
-    assert heat([2], {}) == {"data_bytes": [], "reads": [], "writes": []}
+    old = {"boot": "a node of version 0.3"}
+    assert heat([2, 3, 4], census, [old]) == {"data_bytes": [20, 0, 40], "reads": [2, 0, 1], "writes": [4, 0, 3]}
+    assert heat([2, 3, 4], census, [old, {"loads": [[2, 8, 9]]}])["writes"] == [9, 0, 3]
+
+
+def test_loads_come_from_the_leaders_that_answer() -> None:
+    census = {"shards": {"id": [4, 2], "data_bytes": [40, 20], "reads": [1, 2], "writes": [3, 4]}}
+    pulses = [{"loads": [[2, 8, 9]]}, None, {"loads": []}]
+    assert heat([2, 4], census, pulses) == {"data_bytes": [20, 40], "reads": [8, 0], "writes": [9, 0]}
+    assert heat([2, 4], {}, pulses) == {"data_bytes": [0, 0], "reads": [8, 0], "writes": [9, 0]}
+
+
+@pytest.mark.usefixtures("quick")
+async def test_running_operators_end_with_their_driver(api: Served) -> None:
+    observation = api.admin.observation
+    observation.taken = {"driver": "n1", "operators": [{"state": "running"}, {"state": "done"}]}
+    async with looking(api) as stream:
+        assert len((await stream.next("beat"))["operators"]) == 2
+        observation.fail = Unavailable("no leader of shard 1 is known")
+        while (beat := await stream.next("beat"))["driver"]:
+            pass
+    assert beat["operators"] == [{"state": "done"}]
 
 
 def test_maps_make_anew_what_has_changed() -> None:

@@ -40,7 +40,7 @@ def observe(cluster: SampleCluster, **changed: Any) -> Observed:
             "driver_ready": True,
             "driver_error": "",
             "nodes": node_rows(cluster.members(), pulses, census, rates),
-            "heat": heat([route.id for route in router.routing().routes], census),
+            "heat": heat([route.id for route in router.routing().routes], census, pulses.values()),
             "operators": census["operators"],
             "events": [],
         }

@@ -20,4 +20,4 @@ async def test_a_restore_counts_as_one_write() -> None:
         reporter.collect(1.0)
         assert host.core.replicas[2].state.writes == 1
         assert 1 <= tally.writes < 100  # the meta group also writes
-        assert reporter.load(2) == (0, 0)
+        assert reporter.load(2) == (0, 1)

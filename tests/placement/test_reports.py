@@ -114,6 +114,32 @@ async def test_sizes_and_loads() -> None:
 
 
 @simulated
+async def test_the_load_shown_to_users_is_the_current_one() -> None:
+    async with World() as world:
+        leader = await world.leader()
+        told = reporter(leader)
+        await world.until(lambda: leader.replica.leads is not None)
+        told.collect(0.0)
+        for second, writes in enumerate((100, 100, 4, 0, 0, 1, 0, 7), start=1):
+            for _ in range(writes):
+                await leader.put(b"k", b"v")
+                await leader.get(b"k")
+                await leader.get(b"k")
+            told.collect(float(second))
+            assert told.load(SHARD) == (2 * writes, writes)
+            assert told.loads() == ([(SHARD, 2 * writes, writes)] if writes else [])
+        await leader.put(b"k", b"v")
+        told.collect(8.01)  # an early report
+        assert told.load(SHARD) == (14, 7)
+        told.collect(9.0)
+        assert told.load(SHARD) == (0, 1)
+        leader.replica.transfer_away()
+        leader.host.mark(leader.replica)
+        await world.until(lambda: not leader.replica.is_leader)
+        assert (told.load(SHARD), told.loads()) == ((0, 0), [])
+
+
+@simulated
 async def test_a_swap_is_one_joint_change() -> None:
     """The number of voters is never another one, and the group serves all the time."""
     async with World(nodes=3, spare=1) as world:

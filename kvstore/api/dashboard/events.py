@@ -6,7 +6,8 @@ encodes each update once for all subscribers.
 Invariant: nothing is polled or computed without a subscriber.
 Invariant: there are at most SUBSCRIBERS_MAX subscribers. One that falls WAITING_MAX messages behind is disconnected,
            which bounds memory without skipping messages.
-Invariant: a slow or failed source delays an update by at most GATHER_SECONDS_MAX. Its last value is then used.
+Invariant: a slow or failed source delays an update by at most GATHER_SECONDS_MAX. Its last value is then used,
+           except for rates and running operators.
 """
 
 from __future__ import annotations
@@ -213,6 +214,9 @@ class EventFeed:
         if events:
             self._last_event = events[-1].number
         usage = ({"name": name, **self._admin.tenants.describe(number)} for name, number in self._keyspaces.items())
+        operators = census.get("operators", [])
+        if self._census.error:  # operators end with their driver
+            operators = [one for one in operators if one["state"] != "running"]
         data = message(
             "beat",
             {
@@ -223,9 +227,9 @@ class EventFeed:
                 "driver_error": self._census.error,
                 "members_error": self._members.error,
                 "nodes": node_rows(self._members.value, pulses, census, rates),
-                "heat": heat(self._shard_ids, census),
+                "heat": heat(self._shard_ids, census, () if self._pulses.error else pulses.values()),
                 "keyspaces": heaviest(usage),
-                "operators": census.get("operators", []),
+                "operators": operators,
                 "events": events,
             },
         )

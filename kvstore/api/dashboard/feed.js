@@ -68,7 +68,7 @@ function takeMap(map) {
   cluster.version = map.version;
   cluster.keyspaces = map.keyspaces;
   cluster.shards = map.shards.map(([id, keyspace, start, end, version, conf, term, leader, voters, learners], place) => ({
-    id, keyspace, start, end, version, conf, term, place, leader: leader < 0 ? null : map.nodes[leader],
+    id, keyspace, start, end, version, conf, term, place, lastLeader: leader < 0 ? null : map.nodes[leader], leader: null,
     voters: voters.map((node) => map.nodes[node]), learners: learners.map((node) => map.nodes[node]), bytes: 0, reads: 0, writes: 0, state: "", trouble: 0,
   }));
   derive();
@@ -107,10 +107,13 @@ function derive() {
   cluster.shards.forEach((shard, index) => {
     if (hot?.data_bytes.length) Object.assign(shard, { bytes: hot.data_bytes[index], reads: hot.reads[index], writes: hot.writes[index] });
     const up = shard.voters.filter(isUp).length;
-    if (!shard.leader || !isUp(shard.leader)) shard.trouble = TROUBLE.leaderless;
+    if (!isUp(shard.lastLeader)) shard.trouble = TROUBLE.leaderless;
     else if (shard.voters.length && up <= shard.voters.length / 2) shard.trouble = TROUBLE.quorum;
     else if (up < shard.voters.length) shard.trouble = TROUBLE.missing;
     else shard.trouble = shard.learners.length ? TROUBLE.learning : TROUBLE.none;
+    // A route names its last leader until another is elected, which takes a quorum.
+    shard.leader = shard.trouble >= TROUBLE.quorum ? null : shard.lastLeader;
+    if (!shard.leader) shard.reads = shard.writes = 0;
     shard.load = shard.reads + shard.writes;
     const leader = cluster.places.get(shard.leader);
     if (leader) leader.leaders += 1;

@@ -8,7 +8,7 @@ Invariant: keys are decoded as Latin-1, so string order equals key order.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -61,14 +61,24 @@ class MapMaker:
         return self._node_indexes.setdefault(name, len(self._node_indexes))
 
 
-def heat(shard_ids: Sequence[int], census: Mapping[str, Any]) -> Json:
-    """Shard sizes and loads in the order of `shard_ids`. 0 for shards unknown to the placement driver."""
-    shards = census.get("shards") or {"id": []}
-    place = {shard: number for number, shard in enumerate(shards["id"])}
-    order = [place.get(shard, -1) for shard in shard_ids]
+def heat(shard_ids: Sequence[int], census: Mapping[str, Any], pulses: Iterable[Mapping[str, Any] | None] = ()) -> Json:
+    """Shard sizes and loads in the order of `shard_ids`; 0 if unknown.
+
+    Loads come from the leaders that answered, so those of a dead leader end with it. Only while a node older than 0.4
+    answers, which sends none, does the placement driver's lagging average fill the gaps.
+    """
+    shards = census.get("shards") or {"id": [], "data_bytes": [], "reads": [], "writes": []}
+    sizes = dict(zip(shards["id"], shards["data_bytes"], strict=True))
+    answers = [pulse for pulse in pulses if pulse]
+    rows = [row for pulse in answers for row in pulse.get("loads", ())]
+    if not all("loads" in pulse for pulse in answers):
+        rows[:0] = zip(shards["id"], shards["reads"], shards["writes"], strict=True)
+    loads = {shard: (reads, writes) for shard, reads, writes in rows}
+    ordered = [loads.get(shard, (0, 0)) for shard in shard_ids]
     return {
-        name: [shards[name][number] if number >= 0 else 0 for number in order] if place else []
-        for name in ("data_bytes", "reads", "writes")
+        "data_bytes": [sizes.get(shard, 0) for shard in shard_ids],
+        "reads": [reads for reads, _ in ordered],
+        "writes": [writes for _, writes in ordered],
     }
 
 
