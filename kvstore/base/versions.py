@@ -36,6 +36,8 @@ class Feature(StrEnum):
     POLICY = "managing credentials and tenants"
     HISTORY = "using history, watches, TTLs, counters, transactions, leases, snapshots or long keys"
     FAIRNESS = "keeping the history of large revisions, and the limits that protect other callers"
+    LEASE_SCOPE = "checking a lease's keys against the caller's grants"
+    CREDENTIAL_EXPIRY = "changing a credential's expiry"
 
 
 SINCE: Mapping[Feature, str] = {
@@ -49,6 +51,8 @@ SINCE: Mapping[Feature, str] = {
     Feature.POLICY: "0.3.0",
     Feature.HISTORY: "0.3.0",
     Feature.FAIRNESS: "0.4.0",
+    Feature.LEASE_SCOPE: "0.4.0",
+    Feature.CREDENTIAL_EXPIRY: "0.4.0",
 }
 assert set(SINCE) == set(Feature)
 

@@ -10,6 +10,7 @@ from typing import Literal
 import msgspec
 
 from kvstore.operations.keys import Compare
+from kvstore.operations.leases import ScopedOwner
 
 SortTarget = Literal["key", "version", "create_revision", "mod_revision", "value"]
 
@@ -104,7 +105,7 @@ class NestedTxn(msgspec.Struct, array_like=True, tag=49, gc=False):
     conditions: list[Compare | CompareRange]
     then: list[Range | Update | Remove | NestedTxn]
     otherwise: list[Range | Update | Remove | NestedTxn] = []
-    owner: str = ""  # set by the service; see operations/leases.py
+    owner: str | ScopedOwner = ""  # set by the service; see operations/leases.py
 
     @property
     def key(self) -> bytes:

@@ -12,6 +12,7 @@ from kvstore.base.limits import (
     SCAN_KEYS_MAX,
 )
 from kvstore.base.position import Piece
+from kvstore.operations.leases import ScopedOwner
 
 COUNTED_FIRST = msgspec.Meta(max_length=16_384)
 """Far above any legal length. It makes the decoder refuse a huge list by its header, before building the items."""
@@ -204,7 +205,7 @@ class LeasedPut(Put, tag=21, gc=False):
     """A Put, only inside a Txn, whose key is deleted when the lease ends. Any other Put or Cas detaches the key."""
 
     lease: int
-    owner: str = ""  # set by the service; see operations/leases.py
+    owner: str | ScopedOwner = ""  # set by the service; see operations/leases.py
 
 
 class Compare(msgspec.Struct, array_like=True, tag=1, gc=False, frozen=True):

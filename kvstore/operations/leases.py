@@ -1,7 +1,7 @@
 """Lease operations and their results. They travel in the same frames as those of operations.py.
 
 Every operation has a `key` to route by. Callers leave `owner` empty: the service sets it to the principal whose leases
-the operation may touch, and an empty owner may touch all.
+the operation may touch, and an empty owner may touch all. `state.leases.Leases.denial` has the rule.
 """
 
 from __future__ import annotations
@@ -27,6 +27,13 @@ def home_key(lease: int) -> bytes:
     return b"%c{lease:%016x}" % (0x30 + lease % 75, lease % (1 << 64))
 
 
+class ScopedOwner(msgspec.Struct, array_like=True, gc=False, frozen=True):
+    """Takes the place of an owner's name if its grants cover only part of the keyspace. Needs Feature.LEASE_SCOPE."""
+
+    name: str
+    prefixes: tuple[bytes, ...]  # of the keys that it may write, or for a read, read
+
+
 class OfLease(msgspec.Struct, array_like=True, gc=False):
     """An operation on a lease's home shard."""
 
@@ -48,13 +55,13 @@ class GrantLease(OfLease, tag=30, gc=False):
 class RenewLease(OfLease, tag=31, gc=False):
     """Restarts the lease's TTL. Returns the TTL in milliseconds, or 0 if the lease has ended. Needs no session."""
 
-    owner: str = ""
+    owner: str | ScopedOwner = ""
 
 
 class RevokeLease(OfLease, tag=32, gc=False):
     """Ends the lease, and returns LeaseRevoked."""
 
-    owner: str = ""
+    owner: str | ScopedOwner = ""
 
 
 class InspectLease(OfLease, tag=33, gc=False):
@@ -62,7 +69,7 @@ class InspectLease(OfLease, tag=33, gc=False):
 
     limit: int = 0
     cursor: bytes = b""
-    owner: str = ""
+    owner: str | ScopedOwner = ""
 
 
 class LeaseTtl(OfLease, tag=34, gc=False):
@@ -75,7 +82,7 @@ class ListLeases(msgspec.Struct, array_like=True, tag=35, gc=False):
     seq: int
     key: bytes = b""  # the previous page's cursor
     limit: int = LEASE_PAGE_MAX
-    owner: str = ""
+    owner: str | ScopedOwner = ""
 
 
 class AttachKey(OfLease, tag=36, gc=False):

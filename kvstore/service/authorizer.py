@@ -14,7 +14,7 @@ from kvstore.base.ids import SYSTEM_KEYSPACE
 from kvstore.meta.policy import Access, Tenant
 from kvstore.operations import Mutation, ReadOperation
 from kvstore.service.authenticator import NO_GRANT, Authenticator, Caller
-from kvstore.service.lease_owners import owned_operations, set_owner
+from kvstore.service.lease_owners import Owned, set_owner
 from kvstore.service.principal import Principal, has_restore
 from kvstore.wire.stream import Routes
 
@@ -42,14 +42,14 @@ class Authorizer:
             raise
         self._authenticator.count_anonymous(caller)
 
-    def bind_leases(self, caller: Caller, keyspace: int, operations: Sequence[Mutation | ReadOperation]) -> bool:
-        """Restrict lease operations to the caller's leases, in place. Return whether there were any."""
-        if caller.peer or not (owned := owned_operations(operations)):  # a peer has done this already
-            return False
+    def bind_leases(self, caller: Caller, keyspace: int, owned: Sequence[Owned], *, write: bool, scoped: bool) -> None:
+        """Restrict admitted operations to the caller's leases, in place. `scoped`: replicas can check keys too."""
         principal = self._authenticator.principal(caller)
-        admin = principal.role == "admin" or principal.covers(self._known(keyspace), "admin")
-        set_owner(owned, principal.name, admin=admin)
-        return True
+        if principal.role == "admin" or principal.covers(name := self._known(keyspace), "admin"):
+            return set_owner(owned, principal.name, admin=True)
+        access: Access = "write" if write else "read"
+        prefixes = principal.prefixes(name, access) if scoped and not principal.covers(name, access) else ()
+        return set_owner(owned, principal.name, admin=False, prefixes=prefixes)
 
     def check_range(self, caller: Caller, keyspace: str, access: Access, start: bytes, end: bytes) -> None:
         try:

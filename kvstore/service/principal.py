@@ -44,6 +44,10 @@ class Principal:
         """Whether it has this access to any part of the keyspace."""
         return self.role == "admin" or (keyspace, access) in self._prefixes
 
+    def prefixes(self, keyspace: str, access: Access) -> tuple[bytes, ...]:
+        """The prefixes of the grants that give this access."""
+        return self._prefixes.get((keyspace, access), ())
+
     def covers(self, keyspace: str, access: Access, start: bytes = b"", end: bytes = b"") -> bool:
         """Whether one grant contains all of [start, end). An empty `end` is unbounded."""
         if self.role == "admin":

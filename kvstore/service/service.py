@@ -24,6 +24,7 @@ from kvstore.base.errors import (
 from kvstore.base.limits import DEADLINE_MS_DEFAULT, FRAME_COST_MAX, Limits
 from kvstore.base.long_work import Slices
 from kvstore.base.shards import Route
+from kvstore.base.versions import Feature
 from kvstore.meta.policy import Access
 from kvstore.operations import (
     Delete,
@@ -44,6 +45,7 @@ from kvstore.service.commit.finisher import after, left_ms
 from kvstore.service.gate import Gate
 from kvstore.service.handlers import ATOMIC, Call, Handlers
 from kvstore.service.idempotency import checked_result, fingerprint_of
+from kvstore.service.lease_owners import Owned, owned_operations, set_owner
 from kvstore.service.tenants import Bucket
 from kvstore.service.watch.hub import WatchHub
 from kvstore.service.watch.subscription import CREDIT_BYTES, Subscription
@@ -133,11 +135,23 @@ class Service:
             caller = Caller(caller.address, "" if gate.authorizer is None else frame.principal, peer=True)
         frame.principal = caller.name
         gate.admit(keyspace, operations, write=kind is Mutate, caller=caller)
-        if gate.authorizer is not None and gate.authorizer.bind_leases(caller, keyspace, operations):
-            frame.operations = msgspec.Raw(ops.encode(operations))
+        if not caller.peer and (owned := owned_operations(operations)):  # a peer has bound them already
+            self._bind_leases(keyspace, operations, owned, frame)
         if not frame.shard:  # routed by key, perhaps to an older leader, which would only report a malformed request
             self._router.require_support(operations)
         return None
+
+    def _bind_leases(
+        self, keyspace: int, operations: Sequence[Mutation | ReadOperation], owned: list[Owned], frame: Mutate | Read
+    ) -> None:
+        scoped = self._router.environment.cluster_version.allows(Feature.LEASE_SCOPE)
+        if (authorizer := self._gate.authorizer) is not None:
+            authorizer.bind_leases(self._caller, keyspace, owned, write=type(frame) is Mutate, scoped=scoped)
+        elif scoped:
+            return
+        else:
+            set_owner(owned, "", admin=True)  # removes any ScopedOwner
+        frame.operations = msgspec.Raw(ops.encode(operations))
 
     # -- frames that name their shard ------------------------------------------------------------------------------
 

@@ -11,6 +11,8 @@ from kvstore.state.lease_records import SWEEP, parse_entry
 from kvstore.state.leases import NOT_OWNER, Keys, Leases
 from kvstore.storage.planes import LEASES
 
+PAGE_KEYS_MAX = 2_000  # a page of leases ends once this many of their keys were checked against the caller's grants
+
 
 def read_leases(store: ShardData, shard: Keys, leases: Leases, operation: LeaseRead) -> Result:
     if isinstance(operation, LeaseTtl):
@@ -24,8 +26,8 @@ def _inspect(store: ShardData, prefix: bytes, leases: Leases, operation: Inspect
     home = prefix + operation.key
     if (lease := leases.at(home)) is None:
         return None
-    if not lease.admits(operation.owner):
-        return NOT_OWNER
+    if (denied := leases.denial(home, lease, operation.owner, keys=operation.limit > 0)) is not None:
+        return denied
     keys: list[bytes] = []
     unverified: list[bytes] = []
     cursor = None
@@ -45,10 +47,18 @@ def _list(shard: Keys, leases: Leases, operation: ListLeases) -> LeasePage:
     """Scans the timers, which exist for exactly the live leases and are not interleaved with key lists."""
     timers = leases.timers
     page, following = timers.page(shard.prefix + operation.key, shard.end, operation.limit)
-    found = [
-        LeaseInfo(lease.id, lease.ttl_ms, timers.remaining(home, timer), lease.owner, timers.serial)
-        for home, timer in page
-        if not home.endswith(SWEEP) and (lease := leases.at(home)) is not None and lease.admits(operation.owner)
-    ]
+    found: list[LeaseInfo] = []
+    checked = 0
+    for home, timer in page:
+        if home.endswith(SWEEP) or (lease := leases.at(home)) is None:
+            continue
+        if checked >= PAGE_KEYS_MAX:
+            following = home
+            break
+        denied = leases.denial(home, lease, operation.owner)
+        if denied is None:
+            found.append(LeaseInfo(lease.id, lease.ttl_ms, timers.remaining(home, timer), lease.owner, timers.serial))
+        if denied is not NOT_OWNER and not isinstance(operation.owner, str):
+            checked += lease.listed
     following = following or shard.end
     return LeasePage(found, following[KEYSPACE_PREFIX_BYTES:] if following.startswith(shard.prefix) else None)

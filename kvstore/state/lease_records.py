@@ -31,7 +31,7 @@ _KEY_LEASE = struct.Struct(">qQ")
 class Lease(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=True):
     id: int
     ttl_ms: int
-    owner: str  # "" = granted without authentication, and open to everyone
+    owner: str  # "" = imported, or granted without authentication
     ended: bool = False
     listed: int = 0  # entries of its key list
     swept: int = 0  # `listed` after the last sweep
@@ -47,9 +47,6 @@ class Lease(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=Tru
             return _leases.decode(record.value)
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
             raise DamagedRecord(f"a lease record cannot be decoded: {error}") from None
-
-    def admits(self, owner: str) -> bool:
-        return not owner or self.owner in ("", owner)
 
 
 _leases = msgspec.msgpack.Decoder(Lease)

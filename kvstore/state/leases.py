@@ -7,6 +7,7 @@ Invariant: every attached key is on its lease's list, or a transaction that will
 Invariant: an ended lease accepts no renewal and no new transaction. Its record stays, with a sweep timer, until its
            list is empty and its home key is unlocked. No key can therefore outlive the record.
 Invariant: expiry names the timer that ran out, so it has no effect after a renewal.
+Invariant: a lease gives no caller access to a key outside its grants. See `Leases.denial`.
 """
 
 from __future__ import annotations
@@ -32,11 +33,22 @@ from kvstore.operations.leases import (
     LeaseMutation,
     LeaseRevoked,
     RenewLease,
+    ScopedOwner,
     home_key,
 )
 from kvstore.state.data import ShardData
 from kvstore.state.history import Settings
-from kvstore.state.lease_records import SWEEP, Lease, entry_key, entry_record, key_lease, key_lease_record, parse_entry
+from kvstore.state.lease_records import (
+    HOME_BYTES,
+    SWEEP,
+    Lease,
+    entry_key,
+    entry_record,
+    key_lease,
+    key_lease_record,
+    parse_entry,
+)
+from kvstore.state.lease_scopes import OutsideKeys
 from kvstore.state.timers import Timer, Timers, TimersMeta
 from kvstore.storage.planes import KEY_LEASES, LEASE_TIMERS, LEASES
 from kvstore.storage.protocol import Held, Record
@@ -54,6 +66,7 @@ LEASE_NOT_FOUND: Final = Failure(
     int(Code.NOT_FOUND), "The lease does not exist: it has expired or was revoked.", reason=LeaseNotFound.reason
 )
 NOT_OWNER: Final = Failure(int(Code.FORBIDDEN), "The lease belongs to another principal.")
+OUTSIDE_GRANTS: Final = Failure(int(Code.FORBIDDEN), "The lease has keys outside the caller's grants.")
 ETCD_ONLY: Final = Failure(int(Code.INVALID), "A negative lease id or a TTL over 10 years needs an etcd keyspace.")
 TOO_MANY_KEYS: Final = Failure(int(Code.TOO_LARGE), f"A lease may have at most {LEASE_KEYS_MAX:,} keys.")
 
@@ -83,6 +96,7 @@ class Leases:
         self._store = store
         self._shard = shard
         self.timers = Timers(store, LEASE_TIMERS, meta.timers)
+        self._outside = OutsideKeys(store)
         self.had_keys = False  # at any time since loading
         self._set_count(meta.attached, meta.uncounted)
         self._undo: list[tuple[bytes, Held]] = []
@@ -112,6 +126,8 @@ class Leases:
     def roll_back(self) -> None:
         for key, held in reversed(self._undo):
             self._store.undo(key, held)
+            if key.startswith(LEASES):
+                self._outside.forget(key[len(LEASES) :][:HOME_BYTES])
         self.timers.roll_back()
         self._set_count(*self._before)
         self.begin_entry()
@@ -119,6 +135,7 @@ class Leases:
     def split(self) -> LeasesMeta | None:
         """Return the child's metadata. Each half counts its attached keys at its next write."""
         self._set_count(0, self.has_keys)
+        self._outside = OutsideKeys(self._store)
         return self.meta
 
     def absorb(self, other: Leases) -> None:
@@ -170,14 +187,27 @@ class Leases:
 
     # -- the key list, in the home shard
 
-    def refusal(self, lease: int, owner: str, key: bytes) -> Failure | None:
+    def denial(self, home: bytes, lease: Lease, owner: str | ScopedOwner, *, keys: bool = True) -> Failure | None:
+        """Why the caller may not use the lease. `keys` is False if it neither sees nor affects any key.
+
+        The lease must be the caller's or have no owner, and the caller's grants must cover every key on its list. The
+        name alone proves nothing about keys: leases outlive credentials, and come from imports and backups.
+        """
+        name = owner if isinstance(owner, str) else owner.name
+        if name and lease.owner not in ("", name):
+            return NOT_OWNER
+        if keys and not isinstance(owner, str) and self._outside.count(home, lease.listed, owner.prefixes):
+            return OUTSIDE_GRANTS
+        return None
+
+    def refusal(self, lease: int, owner: str | ScopedOwner, key: bytes) -> Failure | None:
         """Why a user key cannot be attached. Transactions that passed this check may together exceed the key limit."""
         home = self._home(lease)
         found = self.at(home)
         if found is None or found.ended:
             return LEASE_NOT_FOUND
-        if not found.admits(owner):
-            return NOT_OWNER
+        if (denied := self.denial(home, found, owner)) is not None:
+            return denied
         if found.listed >= LEASE_KEYS_MAX and self._store.get(entry_key(home, key)) is None:
             return TOO_MANY_KEYS
         return None
@@ -190,6 +220,7 @@ class Leases:
         stored = entry_key(home, key)
         if self._store.get(stored) is None:
             found.listed += 1
+            self._outside.note(home, key, 1)
             self._put(LEASES + home, found.encode())
             if found.listed >= max(SWEEP_KEYS_MIN, 2 * found.swept) and self.timers.get(home + SWEEP) is None:
                 self.timers.start(home + SWEEP, 0, self._shard.stamp)
@@ -203,6 +234,7 @@ class Leases:
             if record is not None and parse_entry(record)[0] <= serial:
                 self._delete(stored)
                 lease.listed -= 1
+                self._outside.note(home, key, -1)
         self._put(LEASES + home, lease.encode())
 
     # -- operations
@@ -223,8 +255,8 @@ class Leases:
             lease = Lease(operation.lease, operation.ttl_ms, operation.owner)
             self._put(LEASES + key, lease.encode())
             return self._renew(key, lease)
-        if lease is not None and not lease.admits(operation.owner):
-            return NOT_OWNER
+        if lease is not None and (denied := self.denial(key, lease, operation.owner)) is not None:
+            return denied
         if isinstance(operation, RenewLease):
             return 0 if lease is None or lease.ended else self._renew(key, lease)
         if lease is None or lease.ended:
@@ -328,5 +360,6 @@ class Leases:
         if lease.listed or self._shard.is_locked(home):
             return False
         self._delete(LEASES + home)
+        self._outside.forget(home)
         self.timers.cancel(home + SWEEP)
         return True

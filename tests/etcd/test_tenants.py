@@ -13,6 +13,7 @@ from kvstore.api.etcd import messages as pb
 from kvstore.base.certificates import make_ca, make_client, make_node
 from kvstore.base.config import Phase
 from kvstore.base.private_files import create_private
+from kvstore.operations.leases import GrantLease
 from kvstore.testing import ThreadedCluster
 from tests.etcd.clients import GrpcClient, Refused
 from tests.etcd.gateway_support import all_methods, eventually, fetch
@@ -218,3 +219,24 @@ def test_a_full_quota_raises_an_alarm_for_its_tenant_only(cluster, connect):
     assert not connect(ROOT, "red").call("Alarm").alarms
     administer(cluster, "PATCH", "keyspaces/etcd", {"quota_bytes": 0})
     assert not client.call("Alarm").alarms
+
+
+def test_a_lease_without_an_owner_serves_only_those_who_may_write_its_keys(cluster, connect):
+    tokens = [create(cluster, "red", prefix=prefix) for prefix in ("a/", "b/")]
+    service = cluster.nodes["n1"].service  # without credentials, as an import
+    cluster._call(service.execute("red", [GrantLease(0, 77, 600_000)], timeout_ms=10_000))
+    a, b = (connect(token, node="n2") for token in tokens)
+    b.call("Put", key=b"b/leader", lease=77)
+    for method, fields in [
+        ("LeaseTimeToLive", {"ID": 77, "keys": True}),
+        ("LeaseKeepAlive", {"ID": 77}),
+        ("LeaseRevoke", {"ID": 77}),
+        ("Put", {"key": b"a/k", "lease": 77}),
+        ("Lock", {"name": b"a/lock", "lease": 77}),
+        ("Campaign", {"name": b"a/election", "lease": 77}),
+    ]:
+        assert refusal(a, method, **fields) == "permission denied", method
+    assert [77 in [one.ID for one in client.call("LeaseLeases").leases] for client in (a, b)] == [False, True]
+    assert b.call("LeaseTimeToLive", ID=77, keys=True).keys == [b"b/leader"]
+    assert b.call("LeaseKeepAlive", ID=77).TTL == 600
+    b.call("LeaseRevoke", ID=77)

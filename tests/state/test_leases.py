@@ -32,11 +32,12 @@ from kvstore.operations.leases import (
     ListLeases,
     RenewLease,
     RevokeLease,
+    ScopedOwner,
     home_key,
 )
 from kvstore.operations.two_phase import Attempt, Prepare, Resolve
 from kvstore.state.command import Maintain, Split
-from kvstore.state.leases import GRACES_MAX, LEASE_NOT_FOUND, NOT_OWNER, TOO_MANY_KEYS
+from kvstore.state.leases import GRACES_MAX, LEASE_NOT_FOUND, NOT_OWNER, OUTSIDE_GRANTS, TOO_MANY_KEYS
 from kvstore.state.maintenance import Expire, ExpireLeases
 from tests.state.machine import PREFIX, STAMP, Machine, descriptor, write
 
@@ -215,3 +216,39 @@ def test_the_stored_format_is_stable(machine):
         (0xF4, 30, "000000003b9aca0000000000000001f4"),
         (0xF5, 6, "00000000000000070000000000000001"),
     ]
+
+
+@pytest.mark.parametrize("owner", ["", "ann"])
+@pytest.mark.parametrize("count", [1, 1_100])
+def test_a_lease_needs_grants_on_all_its_keys(owner, count):
+    machine, ann = Machine(), ScopedOwner("ann", (b"a/", b"c/"))
+    machine.plain(GrantLease(0, ID, 5_000, owner), attach(b"c/k", owner=ann))
+    for number in range(count):
+        assert machine.plain(attach(b"a/%d" % number, owner=ann))[0].failed is None
+    machine.plain(attach(b"b/k"))
+    for _ in range(2):  # with the count in memory, then without
+        writes = RenewLease(0, ID, ann), RevokeLease(0, ID, ann), attach(b"a/new", owner=ann)
+        assert [*machine.plain(*writes), read(machine, InspectLease(0, ID, 10, owner=ann))] == [OUTSIDE_GRANTS] * 4
+        assert read(machine, ListLeases(0, owner=ann)).leases == []
+        assert read(machine, InspectLease(0, ID, owner=ann)).keys == []
+        machine.reload()
+    assert machine.plain(RenewLease(0, ID, ann), RenewLease(0, ID, ScopedOwner("ann", (b"a/", b"b/", b"c/")))) == [
+        OUTSIDE_GRANTS,
+        5_000,
+    ]
+    machine.plain(Put(0, b"b/k", b"detached"))
+    assert machine.plain(RenewLease(0, ID, ann)) == [5_000]
+    assert len(read(machine, ListLeases(0, owner=ann)).leases) == 1
+    assert machine.plain(RevokeLease(0, ID, ann))[0].found
+
+
+def test_a_scoped_listing_ends_its_page_early_and_misses_no_lease(monkeypatch):
+    monkeypatch.setattr("kvstore.state.lease_reads.PAGE_KEYS_MAX", 2)
+    machine, pages, cursor = Machine(), [], b""
+    for lease in range(1, 7):
+        machine.plain(GrantLease(0, lease, 5_000), attach(b"%c/%d" % (b"ab"[lease % 2], lease), lease=lease))
+    while cursor is not None:
+        page = read(machine, ListLeases(0, cursor, owner=ScopedOwner("ann", (b"a/",))))
+        pages.append([one.lease for one in page.leases])
+        cursor = page.cursor
+    assert pages == [[2], [4], [6]]

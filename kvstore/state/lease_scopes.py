@@ -1,0 +1,56 @@
+"""Counts the keys on a lease's list that lie outside a caller's prefixes.
+
+A long list is read once for each set of prefixes. Its count is then kept up to date in memory, so that renewing the
+lease or attaching a key takes constant time.
+
+Invariant: a kept count equals the one that reading the list would give, so apply does not depend on what is kept.
+"""
+
+from __future__ import annotations
+
+import sys
+
+from kvstore.base.key_groups import group_end
+from kvstore.operations.leases import LEASE_PAGE_MAX
+from kvstore.state.data import ShardData
+from kvstore.state.lease_records import parse_entry
+from kvstore.storage.planes import LEASES
+
+KEPT_KEYS_MIN = 16  # a shorter list is read every time
+KEPT_SCOPES_MAX = 16  # per lease
+
+
+class OutsideKeys:
+    def __init__(self, store: ShardData) -> None:
+        self._store = store
+        self._kept: dict[bytes, dict[tuple[bytes, ...], int]] = {}  # by full home key, then prefixes
+
+    def count(self, home: bytes, listed: int, prefixes: tuple[bytes, ...]) -> int:
+        """`listed` is the length of the list."""
+        if listed < KEPT_KEYS_MIN:
+            return self._read(home, prefixes) if listed else 0
+        counts = self._kept.setdefault(home, {})
+        count = counts.pop(prefixes) if prefixes in counts else self._read(home, prefixes)
+        counts[prefixes] = count
+        if len(counts) > KEPT_SCOPES_MAX:
+            del counts[next(iter(counts))]  # the least recently used
+        return count
+
+    def note(self, home: bytes, key: bytes, change: int) -> None:
+        """Call with 1 when a user key joins the list, and with -1 when it leaves."""
+        counts = self._kept.get(home, {})
+        for prefixes in counts:
+            if not key.startswith(prefixes):
+                counts[prefixes] += change
+
+    def forget(self, home: bytes) -> None:
+        self._kept.pop(home, None)
+
+    def _read(self, home: bytes, prefixes: tuple[bytes, ...]) -> int:
+        start, end, count = LEASES + home + b"\0", LEASES + group_end(home), 0
+        while True:
+            pairs, _ = self._store.scan(start, end, limit=LEASE_PAGE_MAX, bytes_max=sys.maxsize)
+            count += sum([not parse_entry(record)[1].startswith(prefixes) for _, record in pairs])
+            if len(pairs) < LEASE_PAGE_MAX:
+                return count
+            start = pairs[-1][0] + b"\0"
