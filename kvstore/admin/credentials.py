@@ -1,4 +1,4 @@
-"""Creates, lists, rotates and revokes credentials, and exports and imports the policy, through any node.
+"""Creates, lists, updates, rotates and revokes credentials, and exports and imports the policy, through any node.
 
 Invariant: the node that receives the request generates the token. Only its hash is sent to the meta leader.
 Invariant: every request to the leader is idempotent, and is retried when its outcome is unknown.
@@ -49,6 +49,7 @@ class CredentialAdmin:
             "add_credentials": self._add_here,
             "revoke_credential": self._revoke_here,
             "rotate_token": self._rotate_here,
+            "set_credential_expiry": self._set_expiry_here,
             "import_limits": self._import_limits_here,
         }
 
@@ -69,7 +70,7 @@ class CredentialAdmin:
             certificate=new.certificate,
             token_hash=hash_token(token).hex() if token else "",
             created_ms=now_ms,
-            expires_ms=now_ms + 1_000 * new.expires_seconds if new.expires_seconds else 0,
+            expires_ms=_time_after(now_ms, new.expires_seconds),
         )
         if (await self._commit("add_credentials", entries=[entry]))["skipped"]:
             raise Conflict(f"credential {new.name} already exists; rotate or revoke it")
@@ -80,22 +81,41 @@ class CredentialAdmin:
         await self._commit("revoke_credential", name=name, created_ms=current.created_ms)
         return {"name": name, "revoked": True}
 
-    async def rotate(self, name: str, grace_seconds: int) -> dict[str, Any]:
+    async def set_expiry(self, name: str, expires_seconds: int | None) -> dict[str, Any]:
+        """None removes the expiry. An expired credential becomes valid again, with the same token."""
+        self._require_authentication()
+        current = edits.find(await self._refresh(), name)
+        self._require_expiry_support()
+        expires_ms = _time_after(self._environment.clock.wall_ms(), expires_seconds)
+        return await self._commit(
+            "set_credential_expiry", name=name, created_ms=current.created_ms, expires_ms=expires_ms
+        )
+
+    async def rotate(
+        self, name: str, grace_seconds: int, expires_seconds: int | msgspec.UnsetType | None = msgspec.UNSET
+    ) -> dict[str, Any]:
+        """A token that has already expired gets no grace period."""
         self._require_authentication()
         current = edits.find(await self._refresh(), name)
         now_ms = self._environment.clock.wall_ms()
         if not current.token_hash:
             raise Conflict(f"credential {name} has no token; issue a new client certificate instead")
-        if 0 < current.expires_ms <= now_ms:
-            raise Conflict(f"credential {name} has expired; revoke it and create it again")
+        expired = 0 < current.expires_ms <= now_ms
+        expiry = {}  # omitted unless it changes: a 0.3 leader rejects the argument
+        if expires_seconds is not msgspec.UNSET:
+            self._require_expiry_support()
+            expiry["expires_ms"] = _time_after(now_ms, expires_seconds)
+        elif expired:
+            raise Conflict(f"credential {name} has expired; rotate it with a new expiry (--expires)")
         token = _new_token()
-        until_ms = now_ms + 1_000 * grace_seconds if grace_seconds else 0
+        until_ms = 0 if expired else _time_after(now_ms, grace_seconds)
         row = await self._commit(
             "rotate_token",
             name=name,
             old=current.token_hash.hex(),
             new=hash_token(token).hex(),
-            grace_until_ms=min(until_ms, current.expires_ms or until_ms),
+            grace_until_ms=min(until_ms, expiry.get("expires_ms", current.expires_ms) or until_ms),
+            **expiry,
         )
         return {**row, "token": token}
 
@@ -127,6 +147,11 @@ class CredentialAdmin:
                 f"authentication is off on node {self._environment.config.name}, so it does not issue or import "
                 "credentials: start the nodes with --root-token-file"
             )
+
+    def _require_expiry_support(self) -> None:
+        version = self._environment.cluster_version
+        if not version.allows(Feature.CREDENTIAL_EXPIRY):
+            raise Unavailable(version.refusal(Feature.CREDENTIAL_EXPIRY))
 
     async def _read(self) -> Policy:
         """The leader's policy, which is empty until an upgrade from 0.2 has finished."""
@@ -185,11 +210,22 @@ class CredentialAdmin:
         await self._policy.change(lambda policy: edits.revoke(policy, name, created_ms))
         return {}
 
-    async def _rotate_here(self, *, name: str, old: str, new: str, grace_until_ms: int) -> dict[str, Any]:
+    async def _set_expiry_here(self, *, name: str, created_ms: int, expires_ms: int) -> dict[str, Any]:
+        _decode({"name": name, "expires_ms": expires_ms}, CredentialEntry)
+        changed = await self._policy.change(lambda policy: edits.set_expiry(policy, name, created_ms, expires_ms))
+        return self._describe(changed.credentials[name])
+
+    async def _rotate_here(
+        self, *, name: str, old: str, new: str, grace_until_ms: int, expires_ms: int | None = None
+    ) -> dict[str, Any]:
         fields = {"name": name, "token_hash": new, "previous_hash": old, "previous_expires_ms": grace_until_ms}
+        if expires_ms is not None:
+            fields["expires_ms"] = expires_ms
         checked = edits.from_entry(_decode(fields, CredentialEntry))
         changed = await self._policy.change(
-            lambda policy: edits.rotate(policy, name, checked.previous_hash, checked.token_hash, grace_until_ms)
+            lambda policy: edits.rotate(
+                policy, name, checked.previous_hash, checked.token_hash, grace_until_ms, expires_ms
+            )
         )
         return self._describe(changed.credentials[name])
 
@@ -201,6 +237,11 @@ class CredentialAdmin:
 
 def _new_token() -> str:
     return TOKEN_PREFIX + secrets.token_urlsafe(32)
+
+
+def _time_after(now_ms: int, seconds: int | None) -> int:
+    """0, which stands for no time, if there is no duration."""
+    return now_ms + 1_000 * seconds if seconds else 0
 
 
 def _skipped(policy: Policy, credentials: Sequence[Credential]) -> list[str]:

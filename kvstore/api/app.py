@@ -257,6 +257,7 @@ def _endpoints(
         Endpoint("POST", "/v1/members/{name}/defrag", "defragmentMember", defrag.post),
         Endpoint("GET", "/v1/tokens", "listTokens", tokens.listing),
         Endpoint("POST", "/v1/tokens", "createToken", tokens.create),
+        Endpoint("PATCH", "/v1/tokens/{name}", "updateToken", tokens.update),
         Endpoint("DELETE", "/v1/tokens/{name}", "revokeToken", tokens.revoke),
         Endpoint("POST", "/v1/tokens/{name}/rotate", "rotateToken", tokens.rotate),
         Endpoint("GET", "/v1/policy", "exportPolicy", tokens.export_policy),

@@ -22,7 +22,13 @@ STREAM = "GET /v1/stream"
 BACKUP = "GET /v1/shards/{id}/backup"
 EVENTS = "GET /v1/events"
 ROUTES = "GET /v1/routes"
-CREDENTIAL_CHANGES = ("POST /v1/tokens", "DELETE /v1/tokens/{name}", "POST /v1/tokens/{name}/rotate", "PUT /v1/policy")
+CREDENTIAL_CHANGES = (
+    "POST /v1/tokens",
+    "PATCH /v1/tokens/{name}",
+    "DELETE /v1/tokens/{name}",
+    "POST /v1/tokens/{name}/rotate",
+    "PUT /v1/policy",
+)
 """Never anonymous: a credential planted during a rollout would outlast it."""
 
 _ROUTES = {

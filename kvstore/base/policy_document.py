@@ -31,6 +31,7 @@ Role = Literal["", "monitor", "admin"]
 Kind = Literal["standard", "etcd"]
 Hash = Annotated[str, Meta(pattern="^([0-9a-f]{64})?$", max_length=64)]  # SHA-256; empty if there is no token
 UnixMs = Annotated[int, Meta(ge=0, le=10**13)]
+Lifetime = Annotated[int, Meta(ge=1, le=DURATION_SECONDS_MAX)]  # seconds from now
 Limit = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]  # 0 = unlimited
 
 FIXED_SETTINGS = ("kind", "long_keys")  # chosen when a keyspace is created
@@ -99,13 +100,20 @@ class _Principal(_Document, frozen=True):
 class NewCredential(_Principal, frozen=True):
     """With `certificate`, a client certificate with this common name identifies it, and no token is issued."""
 
-    expires_seconds: Annotated[int, Meta(ge=1, le=DURATION_SECONDS_MAX)] | None = None
+    expires_seconds: Lifetime | None = None
 
 
 class Rotation(_Document, frozen=True):
-    """The previous token stays valid for `grace_seconds`."""
+    """The previous token stays valid for `grace_seconds`. The expiry changes only with `expires_seconds`."""
 
     grace_seconds: Annotated[int, Meta(ge=0, le=DURATION_SECONDS_MAX)] = 0
+    expires_seconds: Lifetime | msgspec.UnsetType | None = msgspec.UNSET
+
+
+class CredentialUpdate(_Document, frozen=True):
+    """The credential expires `expires_seconds` from now, or never if that is null."""
+
+    expires_seconds: Lifetime | None
 
 
 class CredentialEntry(_Principal, frozen=True):

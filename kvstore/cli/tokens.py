@@ -1,4 +1,4 @@
-"""kvctl tokens: create, list, rotate and revoke credentials.
+"""kvctl tokens: create, list, update, rotate and revoke credentials.
 
 Invariant: without -o json, a new token is the only text on stdout, so it can be redirected to a file.
 """
@@ -45,10 +45,18 @@ def parse_duration(text: str) -> int:
     return parse_seconds(text)
 
 
+def parse_expiry(text: str) -> dict[str, int | None]:
+    """The field of a request that sets the expiry."""
+    seconds = None if text == "never" else parse_duration(text)
+    if seconds == 0:
+        raise ValueError("must be at least 1s, or never")
+    return {"expires_seconds": seconds}
+
+
 @target_options
 @click.group()
 def tokens() -> None:
-    """Create, list, rotate and revoke credentials.
+    """Create, list, update, rotate and revoke credentials.
 
     These commands need the root token or the admin role.
     """
@@ -130,20 +138,36 @@ async def revoke(target: Target, name: str) -> None:
 
 @tokens.command()
 @click.argument("name", type=parse_name)
+@click.option("--expires", type=parse_expiry, required=True, metavar="DURATION|never", help="Lifetime from now.")
+@kvctl_command
+async def update(target: Target, name: str, expires: dict[str, int | None]) -> None:
+    """Change a credential's expiry, even if it has passed. Its token, leases and locks stay."""
+    response = await _change(target, "PATCH", f"/{name}", expires)
+    if target.json:
+        print_json(response)
+    else:
+        click.echo(_expiry_text(response))
+
+
+@tokens.command()
+@click.argument("name", type=parse_name)
+@click.option("--expires", type=parse_expiry, metavar="DURATION|never", help="Lifetime from now. [unchanged]")
 @click.option("--grace", type=parse_duration, metavar="DURATION", help="How long the old token stays valid. [0s]")
 @kvctl_command
-async def rotate(target: Target, name: str, grace: int | None) -> None:
+async def rotate(target: Target, name: str, expires: dict[str, int | None] | None, grace: int | None) -> None:
     """Replace a credential's token and print the new one.
 
-    Its grants, role and expiry stay the same. The grace period of an earlier rotation ends.
+    Its grants, role, leases and locks stay. The grace period of an earlier rotation ends.
     """
-    response = await _change(target, "POST", f"/{name}/rotate", {"grace_seconds": grace or 0})
+    response = await _change(target, "POST", f"/{name}/rotate", {"grace_seconds": grace or 0, **(expires or {})})
     if target.json:
         print_json(response)
         return
     click.echo(response["token"])
     until = _time_text(response["grace_until_ms"])
     note(f"rotated {name}; the old token is " + (f"valid until {until}" if until else "no longer valid"))
+    if response["expires_ms"] or expires:
+        note(_expiry_text(response))
 
 
 async def _change(target: Target, method: str, path: str, body: Any = None) -> Any:
@@ -162,6 +186,10 @@ def _grant_text(grant: dict[str, str]) -> str:
     prefix = field_bytes(grant, "prefix").decode(errors="backslashreplace")
     text = f"{grant['keyspace']}:{grant['access']}" + (f":{prefix}" if prefix else "")
     return text if text.isprintable() and " " not in text else repr(text)
+
+
+def _expiry_text(row: dict[str, Any]) -> str:
+    return f"{row['name']} " + (f"expires at {_time_text(row['expires_ms'])}" if row["expires_ms"] else "never expires")
 
 
 def _time_text(unix_ms: int | None) -> str:

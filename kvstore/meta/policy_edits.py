@@ -57,7 +57,20 @@ def revoke(policy: Policy, name: str, created_ms: int) -> Policy:
     return replace(policy, credentials=kept)
 
 
-def rotate(policy: Policy, name: str, old: bytes, new: bytes, grace_until_ms: int) -> Policy:
+def set_expiry(policy: Policy, name: str, created_ms: int, expires_ms: int) -> Policy:
+    """`created_ms` keeps a retry from changing a newer credential of the same name."""
+    current = find(policy, name)
+    if current.created_ms != created_ms:
+        raise Conflict(f"credential {name} was replaced by another request")
+    until_ms = min(current.previous_expires_ms, expires_ms or current.previous_expires_ms)
+    changed = replace(current, expires_ms=expires_ms, previous_expires_ms=until_ms)
+    return replace(policy, credentials={**policy.credentials, name: changed})
+
+
+def rotate(
+    policy: Policy, name: str, old: bytes, new: bytes, grace_until_ms: int, expires_ms: int | None = None
+) -> Policy:
+    """An `expires_ms` of None keeps the expiry."""
     current = find(policy, name)
     if current.token_hash == new:
         return policy
@@ -65,6 +78,8 @@ def rotate(policy: Policy, name: str, old: bytes, new: bytes, grace_until_ms: in
         raise Conflict(f"the token of {name} was replaced by another request")
     previous = old if grace_until_ms else b""
     rotated = replace(current, token_hash=new, previous_hash=previous, previous_expires_ms=grace_until_ms)
+    if expires_ms is not None:
+        rotated = replace(rotated, expires_ms=expires_ms)
     return replace(policy, credentials={**policy.credentials, name: rotated})
 
 

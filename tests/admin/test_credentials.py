@@ -5,6 +5,7 @@ import pytest
 
 from kvstore.base.errors import Conflict, Forbidden, Invalid, NotFound, Timeout, Unavailable
 from kvstore.base.policy_document import CredentialEntry, GrantEntry, NewCredential, PolicyDocument, TenantEntry
+from kvstore.base.versions import ClusterVersion
 from kvstore.meta import policy_edits
 from kvstore.meta.policy import Credential, Policy, Tenant, hash_token
 from tests.api.fake_backend import FakeAdmin
@@ -101,3 +102,35 @@ async def test_deleted_tenants_are_neither_exported_nor_revived():
 def test_invalid_credentials_are_rejected(fields):
     with pytest.raises(msgspec.ValidationError):
         msgspec.convert({"name": "app", **fields}, NewCredential)
+
+
+async def test_the_expiry_changes_under_the_same_name_and_token():
+    meta, admin = make()
+    token = (await admin.create(NewCredential("app", expires_seconds=10)))["token"]
+    meta.now_ms += 10_000
+    meta.lost_responses = [Timeout("lost")]
+    row = await admin.set_expiry("app", 60)
+    assert (row["expires_ms"], row["expired"]) == (meta.now_ms + 60_000, False)
+    assert meta.policy.credentials["app"].token_hash == hash_token(token)
+    assert (await admin.rotate("app", 100, 200))["grace_until_ms"] == meta.now_ms + 100_000
+    assert (await admin.set_expiry("app", 5))["grace_until_ms"] == meta.now_ms + 5_000
+    meta.now_ms += 5_000
+    row = await admin.rotate("app", 100, None)  # the expired token does not return
+    assert (row["expires_ms"], row["grace_until_ms"]) == (None, None)
+    await admin.set_expiry("app", 5)
+    assert (await admin.set_expiry("app", None))["expires_ms"] is None
+    with pytest.raises(NotFound):
+        await admin.set_expiry("other", 5)
+    with pytest.raises(Conflict):
+        policy_edits.set_expiry(meta.policy, "app", created_ms=1, expires_ms=0)
+
+
+async def test_changing_the_expiry_waits_for_the_upgrade_and_rotation_does_not():
+    meta, admin = make()
+    admin._environment.cluster_version = ClusterVersion("0.3.0")
+    await admin.create(NewCredential("app"))
+    for call in admin.set_expiry("app", 5), admin.rotate("app", 0, 5):
+        with pytest.raises(Unavailable, match=r"expiry requires 0\.4\.0"):
+            await call
+    await admin.rotate("app", 0)
+    assert set(meta.requests[-1]) == {"name", "old", "new", "grace_until_ms"}

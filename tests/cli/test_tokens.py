@@ -28,6 +28,10 @@ def test_the_life_cycle_through_every_node(monkeypatch):
             rotated = ctl("tokens", "rotate", "app", "--grace", "1h").stdout.strip()
             assert rotated != token
             assert len(rotated) == len(token)
+            assert ctl("tokens", "update", "app", "--expires", "never").stdout == "app never expires\n"
+            assert ctl.json("tokens", "rotate", "app", "--expires", "60d")["expires_ms"] > created["expires_ms"]
+            assert ctl.json("tokens", "update", "app", "--expires", "1d")["expires_ms"] < created["expires_ms"]
+            assert "at least 1s" in ctl("tokens", "update", "app", "--expires", "0s", exit_code=2).stderr
             ctl("tokens", "revoke", "app")
             assert "no credential" in ctl.error("tokens", "revoke", "app", exit_code=3)
         assert ctl.json("tokens", "create", "web", "--certificate", "--role", "monitor")["token"] is None

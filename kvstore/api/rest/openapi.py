@@ -572,7 +572,10 @@ def _credential_operations() -> Json:
             "get": operation("listTokens", "List credentials, without tokens or hashes.", "Credentials"),
             "post": operation("createToken", "Create a credential.", "IssuedToken", body="NewCredential"),
         },
-        "/v1/tokens/{name}": {"delete": operation("revokeToken", "Delete a credential.", "Revoked", "credential")},
+        "/v1/tokens/{name}": {
+            "patch": operation("updateToken", "Set the expiry.", "Credential", "credential", body="CredentialUpdate"),
+            "delete": operation("revokeToken", "Delete a credential.", "Revoked", "credential"),
+        },
         "/v1/tokens/{name}/rotate": {
             "post": operation("rotateToken", "Replace a token.", "IssuedToken", "credential", body="Rotation")
         },

@@ -12,7 +12,7 @@ from kvstore.api.rest.run_documents import SignalRun, StartRun
 from kvstore.api.rest.txn_document import NUMBERS, OPERATORS
 from kvstore.base.errors import REASONS, Code, Retry
 from kvstore.base.limits import LONG_KEY_BYTES_MAX, TTL_MS_MAX, TXN_OPERATIONS_MAX, Limits
-from kvstore.base.policy_document import DURATION_SECONDS_MAX, NewCredential, PolicyDocument, Rotation
+from kvstore.base.policy_document import DURATION_SECONDS_MAX, CredentialUpdate, NewCredential, PolicyDocument, Rotation
 from kvstore.meta.desired_state import FACTOR_PREFIX
 from kvstore.meta.settings import Thresholds
 from kvstore.runs.views import RunDetail, RunPage
@@ -87,7 +87,7 @@ def _workflow_schemas() -> Json:
 
 def _credential_schemas() -> Json:
     _, bodies = msgspec.json.schema_components(
-        (NewCredential, Rotation, PolicyDocument), ref_template="#/components/schemas/{name}"
+        (NewCredential, CredentialUpdate, Rotation, PolicyDocument), ref_template="#/components/schemas/{name}"
     )
     flag, time = {"type": "boolean"}, {"type": ["integer", "null"], "description": "Unix time in milliseconds."}
     row = {name: bodies["NewCredential"]["properties"][name] for name in ("name", "role", "grants", "certificate")}
@@ -95,6 +95,7 @@ def _credential_schemas() -> Json:
     token = {"type": ["string", "null"], "description": "Returned only once. Null for a certificate credential."}
     return {
         **bodies,
+        "Credential": _object(row),
         "Credentials": {"type": "array", "items": _object(row)},
         "IssuedToken": _object({**row, "token": token}),
         "Revoked": _object({"name": _TEXT, "revoked": flag}),

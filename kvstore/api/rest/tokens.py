@@ -12,7 +12,7 @@ from kvstore.api.rest.body import BodyReader, decode_json
 from kvstore.api.rest.encoding import document
 from kvstore.base.errors import Invalid, NotFound
 from kvstore.base.limits import KIB, REQUEST_BYTES_MAX
-from kvstore.base.policy_document import NewCredential, PolicyDocument, Rotation
+from kvstore.base.policy_document import CredentialUpdate, NewCredential, PolicyDocument, Rotation
 from kvstore.meta.policy_edits import NO_CREDENTIAL
 from kvstore.service.protocol import Credentials
 
@@ -36,10 +36,17 @@ class TokenEndpoint:
     async def revoke(self, request: web.Request) -> web.Response:
         return document(request, await self._credentials.revoke(_name(request)))
 
+    async def update(self, request: web.Request) -> web.Response:
+        name = _name(request)
+        update = await self._body(request, CredentialUpdate)
+        return _uncached(request, await self._credentials.set_expiry(name, update.expires_seconds))
+
     async def rotate(self, request: web.Request) -> web.Response:
         name = _name(request)
         rotation = await self._body(request, Rotation, default=b"{}")
-        return _uncached(request, await self._credentials.rotate(name, rotation.grace_seconds))
+        return _uncached(
+            request, await self._credentials.rotate(name, rotation.grace_seconds, rotation.expires_seconds)
+        )
 
     async def export_policy(self, request: web.Request) -> web.Response:
         query_of(request, frozenset())
