@@ -1,0 +1,34 @@
+"""A restore over a link that is too slow for the usual time limit of a batch."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import asynccontextmanager
+from unittest.mock import AsyncMock, Mock
+
+from jepsen.sim.loop import simulated
+from kvstore.cli.restore import BATCH_BYTES, KeyspaceRestore
+from kvstore.operations import Item
+
+RATE = 15_000  # bytes per second: an eighth of 1 Mbit/s
+
+
+@simulated
+async def test_batches_get_time_for_their_size_after_a_timeout():
+    posts = []
+
+    @asynccontextmanager
+    async def post(url, *, data, headers, timeout):
+        posts.append(url)
+        assert len(posts) < 10
+        async with asyncio.timeout(timeout.total):
+            await asyncio.sleep(len(data.getvalue()) / RATE)
+        yield Mock(status=200, read=AsyncMock(return_value=b"{}"))
+
+    rest = Mock(endpoints=("http://n1:1",), get=AsyncMock(return_value={}))
+    keyspace, manifest = Mock(revision=1), Mock(pieces=[], begun_ms=1 << 60, checksum="0")
+    keyspace.name = "default"
+    restore = KeyspaceRestore(rest, Mock(post=post), keyspace, Mock(), manifest)
+    for _ in range(3):
+        assert await restore.send(b"a", 1, [Item(b"a", bytes(BATCH_BYTES), 1, 1, 1)], [(0, 0)]) == {}
+    assert len(posts) == 4
