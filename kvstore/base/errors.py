@@ -319,3 +319,7 @@ class DamagedRecord(StorageFault):
 
 class StartRefused(Exception):
     """The node cannot start. The one-line message gives the cause and the next step."""
+
+
+class StartedTooEarly(StartRefused):
+    """The same command may succeed later, so a supervisor should run it again."""

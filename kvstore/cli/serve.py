@@ -6,7 +6,7 @@ Invariant: the first SIGTERM or SIGINT transfers leadership and completes reques
            immediately, which is as safe as a crash.
 Invariant: a failed assertion in any callback or task stops the process; asyncio alone would only log it.
 
-Exit codes: 0 stopped on request, 1 fatal error, 2 refused to start.
+Exit codes: 0 stopped on request, 1 fatal error, 2 refused to start, 75 could not start for a reason that may pass.
 """
 
 from __future__ import annotations
@@ -100,8 +100,10 @@ def serve(config_file: Path | None, **flags: Any) -> None:
             threading.Thread(target=_exit_with_stdin, name="parent-watch", daemon=True).start()
         code = _run(settings)
     except StartRefused as refusal:
+        from kvstore.storage.os_limits import is_temporary
+
         click.echo(f"kvstore: {refusal}", err=True)
-        code = 2
+        code = os.EX_TEMPFAIL if is_temporary(refusal) else 2  # supervisors do not restart after 2
     sys.exit(code)
 
 

@@ -48,7 +48,7 @@ def bind_datagrams(listen: str) -> socket.socket:
         one.close()
         raise StartRefused(
             f"can't use UDP port {listen}: {error.strerror}; gossip needs the same port for UDP as for TCP"
-        ) from None
+        ) from error
     return one
 
 

@@ -22,7 +22,7 @@ import msgspec
 
 from kvstore import __version__
 from kvstore.base.config import NodeConfig
-from kvstore.base.errors import DuplicateName, KVError, StartRefused, Unauthenticated, Unavailable
+from kvstore.base.errors import DuplicateName, KVError, StartedTooEarly, StartRefused, Unauthenticated, Unavailable
 from kvstore.base.ids import DEFAULT_KEYSPACE, DEFAULT_SHARD, META_SHARD, SYSTEM_KEYSPACE, random_id
 from kvstore.base.shards import Replica, ShardDescriptor, keyspace_range
 from kvstore.base.versions import order
@@ -117,7 +117,7 @@ class Founding:
                         missing = error.message
                     await asyncio.sleep(PAUSE_SECONDS)
         except TimeoutError:
-            raise StartRefused(
+            raise StartedTooEarly(
                 f"could not form or join a cluster within {config.start_timeout_ms // 1_000} s ({missing}); check "
                 "that the other nodes are running and the addresses are correct, then restart this node"
             ) from None

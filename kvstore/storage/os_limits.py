@@ -9,10 +9,13 @@ import contextlib
 import errno
 import os
 import resource
+import socket
+from collections.abc import Iterator
 from pathlib import Path
 
 import lmdb
 
+from kvstore.base.errors import StartedTooEarly
 from kvstore.base.limits import MIB
 
 _CAUSES_MAX = 8
@@ -25,6 +28,8 @@ _MEMORY = "add memory or raise the memory limit (`ulimit -v`, `ulimit -d`, syste
 _INODES = "the file system has no free inodes (`df -i`): delete files on it, or move --data to another volume"
 _LOCKS = "the file system does not support locks: put --data on a local file system"
 _READERS = "all LMDB reader slots are taken: stop other programs that have the files in --data open"
+_REMOVED = "the data directory was removed, moved or unmounted: put it back before you restart the node"
+_TEMPORARY = (errno.EADDRNOTAVAIL, errno.ENOSPC, errno.EDQUOT, errno.ENFILE)
 _REMEDIES = {
     errno.ENOMEM: (
         "a node maps twice --map-bytes of address space, and more as its files grow: lower --map-bytes, or raise the "
@@ -45,14 +50,26 @@ _REMEDIES = {
 
 def explain_limit(error: BaseException, data: Path) -> str | None:
     """One line with the error and its remedy, or None if no limit caused it. `data` is the node's directory."""
+    for cause in _causes(error):
+        if remedy := _remedy(cause, data):
+            return f"{str(error) or type(error).__name__}; {remedy}"
+    return None
+
+
+def is_temporary(error: BaseException) -> bool:
+    """Whether a refusal to start can pass by itself. A name or address may not be up yet, and space may be freed."""
+    return any(
+        isinstance(one, StartedTooEarly | socket.gaierror) or errno_of(one) in _TEMPORARY for one in _causes(error)
+    )
+
+
+def _causes(error: BaseException) -> Iterator[BaseException]:
     cause: BaseException | None = error
     for _ in range(_CAUSES_MAX):
         if cause is None:
             break
-        if remedy := _remedy(cause, data):
-            return f"{str(error) or type(error).__name__}; {remedy}"
+        yield cause
         cause = cause.__cause__ or cause.__context__
-    return None
 
 
 def errno_of(error: BaseException) -> int | None:
@@ -81,9 +98,18 @@ def _remedy(error: BaseException, data: Path) -> str | None:
             return "check the disk quota (`quota`), the free space (`df -h`), and `dmesg` for disk errors"
     if code == errno.ENOSPC and (volume := _volume(data)) and volume.f_files and not volume.f_favail:
         return _INODES
+    if isinstance(error, FileNotFoundError) and _is_removed(data, error.filename):
+        return _REMOVED
     if code == errno.EACCES and (isinstance(error, lmdb.Error) or getattr(error, "filename", None)):
         return f"give user {os.geteuid()} read and write access (`chown -R`, systemd User=, docker --user)"
     return None if code is None else _REMEDIES.get(code)
+
+
+def _is_removed(data: Path, missing: object) -> bool:
+    """Whether the missing path is the directory or one of the node's own files in it."""
+    if not isinstance(missing, str | Path) or not Path(missing).is_relative_to(data):
+        return False
+    return Path(missing).relative_to(data).parts[:1] in ((), ("log",), ("state",), ("FORMAT.new",))
 
 
 def _volume(data: Path) -> os.statvfs_result | None:

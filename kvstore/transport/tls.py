@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from kvstore.base.certificates import hosts_of, is_ca, is_node, strict_faults
 from kvstore.base.config import Phase
-from kvstore.base.errors import StartRefused
+from kvstore.base.errors import StartedTooEarly, StartRefused
 from kvstore.base.limits import MIB
 from kvstore.base.trust import VERIFY_FLAGS
 
@@ -148,7 +148,9 @@ class NodeTls:
         if leaf.not_valid_after_utc < now:
             self._refuse(f"expired at {leaf.not_valid_after_utc}")
         if leaf.not_valid_before_utc > now:
-            self._refuse(f"is not valid until {leaf.not_valid_before_utc}; check the clock")
+            raise StartedTooEarly(
+                f"--tls-cert {self._cert} is not valid until {leaf.not_valid_before_utc}; check the clock"
+            )
         if not is_node(leaf.public_bytes(Encoding.DER)):
             self._refuse(
                 f"is not a node certificate: it needs a subjectAltName for {self._host}, and its extendedKeyUsage, if "

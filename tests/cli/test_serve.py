@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import signal
 import socket
@@ -16,6 +17,10 @@ from pathlib import Path
 import orjson
 import pytest
 
+from kvstore.base.errors import StartRefused
+from kvstore.gossip.endpoint import bind_datagrams
+from kvstore.node.http import bind_address
+from kvstore.storage.os_limits import is_temporary
 from kvstore.testing.ports import free_port
 
 WAIT_SECONDS = 30.0
@@ -209,3 +214,47 @@ def test_the_address_in_initial_cluster_only_matters_at_bootstrap(tmp_path: Path
         urllib.request.urlopen(urllib.request.Request(f"{url}/v1/kv/default/a", b"1", method="PUT")).close()
     with running(*node, *stale) as (_, url), urllib.request.urlopen(f"{url}/v1/kv/default/a") as answer:
         assert answer.read() == b"1"
+
+
+@pytest.mark.parametrize("flag", ["--join", "--initial-cluster"])
+def test_absent_peers_give_an_exit_code_that_supervisors_restart(tmp_path, flag):
+    own, absent = (f"127.0.0.1:{free_port()}" for _ in range(2))
+    peers = absent if flag == "--join" else f"n1={own},n2={absent}"
+    process = serve("--name", "n1", "--data", str(tmp_path), "--listen", own, flag, peers, "--start-timeout-ms", "200")
+    _, err = process.communicate(timeout=WAIT_SECONDS)
+    assert process.returncode == 75, err
+    assert "could not form or join" in err.splitlines()[-1]
+
+
+@pytest.mark.parametrize("bind", [bind_address, bind_datagrams])
+@pytest.mark.parametrize(
+    ("error", "temporary"),
+    [
+        (socket.gaierror(socket.EAI_AGAIN, "no answer from DNS"), True),
+        (OSError(errno.EADDRNOTAVAIL, "not assigned"), True),
+        (OSError(errno.EACCES, "privileged port"), False),
+    ],
+)
+def test_an_address_that_is_not_up_yet_is_a_temporary_refusal(monkeypatch, bind, error, temporary):
+    def fail(*_):
+        raise error
+
+    monkeypatch.setattr(socket.socket, "bind", fail)
+    with pytest.raises(StartRefused) as refused:
+        bind("127.0.0.1:1")
+    assert is_temporary(refused.value) == temporary
+
+
+@pytest.mark.parametrize("replaced", [False, True])
+def test_a_node_whose_directory_disappears_exits_and_says_so(tmp_path, replaced):
+    data = tmp_path / "d"
+    with running("--name", "n1", "--data", str(data)) as (process, _):
+        process.send_signal(signal.SIGSTOP)
+        data.rename(tmp_path / "moved")
+        if replaced:
+            data.mkdir()
+        process.send_signal(signal.SIGCONT)
+        _, err = process.communicate(timeout=WAIT_SECONDS)
+    assert process.returncode == 1, err
+    assert "the data directory was removed" in err
+    assert "Traceback" not in err
