@@ -3,6 +3,7 @@
 Invariant: when the parent ends, in whatever way, its nodes end too: it stops them itself, and if it dies first,
            they exit when their standard input closes. On Linux the kernel also kills them, even if they are paused.
 Invariant: a temporary data folder is removed at the end; one left by a parent that was killed is removed by the next.
+Invariant: no folder is removed under a running node. One that the user restarted in a temporary folder is stopped.
 """
 
 from __future__ import annotations
@@ -232,8 +233,31 @@ def temporary_data() -> Iterator[Path]:
     try:
         yield folder
     finally:
-        shutil.rmtree(folder, ignore_errors=True)
-        os.close(lock)
+        try:
+            asyncio.run(_stop_restarted(folder))
+            if _holders(folder):
+                print(f"kvstore dev: a node is still running, so {folder} is kept", file=sys.stderr)
+            else:
+                shutil.rmtree(folder, ignore_errors=True)
+        finally:
+            os.close(lock)
+
+
+def _holders(folder: Path) -> list[int]:
+    """The processes that have a node's directory in `folder` open."""
+    from kvstore.storage.directory import holder  # deferred, to keep startup fast
+
+    return [pid for path in folder.glob("*") if (pid := holder(path)) is not None]
+
+
+async def _stop_restarted(folder: Path) -> None:
+    """Stop the nodes that were restarted by hand, and wait for them for up to STOP_SECONDS."""
+    for pid in filter(None, _holders(folder)):
+        with contextlib.suppress(ProcessLookupError, PermissionError):
+            os.kill(pid, signal.SIGTERM)
+    deadline = time.monotonic() + STOP_SECONDS
+    while _holders(folder) and time.monotonic() < deadline:  # noqa: ASYNC110 (they are not child processes)
+        await asyncio.sleep(0.05)
 
 
 def _remove_stale(parent: Path) -> None:
@@ -241,7 +265,7 @@ def _remove_stale(parent: Path) -> None:
         try:
             if folder.is_symlink() or folder.stat().st_uid != os.getuid():
                 continue
-            if time.time() - folder.stat().st_mtime < STALE_SECONDS:
+            if time.time() - folder.stat().st_mtime < STALE_SECONDS or _holders(folder):
                 continue
             lock = os.open(folder / ".in-use", os.O_RDWR | os.O_CLOEXEC)
         except OSError:

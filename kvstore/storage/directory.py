@@ -139,6 +139,16 @@ class DataDirectory:
             self._lock = -1
 
 
+def holder(path: Path) -> int | None:
+    """The id of the process that has the directory open, 0 if that is not recorded yet, or None if there is none."""
+    with contextlib.suppress(FileNotFoundError, NotADirectoryError), (path / LOCK).open("rb") as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return int(file.read(32) or 0)
+    return None
+
+
 def _lock(path: Path) -> int:
     descriptor = os.open(path / LOCK, os.O_RDWR | os.O_CREAT, FILE_MODE)
     try:

@@ -6,6 +6,7 @@ from __future__ import annotations
 import os
 import queue
 import re
+import shlex
 import signal
 import socket
 import subprocess
@@ -227,3 +228,20 @@ def test_what_a_killed_parent_left_is_removed_by_the_next(tmp_path: Path, monkey
             assert mine.exists()
             assert another != mine
     assert sorted(tmp_path.iterdir()) == sorted([young, other])
+
+
+def test_a_node_restarted_by_hand_stops_before_its_data_is_removed(tmp_path):
+    with dev("--nodes", "2", temporary=tmp_path) as run:
+        run.wait_for("The cluster is up")
+        next(node for node in run.nodes() if "n2" in node.cmdline()).kill()
+        command = shlex.split(run.wait_for("to start it again: (.*)$")[1])
+        with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as again:
+            try:
+                run.wait_for("^n2 is up")
+                run.process.send_signal(signal.SIGINT)
+                _, log = again.communicate(timeout=WAIT_SECONDS)
+            finally:
+                again.kill()
+        assert again.returncode == 0, log
+        assert run.process.wait(WAIT_SECONDS) == 0
+        assert list(tmp_path.iterdir()) == []
