@@ -137,6 +137,7 @@ class KeyspaceAdmin:
             try:
                 await self.all()
             except KVError as error:
+                self._keyspaces.certain = False
                 logger.debug("cannot list keyspaces: %s", error.message)
         number = self._keyspaces.numbers().get(name)
         if number is None and not self._keyspaces.certain:

@@ -99,7 +99,7 @@ class MembershipAdmin:
         for replica in self._host.core.replicas.values():
             if replica.state is not None and replica.state.descriptor.replica_on(node) is not None:
                 return node
-        raise NotFound(f"there is no member {node}")
+        raise self._router.keyspaces.absent(f"there is no member {node}")
 
     async def join(self, *, name: str, node_id: str, address: str, labels: dict[str, str]) -> dict[str, Any]:
         arguments = {"name": name, "node_id": node_id, "address": address, "labels": labels}

@@ -15,7 +15,7 @@ from typing import Any, Protocol
 
 from kvstore.admin.access import CHANGE_SECONDS_MAX, META_SECONDS_MAX, NodeAccess
 from kvstore.admin.keyspaces import KeyspaceAdmin
-from kvstore.base.errors import Invalid, NotFound, NotLeader, Unavailable
+from kvstore.base.errors import Invalid, KVError, NotFound, NotLeader, Unavailable
 from kvstore.base.ids import META_SHARD
 from kvstore.base.versions import Feature
 from kvstore.host.driver import HostDriver
@@ -166,7 +166,12 @@ class PlacementAdmin:
         if self._host.environment.cluster_version.allows(Feature.KEYSPACES):
             # An older leader would refuse the argument.
             arguments["keyspaces"] = known.count()
-        answer = await self._at_driver("report", **arguments)
+        try:
+            answer = await self._at_driver("report", **arguments)
+        except KVError:
+            if "keyspaces" in arguments:
+                known.certain = False  # the others may be creating keyspaces without this node
+            raise
         known.learn(answer.get("keyspaces") or {}, certain="keyspaces" in answer)
         gone = tuple((int(shard), int(replica_id)) for shard, replica_id in answer.get("gone", ()))
         rate = int(answer.get("snapshot_bytes_per_second", 0))
@@ -258,6 +263,8 @@ class PlacementAdmin:
         """Return the member's node id. Raises NotFound."""
         known = self._node.led_records().named(name)
         if known is None:
+            if self._node.led(META_SHARD).leads is None:
+                raise NotLeader("the meta leader is still applying its log")
             raise NotFound(f"there is no member {name}")
         return known.record.node
 

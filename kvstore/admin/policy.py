@@ -49,8 +49,10 @@ class PolicyAdmin:
 
     async def run(self) -> None:
         while True:
-            with contextlib.suppress(KVError):
+            try:
                 await self.refresh()
+            except KVError:
+                self.cache.behind = self.cache.current is not None
             await asyncio.sleep(POLL_SECONDS)
 
     async def refresh(self, seconds: float = REQUEST_SECONDS) -> Policy:
@@ -111,6 +113,7 @@ class PolicyAdmin:
             self.cache.learn(msgspec.msgpack.decode(base64.b64decode(response["policy"]), type=Policy))
         if self.cache.current is None:
             raise Unavailable("the meta leader returned no valid policy")
+        self.cache.behind = False
         return self.cache.current
 
     async def _policy_here(self, *, known: int) -> dict[str, Any]:

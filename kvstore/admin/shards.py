@@ -152,7 +152,7 @@ class ShardAdmin:
         """Return the route, waiting briefly in case the shard was just created. Raises NotFound."""
         route = await self._router.known(lambda: self._router.route_of(shard), PROPAGATION_SECONDS_MAX)
         if route is None:
-            raise NotFound(f"this node knows no shard {shard}")
+            raise self._router.keyspaces.absent(f"this node knows no shard {shard}")
         return route
 
     # -- on the shard's leader ---------------------------------------------------------------------------------------

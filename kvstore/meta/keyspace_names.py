@@ -1,8 +1,8 @@
 """This node's cache of keyspace names, filled from its meta replica and from the meta leader.
 
 Invariant: a name's number only rises, when it is created again, and a deleted number never returns.
-Invariant: a missing name proves nothing until `certain` is set, because a restarted node may have stale state. After
-           that, a new keyspace is missing only while its name propagates.
+Invariant: a missing name proves nothing until `certain` is set, because a restarted or partitioned node may have stale
+           state. While it is set, a new keyspace is missing only until its name has propagated.
 Called by: router (which owns the instance), admin.
 """
 
@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Set
 
-from kvstore.base.errors import DamagedRecord
+from kvstore.base.errors import DamagedRecord, KVError, NotFound, Unavailable
 from kvstore.base.ids import META_SHARD, SYSTEM_KEYSPACE
 from kvstore.meta.keyspace_tombstones import read_deleted
 from kvstore.meta.keyspaces import numbers_of, read_keyspaces
@@ -32,7 +32,7 @@ class Keyspaces:
         self._policy_version = 0  # at which the local meta replica's deletions were last read
         self._replicas = replicas
         self._numbers = numbers_of(())
-        self.certain = False  # synchronized with the meta leader at least once since startup
+        self.certain = False  # synchronized with the meta leader since startup and since the last failed attempt
         self._seen: tuple[ShardState | None, int] = (None, -1)  # meta state and revision last read
 
     def numbers(self) -> dict[str, int]:
@@ -63,6 +63,12 @@ class Keyspaces:
         if more:
             self._numbers = self._numbers | more
             self.on_change()
+
+    def absent(self, text: str) -> KVError:
+        """The error for a keyspace, shard or member that this node does not know."""
+        if self.certain:
+            return NotFound(text)
+        return Unavailable(f"{text}, but this node may be behind the meta group; try again")
 
     def forget(self, numbers: Set[int]) -> None:
         """Record deleted keyspaces."""

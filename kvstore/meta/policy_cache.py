@@ -26,6 +26,7 @@ class PolicyCache:
         self._path = path
         self.cluster = cluster
         self.current = self._load()  # None until this node has received a policy
+        self.behind = self.current is not None  # the meta leader has not confirmed it since startup or a failed poll
         self.listeners: list[Callable[[], None]] = []  # called after each change
 
     def learn(self, policy: Policy) -> None:

@@ -3,7 +3,8 @@
 Invariant: a `Caller` holds proof of identity, never permissions. They are looked up for every batch, so revocation and
            expiry apply to open connections.
 Invariant: tokens are looked up by hash, so timing reveals nothing about them.
-Invariant: without a policy only root tokens work; other credentials get a retryable error.
+Invariant: without a policy only root tokens work; other credentials get a retryable error. So does an unknown or
+           expired credential while the policy may be outdated: it may have been created or extended since.
 """
 
 from __future__ import annotations
@@ -38,6 +39,10 @@ class Caller(msgspec.Struct, frozen=True, gc=False):
 
 
 ANONYMOUS = Caller()
+
+
+class _Unconfirmed(Unavailable):
+    """A failed authentication that a newer policy could reverse. It is audited and throttled like any other."""
 
 
 def derive_secrets(root_tokens: Sequence[str]) -> tuple[bytes, ...]:
@@ -89,7 +94,7 @@ class Authenticator:
         return Caller(address, found[0].name if found else "", proof, expires_ms)
 
     def principal(self, caller: Caller) -> Principal:
-        """What the caller may do now. Raises Unauthenticated or Unavailable."""
+        """What the caller may do now. Raises Unauthenticated, Unavailable or Overloaded."""
         if not self.enabled:
             return UNRESTRICTED
         if caller.peer:
@@ -104,12 +109,20 @@ class Authenticator:
         if principal is None or principal.name != caller.name:
             if self.policy.current is None:
                 raise Unavailable("this node has not received the access policy yet")
-            raise Unauthenticated("the token or certificate is unknown or has been revoked")
+            raise self._failure(caller, "the token or certificate is unknown or has been revoked")
         if expires_ms or caller.expires_ms:
             now_ms = self._clock.wall_ms()
-            if 0 < expires_ms <= now_ms or 0 < caller.expires_ms <= now_ms:
+            if 0 < caller.expires_ms <= now_ms:
                 raise Unauthenticated("the token or certificate has expired")
+            if 0 < expires_ms <= now_ms:
+                raise self._failure(caller, "the token or certificate has expired")
         return principal
+
+    def _failure(self, caller: Caller, text: str) -> KVError:
+        if not self.policy.behind:
+            return Unauthenticated(text)
+        self.limit_failures(caller)
+        return _Unconfirmed(f"{text}, but this node's access policy may be outdated; try another node")
 
     def count_anonymous(self, caller: Caller) -> None:
         if self.enabled and caller.proof is None and not caller.peer:
@@ -123,7 +136,7 @@ class Authenticator:
         if isinstance(error, Forbidden):
             self._metrics.auth_denials += 1
             self.audit.record("forbidden", **fields)
-        elif isinstance(error, Unauthenticated):
+        elif isinstance(error, Unauthenticated | _Unconfirmed):
             self._metrics.auth_failures += 1
             self.audit.record("unauthenticated", **fields)
 

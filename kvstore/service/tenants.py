@@ -12,7 +12,7 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 
 from kvstore.admin.tenant_usage import KEYSPACE_LEASES_MAX, Meter, Meters
-from kvstore.base.errors import KeyspaceSuspended, KVError, NotFound, QuotaExceeded, RateLimited, TooLarge
+from kvstore.base.errors import KeyspaceSuspended, KVError, NotFound, QuotaExceeded, RateLimited, TooLarge, Unavailable
 from kvstore.meta.policy import Tenant
 from kvstore.meta.policy_cache import PolicyCache
 from kvstore.operations import traits
@@ -82,7 +82,7 @@ class Tenants:
             return
         try:
             if tenant is not None and tenant.suspended:
-                raise KeyspaceSuspended("the keyspace is suspended")
+                raise self._suspended()
             if write and meter.usage.leases >= KEYSPACE_LEASES_MAX:
                 _refuse(operations, _grants_lease, f"its limit of {KEYSPACE_LEASES_MAX:,} leases")
             if tenant is not None and write and 0 < tenant.quota_bytes <= meter.usage.used_bytes:
@@ -101,8 +101,13 @@ class Tenants:
         if tenant.deleted:
             raise NotFound("the keyspace was deleted")
         if tenant.suspended:
-            raise KeyspaceSuspended("the keyspace is suspended")
+            raise self._suspended()
         return tenant
+
+    def _suspended(self) -> KVError:
+        if self._policy.behind:
+            return Unavailable("the keyspace is suspended, but this node's policy may be outdated; try another node")
+        return KeyspaceSuspended("the keyspace is suspended")
 
     def is_etcd(self, keyspace: int) -> bool:
         policy = self._policy.current

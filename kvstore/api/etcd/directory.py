@@ -104,6 +104,6 @@ class Directory:
     def _is_behind(self) -> bool:
         """Whether there may be an etcd keyspace whose name this node has not learned yet."""
         policy, names = self._policy.current, self._availability.keyspaces
-        return policy is None or any(
-            map(self._is_etcd, policy.tenants.keys() - names.numbers().values() - names.deleted)
-        )
+        if policy is None or self._policy.behind:
+            return True
+        return any(map(self._is_etcd, policy.tenants.keys() - names.numbers().values() - names.deleted))
