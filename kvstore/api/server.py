@@ -21,7 +21,8 @@ from kvstore.api.in_flight import IN_FLIGHT
 from kvstore.api.open_files import budget_for, open_files_limit
 from kvstore.api.refusal_pace import RefusalPace
 from kvstore.api.rest.fast_path import DATA_PATH
-from kvstore.api.rest.problems import problem
+from kvstore.api.rest.problems import ProblemResponse, problem
+from kvstore.api.rest.sse import keep_reconnecting
 from kvstore.api.stream.socket import DRAIN_SECONDS, REFUSALS, STREAMS
 from kvstore.base.config import Phase
 from kvstore.base.errors import CODES, Code
@@ -43,9 +44,9 @@ _PLAINTEXT_HINT = "Clients need the CA certificate (kvctl --ca-file). Nodes need
 class BoundedServer(web.Server):
     """The protocol factory: serves the application of `plain` through a `Connection`."""
 
-    def __init__(self, plain: web.Server, state: ServerState) -> None:
+    def __init__(self, app: web.Application, plain: web.Server, state: ServerState) -> None:
         super().__init__(
-            partial(_handle, plain, state),
+            partial(_handle, app, plain, state),
             request_factory=plain.request_factory,
             handler_cancellation=plain.handler_cancellation,
         )
@@ -55,7 +56,18 @@ class BoundedServer(web.Server):
         return Connection(self, self.state)
 
 
-async def _handle(plain: web.Server, state: ServerState, request: web.BaseRequest) -> web.StreamResponse:
+async def _handle(
+    app: web.Application, plain: web.Server, state: ServerState, request: web.BaseRequest
+) -> web.StreamResponse:
+    response = await _admit(app, plain, state, request)
+    if type(response) is ProblemResponse:
+        keep_reconnecting(request, response)
+    return response
+
+
+async def _admit(
+    app: web.Application, plain: web.Server, state: ServerState, request: web.BaseRequest
+) -> web.StreamResponse:
     """Pass a request to the application if its connection has a slot or can get one."""
     slots = state.slots
     connection = cast(BoundedHandler, request.protocol).front
@@ -73,6 +85,7 @@ async def _handle(plain: web.Server, state: ServerState, request: web.BaseReques
     else:
         detail = f"this node has reached its limit of {slots.budget.clients} client connections"
         response = problem(CODES[Code.OVERLOADED], detail)
+        await app.on_response_prepare.send(cast(web.Request, request), response)  # a page needs the CORS headers
     response.force_close()  # an idle connection must not occupy a reserved slot
     return response
 
@@ -143,7 +156,7 @@ class ApiRunner(web.AppRunner):
         await super().setup()
         plain = super().server
         assert plain is not None
-        self._bounded = BoundedServer(plain, self._shared)
+        self._bounded = BoundedServer(self.app, plain, self._shared)
 
     async def drain(self) -> None:
         """Stop listening, answer the requests in flight for up to DRAIN_SECONDS, and close client connections.

@@ -15,7 +15,7 @@ import aiohttp
 import orjson
 
 from kvstore.cli.failure import CommandFailed, from_problem
-from kvstore.cli.rest import CONNECT_SECONDS, Rest
+from kvstore.cli.rest import CONNECT_SECONDS, Rest, is_unavailable
 
 SILENT_SECONDS = 5.0  # status updates arrive every second
 AGAIN_SECONDS = 1.0
@@ -203,6 +203,7 @@ async def watch(rest: Rest, *, again: bool = False) -> AsyncIterator[Observed]:
         series: list[Mapping[str, Any]] = []  # kept across reconnections
         while True:
             errors: list[BaseException] = []
+            refusal: CommandFailed | None = None
             for endpoint in rest.endpoints:
                 observed = Observed(endpoint, series=series)
                 try:
@@ -212,13 +213,17 @@ async def watch(rest: Rest, *, again: bool = False) -> AsyncIterator[Observed]:
                             yield observed
                 except (aiohttp.ClientError, TimeoutError, OSError) as error:
                     errors.append(error)
+                except CommandFailed as failed:
+                    if not is_unavailable(failed):
+                        raise
+                    refusal = failed
                 if observed.beat and not again:
                     return
                 if observed.beat:
                     observed.is_lost = True
                     yield observed
             if not reached:
-                raise rest.unreachable(errors)
+                raise refusal or rest.unreachable(errors)
             await asyncio.sleep(AGAIN_SECONDS)
 
 

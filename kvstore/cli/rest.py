@@ -1,6 +1,7 @@
 """The REST client for kvctl's administrative commands.
 
-Invariant: a mutating request moves to the next endpoint only if it could not connect, so it is never sent twice.
+Invariant: a mutating request moves to the next endpoint only if it could not connect or got a definite UNAVAILABLE, so
+           it never takes effect twice.
 Invariant: every HTTP session of kvctl comes from `Rest.session`, and every URL of a discovered node from `Rest.url`.
 """
 
@@ -93,7 +94,8 @@ class Rest:
             except CommandFailed as failed:
                 if failed.code == "NOT_FOUND":
                     raise
-                problem = problem or failed
+                if problem is None or is_unavailable(problem):
+                    problem = failed
             except NotReached as error:
                 errors.append(error.__cause__ or error)
         raise problem or self.unreachable(errors)
@@ -124,6 +126,7 @@ class Rest:
             data = None if body is None else orjson.dumps(body)
         except orjson.JSONEncodeError as error:
             raise CommandFailed("INVALID", f"bad argument: {error}", exit_code=failure.USAGE) from None
+        problem: CommandFailed | None = None
         errors: list[BaseException] = []
         for endpoint in self.endpoints:
             try:
@@ -134,6 +137,10 @@ class Rest:
                     headers={} if body is None else {"Content-Type": "application/json"},
                 ) as response:
                     return await read_answer(response, reading=False)
+            except CommandFailed as failed:
+                if not is_unavailable(failed):
+                    raise
+                problem = failed
             except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
                 errors.append(error)  # never connected: certainly not sent
             except (aiohttp.ClientError, TimeoutError, OSError) as error:
@@ -143,7 +150,12 @@ class Rest:
                     hint="Check kvctl status, members or shards before retrying.",
                     exit_code=failure.UNKNOWN,
                 ) from None
-        raise self.unreachable(errors)
+        raise problem or self.unreachable(errors)
+
+
+def is_unavailable(failed: CommandFailed) -> bool:
+    """Whether the request had no effect, and another node may be able to serve it."""
+    return failed.code == "UNAVAILABLE" and failed.exit_code != failure.UNKNOWN
 
 
 async def read_answer(response: aiohttp.ClientResponse, *, reading: bool) -> Any:

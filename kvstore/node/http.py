@@ -2,11 +2,13 @@
 
 Both use the same listening socket, so no connection is refused in between.
 
-Invariant: until the cluster is known, only the node's identity and liveness are served.
+Invariant: until the cluster is known, only the node's identity and liveness are served. Every other request gets
+           UNAVAILABLE, because 404 would mean that a key does not exist.
 """
 
 from __future__ import annotations
 
+import errno
 import logging
 import socket
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -27,7 +29,7 @@ from kvstore.api.server import ApiRunner
 from kvstore.api.tls_site import TlsSite
 from kvstore.base.clock import Clock
 from kvstore.base.config import NodeConfig, split_address
-from kvstore.base.errors import KVError, StartRefused, Unauthenticated
+from kvstore.base.errors import KVError, StartRefused, Unauthenticated, Unavailable
 from kvstore.base.limits import MIB
 from kvstore.base.metrics import Metrics
 from kvstore.service.authenticator import Authenticator
@@ -68,7 +70,8 @@ def bind_address(address: str) -> socket.socket:
         listener.listen(BACKLOG)
     except OSError as error:
         listener.close()
-        raise StartRefused(f"cannot listen on {address}: {error.strerror}; is the port in use?") from None
+        hint = "is the port in use?" if error.errno == errno.EADDRINUSE else "check the address"
+        raise StartRefused(f"cannot listen on {address}: {error.strerror}; {hint}") from error
     listener.setblocking(False)
     return listener
 
@@ -116,6 +119,7 @@ class NodeHttp:
         app.on_response_prepare.append(self._guard.add_headers)
         app.router.add_get(FOUNDING_PATH, self._founding)
         app.router.add_get("/healthz", self._alive)
+        app.router.add_route("*", r"/{path:[\s\S]*}", self._not_ready)
         await self._serve(ApiRunner(app, metrics=self._metrics, shutdown_timeout=SHUTDOWN_SECONDS, tls=self._tls))
 
     async def serve(
@@ -181,6 +185,17 @@ class NodeHttp:
 
     async def _alive(self, _: web.Request) -> web.Response:
         response = web.json_response({"alive": True, "cluster": None})
+        response.force_close()
+        return response
+
+    async def _not_ready(self, request: web.Request) -> web.Response:
+        try:
+            self._guard.check(request.headers)
+            response = self._guard.preflight(request)
+            if response is None:
+                raise Unavailable("this node is still forming or joining its cluster", retry_after_ms=1_000)
+        except KVError as error:
+            response = problem_of(error)
         response.force_close()
         return response
 

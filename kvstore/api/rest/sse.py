@@ -3,10 +3,12 @@
 Invariant: users' bytes appear only inside JSON, which has no raw line break, so they cannot forge a message.
 Invariant: a message's `id` is the token that resumes the watch exactly after that message.
 Invariant: an event lacks an `id` only if the last one is too long for Last-Event-ID, which thus never repeats one.
+Invariant: an EventSource stops for good on any status but 200, so it gets one only for a permanent error.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator
 from typing import Any
 
@@ -14,8 +16,8 @@ import msgspec
 from aiohttp import web
 
 from kvstore.api.rest.encoding import bytes_field, found_json
-from kvstore.api.rest.problems import problem_of
-from kvstore.base.errors import KVError
+from kvstore.api.rest.problems import ProblemResponse, problem_of
+from kvstore.base.errors import CODES, KVError, Retry
 from kvstore.base.limits import KIB
 from kvstore.wire.events import Event
 
@@ -24,6 +26,8 @@ KEEPALIVE = b":\n\n"
 SHORT_TOKEN_BYTES = 8 * KIB  # at least the longest header value that the server accepts
 CHUNK_BYTES = 16 * KIB  # of small events, this much takes about one slice to encode
 
+_STREAM_PATH = re.compile(r"/v1/(events|watch/[^/]+)")
+_TOKEN = re.compile(r"[!-~]+")
 _encode = msgspec.json.Encoder().encode
 
 
@@ -41,6 +45,27 @@ def event_stream() -> web.StreamResponse:
 
 def message(event: str, body: Any) -> bytes:
     return b"event: %s\ndata: %s\n\n" % (event.encode(), _encode(body))
+
+
+def keep_reconnecting(request: web.BaseRequest, refusal: ProblemResponse) -> None:
+    """If an EventSource is refused for a temporary reason, turn the refusal into a stream of one `error` event."""
+    if (
+        CODES[refusal.code].retry is Retry.NEVER
+        or request.method != "GET"
+        or request.headers.get("Accept") != "text/event-stream"
+        or not _STREAM_PATH.fullmatch(request.path)
+    ):
+        return
+    assert isinstance(refusal.body, bytes)
+    token = request.headers.get("Last-Event-ID", "")
+    refusal.body = b"%sretry: %d\n%s" % (
+        b"id: %s\n" % token.encode() if _TOKEN.fullmatch(token) else b"",  # by the standard, a new stream forgets it
+        1_000 * int(refusal.headers.get("Retry-After", 1)),
+        message("error", msgspec.Raw(refusal.body)),
+    )
+    refusal.set_status(200)
+    refusal.content_type = "text/event-stream"
+    refusal.force_close()  # a load balancer can then choose another node
 
 
 class WatchEncoder:
