@@ -13,7 +13,7 @@ from kvstore.api.etcd import messages as pb
 from kvstore.base.certificates import make_ca, make_client, make_node
 from kvstore.base.config import Phase
 from kvstore.base.private_files import create_private
-from kvstore.operations.leases import GrantLease
+from kvstore.service.authorizer import Authorizer
 from kvstore.testing import ThreadedCluster
 from tests.etcd.clients import GrpcClient, Refused
 from tests.etcd.gateway_support import all_methods, eventually, fetch
@@ -221,10 +221,11 @@ def test_a_full_quota_raises_an_alarm_for_its_tenant_only(cluster, connect):
     assert not client.call("Alarm").alarms
 
 
-def test_a_lease_without_an_owner_serves_only_those_who_may_write_its_keys(cluster, connect):
+def test_a_lease_without_an_owner_serves_only_those_who_may_write_its_keys(cluster, connect, monkeypatch):
     tokens = [create(cluster, "red", prefix=prefix) for prefix in ("a/", "b/")]
-    service = cluster.nodes["n1"].service  # without credentials, as an import
-    cluster._call(service.execute("red", [GrantLease(0, 77, 600_000)], timeout_ms=10_000))
+    with monkeypatch.context() as patch:  # leaves the owner empty, as an import does
+        patch.setattr(Authorizer, "bind_leases", lambda *_, **__: None)
+        connect(ROOT, "red").call("LeaseGrant", ID=77, TTL=600)
     a, b = (connect(token, node="n2") for token in tokens)
     b.call("Put", key=b"b/leader", lease=77)
     for method, fields in [
