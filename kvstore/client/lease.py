@@ -48,6 +48,11 @@ class Lease:
     def lost(self) -> bool:
         return self._held().lost
 
+    @property
+    def remaining(self) -> float:
+        """Seconds until `lost` turns true unless a renewal succeeds; 0 once it has."""
+        return self._held().remaining
+
     async def open(self) -> Self:
         """Grant the lease and start renewing it, as `async with` does."""
         if self._opened:
@@ -133,6 +138,10 @@ class SyncLease:
     @property
     def lost(self) -> bool:
         return self.aio.lost
+
+    @property
+    def remaining(self) -> float:
+        return self.aio.remaining
 
     def open(self) -> Self:
         try:

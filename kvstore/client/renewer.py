@@ -52,6 +52,10 @@ class Holding:
         return self.on_grid(self.sent + self.ttl * TRUSTED)
 
     @property
+    def remaining(self) -> float:
+        return 0.0 if self.lost else max(self.expires - self._clock(), 0.0)
+
+    @property
     def lost(self) -> bool:
         """Safe on any thread, and correct even while the event loop is blocked."""
         if self._clock() >= self.expires:

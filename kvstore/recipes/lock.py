@@ -62,6 +62,11 @@ class Contender(Resource[C]):
         """Whether the last acquisition has ended, by loss or release. True before the first one."""
         return self._granted is None or self._granted.lost
 
+    @property
+    def remaining(self) -> float:
+        """Seconds until `lost` turns true unless the lease is renewed; 0 once it has."""
+        return 0.0 if self._granted is None else self._granted.remaining
+
     @bridged
     async def wait_lost(self, kv: Client, timeout: float | None = None) -> bool:
         """Wait until `lost` is true or `timeout` seconds have passed, and return `lost`."""

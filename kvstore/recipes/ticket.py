@@ -79,6 +79,10 @@ class Ticket:
     def lost(self) -> bool:
         return self._removed or self._watching.done() or (self._lease is not None and self._lease.lost)
 
+    @property
+    def remaining(self) -> float:
+        return 0.0 if self.lost or self._lease is None else self._lease.remaining
+
     async def wait_granted(self, timeout: float | None) -> None:
         loop = asyncio.get_running_loop()
         began = loop.time()
