@@ -1,6 +1,6 @@
 """`kvctl lock`: runs a command while holding a lock.
 
-Invariant: the lock is released only after the command has exited.
+Invariant: the lock is released only after the command and all its descendants have exited.
 """
 
 from __future__ import annotations
@@ -9,7 +9,6 @@ import asyncio
 import os
 import signal
 import socket
-import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
@@ -21,14 +20,19 @@ from kvstore.cli import failure
 from kvstore.cli.data import KEY
 from kvstore.cli.durations import parse_seconds, parse_ttl
 from kvstore.cli.failure import CommandFailed
-from kvstore.cli.target import Target, kvctl_command
+from kvstore.cli.target import Target, kvctl_command, stop
 
 if TYPE_CHECKING:
+    from kvstore.cli.job import GuardedJob, PlainJob
     from kvstore.client import Client
     from kvstore.recipes import Lock
 
+    Job = GuardedJob | PlainJob
+
 FORWARDED = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2")
 CANNOT_EXECUTE, COMMAND_NOT_FOUND, SIGNALLED = 126, 127, 128  # as in a shell
+NOTICE_MAX = 1 / 4  # of the TTL: an earlier SIGTERM would leave a slow renewal too little time
+DEADLINES_PER_TTL = 20
 
 
 @click.command(
@@ -49,54 +53,101 @@ CANNOT_EXECUTE, COMMAND_NOT_FOUND, SIGNALLED = 126, 127, 128  # as in a shell
     show_default=True,
     help="The time between SIGTERM and SIGKILL when the lock is lost.",
 )
+@click.option(
+    "--leave-children", is_flag=True, help="Release the lock when COMMAND exits, even if its children run on."
+)
 @kvctl_command
 async def lock(
-    target: Target, name: bytes, command: tuple[str, ...], ttl: float, wait: int | None, kill_after: int
+    target: Target,
+    name: bytes,
+    command: tuple[str, ...],
+    ttl: float,
+    wait: int | None,
+    kill_after: int,
+    leave_children: bool,
 ) -> None:
     """Run a command while holding a lock.
 
-    COMMAND gets the fencing token in KVSTORE_LOCK_TOKEN, and a value for --fence in KVSTORE_FENCE. Signals are passed
-    on to it, and it is terminated if the lock is lost.
+    The lock is held until COMMAND and all its descendants have exited. Signals are passed on to them, and they are
+    terminated if the lock is lost, or if kvctl is killed or stays stopped.
+
+    COMMAND gets the fencing token in KVSTORE_LOCK_TOKEN, and a value for --fence in KVSTORE_FENCE.
     """
+    from kvstore.cli.job import GuardedJob, PlainJob
     from kvstore.recipes import Lock
 
+    def start(variables: dict[str, str]) -> Job:
+        if not hasattr(os, "fork"):
+            return PlainJob(command, variables)
+        return GuardedJob(command, variables, kill_after, min(kill_after, ttl * NOTICE_MAX), leave_children)
+
+    received: set[int] = set()
     async with target.client() as client:
         held = Lock(client, name, ttl, value=f"{socket.gethostname()} pid {os.getpid()}", timeout=wait)
-        code = await _run(held, command, kill_after)
+        code = await _run(held, start, min(ttl / DEADLINES_PER_TTL, 1), received)
+    try:
+        if code is None:
+            code = -min(received)
+            stop(target, CommandFailed("INTERRUPTED", "stopped while waiting", exit_code=SIGNALLED - code))
+    finally:
+        # A shell abandons its script after Ctrl-C only if the program that it waited for died of the signal.
+        if code == -signal.SIGINT and signal.SIGINT in received and os.name == "posix":
+            signal.signal(signal.SIGINT, signal.SIG_DFL)
+            signal.raise_signal(signal.SIGINT)
     if code:
-        click.get_current_context().exit(code)
+        click.get_current_context().exit(code if code > 0 else SIGNALLED - code)
 
 
-async def _run(held: Lock[Client], command: tuple[str, ...], kill_after: int) -> int:
+async def _run(
+    held: Lock[Client], start: Callable[[dict[str, str]], Job], interval: float, received: set[int]
+) -> int | None:
+    """Return the command's return code (-N for signal N), or None if a signal ended the wait. Fills `received`."""
     acquiring = asyncio.create_task(_acquire(held))
-    child: Child | None = None
-    interrupted = 0
+    job: Job | None = None
 
     def on_signal(number: int) -> None:
-        nonlocal interrupted
-        if child is not None:
-            child.forward(number)
+        received.add(number)
+        if job is not None:
+            job.forward(number)
         else:
-            interrupted = number
             acquiring.cancel()
 
     with _signals(on_signal):
         try:
             with suppress(asyncio.CancelledError):
                 await acquiring
-            if interrupted:
-                raise CommandFailed("INTERRUPTED", "stopped while waiting", exit_code=SIGNALLED + interrupted)
-            fence = f"{held.token}:{quote(held.key)}"
-            child = Child(command, {"KVSTORE_LOCK_TOKEN": str(held.token), "KVSTORE_FENCE": fence})
-            lost = asyncio.create_task(held.wait_lost())
-            await asyncio.wait((child.exited, lost), return_when=asyncio.FIRST_COMPLETED)
-            if held.lost:
-                await child.terminate(kill_after)
-                raise CommandFailed("LOCK_LOST", "the lock was lost while the command ran", exit_code=failure.UNKNOWN)
-            code = child.exited.result()
-            return code if code >= 0 else SIGNALLED - code
+            if received:
+                return None
+            job = start({"KVSTORE_LOCK_TOKEN": str(held.token), "KVSTORE_FENCE": f"{held.token}:{quote(held.key)}"})
+            return await _supervise(held, job, interval)
+        except OSError as error:
+            code = COMMAND_NOT_FOUND if isinstance(error, FileNotFoundError) else CANNOT_EXECUTE
+            raise CommandFailed("CANNOT_RUN", failure.describe_os_error(error), exit_code=code) from None
         finally:
             await held.release()
+
+
+async def _supervise(held: Lock[Client], job: Job, interval: float) -> int:
+    from kvstore.cli.job_guard import now
+
+    lost = asyncio.create_task(held.wait_lost())
+    try:
+        while not job.ended.done():
+            moment, remaining = now(), held.remaining  # in this order, a pause can only shorten the deadline
+            if not remaining:
+                break
+            job.allow(moment + remaining)
+            await asyncio.wait((job.ended, lost), timeout=interval, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        lost.cancel()
+        await job.stop()
+    code = job.ended.result()
+    if held.lost or job.stopped:
+        raise CommandFailed("LOCK_LOST", "the lock was lost while the command ran", exit_code=failure.UNKNOWN)
+    if code is None:
+        message = "the command was ended because a process that guards it died"
+        raise CommandFailed("INTERRUPTED", message, exit_code=failure.UNKNOWN)
+    return code
 
 
 async def _acquire(held: Lock[Client]) -> None:
@@ -127,35 +178,3 @@ def _signals(handle: Callable[[int], None]) -> Iterator[None]:
     finally:
         for number, handler in previous.items():
             signal.signal(number, handler)
-
-
-class Child:
-    """The command. It has its own process group, so that signals reach its children too, unless standard input is a
-    terminal: only the foreground group may read that."""
-
-    def __init__(self, command: tuple[str, ...], variables: dict[str, str]) -> None:
-        self._own_group = hasattr(os, "killpg") and not os.isatty(0)
-        try:
-            self._process = subprocess.Popen(command, env=os.environ | variables, start_new_session=self._own_group)
-        except OSError as error:
-            code = COMMAND_NOT_FOUND if isinstance(error, FileNotFoundError) else CANNOT_EXECUTE
-            raise CommandFailed("CANNOT_RUN", failure.describe_os_error(error), exit_code=code) from None
-        self.exited = asyncio.get_running_loop().run_in_executor(None, self._process.wait)
-
-    def forward(self, number: int) -> None:
-        from_keyboard = os.isatty(0) and signal.Signals(number).name in ("SIGINT", "SIGQUIT")
-        if not from_keyboard and not self.exited.done():  # the terminal signals the whole foreground group
-            self._send(number)
-
-    async def terminate(self, kill_after: float) -> None:
-        self._send(signal.SIGTERM)
-        await asyncio.wait((self.exited,), timeout=kill_after)
-        self._send(getattr(signal, "SIGKILL", signal.SIGTERM))
-        await self.exited
-
-    def _send(self, number: int) -> None:
-        with suppress(ProcessLookupError, PermissionError):
-            if self._own_group:
-                os.killpg(self._process.pid, number)
-            else:
-                self._process.send_signal(number)
