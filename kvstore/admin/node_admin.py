@@ -13,12 +13,15 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import cached_property
 from typing import Any
 
+from prometheus_client import generate_latest
+
 from kvstore.admin import meta_group
 from kvstore.admin.access import CHANGE_SECONDS_MAX
 from kvstore.admin.consistency.operations import ConsistencyAdmin
 from kvstore.admin.credentials import CredentialAdmin
 from kvstore.admin.defrag import DefragAdmin
 from kvstore.admin.keyspaces import KeyspaceAdmin
+from kvstore.admin.member_reports import MemberReports
 from kvstore.admin.membership import MembershipAdmin
 from kvstore.admin.merges import MergeAdmin
 from kvstore.admin.meta_group import META_TIMEOUT_MS
@@ -112,6 +115,7 @@ class NodeAdmin:
             router,
             placement=self.placement,
             consistency=self.consistency,
+            health=self.observation.health,
             cluster=cluster,
             started_ms=started_ms,
         )
@@ -136,6 +140,16 @@ class NodeAdmin:
         return DefragAdmin(self._environment.config.name, self._peers, self.members)
 
     @cached_property
+    def _reports(self) -> MemberReports:
+        environment = self._environment
+        local: dict[str, Callable[[], Any]] = {
+            "/v1/status": self.status,
+            "/v1/shards": self.shards,
+            "/metrics": lambda: generate_latest(environment.metrics.registry).decode(),
+        }
+        return MemberReports(environment.config.name, self._peers, self.members, local)
+
+    @cached_property
     def tenants(self) -> TenantAdmin:
         reports = TenantReports(self._host, self._router, self._peers, self._gossip, self.policy.cache)
         return TenantAdmin(self._environment, self, self.policy, reports, self._router.keyspaces.numbers)
@@ -150,6 +164,7 @@ class NodeAdmin:
             **self.retention.operations,
             **self.renewal_backlog.operations,
             **self.defrag.operations,
+            **self._reports.operations,
             **self.credentials.operations,
             **self.tenants.operations,
             **self.merges.operations,
@@ -250,6 +265,9 @@ class NodeAdmin:
 
     def shards(self) -> list[dict[str, Any]]:
         return self._status.shards()
+
+    async def member_report(self, name: str, path: str) -> Any:
+        return await self._reports.fetch(name, path)
 
     async def ready(self) -> dict[str, Any]:
         return await self._status.ready()

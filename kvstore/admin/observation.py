@@ -17,6 +17,7 @@ from typing import Any
 from kvstore import __version__
 from kvstore.admin.access import NodeAccess
 from kvstore.admin.event_log import Event, EventLog, MemberSeen
+from kvstore.admin.health import Health
 from kvstore.admin.peer_api import PeerClient
 from kvstore.base.errors import Code, KVError
 from kvstore.base.ids import META_SHARD
@@ -83,6 +84,7 @@ class Observation:
         self._node = node
         self._placement_service = placement_service
         self._started_ms = started_ms
+        self.health = Health(environment.metrics, environment.clock)
         self._tally = Tally()
         self._event_log = EventLog()
         self._version = 0  # routes version of the last sample
@@ -92,9 +94,10 @@ class Observation:
         }
 
     async def run(self) -> None:
-        """Update the event log until cancelled."""
+        """Update the event log and the health counts until cancelled."""
         while True:
             self.look()
+            self.health.sample()
             await asyncio.sleep(LOOK_SECONDS)
 
     def look(self) -> None:

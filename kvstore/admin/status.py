@@ -12,6 +12,7 @@ from typing import Any
 from kvstore import __version__
 from kvstore import operations as ops
 from kvstore.admin.consistency.operations import ConsistencyAdmin
+from kvstore.admin.health import Health
 from kvstore.admin.placement import PlacementAdmin
 from kvstore.base.errors import (
     Unavailable,
@@ -38,6 +39,7 @@ class NodeStatus:
         *,
         placement: PlacementAdmin,
         consistency: ConsistencyAdmin,
+        health: Health,
         cluster: str,
         started_ms: int,
     ) -> None:
@@ -48,6 +50,7 @@ class NodeStatus:
         self._consistency = consistency
         self._cluster = cluster
         self._started_ms = started_ms
+        self._health = health
 
     def status(self) -> dict[str, Any]:
         environment = self._environment
@@ -64,6 +67,7 @@ class NodeStatus:
             "security": security_status(environment.config, environment.cluster_version),
             "disk_full": environment.disk_full,
             "disk_slow": environment.disk_slow,
+            "health": self._health.describe(),
             "log": dict(environment.log_store.sizes()),
             "state": dict(environment.state_store.sizes()),
             "inconsistent_shards": self._consistency.findings(),

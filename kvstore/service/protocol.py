@@ -328,6 +328,9 @@ class Admin(Protocol):
         """Running and recently finished operators, newest first: id, kind, shard, reason, state,
         error, age_seconds, seconds, steps: [{kind, node, done}], history."""
 
+    async def member_report(self, name: str, path: str) -> Any:
+        """The member's own answer to GET /v1/status, /v1/shards or /metrics."""
+
     async def defragment(self, name: str) -> dict[str, Any]:
         """Shrink the member's files: node, released_bytes, file_bytes, seconds."""
 

@@ -685,6 +685,10 @@ class FakeAdmin:
         self.require_member(name)
         return {"node": name, "released_bytes": 4096, "file_bytes": 8192, "seconds": 0.1}
 
+    async def member_report(self, name: str, path: str) -> Any:
+        self.require_member(name)
+        return {"/v1/status": self.status(), "/v1/shards": self.shards(), "/metrics": ""}[path]
+
     def status(self) -> dict[str, Any]:
         return {"name": "n1", "cluster_id": "c0ffee", "shards": []}
 

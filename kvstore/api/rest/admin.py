@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from base64 import b64decode
+from collections.abc import Callable
 from dataclasses import asdict
 from typing import Annotated, TypeVar
 
@@ -111,16 +112,19 @@ class AdminEndpoint:
         return document(request, await self._admin.members())
 
     async def shards(self, request: web.Request) -> web.Response:
-        query_of(request, _NO_PARAMETERS)
-        return document(request, self._admin.shards())
+        return await self._report(request, "/v1/shards", self._admin.shards)
 
     async def operators(self, request: web.Request) -> web.Response:
         query_of(request, _NO_PARAMETERS)
         return document(request, await self._admin.operators())
 
     async def status(self, request: web.Request) -> web.Response:
-        query_of(request, _NO_PARAMETERS)
-        return document(request, self._admin.status())
+        return await self._report(request, "/v1/status", self._admin.status)
+
+    async def _report(self, request: web.Request, path: str, own: Callable[[], object]) -> web.Response:
+        if "member" not in query_of(request, frozenset({"member"})):
+            return document(request, own())
+        return document(request, await self._admin.member_report(_member_of(request), path))
 
     async def limits(self, request: web.Request) -> web.Response:
         query_of(request, _NO_PARAMETERS)
@@ -138,6 +142,8 @@ class AdminEndpoint:
         return document(request, await self._admin.ready())
 
     async def metrics(self, request: web.Request) -> web.Response:
+        if "member" in request.query:
+            return web.Response(text=await self._admin.member_report(_member_of(request), "/metrics"))
         encode, content_type = choose_encoder(request.headers.get("Accept", ""))
         return web.Response(body=encode(self._metrics.registry), headers={"Content-Type": content_type})
 
@@ -197,6 +203,13 @@ class AdminEndpoint:
         query_of(request, _NO_PARAMETERS)
         data = await self._bodies.read(request, _ADMIN_BODY_BYTES_MAX, "body")
         return decode_json(msgspec.json.Decoder(kind).decode, data, "body")
+
+
+def _member_of(request: web.Request) -> str:
+    name = request.query["member"]
+    if not re.fullmatch(NAME_PATTERN, name):
+        raise Invalid(f"member must be a node's name, not {name[:64]!r}")
+    return name
 
 
 def shard_of(request: web.Request) -> int:

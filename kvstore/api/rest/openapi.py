@@ -35,6 +35,7 @@ _ADMIN_CODES = (
     Code.TIMEOUT, Code.DUPLICATE_NAME, Code.UNAUTHENTICATED, Code.FORBIDDEN, Code.STALE_ROUTE, Code.DISK_FULL,
 )  # fmt: skip
 _LIST_CODES = (Code.INVALID, Code.UNAVAILABLE, Code.TIMEOUT, Code.NOT_LEADER, Code.UNAUTHENTICATED, Code.FORBIDDEN)
+_RELAY_CODES = (*_LIST_CODES, Code.NOT_FOUND, Code.OVERLOADED)
 
 
 def openapi_document(limits: Limits) -> Json:
@@ -114,6 +115,7 @@ def _query_parameters(limits: Limits) -> Json:
             {"type": "integer", "minimum": 0, "maximum": STALENESS_MS_MAX, "default": STALENESS_MS_DEFAULT},
             "Maximum acceptable age of the data. Requires consistency=stale.",
         ),
+        "ofMember": _query("member", {"type": "string", "pattern": NAME_PATTERN}, "Relay the request to this member."),
         "dryRun": _query("dry_run", {"type": "string", "enum": ["true", "false"]}, "Only check the request."),
         "expect": _query("expect", {"type": "string"}, "Write only if this is the current value."),
         "expectBase64": _query(
@@ -671,7 +673,7 @@ def _admin_operations() -> Json:
             "post": change("joinMember", "Add a node to the cluster.", body={JSON: {"schema": reference("Join")}}),
         },
         "/v1/members/{name}": {"delete": change("removeMember", "Remove a node permanently.", "member", "nodeId")},
-        "/v1/shards": listing("listShards", "List the shards on this node.", "Shards", codes=_LIST_CODES),
+        "/v1/shards": listing("listShards", "List the shards on this node.", "Shards", "ofMember", codes=_RELAY_CODES),
         "/v1/shards/{id}/transfer": {
             "post": change("transferLeadership", "Transfer leadership to a replica.", "shard", body=node_body)
         },
@@ -701,8 +703,10 @@ def _admin_operations() -> Json:
 
 
 def _node_operations() -> Json:
-    def plain(identifier: str, summary: str, success: Json, codes: tuple[Code, ...] = ()) -> Json:
-        return {"get": _operation(identifier, "node", summary, success={"200": success}, codes=codes)}
+    def plain(identifier: str, summary: str, success: Json, codes: tuple[Code, ...] = (), *parameters: str) -> Json:
+        return {
+            "get": _operation(identifier, "node", summary, parameters=parameters, success={"200": success}, codes=codes)
+        }
 
     text = {media: {"schema": {"type": "string"}} for media in ("text/plain", "application/openmetrics-text")}
     stream = _operation(
@@ -715,7 +719,9 @@ def _node_operations() -> Json:
     )  # fmt: skip
     return {
         "/v1/members/{name}/defrag": {"post": defrag},
-        "/v1/status": plain("status", "Get this node's status.", _document("The status.", "Object"), _LIST_CODES),
+        "/v1/status": plain(
+            "status", "Get this node's status.", _document("The status.", "Object"), _RELAY_CODES, "ofMember"
+        ),
         "/v1/limits": plain("limits", "Get request limits.", _document("The limits.", "Limits"), (Code.INVALID,)),
         "/v1/whoami": plain(
             "whoami", "Get the caller's name, role and grants.", _document("The caller.", "Object"), _LIST_CODES
@@ -727,7 +733,9 @@ def _node_operations() -> Json:
             {"description": "An open-ended event stream.", "content": {"text/event-stream": {}}},
             (Code.INVALID, Code.OVERLOADED),
         ),
-        "/metrics": plain("metrics", "Prometheus metrics.", {"description": "Metrics.", "content": text}),
+        "/metrics": plain(
+            "metrics", "Prometheus metrics.", {"description": "Metrics.", "content": text}, _RELAY_CODES, "ofMember"
+        ),
         "/healthz": plain("healthz", "Check that the process is alive.", _document("Alive.", "Health")),
         "/readyz": plain(
             "readyz",

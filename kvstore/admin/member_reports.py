@@ -1,0 +1,77 @@
+"""Fetches another member's status, shard list or metrics, for callers that cannot reach its advertised address.
+
+Invariant: the receiving node authorizes the caller, and the caller's credentials never leave it.
+Invariant: only a member's address is dialled, and the answer comes from the member that was named.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any
+
+import aiohttp
+import msgspec
+
+from kvstore.admin.peer_api import PeerClient
+from kvstore.base.errors import Invalid, NotFound, Overloaded, Unavailable
+
+REPLY_SECONDS_MAX = 5.0
+RELAYED_MAX = 256  # requests in flight; each holds a connection to a peer
+
+
+class MemberReports:
+    def __init__(
+        self,
+        name: str,
+        peers: PeerClient,
+        members: Callable[[], Awaitable[list[dict[str, Any]]]],
+        local: Mapping[str, Callable[[], Any]],
+    ) -> None:
+        """`local` builds this node's reports, by their HTTP path."""
+        self._name = name
+        self._peers = peers
+        self._members = members
+        self._local = local
+        self._relayed = 0
+        self.operations = {"member_report": self._report_here}
+
+    async def fetch(self, name: str, path: str) -> Any:
+        """Needs no quorum. Raises Unavailable if the member does not answer, and Invalid if it is too old."""
+        if name == self._name:
+            return self._local[path]()
+        members = [member for member in await self._members() if member["name"] == name]
+        if not members:
+            raise NotFound(f"there is no member {name}")
+        if self._relayed >= RELAYED_MAX:
+            raise Overloaded(f"{RELAYED_MAX} requests for other members' reports are already waiting")
+        address = min(members, key=lambda member: member["state"] in ("dead", "left"))["address"]
+        self._relayed += 1
+        try:
+            arguments = {"name": name, "path": path}
+            return (await self._peers.admin(address, "member_report", arguments, seconds=REPLY_SECONDS_MAX))["report"]
+        except Invalid:
+            return await self._fetch_from_older(name, address, path)
+        except Unavailable as error:
+            raise Unavailable(error.message) from None  # definite: a report changes nothing
+        finally:
+            self._relayed -= 1
+
+    async def _fetch_from_older(self, name: str, address: str, path: str) -> Any:
+        """Nodes before 0.4 have only the public routes, which answer if authentication is off."""
+        try:
+            status, data = await self._peers.send(address, "GET", path, b"", headers={}, seconds=REPLY_SECONDS_MAX)
+            if status != 200:
+                raise Invalid(f"{name} is older than 0.4 and must be asked directly (HTTP {status})")
+            report = data.decode() if path == "/metrics" else msgspec.json.decode(data)
+        except (TimeoutError, OSError, aiohttp.ClientError, msgspec.DecodeError, UnicodeDecodeError) as error:
+            raise Unavailable(f"no answer from {address}: {str(error) or type(error).__name__}") from None
+        if isinstance(report, dict) and report.get("name") != name:
+            raise Unavailable(f"the address of {name} now belongs to another node")
+        return report
+
+    async def _report_here(self, *, name: str, path: str) -> dict[str, Any]:
+        if name != self._name:
+            raise Unavailable(f"the address of {name} now belongs to {self._name}")
+        if path not in self._local:
+            raise Invalid(f"there is no report {path!r}")
+        return {"report": self._local[path]()}
