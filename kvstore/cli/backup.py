@@ -26,6 +26,7 @@ from kvstore.cli.backup_run import BackupRun
 from kvstore.cli.backup_scope import BackupScope, warn_of_ignored_keyspace
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.progress import Progress
+from kvstore.cli.reach import reach_all
 from kvstore.cli.render import bytes_text, counted, note, print_json
 from kvstore.cli.rest import NotReached, Rest
 from kvstore.cli.target import NumberRange, Target, kvctl_command
@@ -126,8 +127,10 @@ async def _bytes_of(rest: Rest) -> int | None:
     """Estimate the total size for the progress bar; None if any node fails to answer."""
     sizes: dict[int, int] = {}
     try:
-        for member in await rest.get("/v1/members"):
-            for shard in await rest.get_from(rest.url(member["address"]), "/v1/shards"):
+        for member in await reach_all(rest):
+            if (shards := await member.shards(rest)) is None:
+                return None
+            for shard in shards:
                 if shard["keyspace"] != "_system":
                     sizes[shard["id"]] = max(sizes.get(shard["id"], 0), int(shard["approximate_bytes"]))
     except (CommandFailed, NotReached, KeyError, TypeError):

@@ -10,6 +10,7 @@ import asyncio
 import sys
 from base64 import b64encode
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 from urllib.parse import quote
 
@@ -17,12 +18,13 @@ import click
 
 from kvstore.base.ids import META_SHARD
 from kvstore.cli.data import BYTES_HELP, KEY
-from kvstore.cli.failure import ACCESS_HINTS, CommandFailed
-from kvstore.cli.picture import NodeView, node_view, shard_views
+from kvstore.cli.failure import CommandFailed
+from kvstore.cli.picture import NodeView, ShardView, node_view, shard_views
 from kvstore.cli.placement import drain, scatter, undrain
+from kvstore.cli.reach import DOWN, UNASKED, UP, Reached, reach_all
 from kvstore.cli.records import readable, typed
 from kvstore.cli.render import bytes_text, columns, duration_text, note, print_json, print_table, round_trip_text
-from kvstore.cli.rest import NotReached, Rest
+from kvstore.cli.rest import Rest
 from kvstore.cli.shard_routes import field_bytes
 from kvstore.cli.target import Target, kvctl_command, run, target_of, target_options
 
@@ -47,28 +49,32 @@ def _list(content: Any, name: str) -> list[dict[str, Any]]:
 async def status(target: Target) -> None:
     """Show node health and shard leaders."""
     async with target.rest(seconds=STATUS_SECONDS) as rest:
-        members = await _members_of(rest)
-        views = await asyncio.gather(*(_view_of(rest, member) for member in members))
-    shards = shard_views(views)
-    healthy = all(view.up for view in views) and bool(shards) and all(shard.leader for shard in shards)
+        reached = await reach_all(rest)
+        views = [_view_of(one) for one in reached]
+        shards = await _with_unasked_leaders(rest, views)
+    all_up = all(one.state in (UP, UNASKED) for one in reached)
+    healthy = all_up and bool(shards) and all(shard.leader for shard in shards)
     if target.json:
         print_json(
             {
                 "healthy": healthy,
                 "cluster": next((view.raw["cluster_id"] for view in views if "cluster_id" in view.raw), None),
-                "nodes": [_node_json(view, member) for view, member in zip(views, members, strict=True)],
+                "nodes": [_node_json(view, one.member) for view, one in zip(views, reached, strict=True)],
                 "shards": [{"id": shard.id, "leader": shard.leader, "term": shard.term} for shard in shards],
             }
         )
         return
     print_table(
         ("NODE", "STATE", "ADDRESS", "LEADS", ">SHARDS", "UP FOR", ">LOG", ">DATA", "VERSION"),
-        [_node_row(view, member) for view, member in zip(views, members, strict=True)],
+        [_node_row(view, one, shards) for view, one in zip(views, reached, strict=True)],
     )
     missing = [view.name for view in views if not view.up]
     orphans = [str(shard.id) for shard in shards if not shard.leader]
     if missing:
         note(f"not answering: {', '.join(missing)}")
+    for view in views:
+        if view.up and not view.raw:
+            note(f"no details of {view.name}: {view.note}")
     if orphans:
         note(f"without a leader: shard {', '.join(orphans)}")
     if healthy:
@@ -79,28 +85,29 @@ def _count(number: int, noun: str) -> str:
     return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
 
 
-async def _members_of(rest: Rest) -> list[dict[str, Any]]:
-    """List the members. If that fails, for example without a quorum, fall back to the endpoints."""
-    try:
-        members = _list(await rest.get("/v1/members"), "members")
-    except CommandFailed as failed:
-        if failed.code in ("UNREACHABLE", *ACCESS_HINTS):
-            raise
-        members = []
-    return members or [
-        {"name": endpoint, "address": endpoint.partition("://")[2], "state": "unknown"} for endpoint in rest.endpoints
-    ]
+def _view_of(one: Reached) -> NodeView:
+    address = str(one.member["address"])
+    if one.status:
+        return node_view(one.status, name=one.name, address=address)
+    return NodeView(one.name, address, up=one.state != DOWN, note=one.why, version=one.member.get("version", ""))
 
 
-async def _view_of(rest: Rest, member: Mapping[str, Any]) -> NodeView:
-    name, address = str(member.get("name", "?")), str(member.get("address", ""))
-    try:
-        answer = await rest.get_from(rest.url(address), "/v1/status")
-    except NotReached as error:
-        return NodeView(name, address, up=False, note=str(error))
-    except CommandFailed as failed:
-        return NodeView(name, address, up=False, note=failed.message)
-    return node_view(answer if isinstance(answer, dict) else {}, name=name, address=address)
+async def _with_unasked_leaders(rest: Rest, views: Sequence[NodeView]) -> list[ShardView]:
+    """The shards' leaders. For a live node that gave no status, the other nodes say what it leads."""
+    shards = {shard.id: shard for shard in shard_views(views)}
+    unasked = {view.name for view in views if view.up and not view.raw}
+    if not unasked:
+        return list(shards.values())
+    heard = [ShardView(one.shard, one.leader, one.term) for view in views for one in view.replicas.values()]
+    with suppress(CommandFailed):
+        for row in _list(await rest.get("/v1/routes"), "shards"):
+            if row["id"] not in shards:
+                shards[row["id"]] = ShardView(row["id"], None, row.get("term", 0))
+                heard.append(ShardView(row["id"], row.get("leader"), row.get("term", 0)))
+    for shard in heard:
+        if shard.leader in unasked and shard.term >= shards[shard.id].term:
+            shards[shard.id] = shard
+    return [shard for _, shard in sorted(shards.items())]
 
 
 def _node_json(view: NodeView, member: Mapping[str, Any]) -> dict[str, Any]:
@@ -109,21 +116,22 @@ def _node_json(view: NodeView, member: Mapping[str, Any]) -> dict[str, Any]:
         "address": view.address,
         "up": view.up,
         "state": member.get("state"),
-        **({"status": dict(view.raw)} if view.up else {"note": view.note}),
+        **({"status": dict(view.raw)} if view.raw else {"note": view.note}),
     }
 
 
-def _node_row(view: NodeView, member: Mapping[str, Any]) -> tuple[Any, ...]:
-    state = "up" if view.up else "down"
-    if not view.up and member.get("state") in ("suspect", "dead", "left"):
-        state = str(member["state"])
-    leads = ", ".join(str(shard) for shard in view.leads[:8]) + (" …" if len(view.leads) > 8 else "")
+def _node_row(view: NodeView, reached: Reached, shards: Sequence[ShardView]) -> tuple[Any, ...]:
+    state = reached.state
+    if not view.up and reached.member.get("state") in ("suspect", "dead", "left"):
+        state = str(reached.member["state"])
+    led = view.leads if view.raw else [shard.id for shard in shards if shard.leader == view.name]
+    leads = ", ".join(str(shard) for shard in led[:8]) + (" …" if len(led) > 8 else "")
     return (
         view.name,
         state,
         view.address,
         leads,
-        str(len(view.replicas)) if view.up else "",
+        str(len(view.replicas)) if view.raw else "",
         duration_text(view.uptime_seconds),
         bytes_text(_number(view.raw.get("log"), "used_bytes")),
         bytes_text(_number(view.raw.get("state"), "used_bytes")),
@@ -232,26 +240,21 @@ async def _list_shards(target: Target) -> None:
 
 async def _all_shards(rest: Rest) -> list[dict[str, Any]]:
     """Merge all nodes' shard lists, preferring the leader's row. A node lists only its own replicas."""
-    members = await _members_of(rest)
-    answers = await asyncio.gather(*(_shards_of(rest, str(member.get("address"))) for member in members))
+    members = await reach_all(rest)
+    answers = await asyncio.gather(*(member.shards(rest) for member in members))
     if all(answer is None for answer in answers):
         return _list(await rest.get("/v1/shards"), "shards")  # raises a descriptive error
     best: dict[int, tuple[tuple[int, int, int, bool], dict[str, Any]]] = {}
     for member, answer in zip(members, answers, strict=True):
+        if answer is None and member.state != DOWN:
+            note(f"the list may be incomplete: {member.name} was not asked, since {member.why}")
         for row in answer or ():
             epoch = row.get("epoch", {})
-            is_leader = row.get("leader") == member.get("name")
+            is_leader = row.get("leader") == member.name
             rank = (int(row.get("term", 0)), epoch.get("version", 0), epoch.get("conf", 0), is_leader)
             if row["id"] not in best or rank > best[row["id"]][0]:
                 best[row["id"]] = (rank, row)
     return [row for _, (_, row) in sorted(best.items())]
-
-
-async def _shards_of(rest: Rest, address: str) -> list[dict[str, Any]] | None:
-    try:
-        return _list(await rest.get_from(rest.url(address), "/v1/shards"), "shards")
-    except (NotReached, CommandFailed):
-        return None
 
 
 def _epoch(epoch: Any) -> str:

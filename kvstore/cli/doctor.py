@@ -2,60 +2,34 @@
 
 `diagnose` is a pure function of the gathered evidence; `kvctl top` also calls it on every status update. The exit code
 is 0 if there are only remarks, and 1 if there is a problem or no node answers.
+
+Invariant: every alert rule has a check (tests/cli/test_doctor_coverage), and a check that could not run is named.
 """
 
 from __future__ import annotations
 
-import asyncio
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict
 from statistics import median_low
 from typing import Any
 
 import click
 
-from kvstore.admin.tenant_usage import KEYSPACE_LEASES_MAX
 from kvstore.api.dashboard.keyspace_load import demand, is_shedding
 from kvstore.api.dashboard.warn_levels import WARN
-from kvstore.cli import failure
-from kvstore.cli.failure import CommandFailed
-from kvstore.cli.observed import NodeSeen, Observed, ShardSeen, Trouble, look
+from kvstore.cli import doctor_recent, doctor_refusals, failure
+from kvstore.cli.evidence import BAD, REMARK, WARNING, Evidence, Finding, gather
+from kvstore.cli.observed import NodeSeen, Observed, ShardSeen, Trouble
 from kvstore.cli.records import typed
 from kvstore.cli.render import bytes_text, counted, duration_text, print_json
-from kvstore.cli.rest import NotReached, Rest
 from kvstore.cli.shard_routes import field_bytes
 from kvstore.cli.target import Target, kvctl_command
 
 CLOCK_MS_BAD = 5_000  # writes with a timestamp this far ahead are rejected
 LAG_ENTRIES = 1_000  # well above the normal lag of a busy follower
-LEASES_WARNED = KEYSPACE_LEASES_MAX * 9 // 10
 NAMED_MAX = 6
-GATHER_SECONDS = 5.0
-BAD, WARNING, REMARK = "bad", "warning", "remark"
 MARKS = {BAD: ("✗", "red"), WARNING: ("!", "yellow"), REMARK: ("·", "blue")}
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Finding:
-    check: str  # stable, for scripts
-    level: str
-    what: str
-    why: str
-    next: list[str]  # commands, or what to do on a machine
-
-
-@dataclass(slots=True)
-class Evidence:
-    """The data gathered from the cluster; may be incomplete."""
-
-    observed: Observed
-    statuses: dict[str, Mapping[str, Any]] = field(default_factory=dict)  # GET /v1/status of each node that answers
-    led: dict[int, Mapping[str, Any]] = field(default_factory=dict)  # GET /v1/shards of each shard's leader
-    settings: dict[str, Any] = field(default_factory=dict)  # by name; empty where the driver does not answer
-    keyspaces: list[Mapping[str, Any]] = field(default_factory=list)  # GET /v1/keyspaces
-    silent: tuple[str, ...] = ()  # endpoints of the command line that did not answer
 
 
 @click.command(epilog="\b\nExamples:\n  kvctl doctor\n  kvctl doctor -o json | jq '.[] | select(.level == \"bad\")'")
@@ -63,11 +37,11 @@ class Evidence:
 async def doctor(target: Target) -> None:
     """Diagnose problems and suggest next steps.
 
-    Checks quorums, leaders, disks, clocks and versions on every node, and looks for overload and for missing, lagging,
-    failed or inconsistent replicas. Exits with 0 if there are no problems, otherwise with 1. Missing authentication,
-    TLS or cluster secret is reported without affecting the exit code.
+    Checks every condition that has an alert rule or refuses requests: quorums, replicas, disks, clocks, overload,
+    certificates, credentials and the keyspaces' limits. Exits with 0 if there are no problems, otherwise with 1.
+    Remarks do not affect the exit code. They include missing protections, and checks that had to be skipped.
     """
-    evidence = await _gather(target)
+    evidence = await gather(target)
     findings = diagnose(evidence)
     if target.json:
         print_json([asdict(finding) for finding in findings])
@@ -75,50 +49,6 @@ async def doctor(target: Target) -> None:
         _show(evidence.observed, findings)
     if any(finding.level != REMARK for finding in findings):
         sys.exit(failure.FAILED)
-
-
-async def _gather(target: Target) -> Evidence:
-    observed = await look(target.rest(), beats=2)
-    evidence = Evidence(observed)
-    async with target.rest(seconds=GATHER_SECONDS) as rest:
-        names = [node for node in observed.nodes.values() if node.is_up]
-        asked = [_ask_node(rest, node, evidence) for node in names]
-        await asyncio.gather(_settings(rest, evidence), _keyspaces(rest, evidence), *asked)
-        alive = await asyncio.gather(*(_answers(rest, endpoint) for endpoint in target.endpoints))
-    evidence.silent = tuple(url for url, answers in zip(target.endpoints, alive, strict=True) if not answers)
-    return evidence
-
-
-async def _settings(rest: Rest, evidence: Evidence) -> None:
-    try:
-        rows = (await rest.get_from(evidence.observed.endpoint, "/v1/settings"))["settings"]
-        evidence.settings = {row["name"]: row["value"] for row in rows}
-    except (CommandFailed, NotReached):
-        return
-
-
-async def _keyspaces(rest: Rest, evidence: Evidence) -> None:
-    with suppress(CommandFailed, NotReached):
-        evidence.keyspaces = await rest.get_from(evidence.observed.endpoint, "/v1/keyspaces")
-
-
-async def _ask_node(rest: Rest, node: NodeSeen, evidence: Evidence) -> None:
-    url = rest.url(node.row["address"])
-    try:
-        evidence.statuses[node.name] = await rest.get_from(url, "/v1/status")
-        for shard in await rest.get_from(url, "/v1/shards"):
-            if shard["leader"] == node.name:
-                evidence.led[shard["id"]] = shard
-    except (CommandFailed, NotReached):
-        return  # `observed` still has this node's summary
-
-
-async def _answers(rest: Rest, endpoint: str) -> bool:
-    try:
-        await rest.get_from(endpoint, "/healthz")
-    except (CommandFailed, NotReached):
-        return False
-    return True
 
 
 # -- checks
@@ -129,23 +59,29 @@ def diagnose(evidence: Evidence) -> list[Finding]:
     checks = (
         _quorums,
         _leaders,
+        _cut_off,
         _nodes,
         _disks,
         _inconsistent,
         _replicas,
         _missing,
         _lagging,
+        _apply_lag,
         _clocks,
         _slow,
         _overload,
-        _leases,
+        doctor_refusals.certificates,
+        doctor_refusals.credentials,
+        doctor_refusals.keyspace_limits,
+        doctor_recent.counted_events,
+        doctor_recent.leader_changes,
         _driver,
         _groups,
         _shared_hosts,
         _versions,
         _security,
     )
-    found = [finding for check in (*checks, _desired, _endpoints) for finding in check(evidence)]
+    found = [finding for check in (*checks, _desired, _endpoints, _skipped) for finding in check(evidence)]
     return sorted(found, key=lambda finding: (BAD, WARNING, REMARK).index(finding.level))
 
 
@@ -192,6 +128,25 @@ def _leaders(evidence: Evidence) -> Iterator[Finding]:
                 "if it persists: KvstoreNoLeader in docs/operations.md",
             ],
         )
+
+
+def _cut_off(evidence: Evidence) -> Iterator[Finding]:
+    """Replicas that know no leader although the routes show one. This also covers the meta group."""
+    known = {shard.id for shard in evidence.observed.shards if shard.trouble >= Trouble.NO_QUORUM}
+    for name, status in sorted(evidence.statuses.items()):
+        replicas = [one for one in status.get("shards", ()) if one["id"] not in known and not one.get("problem")]
+        if shards := [one["id"] for one in replicas if one.get("leader", "") is None]:
+            yield Finding(
+                check="no_leader",
+                level=WARNING,
+                what=f"{name} knows no leader of shard {shards[0]}{_and_others(len(shards) - 1)}",
+                why="an election takes 1 to 2 seconds; if this persists, the node cannot reach the other replicas",
+                next=["kvctl members  # check connectivity", "if it persists: KvstoreNoLeader in docs/operations.md"],
+            )
+
+
+def _and_others(shards: int) -> str:
+    return f", nor of {counted(shards, 'other shard')}" if shards else ""
 
 
 def _nodes(evidence: Evidence) -> Iterator[Finding]:
@@ -353,6 +308,20 @@ def _lagging(evidence: Evidence) -> Iterator[Finding]:
         )
 
 
+def _apply_lag(evidence: Evidence) -> Iterator[Finding]:
+    for name, status in sorted(evidence.statuses.items()):
+        lags = [(one["commit"] - one["applied"], one["id"]) for one in status.get("shards", ()) if one.get("applied")]
+        lag, shard = max(lags, default=(0, 0))
+        if lag > LAG_ENTRIES:
+            yield Finding(
+                check="apply_lag",
+                level=WARNING,
+                what=f"{name} has not applied {lag:,} committed entries of shard {shard}",
+                why="its stale reads lag, and it must catch up before it can serve as leader",
+                next=["KvstoreApplyLag in docs/operations.md"],
+            )
+
+
 def _clocks(evidence: Evidence) -> Iterator[Finding]:
     """Compare with the median, because the answering node's clock may be the wrong one."""
     known = {node.name: node.row["clock_ms"] for node in evidence.observed.nodes.values()}
@@ -415,18 +384,6 @@ def _overload(evidence: Evidence) -> Iterator[Finding]:
                 f"kvctl keyspaces set {name} --rate-limit N  # or add nodes",
             ],
         )
-
-
-def _leases(evidence: Evidence) -> Iterator[Finding]:
-    for row in evidence.keyspaces:
-        if row.get("leases", 0) >= LEASES_WARNED:
-            yield Finding(
-                check="many_leases",
-                level=WARNING,
-                what=f"keyspace {row['name']} has {row['leases']:,} leases",
-                why=f"new leases are refused from {KEYSPACE_LEASES_MAX:,}",
-                next=["revoke leases after use, shorten their TTLs, or attach many keys to one lease"],
-            )
 
 
 def _driver(evidence: Evidence) -> Iterator[Finding]:
@@ -553,6 +510,18 @@ def _endpoints(evidence: Evidence) -> Iterator[Finding]:
         )
 
 
+def _skipped(evidence: Evidence) -> Iterator[Finding]:
+    """One finding for each cause."""
+    nodes: dict[tuple[tuple[str, ...], str, str], list[str]] = {}
+    for one in evidence.skipped:
+        nodes.setdefault((one.checks, one.why, one.remedy), []).extend([one.node] if one.node else ())
+    for (checks, why, remedy), names in sorted(nodes.items()):
+        where = f" on {', '.join(sorted(names))}" if names else ""
+        yield Finding(
+            check="skipped", level=REMARK, what=f"not checked{where}: {', '.join(checks)}", why=why, next=[remedy]
+        )
+
+
 def _grouped(observed: Observed, shards: Iterable[ShardSeen]) -> list[tuple[tuple[str, ...], list[ShardSeen]]]:
     """Group shards by which of their voters are down."""
     groups: dict[tuple[str, ...], list[ShardSeen]] = {}
@@ -582,7 +551,18 @@ def _show(observed: Observed, findings: Sequence[Finding]) -> None:
         click.echo(f"  {finding.why}")
         for step in finding.next:
             click.echo(click.style("  → ", fg="cyan") + step)
-    wrong = sum(finding.level != REMARK for finding in findings)
     click.echo()
-    caveat = ", apart from the security remarks" if any(one.check == "security" for one in findings) else ""
-    click.echo(click.style("nothing is wrong", fg="green") + caveat if not wrong else f"{wrong} found")
+    click.echo(summary(findings))
+
+
+def summary(findings: Sequence[Finding]) -> str:
+    """Says that nothing is wrong only if every check ran, and none found a refusal."""
+    wrong = sum(finding.level != REMARK for finding in findings)
+    checks = {finding.check for finding in findings}
+    if "skipped" in checks:
+        return f"{wrong or 'no problems'} found, but some checks were skipped"
+    if wrong:
+        return f"{wrong} found"
+    if checks - {"security"}:
+        return "no problems found, apart from the remarks"
+    return click.style("nothing is wrong", fg="green") + (", apart from the security remarks" if checks else "")

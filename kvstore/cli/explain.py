@@ -22,7 +22,8 @@ from kvstore.cli import failure, records
 from kvstore.cli.data import BYTES_HELP, KEY
 from kvstore.cli.failure import CommandFailed
 from kvstore.cli.observed import TROUBLES, Observed, ShardSeen, look
-from kvstore.cli.render import bytes_text, print_json
+from kvstore.cli.reach import direct_url, reach
+from kvstore.cli.render import bytes_text, note, print_json
 from kvstore.cli.rest import NotReached, Rest
 from kvstore.cli.shard_routes import field_bytes
 from kvstore.cli.target import Target, kvctl_command
@@ -85,11 +86,19 @@ async def _measure(rest: Rest, target: Target, explained: Explained) -> None:
     leader = explained.observed.nodes.get(explained.shard.leader or "")
     if leader is None or not leader.is_up:
         return
-    url = rest.url(leader.row["address"])
-    explained.timings["leader_read_ms"] = await _median_ms(rest, url, path)
-    explained.timings["stale_read_ms"] = await _median_ms(rest, url, path + "&consistency=stale&max_staleness_ms=10000")
+    (reached,) = await reach(rest, entry, [leader.row])
+    if not reached.status:
+        note(f"no timings of the leader {leader.name}: {reached.why}")
+        return
+    if url := await direct_url(rest, leader.row):
+        stale = path + "&consistency=stale&max_staleness_ms=10000"
+        explained.timings["leader_read_ms"] = await _median_ms(rest, url, path)
+        explained.timings["stale_read_ms"] = await _median_ms(rest, url, stale)
+    else:
+        explained.timings |= {"leader_read_ms": None, "stale_read_ms": None}
+        note(f"reads at the leader were not timed: {leader.row['address']} is unreachable from here")
     with contextlib.suppress(CommandFailed, NotReached):
-        for name, value in histograms(await rest.text_from(url, "/metrics")).items():
+        for name, value in histograms(await rest.text_from(reached.url, f"/metrics{reached.query}")).items():
             explained.timings |= {f"{name} p50": value[0], f"{name} p99": value[1]}
 
 

@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from kvstore.api.dashboard.warn_levels import WARN
-from kvstore.cli.doctor import MARKS, REMARK, Evidence, Finding, diagnose
+from kvstore.cli.doctor import MARKS, diagnose
+from kvstore.cli.evidence import REMARK, Evidence, Finding
 from kvstore.cli.keyspaces import state_of
 from kvstore.cli.observed import TROUBLES, Observed, ShardSeen, Trouble, look, watch
 from kvstore.cli.render import WIDE, bytes_text, counted, duration_text, print_json

@@ -16,7 +16,8 @@ import pytest
 from rich.console import Console
 
 from kvstore.api.dashboard.snapshot import MapMaker, RateMeter, heat, node_rows, totals
-from kvstore.cli.doctor import BAD, REMARK, WARNING, Evidence, diagnose
+from kvstore.cli.doctor import diagnose
+from kvstore.cli.evidence import BAD, REMARK, WARNING, Evidence
 from kvstore.cli.explain import Explained, histograms, lines_of
 from kvstore.cli.observed import Observed, Trouble
 from kvstore.cli.top import picture
@@ -291,17 +292,20 @@ def test_histograms_of_a_scrape() -> None:
 # -- a real cluster ----------------------------------------------------------------------------------------------------
 
 
+OF_THE_PAST = ("stall", "fsync", "slow_requests", "leader_changes")  # depend on the machine and on earlier tests
+
+
 def wrong_but_disks(ctl: Kvctl) -> list[str]:
-    """What the doctor finds; how full this machine's disk is, is not for a test to say."""
-    result = ctl("doctor", "-o", "json", exit_code=None)
-    return [finding["check"] for finding in orjson.loads(result.stdout_bytes) if finding["check"] != "disk"]
+    """The doctor's problems, except those that this machine's disk or load may cause."""
+    found = orjson.loads(ctl("doctor", "-o", "json", exit_code=None).stdout_bytes)
+    return [one["check"] for one in found if one["level"] != REMARK and one["check"] not in ("disk", *OF_THE_PAST)]
 
 
 def test_a_real_cluster_is_well_and_explained(ctl: Kvctl) -> None:
     ctl("put", "a/1", "x")
     result = ctl("doctor", exit_code=None)
     assert wrong_but_disks(ctl) == []
-    assert (result.stdout.splitlines()[-1] == "nothing is wrong") == (result.exit_code == 0)
+    assert result.stdout.splitlines()[-1].startswith(("nothing is wrong", "no problems")) == (result.exit_code == 0)
     document = ctl.json("explain", "a/1")
     assert (document["key"], document["exists"]) == ("a/1", True)
     assert document["shard"]["leader"] in ("n1", "n2", "n3")

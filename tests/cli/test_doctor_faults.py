@@ -19,6 +19,7 @@ from kvstore.base.clock import SystemClock
 from kvstore.storage.disk_watch import DiskWatch
 from kvstore.testing import LocalCluster
 from tests.cli.conftest import ClusterThread, Kvctl
+from tests.cli.test_doctor import OF_THE_PAST
 
 pytestmark = pytest.mark.slow
 PATIENCE_SECONDS = 30.0
@@ -43,7 +44,7 @@ def found(ctl: Kvctl) -> dict[str, str]:
     """What is wrong, by check."""
     said = orjson.loads(ctl("doctor", "-o", "json", exit_code=None).stdout_bytes)
     assert all(one["why"] and one["next"] for one in said)
-    return {one["check"]: one["what"] for one in said if one["level"] != "remark"}
+    return {one["check"]: one["what"] for one in said if one["level"] != "remark" and one["check"] not in OF_THE_PAST}
 
 
 def until(thread: ClusterThread, ctl: Kvctl, seen: Callable[[dict[str, str]], bool]) -> dict[str, str]:

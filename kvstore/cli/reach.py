@@ -1,0 +1,157 @@
+"""Finds a way to ask each member for its own reports, since advertised addresses may be closed to the caller.
+
+The node that answered relays the request. If it cannot, because it is older than 0.4 or cut off from the member, the
+other endpoints and the advertised address are tried.
+
+Invariant: a status counts only for the member that it names.
+Invariant: a member that the cluster calls alive is not down merely because it is slow or the caller cannot reach it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any
+from urllib.parse import quote
+
+from kvstore.cli.failure import ACCESS_HINTS, CommandFailed
+from kvstore.cli.rest import NotReached, Rest
+
+RELAY_SECONDS = 0.3  # head start of the relayed request
+UP, SLOW, UNASKED, DOWN = "up", "slow", "alive", "down"
+
+
+@dataclass(slots=True)
+class Reached:
+    """A member and its status. If that is empty, `why` says what went wrong."""
+
+    member: Mapping[str, Any]
+    state: str = DOWN
+    status: Mapping[str, Any] = field(default_factory=dict)
+    why: str = ""
+    url: str = ""
+    query: str = ""
+
+    @property
+    def name(self) -> str:
+        return str(self.status.get("name") or self.member["name"])
+
+    async def shards(self, rest: Rest) -> list[dict[str, Any]] | None:
+        """The member's GET /v1/shards, or None if it is not available."""
+        if self.status:
+            try:
+                return list(await rest.get_from(self.url, f"/v1/shards{self.query}"))
+            except (CommandFailed, NotReached) as error:
+                self.why = str(error)
+        return None
+
+
+async def reach_all(rest: Rest) -> list[Reached]:
+    """Ask every member. Raises CommandFailed if no endpoint answers, or access is refused."""
+    entry, members = await _members(rest)
+    reached = await reach(rest, entry, members)
+    if any(one.state in (SLOW, UNASKED) for one in reached):  # gossip may have noticed a failure meanwhile
+        with suppress(CommandFailed, NotReached):
+            latest = {row["node_id"]: row for row in await rest.get_from(entry, "/v1/members")}
+            for one in reached:
+                one.member = latest.get(one.member.get("node_id"), one.member)
+                if not one.status and one.member["state"] != "alive":
+                    one.state = DOWN
+    return reached
+
+
+async def reach(rest: Rest, entry: str, members: Sequence[Mapping[str, Any]]) -> list[Reached]:
+    """Ask these members, which the endpoint `entry` listed. An empty `entry` relays nothing."""
+    asked: dict[str, asyncio.Task[Any]] = {}  # by URL, shared by the members
+
+    def ask(url: str, query: str) -> asyncio.Task[Any]:
+        if url + query not in asked:
+            asked[url + query] = asyncio.create_task(_status(rest, url, query))
+        return asked[url + query]
+
+    async def find(member: Mapping[str, Any]) -> Reached:
+        direct = rest.url(member["address"])
+        if not entry:
+            answer = await ask(direct, "")
+            if isinstance(answer, Exception):
+                return Reached(member, why=str(answer))
+            return Reached(member, UP, answer, url=direct)
+        query = f"?member={quote(member['name'], safe='')}"
+        relayed = ask(entry, query)
+        await asyncio.wait([relayed], timeout=RELAY_SECONDS)
+        ways = {relayed: (entry, query)}
+        if not (relayed.done() and _is_from(relayed.result(), member)):
+            ways |= {ask(url, ""): (url, "") for url in (*rest.endpoints, direct)}
+        while ways:
+            done, _ = await asyncio.wait(ways, return_when=asyncio.FIRST_COMPLETED)
+            for task in done:
+                url, query = ways.pop(task)
+                if _is_from(task.result(), member):
+                    return Reached(member, UP, task.result(), url=url, query=query)
+        return _not_reached(member, relayed.result(), ask(direct, "").result())
+
+    try:
+        return list(await asyncio.gather(*map(find, members)))
+    finally:
+        for task in asked.values():
+            task.cancel()
+        await asyncio.gather(*asked.values(), return_exceptions=True)
+
+
+async def direct_url(rest: Rest, member: Mapping[str, Any]) -> str:
+    """The URL at which the member itself answers the caller, or "" if there is none."""
+    direct = rest.url(member["address"])
+    for url in (direct,) if direct in rest.endpoints else (*rest.endpoints, direct):
+        if _is_from(await _status(rest, url, ""), member):
+            return url
+    return ""
+
+
+async def _members(rest: Rest) -> tuple[str, list[Mapping[str, Any]]]:
+    """The first endpoint that lists the members, and its list. If none can, the endpoints stand in for them."""
+    refusals: list[CommandFailed] = []
+    errors: list[BaseException] = []
+    for endpoint in rest.endpoints:
+        try:
+            if members := await rest.get_from(endpoint, "/v1/members"):
+                return endpoint, members
+        except CommandFailed as failed:
+            refusals.append(failed)
+        except NotReached as error:
+            errors.append(error.__cause__ or error)
+    if len(errors) == len(rest.endpoints):
+        raise rest.unreachable(errors)
+    if refusals and refusals[0].code in ACCESS_HINTS:
+        raise refusals[0]
+    return "", [{"name": url, "address": url.partition("://")[2], "state": "unknown"} for url in rest.endpoints]
+
+
+async def _status(rest: Rest, url: str, query: str) -> dict[str, Any] | CommandFailed | NotReached:
+    try:
+        status = await rest.get_from(url, f"/v1/status{query}")
+    except (CommandFailed, NotReached) as error:
+        return error
+    return status if isinstance(status, dict) and status else NotReached("the answer is not a node's status")
+
+
+def _is_from(answer: object, member: Mapping[str, Any]) -> bool:
+    return isinstance(answer, dict) and all(
+        answer.get(name) == member[name] for name in ("name", "node_id") if name in member
+    )
+
+
+def _not_reached(member: Mapping[str, Any], relayed: object, direct: object) -> Reached:
+    failure = str(direct) if isinstance(direct, Exception) else "another node answers there"
+    why = f"{member['address']} is unreachable from here ({failure})"
+    if member["state"] != "alive":
+        return Reached(member, DOWN, why=f"it is {member['state']}, and {why}")
+    if isinstance(relayed, CommandFailed):
+        if relayed.code == "INVALID":
+            return Reached(member, UNASKED, why=f"{why}, and relaying needs version 0.4")
+        if relayed.code != "UNAVAILABLE":
+            return Reached(member, UNASKED, why=f"{why}, and relaying failed ({relayed})")
+    if isinstance(getattr(relayed, "__cause__", None), TimeoutError) or str(relayed).endswith(": TimeoutError"):
+        return Reached(member, SLOW, why="it did not answer in time")
+    return Reached(member, DOWN, why=str(relayed) if isinstance(relayed, Exception) else why)

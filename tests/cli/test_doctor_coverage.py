@@ -1,0 +1,202 @@
+"""kvctl doctor has a check for every alert rule, and for each condition that refuses requests."""
+
+import logging
+from pathlib import Path
+
+import pytest
+import yaml
+
+from kvstore.admin.health import SAMPLE_SECONDS, Health
+from kvstore.base.metrics import Metrics
+from kvstore.cli.doctor import diagnose, summary
+from kvstore.cli.evidence import BAD, REMARK, WARNING, Skipped
+from tests.api.sample_cluster import SampleCluster
+from tests.cli.test_doctor import checks, evidence
+from tests.cli.test_heavy_keyspaces import THROTTLED, row
+
+DAY = 86_400
+
+
+class Node:
+    """A node's metrics and health report, on a clock that the test moves."""
+
+    def __init__(self, **certificates):
+        self.now_ms = 0
+        self.certificates = certificates
+        self.metrics = Metrics(node="n2", process=False)
+        self.metrics.add_gauge(
+            "kvstore_tls_expiry_seconds", lambda: {kind: at - self.now_ms / 1_000 for kind, at in certificates.items()}
+        )
+        self.health = Health(self.metrics, self)
+
+    def boot_ms(self):
+        return self.now_ms
+
+    def wait(self, seconds):
+        for _ in range(int(seconds / SAMPLE_SECONDS)):
+            self.health.sample()
+            self.now_ms += int(SAMPLE_SECONDS * 1_000)
+
+    def evidence(self):
+        return having(statuses={"n2": {"health": self.health.describe()}})
+
+
+def having(**fields):
+    one = evidence()
+    for name, value in fields.items():
+        setattr(one, name, value)
+    return one
+
+
+def counting(counter, count):
+    node = Node()
+    node.wait(600)
+    if counter.endswith("_seconds"):
+        getattr(node.metrics, counter).observe(0.3, count)
+    else:
+        setattr(node.metrics, counter, count)
+    return node.evidence()
+
+
+def node_with(**fields):
+    one = evidence()
+    one.observed.nodes["n2"].row = {**one.observed.nodes["n2"].row, **fields}
+    return one
+
+
+def killed(**options):
+    cluster = SampleCluster(nodes=5)
+    cluster.kill("n3", **options)
+    return evidence(cluster)
+
+
+def replica(**fields):
+    return having(statuses={"n2": {"shards": [{"id": 1, **fields}]}})
+
+
+REPORT = {"shard": 2, "index": 9, "replicas": [], "majority_hash": None}
+GROUP = {"id": 7, "replicas": [], "large_group": {"name": "{a}", "bytes": 80 << 20}}
+ALERTS = {
+    "KvstoreNodeDown": ("node_down", killed),
+    "KvstoreNodeNotScraped": ("node_down", lambda: killed(heal=False)),
+    "KvstoreNoLeader": ("no_leader", lambda: replica(leader=None)),
+    "KvstoreLeaderChanges": ("leader_changes", lambda: counting("leaderships", 5_000)),
+    "KvstoreReplicaStopped": ("replica_failed", lambda: replica(problem="corrupt")),
+    "KvstoreReplicasInconsistent": ("inconsistent", lambda: having(statuses={"n2": {"inconsistent_shards": [REPORT]}})),
+    "KvstoreReplicaRebuilt": ("replica_rebuilt", lambda: counting("consistency_rebuilds", 1)),
+    "KvstoreUnderReplicated": ("under_replicated", killed),
+    "KvstoreFsyncSlow": ("fsync", lambda: counting("fsync_seconds", 1)),
+    "KvstoreDiskNearlyFull": ("disk", lambda: node_with(used_bytes=86, capacity_bytes=100)),
+    "KvstoreDiskFull": ("disk", lambda: node_with(disk_full=True)),
+    "KvstoreApplyLag": ("apply_lag", lambda: replica(commit=1_002, applied=1)),
+    "KvstoreLoopStall": ("stall", lambda: counting("loop_stall_seconds", 6)),
+    "KvstoreClockOff": ("clock", lambda: node_with(clock_ms=1_100)),
+    "KvstoreCertificateExpiring": ("certificate", lambda: Node(ca=14 * DAY - 1).evidence()),
+    "KvstoreOverloaded": ("queues_full", lambda: counting("proposals_dropped", 1)),
+    "KvstoreHeavyKeyspace": ("overloaded", lambda: evidence(keyspaces=[row("shop", 50, 2)])),
+    "KvstoreKeyGroupLarge": ("large_group", lambda: having(led={7: GROUP})),
+    "KvstoreSlowRequests": ("slow_requests", lambda: counting("slow_requests", 301)),
+}
+
+
+def alert_names():
+    text = (Path(__file__).parents[2] / "deploy/prometheus/alerts.yml").read_text()
+    return [rule["alert"] for group in yaml.safe_load(text)["groups"] for rule in group["rules"]]
+
+
+@pytest.mark.parametrize("alert", alert_names())
+def test_every_alert_has_a_check(alert):
+    assert alert in ALERTS, "add a check to kvctl doctor, and the condition that triggers it to ALERTS"
+    check, condition = ALERTS[alert]
+    assert check in [name for name, level in checks(condition()) if level != REMARK]
+
+
+@pytest.mark.parametrize(
+    ("counter", "count", "expected"),
+    [
+        ("connections_refused", 1, [("connections_refused", WARNING)]),
+        ("sessions_expired", 1, [("sessions_expired", WARNING)]),
+        ("tls_handshakes_failed", 1, [("handshakes_failed", REMARK)]),
+        ("auth_failures", 1, [("auth_failures", REMARK)]),
+        ("auth_denials", 1, [("auth_denials", REMARK)]),
+        ("stream_requests", {("write", "OVERLOADED"): 1}, [("told_to_retry", REMARK)]),
+        ("stream_requests", {("write", "OK"): 1}, []),
+        ("loop_stall_seconds", 5, []),
+        ("slow_requests", 300, []),
+        ("leaderships", 4, []),
+    ],
+)
+def test_counted_refusals(counter, count, expected):
+    assert checks(counting(counter, count)) == expected
+
+
+def test_a_count_ends_with_its_window():
+    node = Node()
+    node.metrics.proposals_dropped = node.metrics.consistency_rebuilds = 1
+    node.wait(290)
+    assert dict(checks(node.evidence())).keys() == {"replica_rebuilt", "queues_full"}
+    node.wait(20)
+    assert dict(checks(node.evidence())).keys() == {"replica_rebuilt"}
+    node.wait(3_300)
+    assert checks(node.evidence()) == []
+
+
+@pytest.mark.parametrize(
+    ("certificates", "expected"),
+    [
+        ({"node": float("inf")}, []),
+        ({"node": 15 * DAY, "ca": 900 * DAY}, []),
+        ({"node": 2 * DAY}, [(WARNING, "the certificate of n2 expires in 2d 0h")]),
+        ({"node": 7}, [(BAD, "the certificate of n2 expires in 7s")]),
+        ({"node": 90 * DAY, "ca": -61}, [(BAD, "the CA certificate of n2 expired 1m 1s ago")]),
+    ],
+)
+def test_certificates(certificates, expected):
+    assert [(one.level, one.what) for one in diagnose(Node(**certificates).evidence())] == expected
+
+
+def test_the_log_warns_more_often_as_the_expiry_approaches(caplog):
+    caplog.set_level(logging.WARNING)
+    Node(node=80, ca=900 * DAY).wait(600)
+    assert [record.getMessage().partition(";")[0] for record in caplog.records] == [
+        *(f"the TLS certificate expires in 0:0{left}" for left in ("1:20", "0:40", "0:20", "0:10")),
+        "the TLS certificate expired 0:00:00 ago",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("age", "left", "level"),
+    [
+        (0, None, None),
+        (0, 15 * DAY, None),
+        (0, DAY, REMARK),
+        (90 * DAY, DAY, WARNING),
+        (0, 5, WARNING),
+        (9, -1, WARNING),
+    ],
+)
+def test_credentials(age, left, level):
+    credential = {"name": "shop", "created_ms": -1_000 * age, "expires_ms": left and 1_000 * left}
+    assert checks(having(credentials=[credential])) == ([("credential", level)] if level else [])
+
+
+@pytest.mark.parametrize(
+    ("keyspace", "expected"),
+    [
+        (row("a", 0, quota_bytes=100, used_bytes=89, rate_limit=5), []),
+        (row("a", 0, quota_bytes=100, used_bytes=90), [("quota", WARNING)]),
+        (row("a", 0, quota_bytes=100, used_bytes=100), [("quota", BAD)]),
+        (row("a", 0, suspended=True), [("suspended", REMARK)]),
+        (THROTTLED, [("rate_limited", REMARK)]),
+    ],
+)
+def test_keyspace_limits(keyspace, expected):
+    one = having(keyspaces=[keyspace])
+    assert checks(one) == expected
+    assert ("nothing is wrong" in summary(diagnose(one))) == (not expected)
+
+
+def test_skipped_checks_are_named_once_for_each_cause():
+    found = diagnose(having(skipped=[Skipped(("clock", "disk"), "too old", node=name) for name in ("n3", "n2")]))
+    assert [(one.what, one.why) for one in found] == [("not checked on n2, n3: clock, disk", "too old")]
+    assert summary(found) == "no problems found, but some checks were skipped"

@@ -1,0 +1,98 @@
+"""kvctl where the nodes reach each other, but the caller reaches only its endpoint, as on a Compose host."""
+
+import asyncio
+import socket
+
+import orjson
+import pytest
+
+from kvstore.base.certificates import make_ca, make_node
+from kvstore.cli.rest import Rest
+from kvstore.testing import ProcessCluster, ThreadedCluster
+from kvstore.testing.process_cluster import until
+from tests.cli.conftest import Kvctl
+from tests.upgrade.programs import RELEASE_0_2, RELEASE_0_3, program_of
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(autouse=True)
+def closed_addresses(monkeypatch):
+    """Every address that kvctl discovers leads to a port that refuses connections."""
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        url = Rest.url
+        monkeypatch.setattr(Rest, "url", lambda self, _: url(self, f"127.0.0.1:{closed.getsockname()[1]}"))
+        yield
+
+
+def findings(ctl, check, *options):
+    found = orjson.loads(ctl("doctor", "-o", "json", *options, exit_code=None).stdout)
+    return [f"{one['what']} ({one['why']})" for one in found if one["check"] == check]
+
+
+def test_a_secured_cluster(tmp_path, monkeypatch, caplog):
+    monkeypatch.chdir(tmp_path)
+    ca = make_ca()
+    node = make_node(ca, "node", ["127.0.0.1"], days=1)
+    files = {"tls_ca": ca.cert, "tls_cert": node.cert, "tls_key": node.key}
+    for name, data in files.items():
+        (tmp_path / name).write_bytes(data)
+    (tmp_path / "root").write_text("root-token-for-tests")
+    with ThreadedCluster(root_tokens=("root-token-for-tests",), **{one: tmp_path / one for one in files}) as cluster:
+        entry = next(name for name in cluster.nodes if name != cluster.leader())
+        ctl = Kvctl(cluster.address(entry))
+        root, monitor, shop = (("--ca-file", "tls_ca", "--token-file", name) for name in ("root", "monitor", "shop"))
+        for name, *options in (
+            ("monitor", "--role", "monitor"),
+            ("shop", "--grant", "default:write", "--expires", "10m"),
+        ):
+            (tmp_path / name).write_text(ctl.json("tokens", "create", name, *options, *root)["token"])
+
+        status = ctl.json("status", "--timeout", "20", *monitor)
+        assert status["healthy"]
+        assert [one["status"]["name"] for one in status["nodes"]] == ["n1", "n2", "n3"]
+        for shard in ctl.json("shards", *monitor):
+            assert None not in [one["match"] for one in shard["replicas"]], "only the leader's row has these"
+        assert "kvstore_log_fsync_seconds p50" in ctl.json("explain", "k", *root)["timings_ms"]
+        assert "FORBIDDEN" in ctl.error("status", *shop, exit_code=1)
+
+        assert [one.split()[3] for one in findings(ctl, "certificate", *monitor)] == ["n1", "n2", "n3"]
+        assert "the TLS certificate expires in" in caplog.text
+        assert "not checked: credential (listing credentials requires the admin role)" in findings(
+            ctl, "skipped", *monitor
+        )
+        assert findings(ctl, "credential", *root)[0].startswith("credential shop expires in ")
+
+        lost = next(name for name in cluster.nodes if name != entry)
+        cluster.kill(lost)
+        status = ctl.json("status", *monitor)
+        assert (status["healthy"], [one["name"] for one in status["nodes"] if not one["up"]]) == (False, [lost])
+        assert any(one.startswith(f"not checked on {lost}: inconsistent") for one in findings(ctl, "skipped", *root))
+
+
+@pytest.mark.parametrize("release", [RELEASE_0_2, RELEASE_0_3])
+async def test_older_nodes(tmp_path, release):
+    cluster = ProcessCluster(tmp_path, nodes=3)
+    cluster["n1"].surroundings = cluster["n2"].surroundings = program_of(release, tmp_path / "old")
+
+    def check():
+        old, _, new = cluster.endpoints
+        for endpoints, detailed in ((new, ["n1", "n2", "n3"]), (old, ["n1"]), (f"{old},{new}", ["n1", "n3"])):
+            status = Kvctl(endpoints).json("status", "--timeout", "20")
+            assert status["healthy"]
+            assert [one["name"] for one in status["nodes"] if "status" in one] == detailed
+        assert any("on n1, n2:" in one and "certificate" in one for one in findings(Kvctl(new), "skipped"))
+        text = Kvctl(old)("doctor", exit_code=None).stdout
+        assert all(f"not checked on {name}: inconsistent, apply_lag" in text for name in ("n2", "n3"))
+        assert "relaying needs version 0.4" in text
+        assert text.endswith("but some checks were skipped\n")
+
+    async def settled():
+        lists = [await cluster.get(name, "/v1/members") for name in ("n1", "n3")]
+        return [one["state"] for members in lists for one in members] == ["alive"] * 6
+
+    async with cluster:
+        await cluster.leader()
+        await until(settled)
+        await asyncio.to_thread(check)
