@@ -138,7 +138,7 @@ class SimNode(Node):
         return "nothing"
 
     def make_peers(self) -> PeerClient:
-        return SimPeers(self._network, self.net, self.clock)
+        return SimPeers(self._network, self.net, self.clock, self.config.timeout_scale)
 
     def make_transport(self) -> SimTransport:
         identity = Identity(cluster="", node="", name=self.name, boot="", address=self.address)
@@ -171,7 +171,7 @@ class SimNode(Node):
         return NodeGossip(identity, environment, host, transport, endpoint, self.seeded(), push_pull=make)
 
     def make_forwarder(self) -> Forwarder:
-        return SimForwarder(self._network, self.net)
+        return SimForwarder(self._network, self.net, self.config.timeout_scale)
 
 
 class SimTransport(MemoryTransport):

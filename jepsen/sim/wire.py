@@ -251,8 +251,8 @@ class _ForwardSocket:
 class SimForwarder(Forwarder):
     """Forwards requests one hop over a simulated stream."""
 
-    def __init__(self, network: Network, host: Host) -> None:
-        super().__init__()
+    def __init__(self, network: Network, host: Host, timeout_scale: float) -> None:
+        super().__init__(timeout_scale=timeout_scale)
         self._network = network
         self._host = host
 
@@ -271,8 +271,8 @@ class SimForwarder(Forwarder):
 class SimPeers(PeerClient):
     """Sends peer requests over the simulated network."""
 
-    def __init__(self, network: Network, host: Host, clock: Clock) -> None:
-        super().__init__(secrets=(), clock=clock)
+    def __init__(self, network: Network, host: Host, clock: Clock, timeout_scale: float) -> None:
+        super().__init__(secrets=(), clock=clock, timeout_scale=timeout_scale)
         self._network = network
         self._host = host
 
@@ -287,7 +287,7 @@ class SimPeers(PeerClient):
             path,
             body,
             headers=headers,
-            seconds=seconds,
+            seconds=seconds + 2 * self._network.latency_model.latency_seconds_max,  # connecting is not charged
             source=host.node,
             context=host.process.context,
         )

@@ -31,6 +31,7 @@ ADMIN_PATH = "/v1/peer/admin"
 AUTH_HEADER = "X-Kvstore-Auth"
 LENGTH_AUTH_HEADER = "X-Kvstore-Length-Auth"
 AUTH_AGE_MS_MAX = 30_000
+CONNECT_SECONDS = 1.0  # for TCP and TLS, besides a request's own limit: a short limit must not keep a slow link closed
 JOIN_SECONDS = 7.0  # the receiver may spend several seconds following a leader change
 
 
@@ -88,7 +89,10 @@ class PeerClient:
     A missing reply is definite only if no connection was made.
     """
 
-    def __init__(self, *, secrets: Sequence[bytes], clock: Clock, dialer: PeerDialer = PLAINTEXT) -> None:
+    def __init__(
+        self, *, secrets: Sequence[bytes], clock: Clock, dialer: PeerDialer = PLAINTEXT, timeout_scale: float = 1.0
+    ) -> None:
+        self._timeout_scale = timeout_scale
         self._dialer = dialer
         self._secrets = tuple(secrets)
         self._clock = clock
@@ -131,6 +135,7 @@ class PeerClient:
 
     async def _request(self, address: str, method: str, path: str, body: bytes, *, seconds: float) -> dict[str, Any]:
         assert seconds > 0, "aiohttp treats 0 as no timeout"
+        seconds *= self._timeout_scale
         headers = {"Accept": "application/json", "Content-Type": "application/json"}
         if secret := signing_secret(self._secrets):
             now_ms = self._clock.wall_ms()
@@ -160,13 +165,14 @@ class PeerClient:
             # all other requests. Callers bound their own concurrency.
             connector = aiohttp.TCPConnector(limit=0, socket_factory=self._dialer.make_socket)
             self._session = aiohttp.ClientSession(connector=connector, auto_decompress=False)
+        connect = CONNECT_SECONDS * self._timeout_scale
         async with self._session.request(
             method,
             self._dialer.url(address, path),
             ssl=self._dialer.ssl,
             data=BytesIO(body) if method == "POST" else None,  # aiohttp sends a stream in chunks
             headers=headers,
-            timeout=aiohttp.ClientTimeout(total=seconds),
+            timeout=aiohttp.ClientTimeout(total=connect + seconds, connect=max(connect, seconds), sock_read=seconds),
         ) as response:
             return response.status, await response.read()
 

@@ -155,6 +155,15 @@ class NodeConfig:
         self._check_authentication()
         self._check_etcd()
 
+    @property
+    def timeout_scale(self) -> float:
+        """The factor for each time limit that spans round trips between nodes.
+
+        Invariant: unscaled, those limits allow round trips of 400 ms. So any cluster works while its round trips take
+        at most 0.4 of the election timeout.
+        """
+        return max(1.0, self.election_ms / 1_000)
+
     def _check_etcd(self) -> None:
         taken = {split_address(self.listen)}
         for one in self.etcd_listeners:

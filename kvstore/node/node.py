@@ -345,7 +345,8 @@ class Node:
         return PeerDialer(self.tls)
 
     def make_peers(self) -> PeerClient:
-        return PeerClient(secrets=self._credentials.secrets, clock=self.clock, dialer=self._dialer)
+        secrets, scale = self._credentials.secrets, self.config.timeout_scale
+        return PeerClient(secrets=secrets, clock=self.clock, dialer=self._dialer, timeout_scale=scale)
 
     def make_transport(self) -> NodeTransport:
         return WebSocketTransport(
@@ -382,7 +383,7 @@ class Node:
         return NodeGossip(identity, environment, host, transport, endpoint, self.seeded(), push_pull)
 
     def make_forwarder(self) -> Forwarder:
-        return Forwarder(dialer=self._dialer)
+        return Forwarder(dialer=self._dialer, timeout_scale=self.config.timeout_scale)
 
     # -- wiring
 

@@ -23,7 +23,7 @@ from kvstore.replica.requests import ReadRequest, refusal
 from raft import ProposalDropped, RawNode, ReadState, Role
 
 ROUNDS_MAX = 2
-ROUND_RETRY_MS = 500  # an unanswered round is then retried with a new context
+ROUND_RETRY_MS = 1_000  # an unanswered round is then retried with a new context; a follower's takes two round trips
 
 
 @dataclass(slots=True)
@@ -46,6 +46,7 @@ class Reads:
     __slots__ = (
         "_counter",
         "_prefix",
+        "_retry_ms",
         "_waiting_operations",
         "admission",
         "confirmed",
@@ -56,9 +57,10 @@ class Reads:
         "waiting",
     )
 
-    def __init__(self, *, prefix: bytes) -> None:
+    def __init__(self, *, prefix: bytes, timeout_scale: float = 1.0) -> None:
         """`prefix` makes contexts unique across replicas and restarts."""
         self._prefix = prefix
+        self._retry_ms = ROUND_RETRY_MS * timeout_scale
         self._counter = 0
         self.admission = Admission()
         self.operations = self._waiting_operations = 0
@@ -154,7 +156,7 @@ class Reads:
     def retry_lost(self, raw: RawNode, now_ms: int) -> None:
         """Requeue the reads of rounds that timed out or belong to an earlier term."""
         for context, round_ in reversed(list(self.rounds.items())):  # leaves the oldest reads at the front
-            if round_.term != raw.term or now_ms - round_.began_ms > ROUND_RETRY_MS:
+            if round_.term != raw.term or now_ms - round_.began_ms > self._retry_ms:
                 del self.rounds[context]
                 self._wait_again(round_)
 

@@ -94,7 +94,8 @@ class Replica:
         self.lock_waits = LockWaits(self.proposals, environment)
         self.splits = SplitHints()
         self._freezing: AdminRequest | None = None  # a staged or proposed PrepareMerge
-        self.reads = Reads(prefix=f"{replica_id}.{environment.boot}.".encode())
+        context_prefix = f"{replica_id}.{environment.boot}.".encode()
+        self.reads = Reads(prefix=context_prefix, timeout_scale=environment.config.timeout_scale)
         self.bulk_reads = BulkReads(environment)
         self.healing = Healing(log.identity)
         self.stamps = StampClock(0 if state is None else state.stamp, environment.clock.boot_ms())

@@ -29,7 +29,8 @@ logger = logging.getLogger(__name__)
 
 SIGNATURE_HEADER = "Kv-Peer-Signature"  # proves that a node is forwarding, so the principals that it names count
 UNSIGNED = "unsigned"  # its value on a node without a cluster secret
-CONNECT_SECONDS = 1.0
+CONNECT_SECONDS = 1.0  # how long a request waits for a connection; then its sender may look for another leader
+OPEN_SECONDS = 2.0  # how long the attempt itself goes on: TCP, TLS, the upgrade and Hello take a round trip each
 ANSWER_SECONDS = 0.5  # grace after the deadline, since the leader's response may be definite
 CLOSE_SECONDS = 0.5  # how long a closing side waits for the other one, which may hang
 FRAMES_MAX = {
@@ -38,6 +39,7 @@ FRAMES_MAX = {
     Priority.FINISHING: math.inf,
 }
 """A frame is refused if this many frames of any priority are in flight."""
+_STOPPING = "this node is stopping"
 
 
 class Link:
@@ -77,12 +79,12 @@ class Link:
 class Forwarder:
     """Links to other nodes by HOST:PORT, opened when needed."""
 
-    def __init__(self, *, dialer: PeerDialer = PLAINTEXT) -> None:
+    def __init__(self, *, dialer: PeerDialer = PLAINTEXT, timeout_scale: float = 1.0) -> None:
+        self.timeout_scale = timeout_scale
         self._dialer = dialer
         self._session: aiohttp.ClientSession | None = None
         self._links: dict[str, Link] = {}
-        self._opening: dict[str, asyncio.Lock] = {}
-        self._failures: dict[str, tuple[float, str]] = {}  # the last one of each address: loop time, and why
+        self._opening: dict[str, asyncio.Future[Link | str]] = {}  # resolves to the link, or to why there is none
         self._tasks: dict[asyncio.Task[None], None] = {}  # ordered, so that simulations are repeatable
         self._closed = False
         self.sign: Callable[[str], str] = lambda path: UNSIGNED  # the value of SIGNATURE_HEADER
@@ -95,12 +97,11 @@ class Forwarder:
 
     async def ask(self, address: str, frame: Mutate | Read) -> Results | Refused:
         """Send the frame once. Raises Unavailable (not sent, definite) or Timeout (may have happened)."""
-        until = asyncio.get_running_loop().time() + frame.timeout_ms / 1_000 + ANSWER_SECONDS
-        try:
-            async with asyncio.timeout_at(until):
-                link = await self._link(address)
-        except TimeoutError:
-            raise Unavailable(f"the leader at {address} was not reached in time") from None
+        now = asyncio.get_running_loop().time()
+        until = now + frame.timeout_ms / 1_000 + ANSWER_SECONDS
+        link = self._links.get(address)
+        if link is None or link.reader.done():
+            link = await self._link(address, min(until, now + CONNECT_SECONDS))
         if len(link.waiting) >= FRAMES_MAX[first_priority(frame.operations)]:
             raise Overloaded("too many requests are being forwarded to the leader")
         frame_id = link.next_id
@@ -118,33 +119,32 @@ class Forwarder:
         finally:
             link.waiting.pop(frame_id, None)
 
-    async def _link(self, address: str) -> Link:
-        """The open link, or a new one. Concurrent callers share one connection attempt and its outcome."""
-        loop = asyncio.get_running_loop()
-        asked_at = loop.time()
-        async with self._opening.setdefault(address, asyncio.Lock()):
-            link = self._links.get(address)
-            if link is not None and not link.reader.done():
-                return link
-            if self._closed:
-                raise Unavailable("this node is stopping")
-            failed_at, why = self._failures.get(address, (asked_at, ""))
-            if failed_at > asked_at:
-                raise Unavailable(why)
-            try:
-                async with asyncio.timeout(CONNECT_SECONDS):
-                    link = await self._open(address)
-            except (TimeoutError, OSError, aiohttp.ClientError, Invalid, TypeError) as error:
-                # TypeError: aiohttp's way to say that a close frame came instead of bytes
-                # Clients see this text. Never use repr: it shows the request's headers, and so this node's signature.
-                why = f"the leader at {address} can't be reached: {str(error) or type(error).__name__}"
-                self._failures[address] = loop.time(), why
-                raise Unavailable(why) from None
-            if self._closed:  # `close` ran while connecting
-                await link.close()
-                raise Unavailable("this node is stopping")
-            self._links[address] = link
-            return link
+    async def _link(self, address: str, until: float) -> Link:
+        """A new link. Callers share one attempt, which outlives their patience, so that a slow link still opens."""
+        if self._closed:
+            raise Unavailable(_STOPPING)
+        if (opening := self._opening.get(address)) is None:
+            opening = self._opening[address] = asyncio.get_running_loop().create_future()
+            self.spawn(self._connect(address))
+        try:
+            async with asyncio.timeout_at(until):
+                outcome = await asyncio.shield(opening)
+        except TimeoutError:
+            raise Unavailable(f"the leader at {address} was not reached in time") from None
+        if isinstance(outcome, str):
+            raise Unavailable(outcome)
+        return outcome
+
+    async def _connect(self, address: str) -> None:
+        outcome: Link | str
+        try:
+            async with asyncio.timeout(OPEN_SECONDS * self.timeout_scale):
+                outcome = self._links[address] = await self._open(address)
+        except (TimeoutError, OSError, aiohttp.ClientError, Invalid, TypeError) as error:
+            # TypeError: aiohttp's way to say that a close frame came instead of bytes
+            # Clients see this text. Never use repr: it shows the request's headers, and so this node's signature.
+            outcome = f"the leader at {address} can't be reached: {str(error) or type(error).__name__}"
+        self._opening.pop(address).set_result(outcome)
 
     async def _open(self, address: str) -> Link:
         if self._session is None:
@@ -174,6 +174,8 @@ class Forwarder:
             task.cancel()
         if self._tasks:
             await asyncio.wait(self._tasks)
+        while self._opening:
+            self._opening.popitem()[1].set_result(_STOPPING)
         for link in self._links.values():
             await link.close()
         if self._session is not None:

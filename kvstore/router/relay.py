@@ -70,7 +70,8 @@ class Relay:
         """Raises TimeoutError as soon as another node leads: a paused leader keeps its connections open."""
         loop = asyncio.get_running_loop()
         repeatable = isinstance(frame, Read) or bool(frame.session)
-        timeout_ms = max(1, min(frame.timeout_ms, ATTEMPT_MS_MAX if repeatable else self._limits.deadline_ms_max))
+        most = int(ATTEMPT_MS_MAX * self._forwarder.timeout_scale) if repeatable else self._limits.deadline_ms_max
+        timeout_ms = max(1, min(frame.timeout_ms, most))
         hop = msgspec.structs.replace(frame, forward=False, timeout_ms=timeout_ms)
         timer: asyncio.TimerHandle
 

@@ -53,8 +53,9 @@ class Availability:
 
     async def can_read(self, keyspace: str) -> bool:
         """Whether a linearizable read succeeds."""
+        timeout_ms = int(PROBE_TIMEOUT_MS * self._router.environment.config.timeout_scale)
         try:
-            (result,), _, _ = await self._router.query(keyspace, [Describe(0)], timeout_ms=PROBE_TIMEOUT_MS)
+            (result,), _, _ = await self._router.query(keyspace, [Describe(0)], timeout_ms=timeout_ms)
         except KVError:
             return False
         return isinstance(result, Described)

@@ -24,7 +24,7 @@ from kvstore.base.errors import KVError, TooLarge
 from kvstore.base.shards import Route
 from kvstore.operations import Failure, GetTtl, Result, encode
 from kvstore.operations.leases import DeleteLeased, ForgetKeys, InspectLease, KeyLease, LeaseInfo
-from kvstore.service.shards import ATTEMPT_MS, Shards
+from kvstore.service.shards import Shards
 from kvstore.wire.stream import LINEARIZABLE, Mutate, Read
 
 logger = logging.getLogger(__name__)
@@ -139,9 +139,9 @@ class Sweep:
         await self._take_turn(len(operations))
         encoded = msgspec.Raw(encode(operations))
         frame = (
-            Read(0, 0, 0, ATTEMPT_MS, LINEARIZABLE, encoded)
+            Read(0, 0, 0, self._shards.attempt_ms, LINEARIZABLE, encoded)
             if isinstance(operations[0], GetTtl)
-            else Mutate(0, 0, 0, ATTEMPT_MS, b"", 0, 0, encoded)
+            else Mutate(0, 0, 0, self._shards.attempt_ms, b"", 0, 0, encoded)
         )
         try:
             return (await self._shards.router.send(self._keyspace, operations[0], frame, planned=route)).results

@@ -29,6 +29,8 @@ class Shards:
         self.host = host
         self.environment = environment
         self.router = router
+        self.timeout_scale = environment.config.timeout_scale
+        self.attempt_ms = int(ATTEMPT_MS * self.timeout_scale)
         self.spawn = tasks.spawn  # the task is cancelled when the node stops, and an exception in it stops the node
         self._offsets: dict[int, int] = {}  # by shard: the timestamp of its last response, less the boot clock
 
@@ -64,7 +66,7 @@ class Shards:
         keyspace: int,
         operation: Mutation,
         *,
-        timeout_ms: int = ATTEMPT_MS,
+        timeout_ms: int | None = None,
         route: Route | None = None,
         on_behalf: Mutate | None = None,
     ) -> Result:
@@ -76,7 +78,7 @@ class Shards:
         frame = msgspec.structs.replace(
             on_behalf or _NO_SESSION,
             version=0,
-            timeout_ms=timeout_ms,
+            timeout_ms=timeout_ms or self.attempt_ms,
             operations=msgspec.Raw(encode([operation])),
             forward=False,
         )
@@ -92,7 +94,7 @@ class Shards:
 
     async def write_many(self, keyspace: int, operations: Sequence[Mutation]) -> list[Result]:
         """Send small operations of one shard in one frame. Raises KVError, but returns Failures."""
-        frame = Mutate(0, 0, 0, ATTEMPT_MS, b"", 0, 0, msgspec.Raw(encode(operations)))
+        frame = Mutate(0, 0, 0, self.attempt_ms, b"", 0, 0, msgspec.Raw(encode(operations)))
         return (await self.router.send(keyspace, operations[0], frame)).results
 
     async def read(
@@ -100,12 +102,13 @@ class Shards:
         keyspace: int,
         operation: ReadOperation,
         *,
-        timeout_ms: int = ATTEMPT_MS,
+        timeout_ms: int | None = None,
         route: Route | None = None,
         principal: str = "",
     ) -> Result:
         """A linearizable read, otherwise like `write`."""
-        frame = Read(0, 0, 0, timeout_ms, LINEARIZABLE, msgspec.Raw(encode([operation])), principal=principal)
+        encoded = msgspec.Raw(encode([operation]))
+        frame = Read(0, 0, 0, timeout_ms or self.attempt_ms, LINEARIZABLE, encoded, principal=principal)
         return _only(await self.router.send(keyspace, operation, frame, planned=route))
 
 

@@ -34,7 +34,7 @@ from kvstore.service.handlers import Call
 from kvstore.service.shards import Shards
 from kvstore.state.pins import TOO_MANY_PINS
 
-LOCK_SECONDS = 0.7
+LOCK_SECONDS = 1.0  # a lock takes two round trips: to the shard's leader, and on to its followers
 CLEANUP_SECONDS = 1.5
 PAUSE_SECONDS_MIN = 0.001
 PAUSE_SECONDS_MAX = 0.05
@@ -113,7 +113,7 @@ class _Range:
             self._shards.environment.rng.randbytes(SESSION_BYTES), None, 0, self._shards.router.stamp_ms()
         )
         try:
-            until = min(deadline, self._loop.time() + LOCK_SECONDS)
+            until = min(deadline, self._loop.time() + LOCK_SECONDS * self._shards.timeout_scale)
             locked = await self.apply(lambda start, end: Prepare(0, start, end, attempt, None), until)
             unlocked = await self.apply(lambda start, end: Resolve(0, start, end, attempt, "then"), deadline)
         except KVError:
@@ -135,7 +135,7 @@ class _Range:
     def clean_up(self, step: _Step) -> None:
         async def run() -> None:
             with suppress(KVError):  # what remains expires
-                await self.apply(step, self._loop.time() + CLEANUP_SECONDS)
+                await self.apply(step, self._loop.time() + CLEANUP_SECONDS * self._shards.timeout_scale)
 
         self._shards.spawn(run())
 

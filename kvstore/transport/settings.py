@@ -12,6 +12,7 @@ from kvstore.base.limits import (
     SNAPSHOT_SECONDS_MAX,
 )
 
+HELLO_SECONDS = 5.0
 BEAT_SECONDS = 0.25
 CONNECTION_SILENT_SECONDS = 4.0
 
@@ -20,7 +21,7 @@ CONNECTION_SILENT_SECONDS = 4.0
 class TransportSettings:
     """Seconds and bytes."""
 
-    hello_seconds_max: float = 5.0  # TCP connect, upgrade and hello together
+    hello_seconds_max: float = HELLO_SECONDS  # TCP connect, upgrade and hello together
     greetings_max: int = 64  # unauthenticated connections; each may buffer one part (256 KiB)
     probe_seconds_max: float = 1.0  # a slower connect is inconclusive
     probe_linger_seconds: float = 0.05  # how long a probe waits for a reset; ~10 ms after a kill
@@ -50,12 +51,16 @@ class TransportSettings:
 
     @classmethod
     def for_elections(cls, election_ms: int) -> TransportSettings:
-        """Fit the keepalive interval to the minimum election timeout.
+        """Fit the handshake's time limit and the keepalive interval to the minimum election timeout.
 
         Sleeping groups treat a node as silent after that timeout. Connections still time out after 4 s.
         """
         beat_seconds = min(BEAT_SECONDS, election_ms / 4_000)
-        return cls(beat_seconds=beat_seconds, silent_beats_max=round(CONNECTION_SILENT_SECONDS / beat_seconds))
+        return cls(
+            hello_seconds_max=HELLO_SECONDS * max(1.0, election_ms / 1_000),
+            beat_seconds=beat_seconds,
+            silent_beats_max=round(CONNECTION_SILENT_SECONDS / beat_seconds),
+        )
 
     def __post_init__(self) -> None:
         assert 0 < self.backoff_seconds_min <= self.backoff_seconds_max

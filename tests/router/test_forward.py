@@ -76,16 +76,26 @@ class Slow(Forwarder):
         return Link(cast(Any, self.socket))
 
 
-async def test_a_connection_that_opens_while_the_node_stops_is_closed() -> None:
+async def test_stopping_ends_a_connection_attempt_and_fails_its_requests() -> None:
     forwarder = Slow()
     asking = asyncio.create_task(forwarder.ask("127.0.0.1:1", FRAME))
     await forwarder.asked.wait()
     await forwarder.close()
-    forwarder.opens.set()
     with pytest.raises(Unavailable, match="stopping"):
         await asking
-    assert forwarder.socket.closed
     assert asyncio.all_tasks() == {asyncio.current_task()}
+
+
+@simulated
+async def test_a_connection_opens_although_every_request_gives_up_first() -> None:
+    forwarder = Slow()
+    asyncio.get_running_loop().call_later(1.6, forwarder.opens.set)  # four round trips of 400 ms
+    with pytest.raises(Unavailable, match="in time"):
+        await forwarder.ask("127.0.0.1:1", FRAME)
+    await asyncio.sleep(0.7)
+    assert list(forwarder._links) == ["127.0.0.1:1"]
+    await forwarder.close()
+    assert forwarder.socket.closed
 
 
 @simulated

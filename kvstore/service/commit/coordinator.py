@@ -172,7 +172,7 @@ class _Commit:
                 raise Timeout from None
             raise
         finally:
-            self._delays = (delays := _delays(times)) or self._delays
+            self._delays = (delays := _delays(times, self._shards.timeout_scale)) or self._delays
         if delays:  # a resolver is already aborting the attempt
             raise Timeout
         return votes
@@ -254,10 +254,10 @@ class _Commit:
         await self._cleaner.finish(self._keyspace, stored, after(CLEANUP_SECONDS))
 
 
-def _delays(times: dict[int, tuple[float, float]]) -> dict[int, float]:
+def _delays(times: dict[int, tuple[float, float]], timeout_scale: float) -> dict[int, float]:
     """The delays that would have made the steps end together. Empty if they ended close enough for the resolver."""
     ends = [ended for _, ended in times.values()]
-    if not ends or max(ends) - min(ends) <= ABANDONED_SECONDS:
+    if not ends or max(ends) - min(ends) <= ABANDONED_SECONDS * timeout_scale:
         return {}
     slowest = max(ended - began for began, ended in times.values())
     return {shard: slowest - (ended - began) for shard, (began, ended) in times.items()}

@@ -18,7 +18,7 @@ from kvstore.service.shards import Shards
 
 SWEEP_SECONDS = 0.125
 ABANDONED_SECONDS = 2.5  # the time that a coordinator has from its first lock until it sends Decide
-UNANCHORED_SECONDS = 0.75  # a snapshot gives up sooner, and its lock must be gone within a second
+UNANCHORED_SECONDS = 0.75  # a snapshot holds its lock for about one round trip; it blocks writes until it is gone
 WORK_SECONDS = 2.0  # for one try
 RUNNING_MAX = 1_024
 
@@ -44,7 +44,7 @@ class Resolver:
         overdue = []
         for replica, attempt, record in self._unfinished():
             wait = UNANCHORED_SECONDS if attempt.anchor is None else ABANDONED_SECONDS
-            due = self._due[attempt.id] = earlier.get(attempt.id, now + wait)
+            due = self._due[attempt.id] = earlier.get(attempt.id, now + wait * self._shards.timeout_scale)
             if due <= now and (shard := replica.leads) is not None and (shard.id, attempt.id) not in self._running:
                 overdue.append((due, shard, attempt, record))
         overdue.sort(key=lambda one: one[0])
@@ -70,13 +70,13 @@ class Resolver:
     async def _resolve(
         self, key: _Key, keyspace: int, bounds: KeyRange, attempt: Attempt, record: CommitRecord | None
     ) -> None:
-        finisher = self._finisher
+        finisher, seconds = self._finisher, WORK_SECONDS * self._shards.timeout_scale
         with contextlib.suppress(KVError):  # the next sweep tries again
             if record is not None:
-                receipts = await finisher.finish(keyspace, record, after(WORK_SECONDS))
+                receipts = await finisher.finish(keyspace, record, after(seconds))
             else:
                 # An uncertain abort is safe: had the attempt committed, its record would outlive this part.
-                decision = await finisher.settle(keyspace, attempt, after(WORK_SECONDS))
-                receipts = await finisher.resolve(keyspace, attempt, decision.branch, [bounds], after(WORK_SECONDS))
+                decision = await finisher.settle(keyspace, attempt, after(seconds))
+                receipts = await finisher.resolve(keyspace, attempt, decision.branch, [bounds], after(seconds))
             self._shards.environment.metrics.txn_resolved += receipts is not None
         self._running.remove(key)

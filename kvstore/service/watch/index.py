@@ -7,7 +7,8 @@ and one for all single keys, however many watches there are.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from os.path import commonprefix
+from itertools import takewhile
+from operator import eq
 
 from kvstore.base.limits import LONG_KEY_BYTES_MAX
 from kvstore.base.position import key_after
@@ -49,5 +50,5 @@ def _place(start: bytes, end: bytes) -> tuple[int, bytes]:
     if end == key_after(start):
         return LONG_KEY_BYTES_MAX, start
     below_end = end[:-1] + bytes((end[-1] - 1,)) if end and end[-1] else end
-    prefix = commonprefix([start, below_end]) or b""  # noqa: RUF071 - keys, not paths
-    return len(prefix), prefix
+    length = sum(1 for _ in takewhile(bool, map(eq, start, below_end)))
+    return length, start[:length]

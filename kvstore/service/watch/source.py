@@ -27,6 +27,7 @@ class Source:
         self.keyspace = keyspace
         self.tail = tail
         self._router = router
+        self._attempt_ms = int(ATTEMPT_MS * router.environment.config.timeout_scale)
 
     def slices(self) -> Slices:
         return self._router.environment.long_work.slices(self.keyspace)
@@ -83,12 +84,13 @@ class Source:
 
     async def _scan(self, route: Route, start: bytes, end: bytes) -> Page:
         scan = Scan(0, start, end)
-        page = await self._ask(route, scan, Read(0, 0, 0, ATTEMPT_MS, LINEARIZABLE, msgspec.Raw(encode([scan]))))
+        page = await self._ask(route, scan, Read(0, 0, 0, self._attempt_ms, LINEARIZABLE, msgspec.Raw(encode([scan]))))
         assert isinstance(page, Page)
         return page
 
     async def _poll(self, route: Route, operation: ReadChanges, max_staleness_ms: int, wait_ms: int) -> ChangePage:
-        frame = Poll(0, 0, 0, ATTEMPT_MS + wait_ms, max_staleness_ms, msgspec.Raw(encode([operation])), wait_ms=wait_ms)
+        encoded = msgspec.Raw(encode([operation]))
+        frame = Poll(0, 0, 0, self._attempt_ms + wait_ms, max_staleness_ms, encoded, wait_ms=wait_ms)
         page = await self._ask(route, operation, frame)
         assert isinstance(page, ChangePage)
         return page

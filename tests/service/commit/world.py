@@ -134,14 +134,14 @@ class World(Steps):
                 await scenario(self)
         finally:
             assert not self.cluster.crashes
-        await self.wait_clean(5)
+        await self.wait_clean(5 * self.cluster.swarm.election_ms / 1_000)
 
 
-def run(scenario, *, nodes=3, seed=0):
+def run(scenario, *, nodes=3, seed=0, **settings):
     loop, rng = VirtualLoop(), random.Random(seed)
     calm = {"loss": 0, "latency_seconds": (1e-4, 1e-3), "disk_seconds": (1e-4, 1e-3), "skew_ms": 0}
     timing = {"tick_ms": 50, "heartbeat_ms": 100, "election_ms": 1_000, "read_mode": "index"}
-    options = dataclasses.replace(swarm.draw(seed, ("register",), ()), nodes=nodes, **calm, **timing)
+    options = dataclasses.replace(swarm.draw(seed, ("register",), ()), nodes=nodes, **(calm | timing | settings))
     with pytest.MonkeyPatch.context() as patch:
         try:
             loop.run_until_complete(World(patch, SimCluster(loop, options, rng), rng).run(scenario))
