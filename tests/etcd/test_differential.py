@@ -37,6 +37,10 @@ def normalize(value):
         fields[name].sort(key=str)
     if "grantedTTL" in fields and 0 <= int(fields["grantedTTL"]) - int(fields.get("TTL", 0)) < 600:
         fields["TTL"] = "most of the granted time"
+    if "message" in fields and fields.get("error") == fields["message"]:  # some builds of etcd 3.5 omit the copy
+        del fields["error"]
+    if fields.get("status") == 412:  # FAILED_PRECONDITION is 412 or 400, by the build's version of grpc-gateway
+        fields["status"] = 400
     if "compact_revision" in fields:  # etcd leaves the revision out of this header
         fields["header"].pop("revision", None)
     return fields

@@ -37,11 +37,10 @@ def chunked(address, path):
 
 
 def test_accepts_and_refuses_the_same_json_as_etcd(address, real_etcd, key):
-    fields = """ "keysOnly":true | "keys_only":"true" | "count_only":1 | "limit":1.0 | "limit":"" | "limit":"1"
-        | "limit":null | "limit":true | "limit":9223372036854775808 | "sort_order":"x" | "sort_order":2
-        | "sort_order":"DESCEND" | "unknown":[1] | "revision":"99999999999" | "range_end":"AQ" | "range_end":"-_8="
-        | "range_end":"AQ\\n==" | "range_end":[1] | "range_end":5 | "limit":1} trailing """
-    bodies = ["", "null", "[]", "{", *(f'{{"key":"{key}",{one}}}' for one in fields.split("|"))]
+    fields = """ "keysOnly":true | "keys_only":"true" | "count_only":1 | "limit":"" | "limit":"1" | "limit":null
+        | "limit":true | "limit":9223372036854775808 | "sort_order":2 | "sort_order":"DESCEND" | "unknown":[1]
+        | "revision":"99999999999" | "range_end":5 | "limit":1} trailing """
+    bodies = ["", "[]", "{", *(f'{{"key":"{key}",{one}}}' for one in fields.split("|"))]
     requests = [("kv/put", {"key": key, "value": key}), *(("kv/range", body) for body in bodies)]
     requests += [(route, {"ID": 4}) for route in ("kv/lease/revoke", "kv/lease/timetolive", "lease/keepalive")]
     requests += [("auth/authenticate", ""), ("election/leader", {"name": key})]
@@ -49,11 +48,30 @@ def test_accepts_and_refuses_the_same_json_as_etcd(address, real_etcd, key):
     def outcome(server, route, body):
         status, document = fetch(server, f"/v3beta/{route}", body)
         if status != 200:
-            return status, list(document), document["code"], re.findall("^etcdserver.*", document["error"])
+            # Builds of etcd with grpc-gateway 2 omit `error`, and answer FAILED_PRECONDITION with 400.
+            assert document.pop("error", document["message"]) == document["message"]
+            status = 400 if status == 412 else status
+            return status, sorted(document), document["code"], re.findall("^etcdserver.*", document["message"])
         return re.sub(r'"[0-9]+"', "NUMBER", json.dumps(document))
 
     for request in requests:
         assert outcome(address, *request) == outcome(real_etcd, *request), request
+
+
+@pytest.mark.parametrize(
+    ("field", "status"),
+    [
+        ('"limit":1.0', 400),
+        ('"sort_order":"x"', 400),
+        ('"range_end":"AQ"', 400),
+        ('"range_end":"-_8="', 400),
+        ('"range_end":"AQ\\n=="', 200),
+        ('"range_end":[1]', 200),
+    ],
+)
+def test_follows_etcd_3_4_where_builds_of_etcd_differ(address, key, field, status):
+    assert fetch(address, "/v3/kv/range", f'{{"key":"{key}",{field}}}')[0] == status
+    assert fetch(address, "/v3/kv/range", "null")[1]["message"] == "etcdserver: key is not provided"
 
 
 def test_watch_streams_in_both_directions(address, key):
