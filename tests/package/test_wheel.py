@@ -31,6 +31,17 @@ for module in pkgutil.walk_packages(kvstore.__path__, "kvstore."):
     if not module.name.endswith(("__main__", "pytest_plugin")) and not module.name.startswith(tuple(sys.argv[1:])):
         importlib.import_module(module.name)
 """
+DEPRECATIONS_FAIL = (
+    "import warnings; warnings.filterwarnings('error', category=DeprecationWarning, module='kvstore|raft')"
+)
+WATCH_AND_LOCK = """
+from kvstore.recipes import Lock
+from kvstore.testing import ThreadedCluster
+with ThreadedCluster(nodes=1) as cluster, cluster.sync_client() as kv, kv.watch(prefix="a/") as events:
+    with Lock(kv, "lock"):
+        kv.put("a/1", "value")
+    print(events.next(30).value.decode())
+"""
 
 
 @dataclass(frozen=True)
@@ -70,6 +81,17 @@ def install_lowest(wheel: Path, folder: Path) -> Path:
     return folder / "bin"
 
 
+def install_on_newest_python(wheel: Path, folder: Path) -> Path:
+    """Install the wheel for $KVSTORE_NEWEST_PYTHON, where a deprecated call of ours raises. Returns bin/."""
+    if not (python := os.environ.get("KVSTORE_NEWEST_PYTHON")):
+        pytest.skip("KVSTORE_NEWEST_PYTHON does not name an interpreter")
+    subprocess.run([python, "-m", "venv", folder], check=True)
+    subprocess.run([folder / "bin/pip", "install", "--quiet", "--no-compile", f"{wheel}[etcd]"], check=True)
+    (packages,) = folder.glob("lib/python*/site-packages")
+    (packages / "deprecations.pth").write_text(DEPRECATIONS_FAIL)
+    return folder / "bin"
+
+
 @pytest.mark.slow
 def test_the_wheel_holds_what_is_no_code_too(installed: Installed) -> None:
     with zipfile.ZipFile(installed.wheel) as archive:
@@ -83,9 +105,11 @@ def test_the_wheel_holds_what_is_no_code_too(installed: Installed) -> None:
 
 @pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("curl") or not shutil.which("pgrep"), reason="the tour uses curl and pgrep")
-@pytest.mark.parametrize("versions", ["newest", "lowest"])
+@pytest.mark.parametrize("versions", ["newest", "lowest", "newest-python"])
+@pytest.mark.timeout(600)  # some dependencies are compiled for the newest Python
 def test_the_tour_works_with_what_pip_installs(installed: Installed, tmp_path: Path, versions: str) -> None:
-    bins = installed.bins if versions == "newest" else install_lowest(installed.wheel, tmp_path / "lowest")
+    install = {"lowest": install_lowest, "newest-python": install_on_newest_python}.get(versions)
+    bins = install(installed.wheel, tmp_path / versions) if install else installed.bins
     kept = {name: value for name, value in os.environ.items() if not name.startswith(("KVCTL_", "KVSTORE_", "PYTHON"))}
     environment = kept | {"PATH": f"{bins}:{kept['PATH']}", "PYTHONSAFEPATH": "1"}
     said = subprocess.check_output(
@@ -93,8 +117,9 @@ def test_the_tour_works_with_what_pip_installs(installed: Installed, tmp_path: P
         env=environment,
         text=True,
     )
-    need_extra = ("kvstore.api.etcd.", "kvstore.node.etcd") if versions == "newest" else ()  # only "lowest" has it
+    need_extra = ("kvstore.api.etcd.", "kvstore.node.etcd") if versions == "newest" else ()  # the others have it
     subprocess.run([bins / "python", "-c", IMPORT_EVERYTHING, *need_extra], env=environment, check=True)
+    assert subprocess.check_output([bins / "python", "-c", WATCH_AND_LOCK], env=environment) == b"value\n"
     assert str(bins.parent) in said, said
     assert said.split()[-1] == __version__
     temporary = tmp_path / "data"
