@@ -66,13 +66,17 @@ class ShardSeen:
     version: int
     conf: int
     term: int
-    leader: str | None
+    last_leader: str | None  # a route names it until another is elected, which takes a quorum
     voters: list[str]
     learners: list[str]
     data_bytes: int = 0
     reads: int = 0
     writes: int = 0
     trouble: Trouble = Trouble.NONE
+
+    @property
+    def leader(self) -> str | None:
+        return None if self.trouble >= Trouble.NO_QUORUM else self.last_leader
 
     @property
     def load(self) -> int:
@@ -134,7 +138,9 @@ class Observed:
                     heat["writes"][number],
                 )
             shard.trouble = self._trouble_of(shard)
-            if shard.leader in self.nodes:
+            if shard.leader is None:
+                shard.reads = shard.writes = 0
+            else:
                 self.nodes[shard.leader].leaders += 1
             for name in (*shard.voters, *shard.learners):
                 if name in self.nodes:
@@ -145,7 +151,7 @@ class Observed:
 
     def _trouble_of(self, shard: ShardSeen) -> Trouble:
         up = sum(map(self.is_up, shard.voters))
-        if not self.is_up(shard.leader):
+        if not self.is_up(shard.last_leader):
             return Trouble.LEADERLESS
         if shard.voters and up <= len(shard.voters) // 2:
             return Trouble.NO_QUORUM
@@ -165,7 +171,7 @@ def _shards_of(body: Mapping[str, Any]) -> list[ShardSeen]:
             version=version,
             conf=conf,
             term=term,
-            leader=None if leader < 0 else names[leader],
+            last_leader=None if leader < 0 else names[leader],
             voters=[names[place] for place in voters],
             learners=[names[place] for place in learners],
         )

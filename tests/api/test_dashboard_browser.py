@@ -18,7 +18,7 @@ from urllib.parse import urlencode
 import pytest
 import pytest_asyncio
 import uvloop
-from aiohttp import web
+from aiohttp import ClientSession, web
 
 from kvstore.api.app import build_app
 from kvstore.api.dashboard.events import BEAT_SECONDS, GATHER_SECONDS_MAX, MAP_SECONDS
@@ -232,6 +232,9 @@ async def test_a_killed_node_of_a_real_cluster_is_shown(look: Looker) -> None:
 async def test_rates_and_leaders_end_with_the_majority(look: Looker) -> None:
     async with LocalCluster(nodes=3) as cluster, cluster.client() as kv:
         await kv.put(b"k", b"v")
+        async with ClientSession() as http:
+            settings = f"http://{cluster.address('n1')}/v1/settings"
+            assert (await http.patch(settings, json={"rebalance": False})).ok
         leader = await cluster.leader()
         watcher, other = (name for name in cluster.nodes if name != leader)
         page = await look.open(f"http://{cluster.address(watcher)}/#/shards")
@@ -243,9 +246,24 @@ async def test_rates_and_leaders_end_with_the_majority(look: Looker) -> None:
         await asyncio.gather(cluster.kill(other), cluster.kill(leader))
         await says(page, "#list td[data-label=Leader]", "none")
         assert await writes.inner_text() == "0"
+        await page.route("**/v1/keyspaces", lambda route: route.fulfill(json=[]))  # a 503 would reach the console
         await page.keyboard.press("1")
-        await says(page, "#verdict", "Part of the store is unavailable")
+        await says(page, "#verdict", "The store is unavailable")
         assert await page.locator("#nodes td[data-label=Leaders]").all_inner_texts() == ["0", "0", "0"]
+        await page.close()
+
+
+async def test_keyspace_rates_that_cannot_be_refreshed_are_not_shown(look: Looker, serve: Sites) -> None:
+    site: Site = await serve(nodes=3, shards=2)
+    usage = {**site.admin.tenants.describe(1), "cost_per_second": 4_321}
+    site.admin.tenants.describe = lambda number: usage
+    page = await look.open(site.url)
+    await says(page, "#tenants", "4,321")
+    await page.route("**/v1/keyspaces", lambda route: route.fulfill(status=503, json={"detail": "no leader"}))
+    await says(page, "#tenants-note", "Not up to date")
+    assert await page.locator("#tenants td[data-label='Cost/s']").all_inner_texts() == ["–"]
+    await page.close()
+    look.complaints[:] = [one for one in look.complaints if "503" not in one]
 
 
 async def test_a_shard_without_a_leader_is_the_first_thing_said(look: Looker, serve: Sites) -> None:

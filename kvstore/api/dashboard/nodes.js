@@ -42,7 +42,8 @@ function showVerdict() {
   const alive = cluster.nodes.filter((node) => node.state.up).length;
   const text = {
     good: `Healthy: ${plural(alive, "node")} alive, ${cluster.shards.length === 1 ? "the shard has a leader" : `all ${plural(cluster.shards.length, "shard")} have a leader`}`,
-    warning: "All shards are available, with warnings", bad: "Part of the store is unavailable",
+    warning: "All shards are available, with warnings",
+    bad: cluster.shards.every((shard) => shard.trouble >= TROUBLE.quorum) ? "The store is unavailable" : "Part of the store is unavailable",
   }[worst];
   fill(byId("verdict"), JSON.stringify([text, found]), () => [
     el("strong", {}, el("i", { class: `dot ${worst}` }), text),
@@ -75,6 +76,7 @@ function meter(share, text, { level = "meter", tint } = {}) {
 }
 
 const isSelf = (node) => node.name === cluster.hello?.node;
+const roundTrip = (node) => [millis(node.state.up ? node.round_trip_ms : null)];
 const NODE_CELLS = [
   ["Node", (node) => [el("span", { class: "name" }, el("i", { tint: tintOf(node.place) }), node.name, isSelf(node) && el("span", { class: "self" }, "this node")), el("span", { class: "where" }, node.address)], (node) => [node.name, node.address, isSelf(node)]],
   ["State", (node) => [el("span", { class: `pill ${node.state.level}`, title: node.state_age_ms === null ? "" : `for ${duration(node.state_age_ms)}` }, node.state.text)], (node) => [node.state.text]],
@@ -86,7 +88,7 @@ const NODE_CELLS = [
   ["Write p99", (node) => [millis(node.commit_p99_ms)], (node) => [node.commit_p99_ms]],
   ["Fsync p99", (node) => [millis(node.fsync_p99_ms)], (node) => [node.fsync_p99_ms]],
   ["Disk", (node) => diskCell(node), (node) => [node.used_bytes, node.capacity_bytes, node.disk_full]],
-  ["Round trip", (node) => [millis(node.round_trip_ms)], (node) => [millis(node.round_trip_ms)]],
+  ["Round trip", roundTrip, roundTrip],
   ["Uptime", (node) => [duration(node.uptime_ms)], (node) => [duration(node.uptime_ms)]],
 ];
 

@@ -1,6 +1,7 @@
 /* The keyspace table: usage and limits, polled while the overview is visible. */
 const TENANTS_POLL_MS = 2_000;
-const tenantPoll = { due: 0 };
+const tenantPoll = { due: 0, rows: [] };
+const NO_RATES = { operations_per_second: null, refused_per_second: null, cost_per_second: null, shed_per_second: null };
 
 // The rules of keyspace_load.py.
 function isThrottled(row) { return row.rate_limit > 0 && row.refused_per_second >= 1; }
@@ -32,12 +33,13 @@ async function pollTenants() {
   if (cluster.status !== "live" || byId("overview").hidden || performance.now() < tenantPoll.due) return;
   tenantPoll.due = Infinity;
   try {
-    const rows = await fetchJson("/v1/keyspaces");
-    fill(byId("tenants").tBodies[0], JSON.stringify(rows), () => rows.map(tenantRow));
+    tenantPoll.rows = await fetchJson("/v1/keyspaces");
     byId("tenants-note").textContent = "";
   } catch (error) {
     byId("tenants-note").textContent = `Not up to date: ${error.message}`;
+    tenantPoll.rows = tenantPoll.rows.map((row) => ({ ...row, ...NO_RATES }));
   }
+  fill(byId("tenants").tBodies[0], JSON.stringify(tenantPoll.rows), () => tenantPoll.rows.map(tenantRow));
   tenantPoll.due = performance.now() + TENANTS_POLL_MS;
 }
 

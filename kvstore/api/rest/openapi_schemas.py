@@ -339,8 +339,8 @@ def _shard_schema() -> Json:
             },
             "taken_in_by": {"type": ["integer", "null"], "description": "The shard that it is being merged into."},
             "indivisible": {"type": "boolean", "description": f"{led}: no valid split key was found."},
-            "reads_per_second": {**_COUNT, "description": f"{led}, smoothed; 0 elsewhere."},
-            "writes_per_second": {**_COUNT, "description": f"{led}, smoothed; 0 elsewhere."},
+            "reads_per_second": {**_COUNT, "description": f"{led}, over about the last second; 0 elsewhere."},
+            "writes_per_second": {**_COUNT, "description": f"{led}, over about the last second; 0 elsewhere."},
             "log_bytes": _COUNT,
         }
     )

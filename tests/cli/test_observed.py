@@ -1,0 +1,17 @@
+"""What `kvctl top`, `doctor` and `explain` derive from the event feed."""
+
+from kvstore.cli.observed import Trouble
+from tests.api.sample_cluster import SampleCluster
+from tests.cli.test_doctor import observe
+
+
+def test_without_a_majority_no_shard_has_a_leader_or_load() -> None:
+    cluster = SampleCluster(nodes=3, shards=30)
+    assert all(node.leaders for node in observe(cluster).nodes.values())
+    assert any(shard.load for shard in observe(cluster).shards)
+    cluster.kill("n2", heal=False)
+    cluster.kill("n3", heal=False)
+    observed = observe(cluster)
+    assert {(shard.leader, shard.load) for shard in observed.shards} == {(None, 0)}
+    assert {shard.trouble for shard in observed.shards} == {Trouble.NO_QUORUM, Trouble.LEADERLESS}
+    assert [node.leaders for node in observed.nodes.values()] == [0, 0, 0]
