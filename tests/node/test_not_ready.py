@@ -142,8 +142,8 @@ async def test_a_node_that_missed_changes_does_not_deny_them(restarted):
             await cluster.start("n3")
 
         async def undecided():
-            paths = ("/v1/kv/new/a", "/v1/kv/default/a?timeout_ms=100")
-            return await statuses(("/v1/whoami", token), *((path,) for path in paths)) == [503] * 3
+            paths = ("/v1/kv/new/a", "/v1/routes?keyspace=new", "/v1/kv/default/a?timeout_ms=100")
+            return await statuses(("/v1/whoami", token), *((path,) for path in paths)) == [503] * 4
 
         if restarted:
             assert await undecided()

@@ -99,9 +99,11 @@ class AdminEndpoint:
         ]
         if "keyspace" in query:
             wanted = query["keyspace"].decode("utf-8", "replace")
-            if wanted not in routing.keyspaces:
+            if wanted not in routing.keyspaces and routing.all_known:
                 raise NotFound(f"there is no keyspace {wanted[:64]!r}")
             shards = [shard for shard in shards if shard["keyspace"] == wanted]
+        if not shards and ("keyspace" in query or not routing.filtered):  # every keyspace has a shard
+            raise Unavailable("this node has not learned the routes yet")
         nodes = [{"name": name, "address": address} for name, address in routing.nodes]
         return document(
             request, {"version": routing.version, "shards": shards, "nodes": nodes, "cluster_id": self._cluster_id}
