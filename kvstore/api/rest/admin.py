@@ -29,6 +29,7 @@ _ADMIN_BODY_BYTES_MAX = 64 * KIB
 _T = TypeVar("_T")
 _NO_PARAMETERS: frozenset[str] = frozenset()
 _NODE_ID = re.compile("[0-9a-f]{32}")
+_FIRST_ROUTES_WAITS = 6  # a node that has just joined gets its first routes within a few rounds of gossip
 _VERSION_MAX = (1 << 63) - 1
 
 
@@ -91,6 +92,11 @@ class AdminEndpoint:
             await self._service.wait_routes(version, wait_ms / 1_000)
         elif wait_ms:
             raise Invalid("wait_ms requires the version parameter")
+        for _attempt in range(_FIRST_ROUTES_WAITS):
+            known_version, _, known = self._service.routes()
+            if known:
+                break
+            await self._service.wait_routes(known_version, 0.5)
         routing = self._service.acting_for(caller_of(request)).routing()
         names = {number: name for name, number in routing.keyspaces.items()}
         shards = [
