@@ -55,6 +55,7 @@ from kvstore.router.router import ShardRouter
 from kvstore.router.shard_map import ShardMap
 from kvstore.service.authenticator import Authenticator
 from kvstore.service.authorizer import Authorizer
+from kvstore.service.delete_audit import DeleteAudit
 from kvstore.service.gate import Gate
 from kvstore.service.service import Service
 from kvstore.service.shards import Shards
@@ -440,7 +441,9 @@ class Node:
         tenants = Tenants(
             self.admin.policy.cache, self.admin.tenants.reports.meters, self.clock.boot_ms, self.metrics.keyspace_shed
         )
-        gate = Gate(tenants, authorizer=self._make_authorizer(router))
+        delete_audit = DeleteAudit(self._authenticator.audit, self.clock, router.keyspaces.numbers)
+        self.exits.callback(delete_audit.flush)
+        gate = Gate(tenants, authorizer=self._make_authorizer(router), delete_audit=delete_audit)
         hub = WatchHub(host, environment, router, gate, cluster)
         self.exits.push_async_callback(hub.close)
         tasks = Tasks(self.on_fatal)

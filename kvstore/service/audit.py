@@ -1,7 +1,8 @@
-"""The audit log: one JSON line per administrative action or denial.
+"""The audit log: one JSON line per administrative action, range delete or denial.
 
 Invariant: each kind of event has its own rate limit, so a flood of denials cannot hide an administrative action.
-Invariant: callers pass no token, key or value. Fields are cut short and escaped to ASCII.
+Invariant: callers pass no token or value, and no key but a range's bounds. Fields
+           are cut short and escaped to ASCII.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from kvstore.service.throttle import Throttle
 
 logger = logging.getLogger("kvstore.audit")
 
-Event = Literal["admin", "backup", "restore", "unauthenticated", "forbidden"]
+Event = Literal["admin", "backup", "restore", "delete_range", "compact", "unauthenticated", "forbidden"]
 EVENTS_PER_SECOND = 20
 EVENTS_BURST = 1_000
 FIELD_CHARS_MAX = 200
@@ -41,13 +42,17 @@ class AuditLog:
             except OSError as error:
                 raise StartRefused(f"--audit-log {path}: {error.strerror}") from None
 
-    def record(self, event: Event, **fields: str) -> None:
+    def record(self, event: Event, **fields: str | int) -> None:
         if not self._throttle.allows(event, self._clock.boot_ms()):
             self._dropped[event] += 1
             self._metrics.audit_dropped += 1
-            return
+        else:
+            self.write(event, **fields)
+
+    def write(self, event: Event, **fields: str | int) -> None:
+        """For a caller that has a rate limit of its own."""
         entry = {"time_ms": self._clock.wall_ms(), "node": self._node, "event": event}
-        entry.update({name: value[:FIELD_CHARS_MAX] for name, value in fields.items()})
+        entry.update({name: one[:FIELD_CHARS_MAX] if isinstance(one, str) else one for name, one in fields.items()})
         if event in self._dropped:
             entry["dropped_before"] = self._dropped.pop(event)
         line = json.dumps(entry)

@@ -17,13 +17,21 @@ from kvstore.operations.snapshots import RenewSnapshot, TakeSnapshot
 from kvstore.operations.traits import PUBLIC
 from kvstore.service.authenticator import ANONYMOUS, Caller
 from kvstore.service.authorizer import Authorizer
+from kvstore.service.delete_audit import DeleteAudit
 from kvstore.service.tenants import Tenants
 
 
 class Gate:
-    def __init__(self, tenants: Tenants | None = None, *, authorizer: Authorizer | None = None) -> None:
+    def __init__(
+        self,
+        tenants: Tenants | None = None,
+        *,
+        authorizer: Authorizer | None = None,
+        delete_audit: DeleteAudit | None = None,
+    ) -> None:
         self.tenants = tenants or Tenants.unlimited()
         self.authorizer = authorizer  # None if authentication is off
+        self.delete_audit = delete_audit
 
     def admit(
         self, keyspace: int, operations: Sequence[Mutation | ReadOperation], *, write: bool, caller: Caller = ANONYMOUS

@@ -6,6 +6,7 @@ Invariant: a frame's `principal` is set here. Only a verified peer's claim is ke
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -42,6 +43,7 @@ from kvstore.router.node_frames import WrittenTo
 from kvstore.router.router import ShardRouter
 from kvstore.service.authenticator import ANONYMOUS, Caller
 from kvstore.service.commit.finisher import after, left_ms
+from kvstore.service.delete_audit import is_audited
 from kvstore.service.gate import Gate
 from kvstore.service.handlers import ATOMIC, Call, Handlers
 from kvstore.service.idempotency import checked_result, fingerprint_of
@@ -68,6 +70,7 @@ from kvstore.wire.stream import (
 
 NO_OPERATIONS = msgspec.Raw(b"\x90")  # for a read whose operations are passed beside its frame
 _NAMING_A_PRINCIPAL = (Mutate, Read)
+_Audit = Callable[[Sequence[Result]], None]
 
 
 class Service:
@@ -153,6 +156,12 @@ class Service:
             set_owner(owned, "", admin=True)  # removes any ScopedOwner
         frame.operations = msgspec.Raw(ops.encode(operations))
 
+    def _audit_of(self, keyspace: int, operations: Sequence[Mutation]) -> _Audit | None:
+        """What to call with their results, if they are audited. A peer audits what it forwards."""
+        if self._gate.delete_audit is None or self._caller.peer or not is_audited(operations):
+            return None
+        return partial(self._gate.delete_audit.record, self._caller, keyspace, operations)
+
     # -- frames that name their shard ------------------------------------------------------------------------------
 
     def mutate(self, frame: Mutate, reply: ReplyTo, operations: list[Mutation] | None = None) -> None:
@@ -166,6 +175,8 @@ class Service:
             self._admit(keyspace, operations, frame)
         except KVError as error:
             return reply(_refusal(frame, error))
+        if (audit := self._audit_of(keyspace, operations)) is not None:
+            reply = partial(_audited, audit, reply)
         if self._handlers is not None and self._handlers.takes(keyspace, operations):
             return self._handlers.start(Call(keyspace, frame, self._caller), operations[0], reply)
         if self._handlers is not None and not ATOMIC.isdisjoint(map(type, operations)):
@@ -249,8 +260,17 @@ class Service:
         number = await self._router.keyspace_number(keyspace)
         frame = _write_frame(operations, timeout_ms, session, low, issued_at, request)
         self._admit(number, operations, frame)
-        answer = await self._send(number, operations, frame)
-        return list(map(checked_result, operations, answer.results)) if session else answer.results
+        audit = self._audit_of(number, operations)
+        try:
+            answer = await self._send(number, operations, frame)
+        except (KVError, asyncio.CancelledError) as error:
+            if audit is not None and not (isinstance(error, KVError) and error.definite):
+                audit(())
+            raise
+        results = list(map(checked_result, operations, answer.results)) if session else answer.results
+        if audit is not None:
+            audit(results)
+        return results
 
     async def query(
         self, keyspace: str, operations: Sequence[ReadOperation], *, timeout_ms: int, max_staleness_ms: int = -1
@@ -445,6 +465,14 @@ def _refund(bucket: Bucket, reply: Callable[..., None], answer: Results | Writte
     if not isinstance(answer, Refused):
         bucket.refund(answer.results.count(HANDED_BACK))
     reply(answer, *last)
+
+
+def _audited(audit: _Audit, reply: ReplyTo, answer: Results | Refused) -> None:
+    if not isinstance(answer, Refused):
+        audit(answer.results)
+    elif not answer.definite:
+        audit(())
+    reply(answer)
 
 
 def _results(answer: Results | Refused) -> Results:

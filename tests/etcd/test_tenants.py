@@ -241,3 +241,21 @@ def test_a_lease_without_an_owner_serves_only_those_who_may_write_its_keys(clust
     assert b.call("LeaseTimeToLive", ID=77, keys=True).keys == [b"b/leader"]
     assert b.call("LeaseKeepAlive", ID=77).TTL == 600
     b.call("LeaseRevoke", ID=77)
+
+
+def test_range_deletes_and_compactions_are_audited(cluster, connect):
+    client = connect(create(cluster, "blue", name="cleaner"), node="n2")
+    for key in (b"old/1", b"old/2", b"tmp/1", b"one", b"kept/1"):
+        revision = client.call("Put", key=key).header.revision
+    client.call("DeleteRange", key=b"one")
+    client.call("DeleteRange", key=b"old/", range_end=b"old0")
+    tmp, kept = ({"request_delete_range": {"key": one + b"/", "range_end": one + b"0"}} for one in (b"tmp", b"kept"))
+    client.call("Txn", success=[{"request_txn": {"success": [tmp], "failure": [kept]}}], failure=[kept])
+    client.call("Compact", revision=revision)
+    lines = map(json.loads, cluster.nodes["n2"].config.audit_log.read_text().splitlines())
+    *deletes, compaction = [one for one in lines if one["principal"] == "cleaner"]
+    assert [(one["keyspace"], one["start"], one["deleted"]) for one in deletes] == [
+        ("blue", "old/", 2),
+        ("blue", "tmp/", 1),
+    ]
+    assert (compaction["event"], compaction["revision"], compaction["address"]) == ("compact", revision, "127.0.0.1")

@@ -29,6 +29,7 @@ from kvstore.base.shares import Shares
 from kvstore.operations import Delete, Failure, Mutation, ReadOperation, Result, encode, traits
 from kvstore.operations.etcd import ANY_STALENESS, Range, Ranged
 from kvstore.router.attempts import error_of_failure
+from kvstore.service.delete_audit import is_audited
 
 REQUEST_OVERHEAD_BYTES = 4 * KIB  # charged per request, so that the byte limits also bound their number
 BATCH_BYTES_MAX = 1 * MIB  # a larger request is sent alone
@@ -143,7 +144,8 @@ class Batcher:
             return future
         allowance.add(keyspace, size)
         heavy = cost > 1 and mode is not _Mode.WRITE
-        key = (keyspace, mode, allowance, heavy, caller.name, caller.proof, caller.expires_ms, call.timeout_ms)
+        address = caller.address if mode is _Mode.WRITE and is_audited((operation,)) else ""  # for the audit line
+        key = (keyspace, mode, allowance, heavy, address, caller.name, caller.proof, caller.expires_ms, call.timeout_ms)
         batch = self._open.get(key)
         if batch is None or batch.size + size > BATCH_BYTES_MAX or batch.cost + cost > BATCH_COST_MAX:
             batch = self._open[key] = _Batch(keyspace, mode, allowance)
