@@ -274,13 +274,10 @@ def _is_setting(key: str) -> bool:
 
 
 def _misplaced(key: str, table: str) -> str:
-    problem = f"{key!r} is a setting, but it is inside the table [{table}]"
-    if table.replace("_", "-") not in ("labels", "initial-cluster"):
-        return f"{problem}; move it to the top of the file, above every table"
-    return (
-        f"{problem}; move it above [{table}] and every other table. "
-        f'If it belongs there, replace the table with {table} = "{key}=VALUE,..."'
-    )
+    problem = f"{key!r} is a setting, but it is inside the table [{table}]; move it above [{table}] and any other table"
+    if key.isalpha() and table.replace("_", "-") in ("labels", "initial-cluster"):  # a label may be called "data"
+        return f'{problem}. If it belongs there, replace the table with {table} = "{key}=VALUE,..."'
+    return problem
 
 
 def resolve(*, flags: Mapping[str, Any], variables: Mapping[str, str], config_file: Path | None) -> ServeSettings:
