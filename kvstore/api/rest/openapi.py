@@ -86,7 +86,7 @@ def _path_parameters() -> Json:
             "key",
             {"type": "string", "minLength": 1, "maxLength": LONG_KEY_BYTES_MAX},
             f"1 to {KEY_BYTES_MAX} arbitrary bytes ({LONG_KEY_BYTES_MAX} with long keys), percent-encoded. "
-            "Slashes need no encoding.",
+            "Encode slashes too: proxies rewrite paths with empty or dot segments.",
         ),
         "shard": _path("id", {**_POSITIVE, "maximum": _REVISION_MAX}, "Shard id."),
         "leaseId": _path("id", {**_POSITIVE, "maximum": _REVISION_MAX}, "Lease id."),
