@@ -1,9 +1,10 @@
-# A cluster on one machine, with Prometheus and Grafana. Compose v2, or 1.29.
+# A cluster on one machine, with Prometheus and Grafana. With Compose 1.29, write docker-compose.
 #
 #   make secret                              once: create the shared secret, deploy/secrets/cluster (ignored by git)
+#   docker compose build n1                  build the image; Compose 1.29 would try to pull it
 #   docker compose up -d                     start n1, n2 and n3 in three zones; dashboard at http://localhost:7001
 #   docker compose --profile five up -d      add n4 and n5
-#   docker compose exec n1 kvctl status
+#   docker compose exec n1 kvctl status      once the nodes have started, after a few seconds
 #   docker compose down                      stop the cluster; add -v to delete its data
 #
 # Prometheus is at http://localhost:9090, Grafana at http://localhost:3000. All ports are published on 127.0.0.1 only:

@@ -1,6 +1,10 @@
 # Adds the etcd v3 API to docker-compose.yml. Containers reach it at n1:2379, n2:2379 and so on. See docs/etcd.md.
+# Run these from the repository root. With Compose 1.29, write docker-compose.
 #
-#   docker compose -f docker-compose.yml -f deploy/compose.etcd.yml up -d
+#   make secret
+#   export COMPOSE_FILE=docker-compose.yml:deploy/compose.etcd.yml
+#   docker compose build n1 && docker compose up -d
+#   until docker compose exec -T n1 kvctl status; do sleep 1; done
 #   etcdctl --endpoints 127.0.0.1:23791 put greeting hello
 
 x-etcd: &etcd

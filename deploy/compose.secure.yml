@@ -1,7 +1,12 @@
 # Adds TLS and authentication to docker-compose.yml. See "Docker Compose" in docs/security.md.
+# Run these from the repository root. With Compose 1.29, write docker-compose.
+# Keep COMPOSE_FILE set: without it, `up` recreates the nodes without TLS and authentication.
 #
-#   make credentials && docker compose build n1
-#   docker compose -f docker-compose.yml -f deploy/compose.secure.yml up -d
+#   make credentials
+#   export COMPOSE_FILE=docker-compose.yml:deploy/compose.secure.yml
+#   docker compose build n1 && docker compose up -d
+#   until docker compose exec -T n1 kvctl status; do sleep 1; done
+#   docker compose exec -T n1 kvctl tokens create prometheus --role monitor > deploy/secrets/monitor/token
 
 x-secure: &secure
   volumes: ["./deploy/secrets/node:/etc/kvstore:ro"]  # a directory, so that replaced certificates are visible

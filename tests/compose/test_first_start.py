@@ -1,7 +1,7 @@
-"""The first start, as docs/operations.md has it: the secret is made and `up` called where no image was built before.
+"""The first start, with and without overlays, as the manual has it, where no image was built before.
 
 Method: the commands are taken out of the page and run in a copy of the project, under an address of its own, with
-whatever Compose there is. Prometheus and Grafana start as well; where their images are not on the machine, a container
+each installed Compose. Prometheus and Grafana start as well; where their images are not on the machine, a container
 that does nothing stands in for each, so that nothing is downloaded.
 """
 
@@ -20,6 +20,7 @@ import yaml
 
 from kvstore.client import SyncClient, Unauthenticated
 from tests.compose.compose import BUILD_SECONDS_MAX, ROOT, Compose, engine_missing, own_address, run
+from tests.deploy.test_compose_file import generations, printed
 
 FOUNDERS = ("n1", "n2", "n3")
 PARTS = (
@@ -34,11 +35,21 @@ if missing := engine_missing():
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(BUILD_SECONDS_MAX + 100)]
 
 
-def documented() -> list[str]:
-    """The commands of the page's block about containers, without what is said of them."""
-    section = (ROOT / "docs" / "operations.md").read_text().partition("\n## In containers\n")[2]
-    block = section.split("```")[1]
-    return [line.partition(" #")[0].strip() for line in block.strip().splitlines()]
+each_generation = pytest.mark.parametrize("command", generations(), ids=" ".join)
+
+
+def follow(page: str, compose: Compose, command: list[str]) -> str:
+    """Runs the page's commands in one shell, with no pause between them, and returns what they print."""
+    compose.command = command
+    script = printed(page).replace("docker compose", shlex.join(command)).replace("127.0.0.1", compose.address)
+    variables = {
+        "COMPOSE_PROJECT_NAME": compose.project,
+        "KVSTORE_PUBLISH": compose.address,
+        "KVCTL": str(Path(sys.executable).with_name("kvctl")),
+        "HOSTS": f"n1,n2,n3,{compose.address}",
+    }
+    environment = os.environ | variables | compose.environment
+    return run("sh", "-ec", script, seconds=BUILD_SECONDS_MAX, folder=compose.folder, environment=environment, given="")
 
 
 @pytest.fixture
@@ -71,12 +82,10 @@ def compose(tmp_path: Path, stand_ins: None) -> Iterator[Compose]:
         run("docker", "rmi", "--force", image)
 
 
-def test_the_documented_first_start(compose: Compose) -> None:
-    secret, up, status = documented()
-    run(*shlex.split(secret), folder=compose.folder)
-    compose(*shlex.split(up.removeprefix("docker compose ")), seconds=BUILD_SECONDS_MAX)
+@each_generation
+def test_the_documented_first_start(compose: Compose, command: list[str]) -> None:
+    said = follow("operations.md", compose, command)
     compose.wait_healthy(FOUNDERS)
-    said = compose("exec", "-T", *shlex.split(status.removeprefix("docker compose exec ")))
     assert all(node in said for node in FOUNDERS)
     assert {one["state"] for one in compose.members("n1")} == {"alive"}
 
@@ -98,11 +107,21 @@ def make_credentials(compose, hosts):
     return compose.folder / "deploy" / "secrets" / "node"
 
 
-def test_the_override_with_tls_and_authentication(compose):
-    secrets = make_credentials(compose, f"n1,n2,n3,{compose.address}")
-    compose.environment["COMPOSE_FILE"] = "docker-compose.yml:deploy/compose.secure.yml"
-    compose("build", "n1", seconds=BUILD_SECONDS_MAX)
-    compose("up", "-d", seconds=BUILD_SECONDS_MAX)
+@each_generation
+@pytest.mark.skipif(not shutil.which("etcdctl"), reason="the commands use etcdctl")
+def test_the_etcd_overlay(compose, command):
+    assert follow("etcd.md", compose, command).endswith("OK\n")
+    assert compose.exec("n2", "kvctl", "--keyspace", "etcd", "get", "greeting").strip() == "hello"
+
+
+@each_generation
+def test_the_override_with_tls_and_authentication(compose, command):
+    follow("security.md", compose, command)
+    secrets = compose.folder / "deploy" / "secrets" / "node"
+    monitor = (secrets.parent / "monitor" / "token").read_text().strip()
+    assert "prometheus" in compose.exec(
+        "n2", "env", "-u", "KVCTL_TOKEN_FILE", f"KVCTL_TOKEN={monitor}", "kvctl", "whoami"
+    )
     compose.wait_healthy(FOUNDERS)
     token = compose("exec", "-T", "n1", "kvctl", "tokens", "create", "app", "--grant", "default:write").strip()
     endpoint = f"https://{compose.address}:7002"

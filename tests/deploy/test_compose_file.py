@@ -92,6 +92,21 @@ def test_nothing_is_asked_of_compose_that_one_generation_lacks() -> None:
         assert set(service) <= KEYS_OF_BOTH, name
 
 
+def printed(page: str) -> str:
+    """The page's block of commands that starts containers."""
+    blocks = re.findall(r"^```\w*\n(.*?)^```$", (ROOT / "docs" / page).read_text(), re.MULTILINE | re.DOTALL)
+    (block,) = [one for one in blocks if "docker compose up" in one]
+    return block
+
+
+@pytest.mark.parametrize(("overlay", "page"), [("etcd", "etcd.md"), ("secure", "security.md")])
+def test_an_overlay_prints_the_commands_of_the_manual(overlay, page):
+    """tests/compose runs the manual's."""
+    comments = re.findall(r"^#   (.*)$", (ROOT / f"deploy/compose.{overlay}.yml").read_text(), re.MULTILINE)
+    assert comments == printed(page).splitlines()
+    assert f"export COMPOSE_FILE=docker-compose.yml:deploy/compose.{overlay}.yml" in comments
+
+
 def test_what_is_mounted_is_there() -> None:
     for service in services().values():
         for volume in service["volumes"]:
